@@ -1,6 +1,7 @@
 //! Passes the git commit to the compiler as `BUILD_REVISION`, for `--version` and `/version`.
 //!
-//! `QUORATE_REVISION` overrides git, for builds from a source archive. Without either, the value is `unknown`.
+//! `QUORATE_REVISION` overrides git, for builds from a source archive. Without either, the value is
+//! `unknown`.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,8 @@ fn main() {
 }
 
 fn head_commit() -> Option<String> {
-    // Sources that were unpacked inside another repository must not report that repository's commit.
+    // Sources that were unpacked inside another repository must not report that repository's
+    // commit.
     let top_level = PathBuf::from(git(&["rev-parse", "--show-toplevel"])?);
     if top_level.canonicalize().ok()? != workspace_root()? {
         return None;
@@ -37,7 +39,8 @@ fn watch_head() -> Option<()> {
         common_dir.join("reftable"),
     ];
     if let Some(branch) = git(&["symbolic-ref", "--quiet", "HEAD"]) {
-        // A packed branch has no file until it moves. Watch the directory in which the file will appear.
+        // A packed branch has no file until it moves. Watch the directory in which the file will
+        // appear.
         let file = common_dir.join(branch);
         paths.push(file.ancestors().find(|path| path.exists())?.to_owned());
     }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use quorate_consensus::{CommittedKind, Group, Log, Options};
+use quorate_consensus::{CommittedKind, Group, Options, Wal};
 use quorate_fabric::config::ChannelConfig;
 use quorate_identity::UnixTime;
 
@@ -64,7 +64,7 @@ pub fn raft_options() -> Options {
 
 /// Writes and applies everything that a Raft group has ready, and drops its outgoing messages.
 /// Returns `false` if the group has failed.
-pub fn drive(group: &mut Group, log: &Log) -> bool {
+pub fn drive(group: &mut Group, log: &Wal) -> bool {
     loop {
         let ready = match group.ready() {
             Ok(Some(ready)) => ready,
@@ -73,13 +73,13 @@ pub fn drive(group: &mut Group, log: &Log) -> bool {
         };
         if let Some(write) = ready.write {
             log.append(group.id(), write, Box::new(|_| ()));
-            group.written(ready.number);
+            group.persisted(ready.number);
         }
         if let Some(snapshot) = ready.snapshot {
             group.applied(snapshot.index);
         }
         for entry in ready.committed {
-            if let CommittedKind::Membership { change, .. } = entry.kind {
+            if let CommittedKind::MembershipChange { change, .. } = entry.kind {
                 group.apply_membership(change);
             }
             group.applied(entry.index);

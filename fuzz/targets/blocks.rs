@@ -14,7 +14,7 @@ use quorate_fabric::proto::common::Block;
 use quorate_fabric::{block, inspect};
 use quorate_fuzz::{channel_config, fixture, parts, seed};
 use quorate_orderer::replication::ChainVerifier;
-use quorate_orderer::store::{Ledgers, Step, StoredBlock, Walk};
+use quorate_orderer::store::{ChainReader, Ledgers, ScanItem, StoredBlock};
 
 const CHANNEL: &str = "fixture";
 
@@ -57,10 +57,10 @@ fn ledger(input: &[u8]) -> Option<u64> {
             fs::write(directory.join(name), bytes).unwrap();
         }
     }
-    if let Ok(mut walk) = Walk::begin(&directory, CHANNEL) {
-        let mut number = walk.first();
-        while let Ok(Some(Step::Record(record))) = walk.step() {
-            let _ = walk.index_agrees(number, &record);
+    if let Ok(mut walk) = ChainReader::open(&directory, CHANNEL) {
+        let mut number = walk.first_block();
+        while let Ok(Some(ScanItem::Record(record))) = walk.next_item() {
+            let _ = walk.check_index(number, &record);
             number = number.wrapping_add(1);
         }
     }
@@ -87,13 +87,13 @@ fn fix_index_checksums(index: &mut [u8]) {
 fn recover(root: &Path) -> Option<u64> {
     let ledgers = Ledgers::open(root).unwrap();
     let store = ledgers.get(CHANNEL).ok()??;
-    for number in (store.first()..store.height()).take(100) {
+    for number in (store.first_block()..store.height()).take(100) {
         if let Ok(Some(block)) = store.read(number) {
             assert_eq!(block.number(), number);
         }
     }
     store.last_config_number();
-    let _ = store.prunable(store.height());
+    let _ = store.prune_boundary(store.height());
     Some(store.height())
 }
 

@@ -44,10 +44,10 @@ fn fabric_chain(ders: &[&[u8]]) {
         grace: Duration::from_secs(60),
         usage: ExtendedUsage::Server,
     };
-    for found in x509::chains(&leaf, &options).unwrap_or_default() {
+    for found in x509::build_chains(&leaf, &options).unwrap_or_default() {
         assert_eq!((found.first(), found.last()), (Some(&leaf), Some(root)));
         assert!(found.iter().all(|link| link.not_before() <= NOW));
-        let _ = x509::name_constraints_without_names(&found);
+        let _ = x509::has_name_constraints_without_san(&found);
     }
 }
 
@@ -55,7 +55,7 @@ fn fabric_certificate(der: &[u8]) -> Option<x509::Certificate> {
     let certificate = x509::Certificate::from_der(der).ok()?;
     assert_eq!(certificate.der(), der);
     let _ = (certificate.serial_decimal(), certificate.serial_hex());
-    let _ = certificate.public_key().lowered(certificate.signature());
+    let _ = certificate.public_key().to_low_s(certificate.signature());
     for host in ["peer.example.com", "10.0.0.1"] {
         let _ = mutual_tls::check_server_name(&certificate, host);
     }
@@ -99,7 +99,7 @@ fn node_path(ders: &[&[u8]]) {
 /// Decodes CRLs, keys, signatures and names.
 fn other_der(der: &[u8]) {
     if let Ok(list) = RevocationList::read(der) {
-        let _ = (list.verify_signed_by(&CA), list.lists(&CA));
+        let _ = (list.verify_signed_by(&CA), list.contains(&CA));
     }
     if let Ok(key) = x509::PublicKey::from_spki_der(der) {
         assert!(key.verify(b"message", CA.signature()).is_err());

@@ -12,7 +12,7 @@ use quorate_fabric::inspect;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ConfigUpdate, ConfigUpdateEnvelope};
 use quorate_fuzz::{NOW, channel_config, fixture_path};
-use quorate_orderer::checks::{self, Rules, UpdateContext};
+use quorate_orderer::checks::{self, UpdateContext, ValidationRules};
 use quorate_runtime::Entropy;
 
 const NONCE: &[u8] = &[1; 24];
@@ -53,18 +53,18 @@ fn apply(encoded: &[u8], create: bool) {
         signer,
         entropy: &Entropy::seeded(1),
     };
-    let rules = Rules::default();
+    let rules = ValidationRules::default();
     let result = if create {
-        checks::creation(&context, &request, 1, &rules, NOW)
+        checks::validate_creation(&context, &request, 1, &rules, NOW)
     } else {
-        checks::update(&context, &request, &rules, NOW)
+        checks::validate_update(&context, &request, &rules, NOW)
     };
     let Ok(message) = result else {
         return;
     };
 
     // The other orderers must accept what this one has accepted.
-    let next = checks::config_within(&message).unwrap();
+    let next = checks::extract_config(&message).unwrap();
     if create {
         ChannelConfig::new(&update.channel_id, next.config.unwrap()).unwrap();
     } else {

@@ -12,7 +12,7 @@ use quorate_fabric::envelope::{ChannelId, RawEnvelope};
 use quorate_fabric::inspect;
 use quorate_fabric::proto::common::Envelope;
 use quorate_fuzz::{NOW, channel_config};
-use quorate_orderer::checks::{self, Class, Rules};
+use quorate_orderer::checks::{self, RequestClass, ValidationRules};
 
 static CONFIG: LazyLock<ChannelConfig> = LazyLock::new(|| channel_config("fixture"));
 
@@ -34,8 +34,13 @@ fuzz_target!(|input: &[u8]| {
     };
     let _ = ChannelId::new(&header.channel_id);
     match checks::classify(&header) {
-        Ok(Class::Normal) => drop(checks::normal(&CONFIG, &envelope, &Rules::default(), NOW)),
-        Ok(Class::ConfigUpdate) => drop(CONFIG.propose_update(&envelope)),
-        Err(_) => drop(checks::config_within(&envelope)),
+        Ok(RequestClass::Normal) => drop(checks::validate_normal(
+            &CONFIG,
+            &envelope,
+            &ValidationRules::default(),
+            NOW,
+        )),
+        Ok(RequestClass::ConfigUpdate) => drop(CONFIG.propose_update(&envelope)),
+        Err(_) => drop(checks::extract_config(&envelope)),
     }
 });

@@ -12,8 +12,8 @@ use std::time::Duration;
 use libfuzzer_sys::fuzz_target;
 use quorate_flow::{
     Action, App, Checkpoint, Context, Envelope, Event, Flow, FlowError, FlowId, FlowRegistry,
-    FlowStart, FlowStatus, InboxId, Machine, Origin, Owner, Responder, Session, StatesToRecord,
-    Surroundings, describe_entry, standard,
+    FlowStart, FlowStatus, InboxId, Machine, NetworkView, Origin, Owner, Responder, Session,
+    StatesToRecord, describe_entry, standard,
 };
 use quorate_fuzz::parts;
 use quorate_identity::{KeyPair, Party, X500Name};
@@ -143,12 +143,12 @@ impl Node {
 
 static REGISTRY: LazyLock<Arc<FlowRegistry>> = LazyLock::new(|| {
     let mut registry = FlowRegistry::new();
-    registry.install(&standard::Standard).unwrap();
+    registry.install(&standard::StandardApp).unwrap();
     registry.install(&Script {}).unwrap();
     Arc::new(registry)
 });
 
-static NETWORK: LazyLock<Arc<Surroundings>> = LazyLock::new(|| {
+static NETWORK: LazyLock<Arc<NetworkView>> = LazyLock::new(|| {
     let party = |organisation: &str| {
         let mut seed = [7; 32];
         seed[..organisation.len()].copy_from_slice(organisation.as_bytes());
@@ -157,7 +157,7 @@ static NETWORK: LazyLock<Arc<Surroundings>> = LazyLock::new(|| {
             owning_key: KeyPair::ed25519_from_seed(&seed).public().clone(),
         }
     };
-    Arc::new(Surroundings {
+    Arc::new(NetworkView {
         me: party("Me"),
         services: Vec::new(),
         parties: ["You", "Other"].map(|n| (name(n), party(n))).into(),

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use quorate_consensus::{Group, GroupId, Log};
-use quorate_fabric::raftpb::{check_form, decode_message, encode_message};
+use quorate_consensus::{Group, GroupId, Wal};
+use quorate_fabric::raftpb::{check_well_formed, decode_message, encode_message};
 use quorate_fuzz::{drive, parts, raft_options};
 use quorate_orderer::cluster::fuzzing;
 
 fuzz_target!(|input: &[u8]| {
-    let log = Log::in_memory();
+    let log = Wal::in_memory();
     let entries = Arc::new(log.clone());
     let mut group = Group::create(GroupId([1; 16]), raft_options(), &[1, 2, 3], entries)
         .unwrap()
@@ -28,7 +28,7 @@ fuzz_target!(|input: &[u8]| {
         } else if let Some(encoded) = fuzzing::step(Bytes::copy_from_slice(part))
             && let Ok(message) = decode_message(&encoded)
         {
-            check_form(&encoded).unwrap();
+            check_well_formed(&encoded).unwrap();
             let again = decode_message(&encode_message(&message).into());
             assert_eq!(again.as_ref(), Ok(&message));
             let _ = group.step(message);

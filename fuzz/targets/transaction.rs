@@ -12,8 +12,8 @@ use quorate_ledger::network::{
     NetworkParameters, NodeInfo, SignedNetworkParameters, SignedNodeInfo, SignedParametersUpdate,
 };
 use quorate_ledger::{
-    Component, Contracts, FilteredTransaction, LedgerTransaction, NotarisationAnswer,
-    NotarisationMessage, NotarisationPayload, NotarisationRequest, SignedTransaction,
+    Component, ContractRegistry, FilteredTransaction, LedgerTransaction, NotarisationMessage,
+    NotarisationPayload, NotarisationRequest, NotarisationResponse, SignedTransaction,
     TransactionState, WireTransaction,
 };
 
@@ -59,7 +59,7 @@ fn check(selector: u8, bytes: &[u8]) -> Option<()> {
             let _ = payload.request().verify(&message.request_signature);
         }
         b'a' => {
-            if let NotarisationAnswer::Refused(error) = decode!(NotarisationAnswer) {
+            if let NotarisationResponse::Refused(error) = decode!(NotarisationResponse) {
                 drop(error.to_string());
             }
         }
@@ -88,11 +88,14 @@ fn transaction(wire: WireTransaction) {
     }
     if let Ok(payload) = NotarisationPayload::filtered(&wire) {
         payload.check_complete().unwrap();
-        assert_eq!(payload.request(), NotarisationRequest::of(&wire));
+        assert_eq!(
+            payload.request(),
+            NotarisationRequest::for_transaction(&wire)
+        );
     }
 
     let state = wire.outputs().first().cloned();
     if let Ok(resolved) = LedgerTransaction::resolve(wire, |_| state.clone(), |_| None) {
-        let _ = resolved.verify(&Contracts::new());
+        let _ = resolved.verify(&ContractRegistry::new());
     }
 }

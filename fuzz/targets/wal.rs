@@ -13,7 +13,7 @@ use crc32c::{crc32c, crc32c_append};
 use libfuzzer_sys::fuzz_target;
 use quorate_consensus::disk::Disk as _;
 use quorate_consensus::simulation::SimDisk;
-use quorate_consensus::{Group, Log, LogOptions};
+use quorate_consensus::{Group, Wal, WalOptions};
 use quorate_fuzz::{drive, parts, raft_options, seed};
 
 const START_KIND: u8 = 1;
@@ -33,11 +33,11 @@ fn recover(input: &[u8]) -> usize {
         let file = disk.create(&format!("{number:016x}.segment")).unwrap();
         file.write_at(0, &segment).unwrap();
     }
-    let Ok((log, groups)) = Log::open_inline(disk.clone(), LogOptions::default()) else {
+    let Ok((log, groups)) = Wal::open_inline(disk.clone(), WalOptions::default()) else {
         return 0;
     };
     drop(log);
-    let (log, again) = Log::open_inline(disk, LogOptions::default()).unwrap();
+    let (log, again) = Wal::open_inline(disk, WalOptions::default()).unwrap();
     assert_eq!(again, groups, "recovery is not idempotent");
 
     for recovered in again {

@@ -1,7 +1,7 @@
-//! Sums of money as exact values: no floating point, no silent rounding, no overflow.
+//! Exact monetary amounts, without floating point, silent rounding or overflow.
 //!
-//! The ledger counts minor units ([`Amount`]); people write major units ([`Decimal`]). A
-//! [`Currency`] knows how many decimals lie between the two.
+//! The ledger counts minor units ([`Amount`]), while users enter major units ([`Decimal`]). The
+//! [`Currency`] determines the number of decimal places between the two.
 
 use std::fmt;
 use std::io::{Error as IoError, ErrorKind, Read, Write};
@@ -10,8 +10,9 @@ use std::str::FromStr;
 use borsh::{BorshDeserialize, BorshSerialize};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Currencies whose minor unit is not a hundredth, with their number of decimals (ISO 4217).
-const UNUSUAL_DIGITS: [(&str, u32); 25] = [
+/// The ISO 4217 currencies that do not have two decimal places, with their number of decimal
+/// places.
+const NON_DEFAULT_DIGITS: [(&str, u32); 25] = [
     ("BHD", 3),
     ("BIF", 0),
     ("CLF", 4),
@@ -39,66 +40,71 @@ const UNUSUAL_DIGITS: [(&str, u32); 25] = [
     ("XOF", 0),
 ];
 
-/// Decimals of every other currency.
-const USUAL_DIGITS: u32 = 2;
+/// The number of decimal places of a currency that is not listed in [`NON_DEFAULT_DIGITS`].
+const DEFAULT_DIGITS: u32 = 2;
 
-/// The longest decimal that is read, in characters: more than an [`Amount`] can hold.
+/// Maximum length of a decimal string, in characters. It is longer than any value that an
+/// [`Amount`] can hold.
 const MAX_DECIMAL_CHARS: usize = 40;
 
-/// How many significant digits a JSON number may have: those that survive binary floating point.
+/// Maximum number of significant digits in a JSON number. An `f64` preserves this many decimal
+/// digits exactly.
 const MAX_FLOAT_DIGITS: usize = 15;
 
-/// A value that is not an amount of money.
+/// An error from parsing or calculating a monetary amount.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AmountError {
-    /// Not three letters.
+    /// The currency code is not three upper-case letters.
     #[error("{0:?} is not a currency: write its ISO 4217 code, three letters such as GBP")]
     Currency(String),
-    /// Not a positive decimal number.
+    /// The text is not a positive decimal number.
     #[error("{0:?} is not an amount: write a positive number such as 100.50, without a sign")]
     Decimal(String),
-    /// A JSON number that binary floating point may have changed.
-    #[error("{0} has more digits than a JSON number keeps: write the amount in quotes")]
+    /// A JSON number has so many digits that floating-point conversion may have changed it.
+    #[error(
+        "{0} has more digits than a JSON number can represent exactly: write the amount in \
+         quotes"
+    )]
     Inexact(String),
-    /// More decimals than the currency has.
-    #[error("{decimal} {currency}: {currency} has {digits} decimals")]
-    TooFine {
-        /// What was written.
+    /// The amount has more decimal places than its currency allows.
+    #[error("invalid amount {decimal} {currency}: {currency} has {digits} decimals")]
+    TooManyDecimals {
+        /// The amount as it was entered.
         decimal: String,
-        /// Its currency.
+        /// The currency of the amount.
         currency: Currency,
-        /// The decimals of that currency.
+        /// The number of decimal places of the currency.
         digits: u32,
     },
-    /// Larger than 64 bits of minor units.
-    #[error("the amount in {0} is larger than the ledger can count")]
+    /// The amount in minor units does not fit in a signed 64-bit integer.
+    #[error("the amount in {0} is larger than the ledger can represent")]
     Overflow(Currency),
-    /// Two currencies in one sum.
-    #[error("{left} and {right} cannot be added")]
-    OtherCurrency {
-        /// One currency.
+    /// The operands of an addition or subtraction have different currencies.
+    #[error("cannot combine amounts in {left} and {right}")]
+    CurrencyMismatch {
+        /// The currency of the left operand.
         left: Currency,
-        /// The other.
+        /// The currency of the right operand.
         right: Currency,
     },
 }
 
-/// A currency: three upper-case letters, as in ISO 4217.
+/// A currency code of three upper-case letters, as in ISO 4217.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Currency([u8; 3]);
 
 impl Currency {
-    /// How many decimals the currency has; two, unless it is known to be otherwise.
+    /// Returns the number of decimal places of the currency. Unknown currencies have two.
     pub fn digits(self) -> u32 {
-        UNUSUAL_DIGITS
+        NON_DEFAULT_DIGITS
             .iter()
             .find(|(code, _)| *code == self.as_str())
-            .map_or(USUAL_DIGITS, |(_, digits)| *digits)
+            .map_or(DEFAULT_DIGITS, |(_, digits)| *digits)
     }
 
-    /// The code, such as `GBP`.
+    /// Returns the currency code, such as `GBP`.
     pub fn as_str(&self) -> &str {
-        std::str::from_utf8(&self.0).expect("a currency holds ASCII letters only")
+        std::str::from_utf8(&self.0).expect("a currency code contains only ASCII letters")
     }
 
     fn from_bytes(bytes: [u8; 3]) -> Option<Self> {
@@ -146,36 +152,36 @@ impl BorshDeserialize for Currency {
     }
 }
 
-/// A number of minor units (pence, cents, yen) of one currency.
+/// An amount of one currency, in minor units such as pence, cents or yen.
 ///
-/// The type allows any number, because a contract must be able to see a bad one and refuse it.
-/// Text and JSON are major units and the code: `100.50 GBP`.
+/// Zero and negative quantities are allowed, so that a contract can inspect and reject them. The
+/// text and JSON form is major units followed by the currency code, such as `100.50 GBP`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, BorshSerialize, BorshDeserialize)]
 pub struct Amount {
-    /// How many minor units.
+    /// The number of minor units.
     pub quantity: i64,
-    /// Of which currency.
+    /// The currency of the amount.
     pub currency: Currency,
 }
 
 impl Amount {
-    /// So many minor units of this currency.
+    /// Creates an amount of `quantity` minor units of `currency`.
     pub const fn new(quantity: i64, currency: Currency) -> Self {
         Self { quantity, currency }
     }
 
-    /// The sum.
+    /// Adds two amounts.
     ///
     /// # Errors
-    /// If the currencies differ or the sum is too large.
+    /// Returns an error if the currencies differ or the result overflows.
     pub fn checked_add(self, other: Self) -> Result<Self, AmountError> {
         self.combine(other, i64::checked_add)
     }
 
-    /// The difference.
+    /// Subtracts `other` from this amount.
     ///
     /// # Errors
-    /// If the currencies differ or the difference is too large.
+    /// Returns an error if the currencies differ or the result overflows.
     pub fn checked_sub(self, other: Self) -> Result<Self, AmountError> {
         self.combine(other, i64::checked_sub)
     }
@@ -186,7 +192,7 @@ impl Amount {
         operation: fn(i64, i64) -> Option<i64>,
     ) -> Result<Self, AmountError> {
         if self.currency != other.currency {
-            return Err(AmountError::OtherCurrency {
+            return Err(AmountError::CurrencyMismatch {
                 left: self.currency,
                 right: other.currency,
             });
@@ -227,19 +233,19 @@ impl FromStr for Amount {
     }
 }
 
-/// A positive sum in major units, as a person writes it: `100.50`, without its currency.
+/// A positive amount in major units without a currency, as a user enters it, such as `100.50`.
 ///
-/// In JSON it is a number or a string; a number with more than 15 significant digits is refused,
-/// because binary floating point may have changed it on its way.
+/// In JSON it is a number or a string. A floating-point number with more than 15 significant digits
+/// is rejected, because it may have been rounded in transit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decimal(String);
 
 impl Decimal {
-    /// This many of the currency's minor units.
+    /// Converts the decimal into minor units of `currency`.
     ///
     /// # Errors
-    /// If it has more decimals than the currency, or is too large.
-    pub fn of(&self, currency: Currency) -> Result<Amount, AmountError> {
+    /// Returns an error if the decimal has more decimal places than the currency, or is too large.
+    pub fn to_amount(&self, currency: Currency) -> Result<Amount, AmountError> {
         Ok(Amount::new(minor_units(&self.0, currency)?, currency))
     }
 }
@@ -248,17 +254,17 @@ impl FromStr for Decimal {
     type Err = AmountError;
 
     fn from_str(text: &str) -> Result<Self, AmountError> {
-        let refused = || AmountError::Decimal(text.chars().take(MAX_DECIMAL_CHARS).collect());
+        let invalid = || AmountError::Decimal(text.chars().take(MAX_DECIMAL_CHARS).collect());
         let positive = text.bytes().any(|byte| matches!(byte, b'1'..=b'9'));
         if text.len() > MAX_DECIMAL_CHARS || !positive {
-            return Err(refused());
+            return Err(invalid());
         }
-        split(text).ok_or_else(refused)?;
+        split_decimal(text).ok_or_else(invalid)?;
         Ok(Self(text.to_owned()))
     }
 }
 
-/// The decimal of a positive amount.
+/// Converts a positive amount into major units and drops the currency.
 impl From<Amount> for Decimal {
     fn from(amount: Amount) -> Self {
         let text = amount.to_string();
@@ -272,26 +278,27 @@ impl fmt::Display for Decimal {
     }
 }
 
-/// The digits before and after the point; `None` unless both are digits only.
-fn split(text: &str) -> Option<(&str, &str)> {
+/// Splits a decimal into its integer and fractional digits. Returns `None` if either part is empty
+/// or contains a non-digit.
+fn split_decimal(text: &str) -> Option<(&str, &str)> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     (digits(whole) && digits(fraction)).then_some((whole, fraction))
 }
 
 fn minor_units(decimal: &str, currency: Currency) -> Result<i64, AmountError> {
-    let (whole, fraction) = split(decimal)
+    let (whole, fraction) = split_decimal(decimal)
         .ok_or_else(|| AmountError::Decimal(decimal.chars().take(MAX_DECIMAL_CHARS).collect()))?;
     let fraction = fraction.trim_end_matches('0');
     let digits = currency.digits();
     if fraction.len() > digits as usize {
-        return Err(AmountError::TooFine {
+        return Err(AmountError::TooManyDecimals {
             decimal: decimal.to_owned(),
             currency,
             digits,
         });
     }
-    // Digits only, so what cannot be parsed is too large.
+    // The string contains only digits, so a parse error means overflow.
     let minor = format!("{whole}{fraction:0<width$}", width = digits as usize);
     minor.parse().map_err(|_| AmountError::Overflow(currency))
 }
@@ -346,7 +353,7 @@ impl<'de> Deserialize<'de> for Decimal {
             }
 
             fn visit_f64<E: serde::de::Error>(self, number: f64) -> Result<Decimal, E> {
-                // The shortest text that reads back as the same number: what the client wrote.
+                // This yields the shortest text that round-trips, which is what the client wrote.
                 let text = number.to_string();
                 let digits = text.trim_matches(|c: char| c == '0' || c == '.').bytes();
                 if digits.filter(u8::is_ascii_digit).count() > MAX_FLOAT_DIGITS {
@@ -368,13 +375,13 @@ mod tests {
     fn minor(json: &str, currency: &str) -> Result<i64, String> {
         let decimal: Decimal = serde_json::from_str(json).map_err(|e| e.to_string())?;
         let currency = currency.parse().map_err(|e: AmountError| e.to_string())?;
-        let amount = decimal.of(currency).map_err(|e| e.to_string())?;
+        let amount = decimal.to_amount(currency).map_err(|e| e.to_string())?;
         Ok(amount.quantity)
     }
 
     #[test]
-    fn amounts_are_read_exactly_or_refused() {
-        let good = [
+    fn amounts_parse_exactly_or_are_rejected() {
+        let valid = [
             ("100.50", "GBP", 10_050),
             ("100.5", "GBP", 10_050),
             ("\"100.50\"", "GBP", 10_050),
@@ -390,10 +397,10 @@ mod tests {
             ("9007199254740993", "JPY", 9_007_199_254_740_993),
             ("\"92233720368547758.07\"", "GBP", i64::MAX),
         ];
-        for (json, currency, expected) in good {
+        for (json, currency, expected) in valid {
             assert_eq!(minor(json, currency), Ok(expected), "{json} {currency}");
         }
-        let bad = [
+        let invalid = [
             ("0", "GBP", "positive"),
             ("0.00", "GBP", "positive"),
             ("-1", "GBP", "without a sign"),
@@ -416,14 +423,14 @@ mod tests {
             ("1", "POUNDS", "three letters"),
             ("1", "£££", "three letters"),
         ];
-        for (json, currency, reason) in bad {
+        for (json, currency, reason) in invalid {
             let error = minor(json, currency).expect_err(json);
             assert!(error.contains(reason), "{json} {currency}: {error}");
         }
     }
 
     #[test]
-    fn amounts_are_shown_with_the_decimals_of_their_currency() {
+    fn amounts_display_currency_decimals() {
         for (quantity, currency, text) in [
             (10_050, "GBP", "100.50 GBP"),
             (5, "GBP", "0.05 GBP"),
@@ -438,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_neither_overflow_nor_mix_currencies() {
+    fn arithmetic_rejects_overflow_and_mixed_currencies() {
         let gbp = |quantity| Amount::new(quantity, "GBP".parse().unwrap());
         let usd = Amount::new(1, "USD".parse().unwrap());
         assert_eq!(gbp(1).checked_add(gbp(2)), Ok(gbp(3)));
@@ -449,13 +456,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn text_reads_back(quantity in (i64::MIN + 1)..=i64::MAX, code in "GBP|JPY|KWD|CLF|XYZ") {
+        fn amount_text_round_trips(quantity in (i64::MIN + 1)..=i64::MAX, code in "GBP|JPY|KWD|CLF|XYZ") {
             let amount = Amount::new(quantity, code.parse().unwrap());
             prop_assert_eq!(amount.to_string().parse(), Ok(amount));
         }
 
         #[test]
-        fn nonsense_does_not_panic(text in ".{0,60}") {
+        fn parsing_never_panics(text in ".{0,60}") {
             let _ = text.parse::<Amount>();
             let _ = text.parse::<Decimal>();
             let _ = text.parse::<Currency>();

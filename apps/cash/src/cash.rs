@@ -1,17 +1,17 @@
-//! Cash on the ledger: the state, the contract that conserves it, and the table about it.
+//! The cash state, its contract and its vault table.
 //!
-//! Cash is a claim against its issuer. Claims of one issuer, under one of the issuer's references,
-//! in one currency are worth the same: they are one [`Token`], and the contract judges a
-//! transaction token by token. What may happen to a token is said by exactly one command:
+//! Cash is a claim against its issuer. Cash with the same issuer, issuance reference and currency
+//! is fungible and forms one [`Token`]. The contract verifies each token in a transaction
+//! separately, and each token must be covered by exactly one command:
 //!
-//! | command | inputs and outputs of the token | who signs |
+//! | command | inputs and outputs of the token | required signers |
 //! |---|---|---|
-//! | [`ISSUE`] | no inputs, some outputs | the issuer |
+//! | [`ISSUE`] | no inputs, at least one output | the issuer |
 //! | [`MOVE`] | inputs = outputs | the owners of the inputs |
-//! | [`EXIT`] | inputs − outputs = the amount that leaves | the owners of the inputs and the issuer |
+//! | [`EXIT`] | inputs − outputs = the exited amount | the owners of the inputs and the issuer |
 //!
-//! One `cash.Move` covers every token that no other command names; `cash.Issue` and `cash.Exit`
-//! name theirs. So every output is covered by exactly one command.
+//! `cash.Issue` and `cash.Exit` name their token. A single `cash.Move` covers all tokens that no
+//! other command names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,43 +29,44 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::amount::{Amount, AmountError, Currency};
 
-/// Creates cash. Its data is an [`IssueData`].
+/// The kind of command that issues cash. Its data is an [`IssueData`].
 pub const ISSUE: &str = "cash.Issue";
-/// Passes cash on. It has no data.
+/// The kind of command that transfers cash. It has no data.
 pub const MOVE: &str = "cash.Move";
-/// Takes cash out of circulation. Its data is an [`ExitData`].
+/// The kind of command that removes cash from circulation. Its data is an [`ExitData`].
 pub const EXIT: &str = "cash.Exit";
-/// How the kinds of this contract's commands begin; others may stand in the same transaction.
-const COMMANDS: &str = "cash.";
+/// The prefix of this contract's command kinds. A transaction may also contain commands of other
+/// contracts.
+const COMMAND_PREFIX: &str = "cash.";
 
-/// The name of the schema, and the columns that coin selection uses.
+/// The name of the cash schema. The constants that follow are the columns used for coin selection.
 pub(crate) const SCHEMA: &str = "cash";
 pub(crate) const CURRENCY: &str = "currency";
 pub(crate) const AMOUNT: &str = "amount";
 pub(crate) const OWNER_KEY: &str = "owner_key";
 pub(crate) const ISSUER_KEY: &str = "issuer_key";
 
-/// The longest issuance reference, in bytes.
+/// Maximum length of an issuance reference, in bytes.
 pub const MAX_REFERENCE_BYTES: usize = 32;
 
-/// Cash of one owner.
+/// A state that represents an amount of cash held by one owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Cash {
-    /// How much.
+    /// The amount and currency.
     pub amount: Amount,
-    /// Against whom it is a claim.
+    /// The party against which the cash is a claim.
     pub issuer: Party,
-    /// Which of the issuer's issues it belongs to.
+    /// The issuer's reference for the issuance to which the cash belongs.
     pub reference: IssuanceReference,
-    /// Whose it is.
+    /// The current owner of the cash.
     pub owner: Party,
 }
 
-/// The bytes of a [`Cash`] on the ledger. A later shape is another variant, and this one is lifted
-/// to it when it is read.
+/// The versioned ledger encoding of [`Cash`]. To change the format, add a variant and convert older
+/// variants when decoding.
 #[derive(BorshSerialize, BorshDeserialize)]
-enum Stored {
+enum VersionedCash {
     V1 {
         amount: Amount,
         issuer: Party,
@@ -76,24 +77,24 @@ enum Stored {
 
 impl BorshSerialize for Cash {
     fn serialize<W: Write>(&self, writer: &mut W) -> std::io::Result<()> {
-        let stored = Stored::V1 {
+        let versioned = VersionedCash::V1 {
             amount: self.amount,
             issuer: self.issuer.clone(),
             reference: self.reference.clone(),
             owner: self.owner.clone(),
         };
-        stored.serialize(writer)
+        versioned.serialize(writer)
     }
 }
 
 impl BorshDeserialize for Cash {
     fn deserialize_reader<R: Read>(reader: &mut R) -> std::io::Result<Self> {
-        let Stored::V1 {
+        let VersionedCash::V1 {
             amount,
             issuer,
             reference,
             owner,
-        } = Stored::deserialize_reader(reader)?;
+        } = VersionedCash::deserialize_reader(reader)?;
         Ok(Self {
             amount,
             issuer,
@@ -113,7 +114,7 @@ impl ContractState for Cash {
 }
 
 impl Cash {
-    /// What this cash is interchangeable with.
+    /// Returns the token of this cash. Cash with the same token is fungible.
     pub fn token(&self) -> Token {
         Token {
             currency: self.amount.currency,
@@ -123,20 +124,22 @@ impl Cash {
     }
 }
 
-/// Bytes by which an issuer tells its issues apart; at most [`MAX_REFERENCE_BYTES`]. Text and JSON
-/// are hexadecimal.
+/// An opaque reference of at most [`MAX_REFERENCE_BYTES`] bytes with which an issuer distinguishes
+/// its issuances. The text and JSON form is hexadecimal.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize)]
 pub struct IssuanceReference(Vec<u8>);
 
 impl IssuanceReference {
-    /// A reference of these bytes; `None` if there are too many.
+    /// Creates an issuance reference. Returns `None` if `bytes` is longer than
+    /// [`MAX_REFERENCE_BYTES`].
     pub fn new(bytes: impl Into<Vec<u8>>) -> Option<Self> {
         let bytes = bytes.into();
         (bytes.len() <= MAX_REFERENCE_BYTES).then_some(Self(bytes))
     }
 }
 
-/// The single byte 1, for issuers who do not tell their issues apart.
+/// The default reference is the single byte `01`, for issuers that do not distinguish their
+/// issuances.
 impl Default for IssuanceReference {
     fn default() -> Self {
         Self(vec![1])
@@ -155,9 +158,12 @@ impl fmt::Debug for IssuanceReference {
     }
 }
 
-/// A text that is not an issuance reference.
+/// The error returned for an invalid issuance reference.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("an issuance reference is at most {MAX_REFERENCE_BYTES} bytes in hexadecimal, such as 01")]
+#[error(
+    "an issuance reference must be at most {MAX_REFERENCE_BYTES} bytes in hexadecimal, such \
+     as 01"
+)]
 pub struct ReferenceError;
 
 impl FromStr for IssuanceReference {
@@ -189,19 +195,19 @@ impl BorshDeserialize for IssuanceReference {
     }
 }
 
-/// What makes cash interchangeable: issuer, issuance reference and currency.
+/// The currency, issuer and issuance reference that together define a class of fungible cash.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
 pub struct Token {
-    /// The currency.
+    /// The currency of the cash.
     pub currency: Currency,
-    /// The issuer.
+    /// The party that issued the cash.
     pub issuer: Party,
-    /// The issuance reference.
+    /// The issuer's reference for the issuance.
     pub reference: IssuanceReference,
 }
 
 impl Token {
-    /// So many minor units of this token, owned by `owner`.
+    /// Creates a cash state with `quantity` minor units of this token, owned by `owner`.
     pub fn held_by(&self, owner: &Party, quantity: i64) -> Cash {
         Cash {
             amount: Amount::new(quantity, self.currency),
@@ -222,43 +228,48 @@ impl fmt::Display for Token {
     }
 }
 
-/// What an [`ISSUE`] says.
+/// The versioned data of an [`ISSUE`] command.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum IssueData {
-    /// The first version.
+    /// Version 1 of the command data.
     V1 {
-        /// What is issued.
+        /// The token being issued.
         token: Token,
     },
 }
 
-/// What an [`EXIT`] says.
+/// The versioned data of an [`EXIT`] command.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum ExitData {
-    /// The first version.
+    /// Version 1 of the command data.
     V1 {
-        /// What leaves circulation.
+        /// The token being removed from circulation.
         token: Token,
-        /// How many minor units of it.
+        /// The quantity being removed, in minor units.
         quantity: i64,
     },
 }
 
-/// The command by which the token's issuer creates it.
-pub fn issue(token: &Token) -> Command {
+/// Creates the command that issues `token`. The issuer must sign it.
+pub fn issue_command(token: &Token) -> Command {
     let data = IssueData::V1 {
         token: token.clone(),
     };
     Command::new(ISSUE, [token.issuer.owning_key.clone()]).with_data(&data)
 }
 
-/// The command by which these owners pass their cash on.
-pub fn moved(owners: impl IntoIterator<Item = PublicKey>) -> Command {
+/// Creates the command that transfers cash. All `owners` must sign it.
+pub fn move_command(owners: impl IntoIterator<Item = PublicKey>) -> Command {
     Command::new(MOVE, owners)
 }
 
-/// The command by which `quantity` minor units of these owners leave circulation.
-pub fn exit(token: &Token, quantity: i64, owners: impl IntoIterator<Item = PublicKey>) -> Command {
+/// Creates the command that removes `quantity` minor units of `token` from circulation. The issuer
+/// and all `owners` must sign it.
+pub fn exit_command(
+    token: &Token,
+    quantity: i64,
+    owners: impl IntoIterator<Item = PublicKey>,
+) -> Command {
     let data = ExitData::V1 {
         token: token.clone(),
         quantity,
@@ -267,15 +278,16 @@ pub fn exit(token: &Token, quantity: i64, owners: impl IntoIterator<Item = Publi
     Command::new(EXIT, owners.into_iter().chain([issuer])).with_data(&data)
 }
 
-/// The contract `cash.Cash`.
+/// The contract `cash.Cash`, which governs the issuance, transfer and exit of cash.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CashContract;
 
 impl CashContract {
-    /// What is hashed to name this code. A contract that is linked into the program has no bytes
-    /// of its own to hash, so it declares an identity, and **every change of its rules must
-    /// declare another**: nodes with different rules then refuse each other's states by name
-    /// instead of judging them differently.
+    /// The string whose hash identifies this contract's code.
+    ///
+    /// A contract that is linked into the binary has no separate code to hash, so it declares an
+    /// identity instead. **Change the identity whenever the rules change.** Nodes with different
+    /// rules then reject each other's states instead of verifying them differently.
     pub const CODE_IDENTITY: &'static str = "quorate contract cash.Cash version 1";
 }
 
@@ -285,14 +297,14 @@ impl Contract for CashContract {
     }
 
     fn code(&self) -> SecureHash {
-        SecureHash::of(Self::CODE_IDENTITY.as_bytes())
+        SecureHash::sha256(Self::CODE_IDENTITY.as_bytes())
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
-        only_states::<Cash>(tx)?;
-        let mut commands = Commands::of(tx)?;
-        let mut moved = false;
-        for (token, group) in Group::all(tx)? {
+        check_state_types::<Cash>(tx)?;
+        let mut commands = CashCommands::parse(tx)?;
+        let mut has_move = false;
+        for (token, group) in TokenGroup::by_token(tx)? {
             let issued = commands.issues.remove(&token);
             let exited = commands.exits.remove(&token);
             match (issued, exited) {
@@ -302,7 +314,7 @@ impl Contract for CashContract {
                 }
                 (None, None) => {
                     group.verify_move(&token, commands.moves.as_ref())?;
-                    moved = true;
+                    has_move = true;
                 }
                 (Some(_), Some(_)) => {
                     return Err(ContractViolation::new(format!(
@@ -311,36 +323,36 @@ impl Contract for CashContract {
                 }
             }
         }
-        let unmet = commands.issues.keys().chain(commands.exits.keys()).next();
-        if let Some(token) = unmet {
+        let unmatched = commands.issues.keys().chain(commands.exits.keys()).next();
+        if let Some(token) = unmatched {
             return Err(ContractViolation::new(format!(
-                "a command names {token}, and the transaction has none of it"
+                "a command names {token}, but the transaction has no such cash"
             )));
         }
-        ContractViolation::unless(
-            moved || commands.moves.is_none(),
-            "a cash.Move must move something",
+        ContractViolation::require(
+            has_move || commands.moves.is_none(),
+            "a cash.Move must cover at least one cash state",
         )
     }
 }
 
-/// The commands of this contract, each with its signers.
-struct Commands {
+/// The cash commands of a transaction, each with its signers.
+struct CashCommands {
     issues: BTreeMap<Token, BTreeSet<PublicKey>>,
     exits: BTreeMap<Token, (i64, BTreeSet<PublicKey>)>,
     moves: Option<BTreeSet<PublicKey>>,
 }
 
-impl Commands {
-    fn of(tx: &LedgerTransaction) -> Result<Self, ContractViolation> {
+impl CashCommands {
+    fn parse(tx: &LedgerTransaction) -> Result<Self, ContractViolation> {
         let mut found = Self {
             issues: BTreeMap::new(),
             exits: BTreeMap::new(),
             moves: None,
         };
-        for command in tx.commands_starting_with(COMMANDS) {
+        for command in tx.commands_starting_with(COMMAND_PREFIX) {
             let signers = command.signers.iter().cloned().collect();
-            let repeated = match command.kind.as_str() {
+            let is_duplicate = match command.kind.as_str() {
                 ISSUE => {
                     let IssueData::V1 { token } = command.read()?;
                     found.issues.insert(token, signers).is_some()
@@ -350,16 +362,16 @@ impl Commands {
                     found.exits.insert(token, (quantity, signers)).is_some()
                 }
                 MOVE if command.data.is_empty() => found.moves.replace(signers).is_some(),
-                MOVE => return Err(ContractViolation::new("a cash.Move has no data")),
+                MOVE => return Err(ContractViolation::new("a cash.Move must have no data")),
                 other => {
                     return Err(ContractViolation::new(format!(
-                        "{other} is not a command of cash"
+                        "{other} is not a command of the cash contract"
                     )));
                 }
             };
-            if repeated {
+            if is_duplicate {
                 return Err(ContractViolation::new(format!(
-                    "a second {} for the same cash",
+                    "the transaction has a second {} for the same cash",
                     command.kind
                 )));
             }
@@ -368,25 +380,25 @@ impl Commands {
     }
 }
 
-/// The states of one token in a transaction, with their sums in minor units.
+/// The input owners and the input and output totals (in minor units) of one token in a transaction.
 #[derive(Default)]
-struct Group {
+struct TokenGroup {
     owners: BTreeSet<PublicKey>,
     inputs: i64,
     outputs: i64,
 }
 
-impl Group {
-    fn all(tx: &LedgerTransaction) -> Result<BTreeMap<Token, Self>, ContractViolation> {
+impl TokenGroup {
+    fn by_token(tx: &LedgerTransaction) -> Result<BTreeMap<Token, Self>, ContractViolation> {
         let mut groups: BTreeMap<Token, Self> = BTreeMap::new();
         for cash in tx.inputs_of::<Cash>()? {
             let group = groups.entry(cash.token()).or_default();
-            group.inputs = add(group.inputs, &cash)?;
+            group.inputs = add_state(group.inputs, &cash)?;
             group.owners.insert(cash.owner.owning_key);
         }
         for cash in tx.outputs_of::<Cash>()? {
             let group = groups.entry(cash.token()).or_default();
-            group.outputs = add(group.outputs, &cash)?;
+            group.outputs = add_state(group.outputs, &cash)?;
         }
         Ok(groups)
     }
@@ -416,13 +428,13 @@ impl Group {
     ) -> Result<(), ContractViolation> {
         let Some(signers) = signers else {
             return Err(ContractViolation::new(format!(
-                "no command covers {token}: a cash.Move, cash.Issue or cash.Exit must"
+                "no command covers {token}: add a cash.Move, cash.Issue or cash.Exit"
             )));
         };
         if self.inputs != self.outputs {
             return Err(ContractViolation::new(format!(
-                "a move of {token} must neither create nor destroy cash: {} minor units go in, {} \
-                 come out",
+                "a move of {token} must neither create nor destroy cash: the inputs total {} \
+                 minor units and the outputs {}",
                 self.inputs, self.outputs
             )));
         }
@@ -435,11 +447,11 @@ impl Group {
         quantity: i64,
         signers: &BTreeSet<PublicKey>,
     ) -> Result<(), ContractViolation> {
-        // Both sums are positive or zero, so the difference fits.
+        // Both totals are non-negative, so the subtraction cannot overflow.
         if quantity <= 0 || self.inputs - self.outputs != quantity {
             return Err(ContractViolation::new(format!(
-                "an exit of {quantity} minor units of {token} must be what goes in less what \
-                 comes out: {} and {}",
+                "an exit of {quantity} minor units of {token} must be positive and equal the \
+                 inputs ({}) minus the outputs ({})",
                 self.inputs, self.outputs
             )));
         }
@@ -459,18 +471,19 @@ impl Group {
         match self.owners.iter().find(|owner| !signers.contains(owner)) {
             None => Ok(()),
             Some(owner) => Err(ContractViolation::new(format!(
-                "every owner of consumed {token} must sign, and {} does not",
+                "every owner of consumed {token} must sign, but {} is not a signer",
                 owner.to_string_short()
             ))),
         }
     }
 }
 
-/// Adds a state to a sum. Every state must hold something, so no sum hides a negative one.
-fn add(sum: i64, cash: &Cash) -> Result<i64, ContractViolation> {
+/// Adds the quantity of a cash state to a total. The quantity must be positive, so that a negative
+/// state cannot offset another state.
+fn add_state(sum: i64, cash: &Cash) -> Result<i64, ContractViolation> {
     if cash.amount.quantity <= 0 {
         return Err(ContractViolation::new(format!(
-            "a state must hold more than nothing, one holds {}",
+            "a cash state must have a positive amount, but one has {}",
             cash.amount
         )));
     }
@@ -480,16 +493,16 @@ fn add(sum: i64, cash: &Cash) -> Result<i64, ContractViolation> {
     })
 }
 
-/// Refuses states that are put under the contract of `S` without being an `S`: the contract could
-/// not judge them, and its name on them would mean nothing.
-pub(crate) fn only_states<S: ContractState>(
+/// Rejects inputs and outputs that name the contract of `S` but have another state type, because
+/// the contract cannot verify them.
+pub(crate) fn check_state_types<S: ContractState>(
     tx: &LedgerTransaction,
 ) -> Result<(), ContractViolation> {
     let states = tx.inputs().iter().map(|input| &input.state);
-    let stray = states
+    let unexpected = states
         .chain(tx.outputs())
         .find(|state| state.contract.name == S::CONTRACT && !state.is::<S>());
-    match stray {
+    match unexpected {
         None => Ok(()),
         Some(state) => Err(ContractViolation::new(format!(
             "{} is not a state of contract {}",
@@ -499,7 +512,8 @@ pub(crate) fn only_states<S: ContractState>(
     }
 }
 
-/// The table `cash_states`: one row for each cash state of the vault.
+/// Returns the schema of the `cash_states` table, which has one row for each cash state in the
+/// vault.
 pub fn schema() -> MappedSchema {
     let text = |name| Column::required(name, ColumnKind::Text);
     let amount = Column::required(AMOUNT, ColumnKind::BigInt);
@@ -523,12 +537,12 @@ pub fn schema() -> MappedSchema {
                 columns: vec![OWNER_KEY, CURRENCY],
             },
         ],
-        map: columns,
+        map: to_row,
         state_types: vec![Cash::TYPE],
     }
 }
 
-fn columns(state: &TransactionState) -> Option<Vec<ColumnValue>> {
+fn to_row(state: &TransactionState) -> Option<Vec<ColumnValue>> {
     let cash: Cash = state.read().ok()?;
     Some(vec![
         cash.amount.currency.to_string().into(),
@@ -541,22 +555,22 @@ fn columns(state: &TransactionState) -> Option<Vec<ColumnValue>> {
     ])
 }
 
-/// Why balances cannot be told.
+/// The reason why cash balances cannot be calculated.
 #[derive(Debug, thiserror::Error)]
 pub enum BalanceError {
-    /// A cash state that this version of the application cannot read.
-    #[error("a cash state cannot be read")]
+    /// This version of the application cannot decode a cash state.
+    #[error("cannot decode a cash state")]
     State(#[from] StateError),
-    /// A sum that is too large.
+    /// A balance overflowed.
     #[error(transparent)]
     Amount(#[from] AmountError),
 }
 
-/// The cash among `states` (pages of a vault query), summed by currency. Other states are left
-/// out; whoever wants the balance of one owner asks the vault for that owner's states.
+/// Sums the cash in `states` by currency, ignoring states of other types. To get the balance of one
+/// owner, pass only that owner's states from a vault query.
 ///
 /// # Errors
-/// If a cash state cannot be read, or a sum is too large.
+/// Returns an error if a cash state cannot be decoded or a sum overflows.
 pub fn balances<'a>(
     states: impl IntoIterator<Item = &'a StateAndRef>,
 ) -> Result<BTreeMap<Currency, Amount>, BalanceError> {

@@ -1,8 +1,8 @@
-//! Choosing cash from the vault, and putting it into a transaction.
+//! Selects cash states (coins) from the vault and adds them to a transaction.
 //!
-//! A transaction has one notary, so the coins of one payment have the same; they may come from
-//! many issuers. Chosen states are locked in the vault until the flow ends, so that two flows of
-//! this node do not spend the same state.
+//! All coins of a payment must have the same notary, but may have different issuers. Selected
+//! states are soft-locked until the flow finishes, so that two local flows do not spend the same
+//! state.
 
 use std::collections::BTreeMap;
 
@@ -17,53 +17,53 @@ use quorate_ledger::{
 use crate::amount::Amount;
 use crate::cash::{self, Cash, Token};
 
-/// Most states that one payment consumes. Whoever has only crumbs pays himself first, a part at a
-/// time.
+/// Maximum number of states that one payment consumes. An owner of many small states must first
+/// merge them by paying itself.
 const MAX_COINS: u32 = 500;
 
-/// Cash of ours that this flow has taken.
+/// Cash states owned by this node that the current flow has soft-locked.
 pub(crate) struct Coins {
-    /// The notary of all of it.
+    /// The notary of all the selected states.
     pub(crate) notary: Party,
     states: Vec<(StateRef, Cash)>,
 }
 
-/// An amount taken out of coins, token by token: what goes and what remains, in minor units.
+/// The division of selected coins into a spent part and a remainder, per token and in minor units.
 pub(crate) struct Split {
-    pub(crate) taken: BTreeMap<Token, i64>,
-    pub(crate) rest: BTreeMap<Token, i64>,
-    /// The sum of the rest, if there is any.
+    pub(crate) spent: BTreeMap<Token, i64>,
+    pub(crate) remainder: BTreeMap<Token, i64>,
+    /// The total of the remainder, or `None` if there is no change.
     pub(crate) change: Option<Amount>,
 }
 
-/// Which coins will do.
+/// Optional restrictions on coin selection.
 #[derive(Default)]
-pub(crate) struct Wanted<'a> {
-    /// Issued by this party.
+pub(crate) struct CoinFilter<'a> {
+    /// Selects only cash issued by this party.
     pub(crate) issuer: Option<&'a Party>,
-    /// Guarded by this notary.
+    /// Selects only cash with this notary.
     pub(crate) notary: Option<&'a X500Name>,
 }
 
 impl Coins {
-    /// Locks enough of our cash for `amount`, all under one notary: the first of the network's
-    /// notaries under which there is enough.
+    /// Soft-locks enough of this node's cash to cover `amount`. Tries the network's notaries in
+    /// order, and uses the first under which there is enough cash.
     pub(crate) async fn select(
         ctx: &Context,
         amount: Amount,
-        wanted: Wanted<'_>,
+        filter: CoinFilter<'_>,
     ) -> Result<Self, FlowError> {
         ctx.progress("Selecting cash.");
         let me = ctx.me();
-        let mut most = 0_i64;
-        for notary in notaries(ctx, wanted.notary).await? {
+        let mut max_available = 0_i64;
+        for notary in notaries(ctx, filter.notary).await? {
             let equals =
                 |column, value: String| Criteria::column(cash::SCHEMA, column, Cmp::Equal, value);
             let mut criteria = Criteria::unconsumed()
                 .and(equals(cash::CURRENCY, amount.currency.to_string()))
                 .and(equals(cash::OWNER_KEY, me.owning_key.to_string()))
                 .and(Criteria::Notaries(vec![notary.name.clone()]));
-            if let Some(issuer) = wanted.issuer {
+            if let Some(issuer) = filter.issuer {
                 criteria = criteria.and(equals(cash::ISSUER_KEY, issuer.owning_key.to_string()));
             }
             let target = LockTarget::Sum {
@@ -72,16 +72,19 @@ impl Coins {
                 at_least: amount.quantity,
             };
             match ctx.lock_states(criteria, target, MAX_COINS).await {
-                Ok(states) => return Self::of(notary, states),
-                Err(FlowError::Insufficient { available, .. }) => most = most.max(available),
+                Ok(states) => return Self::from_states(notary, states),
+                Err(FlowError::Insufficient { available, .. }) => {
+                    max_available = max_available.max(available)
+                }
                 Err(error) => return Err(error),
             }
         }
-        Err(wanted.missing(amount, most))
+        Err(filter.insufficient_error(amount, max_available))
     }
 
-    /// Locks exactly these states of ours; `None` if another flow has taken one of them.
-    pub(crate) async fn exactly(
+    /// Soft-locks exactly the given states. Returns `None` if another flow has locked or consumed
+    /// any of them.
+    pub(crate) async fn lock_exact(
         ctx: &Context,
         notary: &Party,
         states: Vec<StateRef>,
@@ -89,77 +92,84 @@ impl Coins {
         let count = states.len() as u32;
         let target = LockTarget::References(states);
         match ctx.lock_states(Criteria::unconsumed(), target, count).await {
-            Ok(states) => Self::of(notary.clone(), states).map(Some),
+            Ok(states) => Self::from_states(notary.clone(), states).map(Some),
             Err(FlowError::Insufficient { .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    fn of(notary: Party, states: Vec<StateAndRef>) -> Result<Self, FlowError> {
-        let read = states
+    fn from_states(notary: Party, states: Vec<StateAndRef>) -> Result<Self, FlowError> {
+        let decoded = states
             .into_iter()
             .map(|state| Ok((state.reference, state.read::<Cash>().map_err(failed)?)));
-        let states = read.collect::<Result<_, FlowError>>()?;
+        let states = decoded.collect::<Result<_, FlowError>>()?;
         Ok(Self { notary, states })
     }
 
-    /// Takes `amount` out of the coins.
+    /// Divides the coins into `amount` and change.
     pub(crate) fn split(&self, amount: Amount) -> Result<Split, FlowError> {
-        let too_large = || failed("these coins add up to more than the ledger can count");
-        let (mut taken, mut rest) = (BTreeMap::new(), BTreeMap::new());
-        let (mut missing, mut change) = (amount.quantity, 0_i64);
+        let too_large =
+            || failed("the total of the selected cash is larger than the ledger can represent");
+        let (mut spent, mut remainder) = (BTreeMap::new(), BTreeMap::new());
+        let (mut shortfall, mut change) = (amount.quantity, 0_i64);
         for (_, cash) in &self.states {
-            let part = cash.amount.quantity.min(missing);
+            let part = cash.amount.quantity.min(shortfall);
             let left = cash.amount.quantity - part;
-            missing -= part;
+            shortfall -= part;
             change = change.checked_add(left).ok_or_else(too_large)?;
-            for (sums, part) in [(&mut taken, part), (&mut rest, left)] {
+            for (sums, part) in [(&mut spent, part), (&mut remainder, left)] {
                 if part > 0 {
                     let sum: &mut i64 = sums.entry(cash.token()).or_default();
                     *sum = sum.checked_add(part).ok_or_else(too_large)?;
                 }
             }
         }
-        if missing > 0 {
-            return Err(Wanted::default().missing(amount, amount.quantity - missing));
+        if shortfall > 0 {
+            return Err(
+                CoinFilter::default().insufficient_error(amount, amount.quantity - shortfall)
+            );
         }
         let change = (change > 0).then(|| Amount::new(change, amount.currency));
         Ok(Split {
-            taken,
-            rest,
+            spent,
+            remainder,
             change,
         })
     }
 
-    /// Puts the coins into a transaction as its inputs.
-    pub(crate) fn spend(&self, builder: TransactionBuilder) -> TransactionBuilder {
+    /// Adds the coins to a transaction as inputs.
+    pub(crate) fn add_inputs(&self, builder: TransactionBuilder) -> TransactionBuilder {
         let references = self.states.iter().map(|(reference, _)| *reference);
         references.fold(builder, TransactionBuilder::add_input)
     }
 }
 
-impl Wanted<'_> {
-    /// Such coins are `available`, in minor units, and that is not enough for `amount`, or spread
-    /// over too many states. The payer reads it; no other party hears what is in a vault.
-    fn missing(&self, amount: Amount, available: i64) -> FlowError {
+impl CoinFilter<'_> {
+    /// Builds the error for a selection that cannot cover `amount`, because the `available` minor
+    /// units are too few or are spread over too many states. The error is internal, so
+    /// counterparties do not learn the vault's balance.
+    fn insufficient_error(&self, amount: Amount, available: i64) -> FlowError {
         let issuer = self.issuer.map(|issuer| format!(" issued by {issuer}"));
         let notary = self.notary.map(|notary| format!(" under notary {notary}"));
-        let which = issuer.unwrap_or_default() + &notary.unwrap_or_default();
+        let qualifier = issuer.unwrap_or_default() + &notary.unwrap_or_default();
         let available = Amount::new(available, amount.currency);
         FlowError::internal(if available.quantity < amount.quantity {
-            format!("not enough cash{which} in the vault: {amount} wanted, {available} available")
+            format!(
+                "not enough cash{qualifier} in the vault: {amount} requested, {available} \
+                 available"
+            )
         } else {
             format!(
-                "no {MAX_COINS} states of cash{which} in the vault amount to {amount}: {available} \
-                 are available, but spread over more; merge states first, by paying smaller sums \
-                 to yourself"
+                "cannot select {amount} of cash{qualifier} from the vault: {available} is \
+                 available, but it is spread over more than {MAX_COINS} states; merge states \
+                 first by paying smaller amounts to yourself"
             )
         })
     }
 }
 
-/// Puts cash into a transaction as outputs of `owner`: one for each token.
-pub(crate) fn pay(
+/// Adds one cash output per token in `sums` to a transaction, each owned by `owner`.
+pub(crate) fn add_outputs(
     builder: TransactionBuilder,
     sums: &BTreeMap<Token, i64>,
     owner: &Party,
@@ -172,7 +182,8 @@ pub(crate) fn pay(
     })
 }
 
-/// The network's notaries, or the one with this name.
+/// Returns the network's notaries, restricted to the one called `name` if a name is given. Returns
+/// an error if there is none.
 pub(crate) async fn notaries(
     ctx: &Context,
     name: Option<&X500Name>,
@@ -185,28 +196,31 @@ pub(crate) async fn notaries(
     if notaries.is_empty() {
         return Err(match name {
             Some(name) => FlowError::unknown(format_args!("notary '{name}'")),
-            None => no_notary(),
+            None => no_notary_error(),
         });
     }
     Ok(notaries)
 }
 
-/// The notary of new states: the one with this name, or the network's first.
+/// Returns the notary for new states: the one called `name`, or by default the network's first
+/// notary.
 pub(crate) async fn notary(ctx: &Context, name: Option<&X500Name>) -> Result<Party, FlowError> {
     let first = notaries(ctx, name).await?.into_iter().next();
-    first.ok_or_else(no_notary)
+    first.ok_or_else(no_notary_error)
 }
 
-fn no_notary() -> FlowError {
+fn no_notary_error() -> FlowError {
     failed("this network has no notary")
 }
 
-/// The hash of the code of the contract of `S`, as installed here.
-pub(crate) async fn code_of<S: ContractState>(ctx: &Context) -> Result<SecureHash, FlowError> {
+/// Returns the code hash of the installed contract of the state type `S`.
+pub(crate) async fn contract_code<S: ContractState>(
+    ctx: &Context,
+) -> Result<SecureHash, FlowError> {
     Ok(ctx.contract(S::CONTRACT).await?.code)
 }
 
-/// Finishes a transaction under the network's parameters.
+/// Builds a transaction with the current network parameters and a salt from the flow's entropy.
 pub(crate) async fn build(
     ctx: &Context,
     builder: TransactionBuilder,
@@ -219,7 +233,7 @@ pub(crate) async fn build(
     builder.build(ctx.entropy().await?).map_err(failed)
 }
 
-/// Signs a transaction with our identity's key.
+/// Signs a transaction with this node's identity key.
 pub(crate) async fn sign(
     ctx: &Context,
     wire: WireTransaction,
@@ -229,7 +243,7 @@ pub(crate) async fn sign(
     SignedTransaction::new(wire, signatures).map_err(failed)
 }
 
-/// An error that ends the flow, with the text of its cause: it travels to the counterparty.
+/// Converts an error into an application error, whose text is sent to counterparties.
 pub(crate) fn failed(error: impl ToString) -> FlowError {
     FlowError::failed(error.to_string())
 }
@@ -239,14 +253,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn crumbs_are_not_called_missing() {
+    fn insufficient_error_distinguishes_shortfall_from_fragmentation() {
         let amount = Amount::new(500, "GBP".parse().unwrap());
         for (available, expected) in [
-            (499, "not enough cash in the vault: 5.00 GBP wanted"),
-            (500, "amount to 5.00 GBP: 5.00 GBP are available"),
-            (501, "amount to 5.00 GBP: 5.01 GBP are available"),
+            (499, "not enough cash in the vault: 5.00 GBP requested"),
+            (
+                500,
+                "5.00 GBP of cash from the vault: 5.00 GBP is available",
+            ),
+            (
+                501,
+                "5.00 GBP of cash from the vault: 5.01 GBP is available",
+            ),
         ] {
-            let error = Wanted::default().missing(amount, available).to_string();
+            let error = CoinFilter::default()
+                .insufficient_error(amount, available)
+                .to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

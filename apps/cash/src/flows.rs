@@ -1,7 +1,7 @@
-//! Flows of one payer: issue, pay, take out of circulation.
+//! The flows that issue cash, pay it and remove it from circulation.
 //!
-//! Their fields are their arguments, as they are typed in the shell:
-//! `flow start cash.Payment amount: 100.50, currency: GBP, recipient: "O=PartyB, L=New York, C=US"`.
+//! The fields of each flow are its arguments, as typed in the shell: `flow start cash.Payment
+//! amount: 100.50, currency: GBP, recipient: "O=PartyB, L=New York, C=US"`.
 
 use std::collections::BTreeSet;
 
@@ -16,42 +16,42 @@ use serde::{Deserialize, Serialize};
 
 use crate::amount::{Amount, Currency, Decimal};
 use crate::cash::{self, Cash, IssuanceReference, Token};
-use crate::coins::{self, Coins, Wanted, failed};
+use crate::coins::{self, CoinFilter, Coins, failed};
 
-/// `cash.Issue`: creates cash of which we are the issuer and the owner. It consumes nothing, so
-/// no notary has to sign; it names the one that will guard the new state.
+/// The flow `cash.Issue`, which creates cash with this node as issuer and owner. The transaction
+/// has no inputs and is not notarised, but it assigns a notary to the new state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Issue {
-    /// How much, in major units.
+    /// The amount to issue, in major units.
     pub amount: Decimal,
-    /// Of which currency.
+    /// The currency to issue.
     pub currency: Currency,
-    /// Which of our issues it belongs to; `01` if left out.
+    /// The issuance reference. Defaults to `01`.
     #[serde(default)]
     pub reference: IssuanceReference,
-    /// The legal name of the notary; the network's first if left out.
+    /// The legal name of the notary. Defaults to the network's first notary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notary: Option<X500Name>,
 }
 
-/// What [`Issue`] returns.
+/// The result of the [`Issue`] flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Issued {
-    /// The transaction.
+pub struct IssueResult {
+    /// The ID of the issuance transaction.
     pub tx: TxId,
-    /// The new state.
+    /// The reference of the new cash state.
     pub state: StateRef,
-    /// How much was issued.
+    /// The amount issued.
     pub amount: Amount,
 }
 
 impl Flow for Issue {
     const NAME: &'static str = "cash.Issue";
-    type Output = Issued;
+    type Output = IssueResult;
 
-    async fn call(self, ctx: Context) -> Result<Issued, FlowError> {
-        let amount = self.amount.of(self.currency).map_err(failed)?;
+    async fn call(self, ctx: Context) -> Result<IssueResult, FlowError> {
+        let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let me = ctx.me();
         let notary = coins::notary(&ctx, self.notary.as_ref()).await?;
         let token = Token {
@@ -59,79 +59,82 @@ impl Flow for Issue {
             issuer: me.clone(),
             reference: self.reference,
         };
-        let code = coins::code_of::<Cash>(&ctx).await?;
+        let code = coins::contract_code::<Cash>(&ctx).await?;
         let cash = token.held_by(&me, amount.quantity);
         let builder = TransactionBuilder::new(notary.clone())
             .add_output(TransactionState::new(&cash, code, notary))
-            .add_command(cash::issue(&token));
+            .add_command(cash::issue_command(&token));
         let wire = coins::build(&ctx, builder).await?;
         let signed = coins::sign(&ctx, wire).await?;
         let tx = finalise(&ctx, &signed, &[]).await?.id();
         let state = StateRef::new(tx, 0);
-        Ok(Issued { tx, state, amount })
+        Ok(IssueResult { tx, state, amount })
     }
 }
 
-/// `cash.Payment`: pays with our cash, whoever issued it, and keeps the change.
+/// The flow `cash.Payment`, which pays another party with this node's cash from any issuer and
+/// keeps the change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Payment {
-    /// How much, in major units.
+    /// The amount to pay, in major units.
     pub amount: Decimal,
-    /// Of which currency.
+    /// The currency of the payment.
     pub currency: Currency,
-    /// The legal name of the party that is paid.
+    /// The legal name of the recipient.
     pub recipient: X500Name,
-    /// Pay with cash under this notary only; if left out, under any one notary.
+    /// Restricts the payment to cash with this notary. If omitted, cash with any single notary is
+    /// used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notary: Option<X500Name>,
 }
 
-/// What [`Payment`] returns.
+/// The result of the [`Payment`] flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Paid {
-    /// The transaction.
+pub struct PaymentResult {
+    /// The ID of the payment transaction.
     pub tx: TxId,
-    /// How much was paid.
+    /// The amount paid.
     pub amount: Amount,
-    /// To whom.
+    /// The legal name of the recipient.
     pub recipient: X500Name,
-    /// What came back to us of the states that were consumed.
+    /// The change returned to the payer, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<Amount>,
 }
 
 impl Flow for Payment {
     const NAME: &'static str = "cash.Payment";
-    type Output = Paid;
+    type Output = PaymentResult;
 
-    async fn call(self, ctx: Context) -> Result<Paid, FlowError> {
-        let amount = self.amount.of(self.currency).map_err(failed)?;
+    async fn call(self, ctx: Context) -> Result<PaymentResult, FlowError> {
+        let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let recipient = ctx.party(&self.recipient).await?;
-        let wanted = Wanted {
+        let filter = CoinFilter {
             notary: self.notary.as_ref(),
             issuer: None,
         };
-        let coins = Coins::select(&ctx, amount, wanted).await?;
+        let coins = Coins::select(&ctx, amount, filter).await?;
         pay(&ctx, amount, recipient, coins).await
     }
 }
 
-/// Pays `recipient` with these coins. The other side is [`ReceivePayment`], whichever flow pays.
+/// Pays `recipient` with the selected coins. The recipient runs [`ReceivePayment`], whichever flow
+/// calls this function.
 async fn pay(
     ctx: &Context,
     amount: Amount,
     recipient: Party,
     coins: Coins,
-) -> Result<Paid, FlowError> {
+) -> Result<PaymentResult, FlowError> {
     let me = ctx.me();
     let split = coins.split(amount)?;
-    let code = coins::code_of::<Cash>(ctx).await?;
+    let code = coins::contract_code::<Cash>(ctx).await?;
     let notary = &coins.notary;
-    let mut builder = coins.spend(TransactionBuilder::new(notary.clone()));
-    builder = coins::pay(builder, &split.taken, &recipient, code, notary);
-    builder = coins::pay(builder, &split.rest, &me, code, notary);
-    builder = builder.add_command(cash::moved([me.owning_key.clone()]));
+    let mut builder = coins.add_inputs(TransactionBuilder::new(notary.clone()));
+    builder = coins::add_outputs(builder, &split.spent, &recipient, code, notary);
+    builder = coins::add_outputs(builder, &split.remainder, &me, code, notary);
+    builder = builder.add_command(cash::move_command([me.owning_key.clone()]));
     let wire = coins::build(ctx, builder).await?;
     let signed = coins::sign(ctx, wire).await?;
     let mut sessions = Vec::new();
@@ -139,7 +142,7 @@ async fn pay(
         sessions.push(ctx.session_for(&recipient.name, Payment::NAME).await?);
     }
     let tx = finalise(ctx, &signed, &sessions).await?.id();
-    Ok(Paid {
+    Ok(PaymentResult {
         tx,
         amount,
         recipient: recipient.name,
@@ -147,7 +150,7 @@ async fn pay(
     })
 }
 
-/// The recipient's side of [`Payment`] and [`IssueAndPay`].
+/// The responder that the recipient runs for [`Payment`] and [`IssueAndPay`].
 pub struct ReceivePayment;
 
 impl Responder for ReceivePayment {
@@ -163,59 +166,64 @@ impl Responder for ReceivePayment {
     }
 }
 
-/// Whether we accept a verified transaction as a payment: it moves cash and does nothing else, it
-/// pays us, in one currency, and those who issued what we get are who they are said to be.
+/// Checks that a verified transaction is an acceptable payment. It must only move cash, pay this
+/// node in a single currency, and name the issuers of that cash with their genuine keys.
 async fn check_payment(ctx: &Context, wire: &WireTransaction) -> Result<(), FlowError> {
-    only_contracts(wire, &[Cash::CONTRACT])?;
+    check_output_contracts(wire, &[Cash::CONTRACT])?;
     if !wire
         .commands()
         .iter()
         .all(|command| command.kind == cash::MOVE)
     {
-        return Err(failed("a payment has no command but cash.Move"));
+        return Err(failed(
+            "a payment must have no command other than cash.Move",
+        ));
     }
-    let ours = received(ctx, wire).await?;
-    let currencies: BTreeSet<Currency> = ours.iter().map(|cash| cash.amount.currency).collect();
+    let incoming = check_received_cash(ctx, wire).await?;
+    let currencies: BTreeSet<Currency> = incoming.iter().map(|cash| cash.amount.currency).collect();
     match currencies.len() {
         0 => Err(failed(format!("the transaction does not pay {}", ctx.me()))),
         1 => Ok(()),
-        _ => Err(failed("a payment is in one currency")),
+        _ => Err(failed("a payment must be in one currency")),
     }
 }
 
-/// The cash that a transaction gives us, whoever sends it and whatever else it is about. Refuses it if
-/// somebody who has issued any of that is not who he is said to be.
-pub(crate) async fn received(
+/// Returns the cash outputs that a transaction assigns to this node, after checking each issuer's
+/// name and key against the network map.
+pub(crate) async fn check_received_cash(
     ctx: &Context,
     wire: &WireTransaction,
 ) -> Result<Vec<Cash>, FlowError> {
     let me = ctx.me().owning_key;
     let mut cash = wire.outputs_of::<Cash>().map_err(failed)?;
-    // As the vault does, which keeps what names our key: the name next to it may be another's.
+    // Match by key, as the vault does, because the owner's name could be forged.
     cash.retain(|cash| cash.owner.owning_key == me);
     let issuers: BTreeSet<&Party> = cash.iter().map(|cash| &cash.issuer).collect();
     for issuer in issuers {
-        check_name(ctx, issuer).await?;
+        check_identity(ctx, issuer).await?;
     }
     Ok(cash)
 }
 
-/// Refuses a party whose key is not the one that the network knows under its name. Anybody can write a
-/// bank's name next to his own key, and contracts know keys only.
-pub(crate) async fn check_name(ctx: &Context, party: &Party) -> Result<(), FlowError> {
+/// Checks that a party's key is the one that the network map lists for its name. Contracts check
+/// only keys, so an attacker could otherwise pair a bank's name with the attacker's own key.
+pub(crate) async fn check_identity(ctx: &Context, party: &Party) -> Result<(), FlowError> {
     match ctx.party(&party.name).await {
         Ok(known) if known == *party => Ok(()),
         Ok(_) => Err(failed(format!(
-            "the key next to the name {party} is not that of {party}"
+            "the key given for {party} does not match the key of {party} in the network map"
         ))),
-        // Whoever has named a stranger is to know that it is one, and can introduce it.
-        Err(stranger @ FlowError::Unknown { .. }) => Err(failed(stranger)),
+        // Disclose that the party is unknown, so that the counterparty can send its node info.
+        Err(unknown @ FlowError::Unknown { .. }) => Err(failed(unknown)),
         Err(other) => Err(other),
     }
 }
 
-/// Refuses a transaction that also produces states of other contracts.
-pub(crate) fn only_contracts(wire: &WireTransaction, contracts: &[&str]) -> Result<(), FlowError> {
+/// Rejects a transaction that has an output whose contract is not in `contracts`.
+pub(crate) fn check_output_contracts(
+    wire: &WireTransaction,
+    contracts: &[&str],
+) -> Result<(), FlowError> {
     let mut outputs = wire.outputs().iter();
     match outputs.find(|output| !contracts.contains(&output.contract.name.as_str())) {
         None => Ok(()),
@@ -226,37 +234,38 @@ pub(crate) fn only_contracts(wire: &WireTransaction, contracts: &[&str]) -> Resu
     }
 }
 
-/// `cash.IssueAndPay`: issues cash and pays with it. Our other cash is not touched.
+/// The flow `cash.IssueAndPay`, which issues cash and pays it to another party. It normally leaves
+/// this node's existing cash untouched.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IssueAndPay {
-    /// How much, in major units.
+    /// The amount to issue and pay, in major units.
     pub amount: Decimal,
-    /// Of which currency.
+    /// The currency to issue and pay.
     pub currency: Currency,
-    /// The legal name of the party that is paid.
+    /// The legal name of the recipient.
     pub recipient: X500Name,
-    /// The legal name of the notary; the network's first if left out.
+    /// The legal name of the notary. Defaults to the network's first notary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notary: Option<X500Name>,
 }
 
-/// What [`IssueAndPay`] returns.
+/// The result of the [`IssueAndPay`] flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IssuedAndPaid {
-    /// The issue.
-    pub issued: Issued,
-    /// The payment.
-    pub paid: Paid,
+pub struct IssueAndPayResult {
+    /// The result of the issuance.
+    pub issued: IssueResult,
+    /// The result of the payment.
+    pub paid: PaymentResult,
 }
 
 impl Flow for IssueAndPay {
     const NAME: &'static str = "cash.IssueAndPay";
-    type Output = IssuedAndPaid;
+    type Output = IssueAndPayResult;
 
-    async fn call(self, ctx: Context) -> Result<IssuedAndPaid, FlowError> {
-        let amount = self.amount.of(self.currency).map_err(failed)?;
-        // Before the issue: a mistyped name should not leave cash behind.
+    async fn call(self, ctx: Context) -> Result<IssueAndPayResult, FlowError> {
+        let amount = self.amount.to_amount(self.currency).map_err(failed)?;
+        // Resolve the recipient first, so that no cash is issued if the name is mistyped.
         let recipient = ctx.party(&self.recipient).await?;
         let notary = coins::notary(&ctx, self.notary.as_ref()).await?;
         let issue = Issue {
@@ -266,16 +275,16 @@ impl Flow for IssueAndPay {
             notary: Some(notary.name.clone()),
         };
         let issued = ctx.sub_flow(issue).await?;
-        // The new state is in the vault and could be chosen by another payment before it is
-        // locked here; then any cash of ours is as good.
-        let coins = match Coins::exactly(&ctx, &notary, vec![issued.state]).await? {
+        // Another payment may select the new state before it is locked here. In that case, use any
+        // other cash.
+        let coins = match Coins::lock_exact(&ctx, &notary, vec![issued.state]).await? {
             Some(coins) => coins,
             None => {
                 let notary = Some(&notary.name);
                 Coins::select(
                     &ctx,
                     amount,
-                    Wanted {
+                    CoinFilter {
                         notary,
                         issuer: None,
                     },
@@ -284,63 +293,67 @@ impl Flow for IssueAndPay {
             }
         };
         let paid = pay(&ctx, amount, recipient, coins).await?;
-        Ok(IssuedAndPaid { issued, paid })
+        Ok(IssueAndPayResult { issued, paid })
     }
 }
 
-/// `cash.Exit`: takes cash that we have issued, and own again, out of circulation.
+/// The flow `cash.Exit`, which removes cash that this node both issued and owns from circulation.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Exit {
-    /// How much, in major units.
+    /// The amount to remove, in major units.
     pub amount: Decimal,
-    /// Of which currency.
+    /// The currency to remove.
     pub currency: Currency,
 }
 
-/// What [`Exit`] returns.
+/// The result of the [`Exit`] flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exited {
-    /// The transaction.
+pub struct ExitResult {
+    /// The ID of the exit transaction.
     pub tx: TxId,
-    /// How much left circulation.
+    /// The amount removed from circulation.
     pub amount: Amount,
-    /// What came back to us of the states that were consumed.
+    /// The change returned to this node, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<Amount>,
 }
 
 impl Flow for Exit {
     const NAME: &'static str = "cash.Exit";
-    type Output = Exited;
+    type Output = ExitResult;
 
-    async fn call(self, ctx: Context) -> Result<Exited, FlowError> {
-        let amount = self.amount.of(self.currency).map_err(failed)?;
+    async fn call(self, ctx: Context) -> Result<ExitResult, FlowError> {
+        let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let me = ctx.me();
-        let wanted = Wanted {
+        let filter = CoinFilter {
             issuer: Some(&me),
             notary: None,
         };
-        let coins = Coins::select(&ctx, amount, wanted).await?;
+        let coins = Coins::select(&ctx, amount, filter).await?;
         let split = coins.split(amount)?;
-        let code = coins::code_of::<Cash>(&ctx).await?;
+        let code = coins::contract_code::<Cash>(&ctx).await?;
         let notary = &coins.notary;
-        let mut builder = coins.spend(TransactionBuilder::new(notary.clone()));
-        builder = coins::pay(builder, &split.rest, &me, code, notary);
-        for (token, quantity) in &split.taken {
-            builder = builder.add_command(cash::exit(token, *quantity, [me.owning_key.clone()]));
+        let mut builder = coins.add_inputs(TransactionBuilder::new(notary.clone()));
+        builder = coins::add_outputs(builder, &split.remainder, &me, code, notary);
+        for (token, quantity) in &split.spent {
+            builder = builder.add_command(cash::exit_command(
+                token,
+                *quantity,
+                [me.owning_key.clone()],
+            ));
         }
         if split
-            .rest
+            .remainder
             .keys()
-            .any(|token| !split.taken.contains_key(token))
+            .any(|token| !split.spent.contains_key(token))
         {
-            builder = builder.add_command(cash::moved([me.owning_key.clone()]));
+            builder = builder.add_command(cash::move_command([me.owning_key.clone()]));
         }
         let wire = coins::build(&ctx, builder).await?;
         let signed = coins::sign(&ctx, wire).await?;
         let tx = finalise(&ctx, &signed, &[]).await?.id();
         let change = split.change;
-        Ok(Exited { tx, amount, change })
+        Ok(ExitResult { tx, amount, change })
     }
 }

@@ -1,15 +1,15 @@
-//! An obligation on the ledger: the borrower owes the lender an amount of cash.
+//! The IOU state, its contract and its vault table. An IOU records that a borrower owes a lender an
+//! amount of cash.
 //!
-//! It is paid in cash of an issuer on whom the two agreed when they signed it; otherwise a
-//! borrower could pay a debt with promises of its own. The contract reads the cash that moves in
-//! the same transaction, so a debt shrinks exactly when the money arrives (delivery versus
-//! payment).
+//! An IOU must be settled in cash from the issuer that both parties agreed on, so that a borrower
+//! cannot pay with cash that it issues itself. The contract checks the cash in the same
+//! transaction, so the debt decreases exactly when the lender is paid (delivery versus payment).
 //!
-//! | command | what happens to the obligation | who signs |
+//! | command | effect on the IOU | required signers |
 //! |---|---|---|
-//! | [`ISSUE`] | it begins, nothing is paid | borrower and lender |
-//! | [`TRANSFER`] | another lender takes it over as it stands | the lender before |
-//! | [`SETTLE`] | some of it is paid, or the rest and it ends | borrower and lender |
+//! | [`ISSUE`] | creates it with nothing paid | the borrower and the lender |
+//! | [`TRANSFER`] | changes only its lender | the previous lender |
+//! | [`SETTLE`] | pays part of it, or pays the rest and consumes it | the borrower and the lender |
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -24,45 +24,46 @@ use quorate_ledger::{
 use serde::{Deserialize, Serialize};
 
 use crate::amount::{Amount, AmountError, Currency};
-use crate::cash::{Cash, only_states};
+use crate::cash::{Cash, check_state_types};
 
-/// Begins an obligation. Its data is an [`IouData`], as of all commands here.
+/// The kind of command that creates an IOU. Like all IOU commands, its data is an [`IouData`].
 pub const ISSUE: &str = "iou.Issue";
-/// Passes an obligation on to another lender.
+/// The kind of command that transfers an IOU to another lender.
 pub const TRANSFER: &str = "iou.Transfer";
-/// Pays some or all of an obligation.
+/// The kind of command that settles an IOU in part or in full.
 pub const SETTLE: &str = "iou.Settle";
-/// How the kinds of this contract's commands begin.
-const COMMANDS: &str = "iou.";
+/// The prefix of this contract's command kinds.
+const COMMAND_PREFIX: &str = "iou.";
 
-/// The name of the schema, and the columns by which flows find an obligation.
+/// The name of the IOU schema. The constants that follow are the columns by which flows look up an
+/// IOU.
 pub(crate) const SCHEMA: &str = "iou";
 pub(crate) const ID: &str = "linear_id";
 pub(crate) const LENDER_KEY: &str = "lender_key";
 pub(crate) const BORROWER_KEY: &str = "borrower_key";
 
-/// An obligation of a borrower to a lender.
+/// A state that records a borrower's debt to a lender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Iou {
-    /// Which obligation; the same through all its states.
+    /// The linear ID, which stays the same in all successive states of the IOU.
     pub id: UniqueId,
-    /// Whom it is owed to.
+    /// The party to which the debt is owed.
     pub lender: Party,
-    /// Who owes it.
+    /// The party that owes the debt.
     pub borrower: Party,
-    /// How much was owed at first.
+    /// The original amount of the debt.
     pub amount: Amount,
-    /// How much of it is paid.
+    /// The amount that has been repaid so far.
     pub paid: Amount,
-    /// Whose cash pays it.
+    /// The issuer of the cash in which the debt must be settled.
     pub issuer: Party,
 }
 
-/// The bytes of an [`Iou`] on the ledger. A later shape is another variant, and this one is lifted
-/// to it when it is read.
+/// The versioned ledger encoding of [`Iou`]. To change the format, add a variant and convert older
+/// variants when decoding.
 #[derive(BorshSerialize, BorshDeserialize)]
-enum Stored {
+enum VersionedIou {
     V1 {
         id: UniqueId,
         lender: Party,
@@ -75,7 +76,7 @@ enum Stored {
 
 impl BorshSerialize for Iou {
     fn serialize<W: Write>(&self, writer: &mut W) -> std::io::Result<()> {
-        let stored = Stored::V1 {
+        let versioned = VersionedIou::V1 {
             id: self.id,
             lender: self.lender.clone(),
             borrower: self.borrower.clone(),
@@ -83,20 +84,20 @@ impl BorshSerialize for Iou {
             paid: self.paid,
             issuer: self.issuer.clone(),
         };
-        stored.serialize(writer)
+        versioned.serialize(writer)
     }
 }
 
 impl BorshDeserialize for Iou {
     fn deserialize_reader<R: Read>(reader: &mut R) -> std::io::Result<Self> {
-        let Stored::V1 {
+        let VersionedIou::V1 {
             id,
             lender,
             borrower,
             amount,
             paid,
             issuer,
-        } = Stored::deserialize_reader(reader)?;
+        } = VersionedIou::deserialize_reader(reader)?;
         Ok(Self {
             id,
             lender,
@@ -121,17 +122,18 @@ impl ContractState for Iou {
 }
 
 impl Iou {
-    /// What is still owed.
+    /// Returns the amount that is still owed.
     ///
     /// # Errors
-    /// If the state is not one that the contract accepts.
+    /// Returns an error if the currencies differ or the subtraction overflows, which the contract
+    /// rules out for a valid state.
     pub fn outstanding(&self) -> Result<Amount, AmountError> {
         self.amount.checked_sub(self.paid)
     }
 
-    /// The same obligation, owed to another.
+    /// Returns a copy of the IOU with a different lender.
     #[must_use]
-    pub fn owed_to(&self, lender: &Party) -> Self {
+    pub fn with_lender(&self, lender: &Party) -> Self {
         Self {
             lender: lender.clone(),
             ..self.clone()
@@ -140,28 +142,29 @@ impl Iou {
 
     fn verify(&self) -> Result<(), ContractViolation> {
         let currency = self.amount.currency;
-        ContractViolation::unless(
+        ContractViolation::require(
             self.amount.quantity > 0,
-            "an IOU must be about more than nothing",
+            "an IOU must have a positive amount",
         )?;
-        ContractViolation::unless(
+        ContractViolation::require(
             self.paid.currency == currency
                 && (0..self.amount.quantity).contains(&self.paid.quantity),
-            "what is paid of an IOU must be of its currency and less than all of it",
+            "the paid amount of an IOU must be in its currency, non-negative and less than \
+             its total",
         )?;
-        ContractViolation::unless(
+        ContractViolation::require(
             self.lender.owning_key != self.borrower.owning_key,
-            "lender and borrower of an IOU must differ",
+            "the lender and borrower of an IOU must differ",
         )
     }
 }
 
-/// What every command of this contract says.
+/// The versioned data of every IOU command.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum IouData {
-    /// The first version.
+    /// Version 1 of the command data.
     V1 {
-        /// Which obligation.
+        /// The linear ID of the IOU to which the command applies.
         id: UniqueId,
     },
 }
@@ -171,27 +174,28 @@ fn command(kind: &str, iou: &Iou, signers: &[&Party]) -> Command {
     Command::new(kind, signers).with_data(&IouData::V1 { id: iou.id })
 }
 
-/// The command by which an obligation begins.
-pub fn issue(iou: &Iou) -> Command {
+/// Creates the command that issues `iou`. The lender and the borrower must sign it.
+pub fn issue_command(iou: &Iou) -> Command {
     command(ISSUE, iou, &[&iou.lender, &iou.borrower])
 }
 
-/// The command by which the lender of `iou` passes it on.
-pub fn transfer(iou: &Iou) -> Command {
+/// Creates the command that transfers `iou` to a new lender. The current lender must sign it.
+pub fn transfer_command(iou: &Iou) -> Command {
     command(TRANSFER, iou, &[&iou.lender])
 }
 
-/// The command by which `iou` is paid, in part or in full.
-pub fn settle(iou: &Iou) -> Command {
+/// Creates the command that settles `iou` in part or in full. The lender and the borrower must sign
+/// it.
+pub fn settle_command(iou: &Iou) -> Command {
     command(SETTLE, iou, &[&iou.lender, &iou.borrower])
 }
 
-/// The contract `cash.IOU`.
+/// The contract `cash.IOU`, which governs the issuance, transfer and settlement of IOUs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct IouContract;
 
 impl IouContract {
-    /// What is hashed to name this code; see
+    /// The string whose hash identifies this contract's code. See
     /// [`CashContract::CODE_IDENTITY`](crate::CashContract::CODE_IDENTITY).
     pub const CODE_IDENTITY: &'static str = "quorate contract cash.IOU version 1";
 }
@@ -202,41 +206,42 @@ impl Contract for IouContract {
     }
 
     fn code(&self) -> SecureHash {
-        SecureHash::of(Self::CODE_IDENTITY.as_bytes())
+        SecureHash::sha256(Self::CODE_IDENTITY.as_bytes())
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
-        only_states::<Iou>(tx)?;
+        check_state_types::<Iou>(tx)?;
         let mut before = by_id(tx.inputs_of()?)?;
         let mut after = by_id(tx.outputs_of()?)?;
-        let mut settled = Settled::default();
-        for command in tx.commands_starting_with(COMMANDS) {
+        let mut settled = SettlementTotals::default();
+        for command in tx.commands_starting_with(COMMAND_PREFIX) {
             let IouData::V1 { id } = command.read()?;
-            // Taking the states away lets no second command cover them.
+            // Remove the states, so that a second command cannot cover them.
             let change = (before.remove(&id), after.remove(&id));
             match (command.kind.as_str(), change) {
-                (ISSUE, (None, Some(begun))) => verify_issue(command, &begun)?,
+                (ISSUE, (None, Some(issued))) => verify_issue(command, &issued)?,
                 (TRANSFER, (Some(old), Some(new))) => verify_transfer(command, &old, &new)?,
                 (SETTLE, (Some(old), new)) => {
                     settled.add(&old, verify_settle(command, &old, new.as_ref())?)?;
                 }
                 (ISSUE | TRANSFER | SETTLE, _) => {
                     return Err(ContractViolation::new(format!(
-                        "{} of IOU {id} does not fit its states: an issue has an output only, a \
-                         transfer an input and an output, a settlement an input",
+                        "{} of IOU {id} does not match its states: an issue needs only an \
+                         output, a transfer needs an input and an output, and a settlement \
+                         needs an input",
                         command.kind
                     )));
                 }
                 (other, _) => {
                     return Err(ContractViolation::new(format!(
-                        "{other} is not a command of IOUs"
+                        "{other} is not a command of the IOU contract"
                     )));
                 }
             }
         }
         if let Some(id) = before.keys().chain(after.keys()).next() {
             return Err(ContractViolation::new(format!(
-                "no command covers IOU {id}: an iou.Issue, iou.Transfer or iou.Settle must"
+                "no command covers IOU {id}: add an iou.Issue, iou.Transfer or iou.Settle"
             )));
         }
         settled.verify(tx)
@@ -256,29 +261,29 @@ fn by_id(ious: Vec<Iou>) -> Result<BTreeMap<UniqueId, Iou>, ContractViolation> {
 }
 
 fn verify_issue(command: &Command, iou: &Iou) -> Result<(), ContractViolation> {
-    ContractViolation::unless(
+    ContractViolation::require(
         iou.paid.quantity == 0,
-        "nothing of an IOU can be paid when it is issued",
+        "a newly issued IOU must have a paid amount of zero",
     )?;
-    signed_by(command, &[&iou.lender, &iou.borrower])
+    require_signers(command, &[&iou.lender, &iou.borrower])
 }
 
 fn verify_transfer(command: &Command, old: &Iou, new: &Iou) -> Result<(), ContractViolation> {
-    ContractViolation::unless(
-        *new == old.owed_to(&new.lender) && new.lender != old.lender,
+    ContractViolation::require(
+        *new == old.with_lender(&new.lender) && new.lender != old.lender,
         "a transfer of an IOU must change its lender and nothing else",
     )?;
-    signed_by(command, &[&old.lender])
+    require_signers(command, &[&old.lender])
 }
 
-/// Returns how much is paid.
+/// Verifies the settlement of one IOU and returns the amount settled, in minor units.
 fn verify_settle(
     command: &Command,
     old: &Iou,
     new: Option<&Iou>,
 ) -> Result<i64, ContractViolation> {
-    signed_by(command, &[&old.lender, &old.borrower])?;
-    // Both states are sound, so 0 <= paid < amount.
+    require_signers(command, &[&old.lender, &old.borrower])?;
+    // Both states have been validated, so 0 <= paid < amount.
     let Some(new) = new else {
         return Ok(old.amount.quantity - old.paid.quantity);
     };
@@ -286,14 +291,14 @@ fn verify_settle(
         paid: new.paid,
         ..old.clone()
     };
-    ContractViolation::unless(
+    ContractViolation::require(
         *new == expected && new.paid.quantity > old.paid.quantity,
-        "a settlement of an IOU must increase what is paid and change nothing else",
+        "a settlement of an IOU must increase its paid amount and change nothing else",
     )?;
     Ok(new.paid.quantity - old.paid.quantity)
 }
 
-fn signed_by(command: &Command, parties: &[&Party]) -> Result<(), ContractViolation> {
+fn require_signers(command: &Command, parties: &[&Party]) -> Result<(), ContractViolation> {
     let missing = parties
         .iter()
         .find(|party| !command.signers.contains(&party.owning_key));
@@ -306,11 +311,12 @@ fn signed_by(command: &Command, parties: &[&Party]) -> Result<(), ContractViolat
     }
 }
 
-/// What must arrive, in minor units: by lender, currency and issuer.
+/// The cash that a transaction must pay for its settlements, in minor units, keyed by lender,
+/// currency and issuer.
 #[derive(Default)]
-struct Settled(BTreeMap<(PublicKey, Currency, PublicKey), i64>);
+struct SettlementTotals(BTreeMap<(PublicKey, Currency, PublicKey), i64>);
 
-impl Settled {
+impl SettlementTotals {
     fn add(&mut self, iou: &Iou, paid: i64) -> Result<(), ContractViolation> {
         let (currency, issuer) = (iou.amount.currency, iou.issuer.owning_key.clone());
         let due = self
@@ -323,28 +329,31 @@ impl Settled {
         Ok(())
     }
 
-    /// The same cash cannot pay two debts, because what is due is compared in one sum; nor can a
-    /// lender's own cash pay it, because what the lender gives is taken off.
+    /// Verifies that each lender's net gain of cash covers the total settled. Comparing totals
+    /// prevents the same cash from settling two IOUs, and subtracting the lender's inputs prevents
+    /// settlement with the lender's own cash.
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
         if self.0.is_empty() {
             return Ok(());
         }
-        let (given, received) = (tx.inputs_of::<Cash>()?, tx.outputs_of::<Cash>()?);
+        let (inputs, outputs) = (tx.inputs_of::<Cash>()?, tx.outputs_of::<Cash>()?);
         for ((lender, currency, issuer), due) in &self.0 {
-            // At most 4,096 states of 63 bits each: they fit.
+            // At most 4,096 values of 63 bits each cannot overflow an i128.
             let sum = |states: &[Cash]| -> i128 {
-                let of_lender = states.iter().filter(|cash| {
+                let lender_cash = states.iter().filter(|cash| {
                     cash.owner.owning_key == *lender
                         && cash.amount.currency == *currency
                         && cash.issuer.owning_key == *issuer
                 });
-                of_lender.map(|cash| i128::from(cash.amount.quantity)).sum()
+                lender_cash
+                    .map(|cash| i128::from(cash.amount.quantity))
+                    .sum()
             };
-            let gained = sum(&received) - sum(&given);
+            let gained = sum(&outputs) - sum(&inputs);
             if gained < i128::from(*due) {
                 return Err(ContractViolation::new(format!(
-                    "{due} minor units of {currency} are settled, and the lender gains {gained} in \
-                     cash of the agreed issuer"
+                    "{due} minor units of {currency} are settled, but the lender gains \
+                     {gained} in cash of the agreed issuer"
                 )));
             }
         }
@@ -352,7 +361,7 @@ impl Settled {
     }
 }
 
-/// The table `iou_states`: one row for each obligation of the vault.
+/// Returns the schema of the `iou_states` table, which has one row for each IOU state in the vault.
 pub fn schema() -> MappedSchema {
     let text = |name| Column::required(name, ColumnKind::Text);
     let number = |name| Column::required(name, ColumnKind::BigInt);
@@ -378,11 +387,11 @@ pub fn schema() -> MappedSchema {
             },
         ],
         state_types: vec![Iou::TYPE],
-        map: columns,
+        map: to_row,
     }
 }
 
-fn columns(state: &TransactionState) -> Option<Vec<ColumnValue>> {
+fn to_row(state: &TransactionState) -> Option<Vec<ColumnValue>> {
     let iou: Iou = state.read().ok()?;
     Some(vec![
         iou.id.to_string().into(),

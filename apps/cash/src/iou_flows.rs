@@ -1,8 +1,8 @@
-//! Flows about obligations: begin one, pay it, and swap one for cash.
+//! The flows that issue an IOU, settle it and swap it for cash.
 //!
-//! Here two parties sign one transaction. The initiator proposes terms, which are the arguments
-//! that its operator has given; the responder decides about the terms first, and then checks that
-//! the transaction is what was proposed before it signs.
+//! In these flows, two parties sign the same transaction. The initiator proposes terms, which come
+//! from the flow's arguments. The responder first decides on the terms, and then checks that the
+//! transaction matches them before it signs.
 
 use quorate_flow::standard::{
     collect_signatures, finalise, receive_finality, receive_finality_if, receive_transaction,
@@ -22,53 +22,55 @@ use serde::{Deserialize, Serialize};
 
 use crate::amount::{Amount, Currency, Decimal};
 use crate::cash::{self, Cash};
-use crate::coins::{self, Coins, Wanted, failed};
-use crate::flows::{check_name, only_contracts, received};
+use crate::coins::{self, CoinFilter, Coins, failed};
+use crate::flows::{check_identity, check_output_contracts, check_received_cash};
 use crate::iou::{self, Iou, IouData};
 
-/// `cash.IssueIOU`: we begin to owe the lender an amount. The lender signs too.
+/// The flow `cash.IssueIOU`, which creates an IOU with this node as the borrower. The lender also
+/// signs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IssueIou {
-    /// How much we owe, in major units.
+    /// The amount owed, in major units.
     pub amount: Decimal,
-    /// Of which currency.
+    /// The currency of the debt.
     pub currency: Currency,
-    /// The legal name of the party that we owe it to.
+    /// The legal name of the lender.
     pub lender: X500Name,
-    /// The legal name of the party whose cash will pay it; the lender itself if left out.
+    /// The legal name of the issuer whose cash must be used to settle the IOU. Defaults to the
+    /// lender.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<X500Name>,
-    /// The legal name of the notary; the network's first if left out.
+    /// The legal name of the notary. Defaults to the network's first notary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notary: Option<X500Name>,
 }
 
-/// What [`IssueIou`] returns.
+/// The result of the [`IssueIou`] flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IouIssued {
-    /// The transaction.
+pub struct IssueIouResult {
+    /// The ID of the issuance transaction.
     pub tx: TxId,
-    /// The obligation, by the id that it keeps.
+    /// The linear ID of the new IOU.
     pub iou: UniqueId,
-    /// How much is owed.
+    /// The amount owed.
     pub amount: Amount,
 }
 
 impl Flow for IssueIou {
     const NAME: &'static str = "cash.IssueIOU";
-    type Output = IouIssued;
+    type Output = IssueIouResult;
 
-    async fn call(self, ctx: Context) -> Result<IouIssued, FlowError> {
-        let amount = self.amount.of(self.currency).map_err(failed)?;
+    async fn call(self, ctx: Context) -> Result<IssueIouResult, FlowError> {
+        let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let me = ctx.me();
-        let lender = other_party(&ctx, &self.lender).await?;
+        let lender = resolve_counterparty(&ctx, &self.lender).await?;
         let issuer = match &self.issuer {
             Some(name) => ctx.party(name).await?,
             None => lender.clone(),
         };
         let notary = coins::notary(&ctx, self.notary.as_ref()).await?;
-        let code = coins::code_of::<Iou>(&ctx).await?;
+        let code = coins::contract_code::<Iou>(&ctx).await?;
         let mut id = [0; 16];
         id.copy_from_slice(&ctx.entropy().await?[..16]);
         let iou = Iou {
@@ -81,7 +83,7 @@ impl Flow for IssueIou {
         };
         let builder = TransactionBuilder::new(notary.clone())
             .add_output(TransactionState::new(&iou, code, notary))
-            .add_command(iou::issue(&iou));
+            .add_command(iou::issue_command(&iou));
         let wire = coins::build(&ctx, builder).await?;
         let signed = coins::sign(&ctx, wire).await?;
         let sessions = [ctx.session(&lender.name).await?];
@@ -89,28 +91,30 @@ impl Flow for IssueIou {
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
         let tx = finalise(&ctx, &signed, &sessions).await?.id();
         let iou = iou.id;
-        Ok(IouIssued { tx, iou, amount })
+        Ok(IssueIouResult { tx, iou, amount })
     }
 }
 
-/// The lender's side of [`IssueIou`].
-pub struct Lend;
+/// The responder that the lender runs for [`IssueIou`].
+pub struct IssueIouResponder;
 
-impl Responder for Lend {
+impl Responder for IssueIouResponder {
     const INITIATED_BY: &'static str = IssueIou::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         let me = ctx.me();
         let iou: Iou = session.receive().await?;
         if iou.lender != me || iou.borrower != ctx.party(session.counterparty()).await? {
-            return Err(failed("an IOU of its sender to its receiver was expected"));
+            return Err(failed(
+                "the proposed IOU must have the initiator as borrower and this node as lender",
+            ));
         }
-        check_name(&ctx, &iou.issuer).await?;
+        check_identity(&ctx, &iou.issuer).await?;
         let check = |transaction: &SignedTransaction| {
             let wire = transaction.wire();
-            only_contracts(wire, &[Iou::CONTRACT])?;
-            signs_only(wire, &me, iou::ISSUE, iou.id)?;
-            same(&wire.outputs_of::<Iou>().map_err(failed)?, &iou)
+            check_output_contracts(wire, &[Iou::CONTRACT])?;
+            check_only_signed_command(wire, &me, iou::ISSUE, iou.id)?;
+            check_only_output(&wire.outputs_of::<Iou>().map_err(failed)?, &iou)
         };
         let signed = sign_transaction(&ctx, &session, check).await?;
         let id = Some(signed.id());
@@ -119,52 +123,52 @@ impl Responder for Lend {
     }
 }
 
-/// `cash.SettleIOU`: we pay what we owe, or a part of it.
+/// The flow `cash.SettleIOU`, in which the borrower repays an IOU in part or in full.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SettleIou {
-    /// Which obligation.
+    /// The linear ID of the IOU to settle.
     pub iou: UniqueId,
-    /// How much to pay, in major units; all that is outstanding if left out.
+    /// The amount to pay, in major units. Defaults to the whole outstanding amount.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub amount: Option<Decimal>,
 }
 
-/// What [`SettleIou`] returns.
+/// The result of the [`SettleIou`] flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IouSettled {
-    /// The transaction.
+pub struct SettleIouResult {
+    /// The ID of the settlement transaction.
     pub tx: TxId,
-    /// The obligation.
+    /// The linear ID of the IOU.
     pub iou: UniqueId,
-    /// How much was paid now.
+    /// The amount paid in this settlement.
     pub amount: Amount,
-    /// How much is still owed.
+    /// The amount that is still owed.
     pub outstanding: Amount,
 }
 
 impl Flow for SettleIou {
     const NAME: &'static str = "cash.SettleIOU";
-    type Output = IouSettled;
+    type Output = SettleIouResult;
 
-    async fn call(self, ctx: Context) -> Result<IouSettled, FlowError> {
+    async fn call(self, ctx: Context) -> Result<SettleIouResult, FlowError> {
         let (input, iou) = lock_iou(&ctx, self.iou, iou::BORROWER_KEY).await?;
         let before = iou.outstanding().map_err(failed)?;
         let amount = match &self.amount {
-            Some(decimal) => decimal.of(before.currency).map_err(failed)?,
+            Some(decimal) => decimal.to_amount(before.currency).map_err(failed)?,
             None => before,
         };
         let outstanding = before.checked_sub(amount).map_err(failed)?;
         if outstanding.quantity < 0 {
             return Err(failed(format!(
-                "{amount} is more than the {before} outstanding of IOU {}",
+                "{amount} is more than the {before} outstanding on IOU {}",
                 iou.id
             )));
         }
-        let lender = other_party(&ctx, &iou.lender.name).await?;
+        let lender = resolve_counterparty(&ctx, &iou.lender.name).await?;
         let mut builder = TransactionBuilder::new(input.state.notary.clone())
             .add_input(&input)
-            .add_command(iou::settle(&iou));
+            .add_command(iou::settle_command(&iou));
         if outstanding.quantity > 0 {
             let paid = iou.paid.checked_add(amount).map_err(failed)?;
             let rest = Iou {
@@ -173,13 +177,13 @@ impl Flow for SettleIou {
             };
             builder = builder.add_output(successor(&ctx, &input, &rest).await?);
         }
-        let wire = pay_for(&ctx, builder, &iou, amount, &lender, &input).await?;
+        let wire = build_with_payment(&ctx, builder, &iou, amount, &lender, &input).await?;
         let signed = coins::sign(&ctx, wire).await?;
         let sessions = [ctx.session(&lender.name).await?];
         sessions[0].send(&self.iou).await?;
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
         let tx = finalise(&ctx, &signed, &sessions).await?.id();
-        Ok(IouSettled {
+        Ok(SettleIouResult {
             tx,
             iou: iou.id,
             amount,
@@ -188,7 +192,7 @@ impl Flow for SettleIou {
     }
 }
 
-/// The lender's side of [`SettleIou`].
+/// The responder that the lender runs for [`SettleIou`].
 pub struct ReceiveSettlement;
 
 impl Responder for ReceiveSettlement {
@@ -207,103 +211,106 @@ impl Responder for ReceiveSettlement {
     }
 }
 
-/// Whether a transaction settles this obligation and does nothing else to us. That cash of the agreed
-/// issuer arrives for every penny settled is for the contract to say, and it has.
+/// Checks that a transaction settles the IOU `id` and commits this node to nothing else. The
+/// contract has already verified that the lender receives the settled amount in cash from the
+/// agreed issuer.
 async fn check_settlement(
     ctx: &Context,
     wire: &WireTransaction,
     id: UniqueId,
 ) -> Result<(), FlowError> {
-    only_contracts(wire, &[Iou::CONTRACT, Cash::CONTRACT])?;
-    signs_only(wire, &ctx.me(), iou::SETTLE, id)?;
+    check_output_contracts(wire, &[Iou::CONTRACT, Cash::CONTRACT])?;
+    check_only_signed_command(wire, &ctx.me(), iou::SETTLE, id)?;
     let ious = wire.outputs_of::<Iou>().map_err(failed)?;
     if ious.iter().any(|iou| iou.id != id) {
         return Err(failed(format!(
-            "the transaction is not about IOU {id} alone"
+            "the transaction produces an IOU other than {id}"
         )));
     }
-    received(ctx, wire).await?;
+    check_received_cash(ctx, wire).await?;
     Ok(())
 }
 
-/// `cash.Swap`: we buy an obligation from its lender, for cash, in one transaction: either both
-/// change hands or neither does.
+/// The flow `cash.Swap`, which buys an IOU from its lender for cash in one atomic transaction.
 ///
-/// The seller's node agrees by itself to a price of at least what is outstanding, in cash of the
-/// issuer that the obligation names: that is what it would have at the end anyway. The borrower
-/// is told.
+/// The seller's node automatically accepts any price of at least the outstanding amount, paid in
+/// cash from the IOU's issuer, because settlement would yield no more than that. The borrower
+/// receives the final transaction.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Swap {
-    /// Which obligation.
+    /// The linear ID of the IOU to buy.
     pub iou: UniqueId,
     /// The price, in major units.
     pub amount: Decimal,
-    /// Its currency.
+    /// The currency of the price.
     pub currency: Currency,
-    /// The legal name of the lender, who sells.
+    /// The legal name of the current lender, which sells the IOU.
     pub seller: X500Name,
 }
 
-/// What [`Swap`] returns.
+/// The result of the [`Swap`] flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Swapped {
-    /// The transaction.
+pub struct SwapResult {
+    /// The ID of the swap transaction.
     pub tx: TxId,
-    /// The obligation, which is owed to us now.
+    /// The linear ID of the IOU, whose lender is now this node.
     pub iou: UniqueId,
-    /// What we have paid.
+    /// The price paid.
     pub price: Amount,
 }
 
-/// How a session of [`Swap`] begins.
+/// The first message of each session of the [`Swap`] flow.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-enum Opening {
-    /// To the lender: sell us this obligation at this price.
+enum SwapMessage {
+    /// Asks the lender to sell the IOU at the given price.
     Buy { iou: UniqueId, price: Amount },
-    /// To the borrower: you will receive the transaction.
+    /// Notifies the borrower that it is about to receive the transaction that transfers the IOU.
     Inform { iou: UniqueId },
 }
 
 impl Flow for Swap {
     const NAME: &'static str = "cash.Swap";
-    type Output = Swapped;
+    type Output = SwapResult;
 
-    async fn call(self, ctx: Context) -> Result<Swapped, FlowError> {
-        let price = self.amount.of(self.currency).map_err(failed)?;
+    async fn call(self, ctx: Context) -> Result<SwapResult, FlowError> {
+        let price = self.amount.to_amount(self.currency).map_err(failed)?;
         let me = ctx.me();
-        let seller = other_party(&ctx, &self.seller).await?;
+        let seller = resolve_counterparty(&ctx, &self.seller).await?;
         let to_seller = ctx.session(&seller.name).await?;
         ctx.progress("Proposing the swap.");
         let iou = self.iou;
-        to_seller.send(&Opening::Buy { iou, price }).await?;
+        to_seller.send(&SwapMessage::Buy { iou, price }).await?;
         let (input, iou) = receive_iou(&ctx, &to_seller, &seller, iou).await?;
         if iou.amount.currency != price.currency {
             return Err(failed(format!(
-                "IOU {} is not in {}",
+                "IOU {} is not denominated in {}",
                 iou.id, price.currency
             )));
         }
-        // Before anything else needs them: the seller hears of strangers from this only.
+        // Check these parties first, because only this check reports an unknown party to the
+        // seller.
         for party in [&iou.borrower, &iou.issuer] {
-            check_name(&ctx, party).await?;
+            check_identity(&ctx, party).await?;
         }
-        let borrower = other_party(&ctx, &iou.borrower.name).await?;
-        let bought = iou.owed_to(&me);
+        let borrower = resolve_counterparty(&ctx, &iou.borrower.name).await?;
+        let bought = iou.with_lender(&me);
         let builder = TransactionBuilder::new(input.state.notary.clone())
             .add_input(&input)
             .add_output(successor(&ctx, &input, &bought).await?)
-            .add_command(iou::transfer(&iou));
-        let wire = pay_for(&ctx, builder, &iou, price, &seller, &input).await?;
+            .add_command(iou::transfer_command(&iou));
+        let wire = build_with_payment(&ctx, builder, &iou, price, &seller, &input).await?;
         let signed = coins::sign(&ctx, wire).await?;
         let mut sessions = vec![to_seller];
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
         let to_borrower = ctx.session(&borrower.name).await?;
-        to_borrower.send(&Opening::Inform { iou: iou.id }).await?;
+        to_borrower
+            .send(&SwapMessage::Inform { iou: iou.id })
+            .await?;
         sessions.push(to_borrower);
         let tx = finalise(&ctx, &signed, &sessions).await?.id();
-        Ok(Swapped {
+        Ok(SwapResult {
             tx,
             iou: iou.id,
             price,
@@ -311,7 +318,8 @@ impl Flow for Swap {
     }
 }
 
-/// Learns from the seller which state the obligation is, with the history that proves it.
+/// Receives the current state of the IOU from the seller, along with the transaction and backchain
+/// that prove it.
 async fn receive_iou(
     ctx: &Context,
     session: &Session,
@@ -323,30 +331,35 @@ async fn receive_iou(
     let transaction = received.transaction;
     let state = match transaction.wire().output(reference.index) {
         Some(state) if state.reference == reference => state,
-        _ => return Err(session.malformed("the IOU", "the transaction does not produce it")),
+        _ => {
+            return Err(session.malformed(
+                "the IOU",
+                "the transaction does not produce the referenced state",
+            ));
+        }
     };
     let iou: Iou = state
         .read()
         .map_err(|error| session.malformed("the IOU", error))?;
     if iou.id != id || iou.lender != *seller {
-        return Err(session.malformed("the IOU", "it is another, or owed to another"));
+        return Err(session.malformed("the IOU", "the state has a different id or lender"));
     }
-    // What we are going to build stands on it.
+    // The swap transaction consumes an output of this transaction.
     ctx.record(vec![transaction], StatesToRecord::None, Finality::Final)
         .await?;
     Ok((state, iou))
 }
 
-/// The seller's and the borrower's side of [`Swap`].
-pub struct AnswerSwap;
+/// The responder that both the seller and the borrower run for [`Swap`].
+pub struct SwapResponder;
 
-impl Responder for AnswerSwap {
+impl Responder for SwapResponder {
     const INITIATED_BY: &'static str = Swap::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         match session.receive().await? {
-            Opening::Buy { iou, price } => sell(&ctx, &session, iou, price).await,
-            Opening::Inform { iou } => learn(&ctx, &session, iou).await,
+            SwapMessage::Buy { iou, price } => sell(&ctx, &session, iou, price).await,
+            SwapMessage::Inform { iou } => receive_transfer(&ctx, &session, iou).await,
         }
     }
 }
@@ -359,23 +372,24 @@ async fn sell(
 ) -> Result<(), FlowError> {
     let buyer = ctx.party(session.counterparty()).await?;
     let (input, iou) = lock_iou(ctx, id, iou::LENDER_KEY).await?;
-    let least = iou.outstanding().map_err(failed)?;
-    if price.currency != least.currency || price.quantity < least.quantity {
+    let min_price = iou.outstanding().map_err(failed)?;
+    if price.currency != min_price.currency || price.quantity < min_price.quantity {
         return Err(failed(format!(
-            "IOU {id} is sold for {least} or more in cash issued by {}, not for {price}",
+            "the price of IOU {id} must be at least {min_price} in cash issued by {}, but \
+             the offer is {price}",
             iou.issuer
         )));
     }
     session.send(&input.reference).await?;
-    let history = ctx.transactions(vec![input.reference.tx]).await?;
-    let [transaction] = history.as_slice() else {
+    let transactions = ctx.transactions(vec![input.reference.tx]).await?;
+    let [transaction] = transactions.as_slice() else {
         return Err(FlowError::unknown(format_args!(
             "transaction {}",
             input.reference.tx
         )));
     };
     send_transaction(ctx, session, transaction).await?;
-    let (input, sold) = (input.reference, iou.owed_to(&buyer));
+    let (input, sold) = (input.reference, iou.with_lender(&buyer));
     let check = |transaction: SignedTransaction| {
         let ctx = ctx.clone();
         async move { check_sale(&ctx, transaction.wire(), input, &sold, price).await }
@@ -386,7 +400,8 @@ async fn sell(
     Ok(())
 }
 
-/// Whether a transaction makes `sold` of the obligation `input`, and pays us this price for it.
+/// Checks that a transaction consumes the IOU state `input`, produces `sold`, and pays this node
+/// exactly `price`.
 async fn check_sale(
     ctx: &Context,
     wire: &WireTransaction,
@@ -394,17 +409,17 @@ async fn check_sale(
     sold: &Iou,
     price: Amount,
 ) -> Result<(), FlowError> {
-    only_contracts(wire, &[Iou::CONTRACT, Cash::CONTRACT])?;
-    // Our cash moves only with our signature on a cash.Move, so it stays where it is.
-    signs_only(wire, &ctx.me(), iou::TRANSFER, sold.id)?;
+    check_output_contracts(wire, &[Iou::CONTRACT, Cash::CONTRACT])?;
+    // The seller signs no cash.Move, so the transaction cannot spend the seller's cash.
+    check_only_signed_command(wire, &ctx.me(), iou::TRANSFER, sold.id)?;
     if !wire.inputs().contains(&input) {
         return Err(failed(
-            "the transaction does not consume the IOU that is sold",
+            "the transaction does not consume the IOU that is being sold",
         ));
     }
-    same(&wire.outputs_of::<Iou>().map_err(failed)?, sold)?;
+    check_only_output(&wire.outputs_of::<Iou>().map_err(failed)?, sold)?;
     let mut paid = Amount::new(0, price.currency);
-    for cash in received(ctx, wire).await? {
+    for cash in check_received_cash(ctx, wire).await? {
         if cash.issuer == sold.issuer {
             paid = paid.checked_add(cash.amount).map_err(failed)?;
         }
@@ -413,13 +428,14 @@ async fn check_sale(
         return Ok(());
     }
     Err(failed(format!(
-        "the transaction pays {paid} in cash issued by {}, the price is {price}",
+        "the transaction pays {paid} in cash issued by {}, but the price is {price}",
         sold.issuer
     )))
 }
 
-/// We owe the same to another from now on.
-async fn learn(ctx: &Context, session: &Session, id: UniqueId) -> Result<(), FlowError> {
+/// Receives and records, on the borrower's node, the transaction that transfers the IOU to a new
+/// lender.
+async fn receive_transfer(ctx: &Context, session: &Session, id: UniqueId) -> Result<(), FlowError> {
     let check = |transaction: SignedTransaction| {
         let ctx = ctx.clone();
         async move { check_transfer(&ctx, transaction.wire(), id).await }
@@ -428,62 +444,64 @@ async fn learn(ctx: &Context, session: &Session, id: UniqueId) -> Result<(), Flo
     Ok(())
 }
 
-/// Whether a transaction is about this obligation of ours and no other.
+/// Checks that the only IOU that a transaction produces has the linear ID `id` and has this node as
+/// borrower.
 async fn check_transfer(
     ctx: &Context,
     wire: &WireTransaction,
     id: UniqueId,
 ) -> Result<(), FlowError> {
-    only_contracts(wire, &[Iou::CONTRACT, Cash::CONTRACT])?;
-    received(ctx, wire).await?;
+    check_output_contracts(wire, &[Iou::CONTRACT, Cash::CONTRACT])?;
+    check_received_cash(ctx, wire).await?;
     let me = ctx.me();
     let ious = wire.outputs_of::<Iou>().map_err(failed)?;
     match ious.as_slice() {
         [iou] if iou.id == id && iou.borrower == me => Ok(()),
         _ => Err(failed(format!(
-            "the transaction is not about IOU {id} of ours"
+            "the transaction must produce only IOU {id}, with this node as borrower"
         ))),
     }
 }
 
-/// Takes the unconsumed state of an obligation in which `role` is our key.
+/// Soft-locks the unconsumed state of the IOU `id` that has this node's key in `role_column`, which
+/// is the lender or borrower column.
 async fn lock_iou(
     ctx: &Context,
     id: UniqueId,
-    role: &str,
+    role_column: &str,
 ) -> Result<(StateAndRef, Iou), FlowError> {
     let equals = |column, value| Criteria::column(iou::SCHEMA, column, Cmp::Equal, value);
     let criteria = Criteria::unconsumed()
         .and(equals(iou::ID, id.to_string()))
-        .and(equals(role, ctx.me().owning_key.to_string()));
+        .and(equals(role_column, ctx.me().owning_key.to_string()));
     let states = match ctx.lock_states(criteria, LockTarget::Count(1), 1).await {
         Err(FlowError::Insufficient { .. }) => Vec::new(),
         other => other?,
     };
     let state = states.into_iter().next().ok_or_else(|| {
         failed(format!(
-            "IOU {id} is not in this node's vault with the role that this takes, is paid, or is \
-             being used by another flow"
+            "IOU {id} is not available: it is not in this node's vault with the required \
+             role, is already settled, or is being used by another flow"
         ))
     })?;
     let iou = state.read().map_err(failed)?;
     Ok((state, iou))
 }
 
-/// The next state of an obligation, under the notary of the one before.
+/// Creates the output state for `iou`, with the same notary as the `input` that it replaces.
 async fn successor(
     ctx: &Context,
-    before: &StateAndRef,
+    input: &StateAndRef,
     iou: &Iou,
 ) -> Result<TransactionState, FlowError> {
-    let code = coins::code_of::<Iou>(ctx).await?;
-    let notary = before.state.notary.clone();
+    let code = coins::contract_code::<Iou>(ctx).await?;
+    let notary = input.state.notary.clone();
     Ok(TransactionState::new(iou, code, notary))
 }
 
-/// Adds the cash of the agreed issuer that pays `amount` to `lender`, and finishes the
+/// Adds a payment of `amount` to `lender` in cash from the IOU's issuer, and builds the
 /// transaction.
-async fn pay_for(
+async fn build_with_payment(
     ctx: &Context,
     builder: TransactionBuilder,
     iou: &Iou,
@@ -492,58 +510,59 @@ async fn pay_for(
     input: &StateAndRef,
 ) -> Result<WireTransaction, FlowError> {
     let me = ctx.me();
-    let wanted = Wanted {
+    let filter = CoinFilter {
         issuer: Some(&iou.issuer),
         notary: Some(&input.state.notary.name),
     };
-    let coins = Coins::select(ctx, amount, wanted).await?;
+    let coins = Coins::select(ctx, amount, filter).await?;
     let split = coins.split(amount)?;
-    let code = coins::code_of::<Cash>(ctx).await?;
-    let mut builder = coins.spend(builder);
-    builder = coins::pay(builder, &split.taken, lender, code, &coins.notary);
-    builder = coins::pay(builder, &split.rest, &me, code, &coins.notary);
-    builder = builder.add_command(cash::moved([me.owning_key]));
+    let code = coins::contract_code::<Cash>(ctx).await?;
+    let mut builder = coins.add_inputs(builder);
+    builder = coins::add_outputs(builder, &split.spent, lender, code, &coins.notary);
+    builder = coins::add_outputs(builder, &split.remainder, &me, code, &coins.notary);
+    builder = builder.add_command(cash::move_command([me.owning_key]));
     coins::build(ctx, builder).await
 }
 
-/// The party with this name, who must not be us.
-async fn other_party(ctx: &Context, name: &X500Name) -> Result<Party, FlowError> {
+/// Looks up a party by legal name. Returns an error if the party is this node.
+async fn resolve_counterparty(ctx: &Context, name: &X500Name) -> Result<Party, FlowError> {
     let party = ctx.party(name).await?;
     if party == ctx.me() {
         return Err(failed(format!(
-            "{name} is this node; another party is needed"
+            "{name} is this node; the counterparty must be another party"
         )));
     }
     Ok(party)
 }
 
-/// Whether a transaction asks for our signature for this one command, about this obligation.
-fn signs_only(
+/// Checks that the only command that requires the signature of `me` is a command of the given
+/// `kind` for the IOU `id`.
+fn check_only_signed_command(
     wire: &WireTransaction,
     me: &Party,
     kind: &str,
     id: UniqueId,
 ) -> Result<(), FlowError> {
-    let asked = wire.commands().iter();
-    let asked: Vec<_> = asked
+    let to_sign = wire.commands().iter();
+    let to_sign: Vec<_> = to_sign
         .filter(|command| command.signers.contains(&me.owning_key))
         .collect();
-    let agreed = match asked.as_slice() {
+    let is_expected = match to_sign.as_slice() {
         [command] if command.kind == kind => {
             command.read::<IouData>().map_err(failed)? == IouData::V1 { id }
         }
         _ => false,
     };
-    if agreed {
+    if is_expected {
         return Ok(());
     }
     Err(failed(format!(
-        "the transaction asks us to sign more or something else than the {kind} of IOU {id}"
+        "the only command that this node is asked to sign must be the {kind} of IOU {id}"
     )))
 }
 
-/// Whether a transaction produces this obligation and no other.
-fn same(produced: &[Iou], expected: &Iou) -> Result<(), FlowError> {
+/// Checks that `expected` is the only IOU that a transaction produces.
+fn check_only_output(produced: &[Iou], expected: &Iou) -> Result<(), FlowError> {
     match produced {
         [iou] if iou == expected => Ok(()),
         _ => Err(failed(format!(

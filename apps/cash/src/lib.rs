@@ -1,13 +1,13 @@
-//! Cash and obligations on the ledger: the example application.
+//! The example application: cash and IOUs on the ledger.
 //!
-//! It shows every part that an application has: states with canonical, versioned bytes
-//! ([`Cash`], [`Iou`]), contracts that judge transactions ([`CashContract`], [`IouContract`]),
-//! flows that build, sign and finalise them with other parties ([`Payment`], [`Swap`], …), tables
-//! in which the vault is searched, and [`CashApp`], which a node installs. `docs/guide` walks
-//! through it and through writing another.
+//! It demonstrates every part of an application: states with versioned canonical encodings
+//! ([`Cash`], [`Iou`]), contracts that verify transactions ([`CashContract`], [`IouContract`]),
+//! flows that build, sign and finalise transactions with other parties ([`Payment`], [`Swap`], …),
+//! tables for vault queries, and [`CashApp`], which a node installs. The user guide walks through
+//! this application and explains how to write another.
 //!
-//! It leaves to the node everything that is not a rule about money: keys, the vault, the network,
-//! the notary. Start reading with the table in [`cash`], then [`flows`].
+//! The crate contains only business rules. The node provides keys, the vault, networking and
+//! notarisation. Start reading at the command table in [`cash`], and continue with [`flows`].
 
 mod amount;
 pub mod cash;
@@ -25,11 +25,13 @@ use serde_json::Value;
 
 pub use amount::{Amount, AmountError, Currency, Decimal};
 pub use cash::{BalanceError, Cash, CashContract, IssuanceReference, Token, balances};
-pub use flows::{Exit, Exited, Issue, IssueAndPay, Issued, IssuedAndPaid, Paid, Payment};
+pub use flows::{
+    Exit, ExitResult, Issue, IssueAndPay, IssueAndPayResult, IssueResult, Payment, PaymentResult,
+};
 pub use iou::{Iou, IouContract};
-pub use iou_flows::{IouIssued, IouSettled, IssueIou, SettleIou, Swap, Swapped};
+pub use iou_flows::{IssueIou, IssueIouResult, SettleIou, SettleIouResult, Swap, SwapResult};
 
-/// The application, as a node installs it.
+/// The cash and IOU application, for installation on a node.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CashApp;
 
@@ -60,9 +62,9 @@ impl App for CashApp {
             .flow::<SettleIou>()
             .flow::<Swap>()
             .responder::<flows::ReceivePayment>()
-            .responder::<iou_flows::Lend>()
+            .responder::<iou_flows::IssueIouResponder>()
             .responder::<iou_flows::ReceiveSettlement>()
-            .responder::<iou_flows::AnswerSwap>();
+            .responder::<iou_flows::SwapResponder>();
     }
     fn read_state(&self, state: &TransactionState) -> Option<Value> {
         if state.is::<Cash>() {

@@ -1,7 +1,7 @@
-//! The contracts judge transactions: one line for each rule, and the law of conservation for any
-//! transaction at all.
+//! Tests of the cash and IOU contracts: a case for each rule, and property tests for the
+//! conservation of cash.
 
-#![allow(clippy::unwrap_used, clippy::panic)] // helpers of tests
+#![allow(clippy::unwrap_used, clippy::panic)] // for test helpers
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -11,12 +11,12 @@ use quorate_cash::{Amount, Cash, CashApp, Currency, Iou, IssuanceReference, Toke
 use quorate_flow::App;
 use quorate_identity::{KeyPair, Party, PublicKey, SecureHash};
 use quorate_ledger::{
-    Command, ContractState, Contracts, LedgerTransaction, StateRef, TransactionBuilder,
+    Command, ContractRegistry, ContractState, LedgerTransaction, StateRef, TransactionBuilder,
     TransactionState, TxId, UniqueId,
 };
 
 fn party(name: &str) -> Party {
-    let seed = SecureHash::of(name.as_bytes());
+    let seed = SecureHash::sha256(name.as_bytes());
     let key = KeyPair::ed25519_from_seed(seed.as_bytes());
     let name = format!("O={name}, L=London, C=GB");
     Party::new(name.parse().unwrap(), key.public().clone())
@@ -38,8 +38,8 @@ fn gbp() -> Token {
     token("Bank", 1, "GBP")
 }
 
-fn contracts() -> Contracts {
-    let mut contracts = Contracts::new();
+fn contracts() -> ContractRegistry {
+    let mut contracts = ContractRegistry::new();
     for contract in CashApp.contracts() {
         contracts.register(contract).unwrap();
     }
@@ -56,7 +56,7 @@ fn on_ledger<S: ContractState>(state: &S) -> TransactionState {
     TransactionState::new(state, code(S::CONTRACT), party("Notary"))
 }
 
-/// A transaction that is being described.
+/// A builder for test transactions.
 #[derive(Clone, Default)]
 struct Tx {
     inputs: Vec<TransactionState>,
@@ -65,27 +65,27 @@ struct Tx {
 }
 
 impl Tx {
-    fn takes<S: ContractState>(mut self, state: &S) -> Self {
+    fn input<S: ContractState>(mut self, state: &S) -> Self {
         self.inputs.push(on_ledger(state));
         self
     }
 
-    fn gives<S: ContractState>(mut self, state: &S) -> Self {
+    fn output<S: ContractState>(mut self, state: &S) -> Self {
         self.outputs.push(on_ledger(state));
         self
     }
 
-    fn says(mut self, command: Command) -> Self {
+    fn command(mut self, command: Command) -> Self {
         self.commands.push(command);
         self
     }
 
-    /// `Ok`, or the reason of the refusal.
-    fn judge(&self) -> Result<(), String> {
+    /// Runs the contracts, and returns the reason if they reject the transaction.
+    fn verify(&self) -> Result<(), String> {
         let mut builder = TransactionBuilder::new(party("Notary"));
         let mut known = BTreeMap::new();
         for (index, state) in (0..).zip(&self.inputs) {
-            let reference = StateRef::new(TxId::new(SecureHash::of(b"earlier")), index);
+            let reference = StateRef::new(TxId::new(SecureHash::sha256(b"earlier")), index);
             known.insert(reference, state.clone());
             builder = builder.add_input(reference);
         }
@@ -106,10 +106,11 @@ impl Tx {
     }
 }
 
-/// Judges every transaction and compares with the expected words; `""` expects acceptance.
+/// Verifies each transaction and checks that its error contains the expected text. `""` expects
+/// success.
 fn check(cases: Vec<(&str, Tx, &str)>) {
     for (name, tx, expected) in cases {
-        match (tx.judge(), expected) {
+        match (tx.verify(), expected) {
             (Ok(()), "") => {}
             (Ok(()), _) => panic!("{name}: accepted"),
             (Err(reason), "") => panic!("{name}: {reason}"),
@@ -129,11 +130,11 @@ fn bob(quantity: i64) -> Cash {
 }
 
 fn move_by(names: &[&str]) -> Command {
-    cash::moved(names.iter().map(|name| key(name)))
+    cash::move_command(names.iter().map(|name| key(name)))
 }
 
 #[test]
-fn issue() {
+fn cash_issue_rules() {
     let tx = Tx::default;
     let other_reference = token("Bank", 2, "GBP");
     let mallory_as_bank = Token {
@@ -142,96 +143,97 @@ fn issue() {
     };
     let signed_by_alice = Command {
         signers: vec![key("Alice")],
-        ..cash::issue(&gbp())
+        ..cash::issue_command(&gbp())
     };
     check(vec![
         (
             "to self",
-            tx().gives(&alice(5)).says(cash::issue(&gbp())),
+            tx().output(&alice(5)).command(cash::issue_command(&gbp())),
             "",
         ),
         (
             "several states of it",
-            tx().gives(&alice(5))
-                .gives(&bob(7))
-                .says(cash::issue(&gbp())),
+            tx().output(&alice(5))
+                .output(&bob(7))
+                .command(cash::issue_command(&gbp())),
             "",
         ),
         (
             "two tokens, two commands",
-            tx().gives(&alice(5))
-                .gives(&other_reference.held_by(&party("Bob"), 1))
-                .says(cash::issue(&gbp()))
-                .says(cash::issue(&other_reference)),
+            tx().output(&alice(5))
+                .output(&other_reference.held_by(&party("Bob"), 1))
+                .command(cash::issue_command(&gbp()))
+                .command(cash::issue_command(&other_reference)),
             "",
         ),
         (
             "not signed by the issuer",
-            tx().gives(&alice(5)).says(signed_by_alice),
+            tx().output(&alice(5)).command(signed_by_alice),
             "the issuer must sign",
         ),
         (
             "with inputs of the token",
-            tx().takes(&alice(5))
-                .gives(&alice(9))
-                .says(cash::issue(&gbp())),
+            tx().input(&alice(5))
+                .output(&alice(9))
+                .command(cash::issue_command(&gbp())),
             "must not consume any",
         ),
         (
-            "of nothing",
-            tx().gives(&alice(0)).says(cash::issue(&gbp())),
-            "more than nothing",
+            "of zero",
+            tx().output(&alice(0)).command(cash::issue_command(&gbp())),
+            "must have a positive amount",
         ),
         (
-            "of less than nothing",
-            tx().gives(&alice(-5)).says(cash::issue(&gbp())),
-            "more than nothing",
+            "of a negative amount",
+            tx().output(&alice(-5)).command(cash::issue_command(&gbp())),
+            "must have a positive amount",
         ),
         (
             "a negative state among positive ones",
-            tx().gives(&alice(10))
-                .gives(&bob(-5))
-                .says(cash::issue(&gbp())),
-            "more than nothing",
+            tx().output(&alice(10))
+                .output(&bob(-5))
+                .command(cash::issue_command(&gbp())),
+            "must have a positive amount",
         ),
         (
             "beyond 64 bits",
-            tx().gives(&alice(i64::MAX))
-                .gives(&bob(1))
-                .says(cash::issue(&gbp())),
-            "larger than the ledger can count",
+            tx().output(&alice(i64::MAX))
+                .output(&bob(1))
+                .command(cash::issue_command(&gbp())),
+            "larger than the ledger can represent",
         ),
         (
             "without any command of cash",
-            tx().gives(&alice(5))
-                .says(Command::new("other.Issue", [key("Bank")])),
+            tx().output(&alice(5))
+                .command(Command::new("other.Issue", [key("Bank")])),
             "no command covers",
         ),
         (
-            "of another reference than it says",
-            tx().gives(&alice(5)).says(cash::issue(&other_reference)),
+            "of a different reference than the command names",
+            tx().output(&alice(5))
+                .command(cash::issue_command(&other_reference)),
             "no command covers",
         ),
         (
-            "of one more than there is",
-            tx().gives(&alice(5))
-                .says(cash::issue(&gbp()))
-                .says(cash::issue(&other_reference)),
-            "has none of it",
+            "with a command for an absent token",
+            tx().output(&alice(5))
+                .command(cash::issue_command(&gbp()))
+                .command(cash::issue_command(&other_reference)),
+            "has no such cash",
         ),
         (
-            "said twice",
-            tx().gives(&alice(5))
-                .says(cash::issue(&gbp()))
-                .says(cash::issue(&gbp())),
+            "with a duplicate command",
+            tx().output(&alice(5))
+                .command(cash::issue_command(&gbp()))
+                .command(cash::issue_command(&gbp())),
             "a second cash.Issue",
         ),
         (
             "under a bank's name with another key: a token of its own, signed by that key",
-            tx().gives(&mallory_as_bank.held_by(&party("Alice"), 5))
-                .says(Command {
+            tx().output(&mallory_as_bank.held_by(&party("Alice"), 5))
+                .command(Command {
                     signers: vec![key("Bank")],
-                    ..cash::issue(&mallory_as_bank)
+                    ..cash::issue_command(&mallory_as_bank)
                 }),
             "the issuer must sign",
         ),
@@ -239,166 +241,166 @@ fn issue() {
 }
 
 #[test]
-fn move_() {
+fn cash_move_rules() {
     let tx = Tx::default;
     let usd = token("Bank", 1, "USD");
     let other_bank = token("OtherBank", 1, "GBP");
     check(vec![
         (
             "to another, with change",
-            tx().takes(&alice(10))
-                .gives(&bob(7))
-                .gives(&alice(3))
-                .says(move_by(&["Alice"])),
+            tx().input(&alice(10))
+                .output(&bob(7))
+                .output(&alice(3))
+                .command(move_by(&["Alice"])),
             "",
         ),
         (
             "of several owners and issuers",
-            tx().takes(&alice(10))
-                .takes(&other_bank.held_by(&party("Bob"), 4))
-                .gives(&bob(10))
-                .gives(&other_bank.held_by(&party("Alice"), 4))
-                .says(move_by(&["Alice", "Bob"])),
+            tx().input(&alice(10))
+                .input(&other_bank.held_by(&party("Bob"), 4))
+                .output(&bob(10))
+                .output(&other_bank.held_by(&party("Alice"), 4))
+                .command(move_by(&["Alice", "Bob"])),
             "",
         ),
         (
             "next to an issue of another token",
-            tx().takes(&alice(10))
-                .gives(&bob(10))
-                .gives(&usd.held_by(&party("Bob"), 1))
-                .says(move_by(&["Alice"]))
-                .says(cash::issue(&usd)),
+            tx().input(&alice(10))
+                .output(&bob(10))
+                .output(&usd.held_by(&party("Bob"), 1))
+                .command(move_by(&["Alice"]))
+                .command(cash::issue_command(&usd)),
             "",
         ),
         (
             "that creates",
-            tx().takes(&alice(10))
-                .gives(&bob(11))
-                .says(move_by(&["Alice", "Bank"])),
+            tx().input(&alice(10))
+                .output(&bob(11))
+                .command(move_by(&["Alice", "Bank"])),
             "neither create nor destroy",
         ),
         (
             "that destroys",
-            tx().takes(&alice(10))
-                .gives(&bob(9))
-                .says(move_by(&["Alice", "Bank"])),
+            tx().input(&alice(10))
+                .output(&bob(9))
+                .command(move_by(&["Alice", "Bank"])),
             "neither create nor destroy",
         ),
         (
             "that consumes all and gives nothing",
-            tx().takes(&alice(10)).says(move_by(&["Alice"])),
+            tx().input(&alice(10)).command(move_by(&["Alice"])),
             "neither create nor destroy",
         ),
         (
             "out of nothing",
-            tx().gives(&bob(9)).says(move_by(&["Bob"])),
+            tx().output(&bob(9)).command(move_by(&["Bob"])),
             "neither create nor destroy",
         ),
         (
             "not signed by the owner",
-            tx().takes(&alice(10))
-                .gives(&bob(10))
-                .says(move_by(&["Bob"])),
+            tx().input(&alice(10))
+                .output(&bob(10))
+                .command(move_by(&["Bob"])),
             "every owner",
         ),
         (
             "signed by one of two owners",
-            tx().takes(&alice(10))
-                .takes(&bob(1))
-                .gives(&bob(11))
-                .says(move_by(&["Bob"])),
+            tx().input(&alice(10))
+                .input(&bob(1))
+                .output(&bob(11))
+                .command(move_by(&["Bob"])),
             "every owner",
         ),
         (
             "from one currency into another",
-            tx().takes(&alice(10))
-                .gives(&usd.held_by(&party("Bob"), 10))
-                .says(move_by(&["Alice"])),
+            tx().input(&alice(10))
+                .output(&usd.held_by(&party("Bob"), 10))
+                .command(move_by(&["Alice"])),
             "neither create nor destroy",
         ),
         (
             "from one issuer to another",
-            tx().takes(&alice(10))
-                .gives(&other_bank.held_by(&party("Bob"), 10))
-                .says(move_by(&["Alice"])),
+            tx().input(&alice(10))
+                .output(&other_bank.held_by(&party("Bob"), 10))
+                .command(move_by(&["Alice"])),
             "neither create nor destroy",
         ),
         (
             "from one reference to another",
-            tx().takes(&alice(10))
-                .gives(&token("Bank", 2, "GBP").held_by(&party("Bob"), 10))
-                .says(move_by(&["Alice"])),
+            tx().input(&alice(10))
+                .output(&token("Bank", 2, "GBP").held_by(&party("Bob"), 10))
+                .command(move_by(&["Alice"])),
             "neither create nor destroy",
         ),
         (
             "with a negative output that hides a gain",
-            tx().takes(&alice(10))
-                .gives(&bob(15))
-                .gives(&alice(-5))
-                .says(move_by(&["Alice"])),
-            "more than nothing",
+            tx().input(&alice(10))
+                .output(&bob(15))
+                .output(&alice(-5))
+                .command(move_by(&["Alice"])),
+            "must have a positive amount",
         ),
         (
             "with an empty output",
-            tx().takes(&alice(10))
-                .gives(&bob(10))
-                .gives(&alice(0))
-                .says(move_by(&["Alice"])),
-            "more than nothing",
+            tx().input(&alice(10))
+                .output(&bob(10))
+                .output(&alice(0))
+                .command(move_by(&["Alice"])),
+            "must have a positive amount",
         ),
         (
             "with inputs beyond 64 bits",
-            tx().takes(&alice(i64::MAX))
-                .takes(&alice(i64::MAX))
-                .takes(&alice(2))
-                .gives(&bob(i64::MAX))
-                .says(move_by(&["Alice"])),
-            "larger than the ledger can count",
+            tx().input(&alice(i64::MAX))
+                .input(&alice(i64::MAX))
+                .input(&alice(2))
+                .output(&bob(i64::MAX))
+                .command(move_by(&["Alice"])),
+            "larger than the ledger can represent",
         ),
         (
             "without a command",
-            tx().takes(&alice(10))
-                .gives(&bob(10))
-                .says(Command::new("x.Y", [key("Alice")])),
+            tx().input(&alice(10))
+                .output(&bob(10))
+                .command(Command::new("x.Y", [key("Alice")])),
             "no command covers",
         ),
         (
-            "said twice, each signed by one owner",
-            tx().takes(&alice(10))
-                .takes(&bob(1))
-                .gives(&bob(11))
-                .says(move_by(&["Alice"]))
-                .says(move_by(&["Bob"])),
+            "with two commands, each signed by one owner",
+            tx().input(&alice(10))
+                .input(&bob(1))
+                .output(&bob(11))
+                .command(move_by(&["Alice"]))
+                .command(move_by(&["Bob"])),
             "a second cash.Move",
         ),
         (
             "of nothing, next to an issue",
-            tx().gives(&alice(5))
-                .says(cash::issue(&gbp()))
-                .says(move_by(&["Alice"])),
-            "must move something",
+            tx().output(&alice(5))
+                .command(cash::issue_command(&gbp()))
+                .command(move_by(&["Alice"])),
+            "must cover at least one cash state",
         ),
         (
             "with data",
-            tx().takes(&alice(1))
-                .gives(&bob(1))
-                .says(move_by(&["Alice"]).with_data(&1_u8)),
-            "has no data",
+            tx().input(&alice(1))
+                .output(&bob(1))
+                .command(move_by(&["Alice"]).with_data(&1_u8)),
+            "must have no data",
         ),
         (
             "by an unknown command",
-            tx().takes(&alice(1))
-                .gives(&bob(1))
-                .says(Command::new("cash.Give", [key("Alice")])),
-            "not a command of cash",
+            tx().input(&alice(1))
+                .output(&bob(1))
+                .command(Command::new("cash.Give", [key("Alice")])),
+            "not a command of the cash contract",
         ),
     ]);
 }
 
 #[test]
-fn exit() {
+fn cash_exit_rules() {
     let tx = Tx::default;
-    let by_alice = |quantity| cash::exit(&gbp(), quantity, [key("Alice")]);
+    let by_alice = |quantity| cash::exit_command(&gbp(), quantity, [key("Alice")]);
     let signed_by = |names: &[&str], command: Command| {
         let signers = names.iter().map(|name| key(name));
         Command {
@@ -407,64 +409,76 @@ fn exit() {
         }
     };
     check(vec![
-        ("of all", tx().takes(&alice(10)).says(by_alice(10)), ""),
+        ("of all", tx().input(&alice(10)).command(by_alice(10)), ""),
         (
             "of a part",
-            tx().takes(&alice(10)).gives(&alice(4)).says(by_alice(6)),
+            tx().input(&alice(10))
+                .output(&alice(4))
+                .command(by_alice(6)),
             "",
         ),
         (
             "of more than leaves",
-            tx().takes(&alice(10)).gives(&alice(4)).says(by_alice(7)),
-            "must be what goes in",
+            tx().input(&alice(10))
+                .output(&alice(4))
+                .command(by_alice(7)),
+            "must be positive and equal the inputs",
         ),
         (
             "of less than leaves",
-            tx().takes(&alice(10)).gives(&alice(4)).says(by_alice(5)),
-            "must be what goes in",
+            tx().input(&alice(10))
+                .output(&alice(4))
+                .command(by_alice(5)),
+            "must be positive and equal the inputs",
         ),
         (
-            "of nothing",
-            tx().takes(&alice(10)).gives(&bob(10)).says(by_alice(0)),
-            "must be what goes in",
+            "of zero",
+            tx().input(&alice(10)).output(&bob(10)).command(by_alice(0)),
+            "must be positive and equal the inputs",
         ),
         (
-            "of less than nothing",
-            tx().takes(&alice(10)).gives(&bob(12)).says(by_alice(-2)),
-            "must be what goes in",
+            "of a negative amount",
+            tx().input(&alice(10))
+                .output(&bob(12))
+                .command(by_alice(-2)),
+            "must be positive and equal the inputs",
         ),
         (
             "not signed by the issuer",
-            tx().takes(&alice(10))
-                .says(signed_by(&["Alice"], by_alice(10))),
+            tx().input(&alice(10))
+                .command(signed_by(&["Alice"], by_alice(10))),
             "the issuer must sign",
         ),
         (
             "not signed by the owner",
-            tx().takes(&alice(10))
-                .says(signed_by(&["Bank"], by_alice(10))),
+            tx().input(&alice(10))
+                .command(signed_by(&["Bank"], by_alice(10))),
             "every owner",
         ),
         (
             "of what is not there",
-            tx().takes(&alice(10))
-                .gives(&bob(10))
-                .says(move_by(&["Alice"]))
-                .says(cash::exit(&token("Bank", 9, "GBP"), 1, [key("Alice")])),
-            "has none of it",
+            tx().input(&alice(10))
+                .output(&bob(10))
+                .command(move_by(&["Alice"]))
+                .command(cash::exit_command(
+                    &token("Bank", 9, "GBP"),
+                    1,
+                    [key("Alice")],
+                )),
+            "has no such cash",
         ),
         (
             "together with an issue of the same",
-            tx().takes(&alice(10))
-                .says(by_alice(10))
-                .says(cash::issue(&gbp())),
+            tx().input(&alice(10))
+                .command(by_alice(10))
+                .command(cash::issue_command(&gbp())),
             "must not be issued and exited",
         ),
     ]);
 }
 
 #[test]
-fn states_that_are_not_what_they_seem() {
+fn malformed_states_are_rejected() {
     let mut other_type = on_ledger(&alice(5));
     other_type.state_type = "cash.Cash.Voucher".to_owned();
     let mut garbage = on_ledger(&alice(5));
@@ -472,18 +486,18 @@ fn states_that_are_not_what_they_seem() {
     let mut hidden = on_ledger(&alice(5));
     hidden.participants = vec![key("Mallory")];
     let mut other_code = on_ledger(&alice(5));
-    other_code.contract.code = SecureHash::of(b"another version");
+    other_code.contract.code = SecureHash::sha256(b"another version");
     for (state, expected) in [
         (other_type, "is not a state of contract cash.Cash"),
-        (garbage, "cannot be read"),
-        (hidden, "other participants"),
-        (other_code, "is unknown here"),
+        (garbage, "cannot decode"),
+        (hidden, "differ from those recorded on the ledger"),
+        (other_code, "is not installed on this node"),
     ] {
         let tx = Tx {
             outputs: vec![state],
-            ..Tx::default().says(cash::issue(&gbp()))
+            ..Tx::default().command(cash::issue_command(&gbp()))
         };
-        let reason = tx.judge().expect_err(expected);
+        let reason = tx.verify().expect_err(expected);
         assert!(reason.contains(expected), "{reason}");
     }
 }
@@ -508,7 +522,7 @@ fn lenders_cash(quantity: i64) -> Cash {
     gbp().held_by(&party("Lender"), quantity)
 }
 
-fn only(name: &str, command: Command) -> Command {
+fn signed_only_by(name: &str, command: Command) -> Command {
     Command {
         signers: vec![key(name)],
         ..command
@@ -516,13 +530,13 @@ fn only(name: &str, command: Command) -> Command {
 }
 
 #[test]
-fn obligations_begin() {
+fn iou_issue_rules() {
     let tx = Tx::default;
     let to_self = Iou {
         borrower: party("Lender"),
         ..debt(0)
     };
-    let nothing = Iou {
+    let zero_amount = Iou {
         amount: Amount::new(0, "GBP".parse().unwrap()),
         ..debt(0)
     };
@@ -533,74 +547,77 @@ fn obligations_begin() {
     check(vec![
         (
             "signed by both",
-            tx().gives(&debt(0)).says(iou::issue(&debt(0))),
+            tx().output(&debt(0)).command(iou::issue_command(&debt(0))),
             "",
         ),
         (
             "signed by the lender only",
-            tx().gives(&debt(0))
-                .says(only("Lender", iou::issue(&debt(0)))),
+            tx().output(&debt(0))
+                .command(signed_only_by("Lender", iou::issue_command(&debt(0)))),
             "Borrower, L=London, C=GB must sign",
         ),
         (
             "signed by the borrower only",
-            tx().gives(&debt(0))
-                .says(only("Borrower", iou::issue(&debt(0)))),
+            tx().output(&debt(0))
+                .command(signed_only_by("Borrower", iou::issue_command(&debt(0)))),
             "Lender, L=London, C=GB must sign",
         ),
         (
             "half paid",
-            tx().gives(&debt(50)).says(iou::issue(&debt(50))),
-            "nothing of an IOU can be paid",
+            tx().output(&debt(50))
+                .command(iou::issue_command(&debt(50))),
+            "must have a paid amount of zero",
         ),
         (
             "fully paid",
-            tx().gives(&debt(100)).says(iou::issue(&debt(100))),
-            "less than all of it",
+            tx().output(&debt(100))
+                .command(iou::issue_command(&debt(100))),
+            "less than its total",
         ),
         (
-            "about nothing",
-            tx().gives(&nothing).says(iou::issue(&nothing)),
-            "more than nothing",
+            "of zero",
+            tx().output(&zero_amount)
+                .command(iou::issue_command(&zero_amount)),
+            "must have a positive amount",
         ),
         (
             "to oneself",
-            tx().gives(&to_self).says(iou::issue(&to_self)),
+            tx().output(&to_self).command(iou::issue_command(&to_self)),
             "must differ",
         ),
         (
             "in two currencies",
-            tx().gives(&other_currency)
-                .says(iou::issue(&other_currency)),
-            "of its currency",
+            tx().output(&other_currency)
+                .command(iou::issue_command(&other_currency)),
+            "in its currency",
         ),
         (
             "without a command",
-            tx().gives(&debt(0))
-                .says(Command::new("x.Y", [key("Lender")])),
+            tx().output(&debt(0))
+                .command(Command::new("x.Y", [key("Lender")])),
             "no command covers",
         ),
         (
             "again, while it exists",
-            tx().takes(&debt(0))
-                .gives(&debt(0))
-                .says(iou::issue(&debt(0))),
-            "does not fit",
+            tx().input(&debt(0))
+                .output(&debt(0))
+                .command(iou::issue_command(&debt(0))),
+            "does not match its states",
         ),
         (
             "twice at once",
-            tx().gives(&debt(0))
-                .gives(&debt(0))
-                .says(iou::issue(&debt(0))),
+            tx().output(&debt(0))
+                .output(&debt(0))
+                .command(iou::issue_command(&debt(0))),
             "appears twice",
         ),
     ]);
 }
 
 #[test]
-fn obligations_change_hands() {
+fn iou_transfer_rules() {
     let tx = Tx::default;
-    let to_carol = debt(30).owed_to(&party("Carol"));
+    let to_carol = debt(30).with_lender(&party("Carol"));
     let reduced = Iou {
         amount: Amount::new(50, "GBP".parse().unwrap()),
         ..to_carol.clone()
@@ -609,76 +626,76 @@ fn obligations_change_hands() {
         borrower: party("Dave"),
         ..to_carol.clone()
     };
-    let transfer = || iou::transfer(&debt(30));
+    let transfer = || iou::transfer_command(&debt(30));
     check(vec![
         (
             "as it stands",
-            tx().takes(&debt(30)).gives(&to_carol).says(transfer()),
+            tx().input(&debt(30)).output(&to_carol).command(transfer()),
             "",
         ),
         (
             "not signed by the lender",
-            tx().takes(&debt(30))
-                .gives(&to_carol)
-                .says(only("Carol", transfer())),
+            tx().input(&debt(30))
+                .output(&to_carol)
+                .command(signed_only_by("Carol", transfer())),
             "Lender, L=London, C=GB must sign",
         ),
         (
             "with another amount",
-            tx().takes(&debt(30)).gives(&reduced).says(transfer()),
+            tx().input(&debt(30)).output(&reduced).command(transfer()),
             "and nothing else",
         ),
         (
             "with another borrower",
-            tx().takes(&debt(30))
-                .gives(&other_borrower)
-                .says(transfer()),
+            tx().input(&debt(30))
+                .output(&other_borrower)
+                .command(transfer()),
             "and nothing else",
         ),
         (
             "to the same lender",
-            tx().takes(&debt(30)).gives(&debt(30)).says(transfer()),
+            tx().input(&debt(30)).output(&debt(30)).command(transfer()),
             "must change its lender",
         ),
         (
             "to the borrower",
-            tx().takes(&debt(30))
-                .gives(&debt(30).owed_to(&party("Borrower")))
-                .says(transfer()),
+            tx().input(&debt(30))
+                .output(&debt(30).with_lender(&party("Borrower")))
+                .command(transfer()),
             "must differ",
         ),
         (
             "to nobody",
-            tx().takes(&debt(30)).says(transfer()),
-            "does not fit",
+            tx().input(&debt(30)).command(transfer()),
+            "does not match its states",
         ),
         (
             "by two commands",
-            tx().takes(&debt(30))
-                .gives(&to_carol)
-                .says(transfer())
-                .says(transfer()),
-            "does not fit",
+            tx().input(&debt(30))
+                .output(&to_carol)
+                .command(transfer())
+                .command(transfer()),
+            "does not match its states",
         ),
         (
             "by an unknown command",
-            tx().takes(&debt(30)).gives(&to_carol).says(Command {
+            tx().input(&debt(30)).output(&to_carol).command(Command {
                 kind: "iou.Sell".to_owned(),
                 ..transfer()
             }),
-            "not a command of IOUs",
+            "not a command of the IOU contract",
         ),
     ]);
 }
 
 #[test]
-fn obligations_are_paid() {
+fn iou_settlement_rules() {
     let tx = Tx::default;
-    let settle = || iou::settle(&debt(30));
+    let settle = || iou::settle_command(&debt(30));
     let pay = |quantity| {
-        tx().takes(&borrowers_cash(quantity))
-            .gives(&lenders_cash(quantity))
-            .says(move_by(&["Borrower"]))
+        tx().input(&borrowers_cash(quantity))
+            .output(&lenders_cash(quantity))
+            .command(move_by(&["Borrower"]))
     };
     let own_token = token("Borrower", 1, "GBP");
     let second = Iou {
@@ -688,86 +705,88 @@ fn obligations_are_paid() {
     check(vec![
         (
             "in part",
-            pay(20).takes(&debt(30)).gives(&debt(50)).says(settle()),
+            pay(20).input(&debt(30)).output(&debt(50)).command(settle()),
             "",
         ),
-        ("in full", pay(70).takes(&debt(30)).says(settle()), ""),
+        ("in full", pay(70).input(&debt(30)).command(settle()), ""),
         (
             "without cash",
-            tx().takes(&debt(30)).says(settle()),
-            "70 minor units of GBP are settled, and the lender gains 0",
+            tx().input(&debt(30)).command(settle()),
+            "70 minor units of GBP are settled, but the lender gains 0",
         ),
         (
             "with too little cash",
-            pay(69).takes(&debt(30)).says(settle()),
+            pay(69).input(&debt(30)).command(settle()),
             "the lender gains 69",
         ),
         (
             "with cash of an issuer that was not agreed",
-            tx().takes(&own_token.held_by(&party("Borrower"), 70))
-                .gives(&own_token.held_by(&party("Lender"), 70))
-                .says(move_by(&["Borrower"]))
-                .takes(&debt(30))
-                .says(settle()),
+            tx().input(&own_token.held_by(&party("Borrower"), 70))
+                .output(&own_token.held_by(&party("Lender"), 70))
+                .command(move_by(&["Borrower"]))
+                .input(&debt(30))
+                .command(settle()),
             "the lender gains 0",
         ),
         (
             "with cash that goes to somebody else",
-            tx().takes(&borrowers_cash(70))
-                .gives(&bob(70))
-                .says(move_by(&["Borrower"]))
-                .takes(&debt(30))
-                .says(settle()),
+            tx().input(&borrowers_cash(70))
+                .output(&bob(70))
+                .command(move_by(&["Borrower"]))
+                .input(&debt(30))
+                .command(settle()),
             "the lender gains 0",
         ),
         (
             "with the lender's own cash",
-            tx().takes(&lenders_cash(70))
-                .gives(&lenders_cash(70))
-                .says(move_by(&["Lender"]))
-                .takes(&debt(30))
-                .says(settle()),
+            tx().input(&lenders_cash(70))
+                .output(&lenders_cash(70))
+                .command(move_by(&["Lender"]))
+                .input(&debt(30))
+                .command(settle()),
             "the lender gains 0",
         ),
         (
             "two with the same cash",
             pay(70)
-                .takes(&debt(30))
-                .takes(&second)
-                .says(settle())
-                .says(iou::settle(&second)),
+                .input(&debt(30))
+                .input(&second)
+                .command(settle())
+                .command(iou::settle_command(&second)),
             "140 minor units of GBP are settled",
         ),
         (
             "two with cash for both",
             pay(140)
-                .takes(&debt(30))
-                .takes(&second)
-                .says(settle())
-                .says(iou::settle(&second)),
+                .input(&debt(30))
+                .input(&second)
+                .command(settle())
+                .command(iou::settle_command(&second)),
             "",
         ),
         (
             "not signed by the lender",
-            pay(70).takes(&debt(30)).says(only("Borrower", settle())),
+            pay(70)
+                .input(&debt(30))
+                .command(signed_only_by("Borrower", settle())),
             "Lender, L=London, C=GB must sign",
         ),
         (
             "backwards",
-            pay(20).takes(&debt(30)).gives(&debt(10)).says(settle()),
-            "must increase what is paid",
+            pay(20).input(&debt(30)).output(&debt(10)).command(settle()),
+            "must increase its paid amount",
         ),
         (
             "in part, and owed to another afterwards",
             pay(20)
-                .takes(&debt(30))
-                .gives(&debt(50).owed_to(&party("Carol")))
-                .says(settle()),
+                .input(&debt(30))
+                .output(&debt(50).with_lender(&party("Carol")))
+                .command(settle()),
             "change nothing else",
         ),
         (
-            "and forgotten without a command",
-            pay(70).takes(&debt(30)),
+            "consumed without a command",
+            pay(70).input(&debt(30)),
             "no command covers",
         ),
     ]);
@@ -785,17 +804,17 @@ fn any_token() -> impl Strategy<Value = Token> {
         .prop_map(|(issuer, reference, currency)| token(issuer, reference, currency))
 }
 
-fn any_cash(least: i64) -> impl Strategy<Value = Cash> {
-    (any_token(), 0..2_usize, least..6)
+fn any_cash(min_quantity: i64) -> impl Strategy<Value = Cash> {
+    (any_token(), 0..2_usize, min_quantity..6)
         .prop_map(|(token, owner, quantity)| token.held_by(&party(NAMES[owner]), quantity))
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
     let signers = proptest::sample::subsequence(NAMES.to_vec(), 1..=3);
     let kind = prop_oneof![
-        3 => Just(cash::moved([])),
-        1 => any_token().prop_map(|token| cash::issue(&token)),
-        1 => (any_token(), -2..6_i64).prop_map(|(token, quantity)| cash::exit(&token, quantity, [])),
+        3 => Just(cash::move_command([])),
+        1 => any_token().prop_map(|token| cash::issue_command(&token)),
+        1 => (any_token(), -2..6_i64).prop_map(|(token, quantity)| cash::exit_command(&token, quantity, [])),
     ];
     (kind, signers).prop_map(|(command, signers)| Command {
         signers: Command::new("", signers.into_iter().map(key)).signers,
@@ -803,7 +822,7 @@ fn any_command() -> impl Strategy<Value = Command> {
     })
 }
 
-/// Sums by token.
+/// Returns the total quantity of each token.
 fn sums(states: &[Cash]) -> BTreeMap<Token, i64> {
     let mut sums = BTreeMap::new();
     for cash in states {
@@ -815,8 +834,8 @@ fn sums(states: &[Cash]) -> BTreeMap<Token, i64> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Whatever the contract accepts: nothing was created without the issuer's signature, nothing
-    /// destroyed without it, and nobody's cash was touched without the owner's.
+    /// In every accepted transaction, the issuer signed any creation or destruction of cash, and
+    /// each owner signed for the cash consumed.
     #[test]
     fn accepted_transactions_conserve_cash(
         inputs in proptest::collection::vec(any_cash(1), 0..3),
@@ -824,9 +843,9 @@ proptest! {
         commands in proptest::collection::vec(any_command(), 1..3),
     ) {
         let mut tx = Tx { commands: commands.clone(), ..Tx::default() };
-        tx = inputs.iter().fold(tx, |tx, cash| tx.takes(cash));
-        tx = outputs.iter().fold(tx, |tx, cash| tx.gives(cash));
-        if tx.judge().is_ok() {
+        tx = inputs.iter().fold(tx, |tx, cash| tx.input(cash));
+        tx = outputs.iter().fold(tx, |tx, cash| tx.output(cash));
+        if tx.verify().is_ok() {
             let signers: Vec<_> = commands.iter().flat_map(|command| &command.signers).collect();
             let (before, after) = (sums(&inputs), sums(&outputs));
             for token in before.keys().chain(after.keys()) {
@@ -842,37 +861,37 @@ proptest! {
         }
     }
 
-    /// Any way of dividing the inputs is accepted, and no other sum.
+    /// A move may split its inputs in any way, but may not change the total.
     #[test]
     fn moves_may_divide_and_merge_but_not_change_sums(
         inputs in proptest::collection::vec((any_token(), 1..1_000_i64), 1..6),
         cuts in proptest::collection::vec(1..1_000_i64, 6),
         wrong in prop_oneof![-1_000..0_i64, 1..1_000_i64],
     ) {
-        let mut tx = Tx::default().says(move_by(&["Alice"]));
+        let mut tx = Tx::default().command(move_by(&["Alice"]));
         let mut outputs = Vec::new();
         for ((token, quantity), cut) in inputs.iter().zip(cuts) {
-            tx = tx.takes(&token.held_by(&party("Alice"), *quantity));
+            tx = tx.input(&token.held_by(&party("Alice"), *quantity));
             let part = cut.min(*quantity);
             outputs.push(token.held_by(&party("Bob"), part));
             if *quantity > part {
                 outputs.push(token.held_by(&party("Alice"), quantity - part));
             }
         }
-        let moved = outputs.iter().fold(tx.clone(), |tx, cash| tx.gives(cash));
-        prop_assert_eq!(moved.judge(), Ok(()));
+        let moved = outputs.iter().fold(tx.clone(), |tx, cash| tx.output(cash));
+        prop_assert_eq!(moved.verify(), Ok(()));
         outputs[0].amount.quantity += wrong;
-        let changed = outputs.iter().fold(tx, |tx, cash| tx.gives(cash));
-        prop_assert!(changed.judge().is_err());
+        let changed = outputs.iter().fold(tx, |tx, cash| tx.output(cash));
+        prop_assert!(changed.verify().is_err());
     }
 }
 
-/// The bytes on the ledger are signed and hashed: they must not change by accident.
+/// The encoding of states is hashed and signed, so it must not change by accident.
 #[test]
-fn bytes_of_the_states_stay_as_they_are() {
+fn state_encoding_is_stable() {
     let cash = on_ledger(&alice(10_050));
     let debt = on_ledger(&debt(30));
-    let hash = |state: &TransactionState| SecureHash::of(&state.data).to_string();
+    let hash = |state: &TransactionState| SecureHash::sha256(&state.data).to_string();
     assert_eq!(
         hash(&cash),
         "AE5D36FD40D5AA32C5F7ED2C0CAE6BB3B482D106338C7046E14C1CADC56289FE"

@@ -1,12 +1,12 @@
-//! `quorate bench`: what this machine does with real processes, real TLS and durable commits.
+//! `quorate bench`: benchmarks on the local machine with real processes, TLS and durable commits.
 //!
-//! `node` drives flows of PartyA over RPC, with the notary, PartyB, their databases and the load
-//! generator all on this machine; afterwards the money is counted. `notary` measures a notary's
-//! decisions alone, `orderer` a cluster of orderers, as a share of the machine's [`limits`]. Figures are for comparing releases and settings on one machine; they carry the
-//! facts about the machine that one needs for comparing machines.
+//! * `node` starts flows on PartyA over RPC and then verifies the cash balances. The notary,
+//!   PartyB, their databases and the load generator all run locally.
+//! * `notary` measures a notary in isolation.
+//! * `orderer` measures an orderer cluster and relates the result to the measured hardware limits.
 //!
-//! [`load`] makes the load, [`processes`] and [`meters`] look at who does the work, [`machine`]
-//! says where, [`report`] is what comes out.
+//! The results are meant for comparing releases and settings on one machine. Each report also
+//! describes the hardware, to allow comparisons between machines.
 
 mod limits;
 mod load;
@@ -29,21 +29,21 @@ use quorate_rpc::Client;
 use serde_json::json;
 use tokio::time::sleep;
 
-use self::load::Load;
-use self::machine::Machine;
-use self::meters::Meters;
-use self::processes::Processes;
+use self::load::LoadSpec;
+use self::machine::MachineInfo;
+use self::meters::MetricsSnapshot;
+use self::processes::ProcessMonitor;
 use self::report::{Balances, NodeReport, ScenarioReport, Settings};
 use crate::holdings;
-use crate::local_network::{Engine, LocalNetwork, Plan, unless_stopped};
+use crate::local_network::{Engine, LocalNetwork, NetworkSpec, run_until_signal};
 
-/// How long the nodes are left alone before their idle memory is read.
-const IDLE: Duration = Duration::from_secs(2);
-/// How long a recipient may take to record what the payer has recorded.
-const SETTLING: Duration = Duration::from_secs(30);
-/// Pause between two looks at a vault.
-const POLL: Duration = Duration::from_millis(100);
-/// What every issue and payment is about, in minor units.
+/// How long the nodes stay idle before their idle memory usage is read.
+const IDLE_DELAY: Duration = Duration::from_secs(2);
+/// Timeout for the recipient of a payment to record a transaction that the payer has recorded.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Poll interval while waiting for the vault balances to settle.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The amount of every issuance and payment, in minor currency units.
 const AMOUNT: i64 = 100;
 
 #[derive(Args)]
@@ -54,56 +54,56 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Flows per second between two parties and a notary, as three processes on this machine
+    /// Measure flows per second between two parties and a notary, run as three local processes
     Node(NodeArguments),
-    /// Decisions per second of a notary, without network and flows
+    /// Measure notarisations per second, excluding networking and flows
     Notary(notary::Arguments),
-    /// Messages per second through a cluster of orderers, as processes on this machine
+    /// Measure messages per second through a cluster of local orderer processes
     Orderer(orderer::Arguments),
 }
 
 #[derive(Args)]
 struct NodeArguments {
-    /// Where the nodes keep what is durable
+    /// Database engine of the nodes
     #[arg(long, default_value = "sqlite")]
     database: Engine,
-    /// How long each scenario is measured, in seconds
+    /// Measurement time per scenario, in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// How long each scenario runs before that, in seconds
+    /// Warm-up time before each scenario is measured, in seconds
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=3600))]
     warmup: u64,
-    /// How many flows are under way at a time
+    /// Number of concurrent flows
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
     clients: u16,
-    /// How many connections these calls share
+    /// Number of RPC connections that the concurrent flows share
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     connections: u16,
-    /// What is measured
+    /// Scenarios to measure
     #[arg(long, value_delimiter = ',', default_values = ["issue", "issue-and-pay", "payment"])]
     scenarios: Vec<Scenario>,
-    /// Make the network in this new or empty directory, and leave it there; PostgreSQL's files are
-    /// in TMPDIR
+    /// Create the network in this new or empty directory and keep it afterwards. PostgreSQL's files
+    /// go to TMPDIR
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Print one JSON object
+    /// Print the report as one JSON object
     #[arg(long)]
     json: bool,
 }
 
-/// What PartyA does.
+/// The flow that PartyA runs during a benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Scenario {
-    /// Issue cash to itself; no notary, no peer
+    /// PartyA issues cash to itself, without a notary or a peer
     Issue,
-    /// Issue cash and pay PartyB with it; notarised
+    /// PartyA issues cash and pays it to PartyB (notarised)
     IssueAndPay,
-    /// Pay PartyB with cash that was issued before; notarised
+    /// PartyA pays previously issued cash to PartyB (notarised)
     Payment,
 }
 
 impl Scenario {
-    fn flow(self) -> &'static str {
+    fn flow_name(self) -> &'static str {
         match self {
             Self::Issue => Issue::NAME,
             Self::IssueAndPay => IssueAndPay::NAME,
@@ -114,19 +114,19 @@ impl Scenario {
 
 pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.command {
-        Command::Node(arguments) => unless_stopped(node(arguments)).await,
-        Command::Notary(arguments) => unless_stopped(notary::run(arguments)).await,
-        Command::Orderer(arguments) => unless_stopped(orderer::run(arguments)).await,
+        Command::Node(arguments) => run_until_signal(bench_node(arguments)).await,
+        Command::Notary(arguments) => run_until_signal(notary::run(arguments)).await,
+        Command::Orderer(arguments) => run_until_signal(orderer::run(arguments)).await,
     }
 }
 
-async fn node(arguments: NodeArguments) -> Result<ExitCode> {
-    let say = |text: String| {
+async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
+    let print_line = |text: String| {
         if !arguments.json {
             println!("{text}");
         }
     };
-    let plan = Plan {
+    let plan = NetworkSpec {
         directory: arguments.dir.clone(),
         keep: false,
         engine: arguments.database,
@@ -139,8 +139,8 @@ async fn node(arguments: NodeArguments) -> Result<ExitCode> {
         arguments: Vec::new(),
     };
     let mut network = LocalNetwork::prepare(&plan)?;
-    let machine = Machine::look(network.path())?;
-    say(machine.to_string());
+    let machine = MachineInfo::inspect(network.path())?;
+    print_line(machine.to_string());
     network.start().await?;
     let settings = Settings {
         release: crate::RELEASE,
@@ -151,9 +151,9 @@ async fn node(arguments: NodeArguments) -> Result<ExitCode> {
         warmup_seconds: arguments.warmup,
         seconds: arguments.seconds,
     };
-    say(settings.to_string());
-    sleep(IDLE).await;
-    let processes = Processes::of(&network);
+    print_line(settings.to_string());
+    sleep(IDLE_DELAY).await;
+    let processes = ProcessMonitor::from_network(&network);
     let mut report = NodeReport {
         machine,
         settings,
@@ -162,7 +162,7 @@ async fn node(arguments: NodeArguments) -> Result<ExitCode> {
         loaded: Vec::new(),
         balances: Balances::default(),
     };
-    say(report::memory("Idle", &report.idle));
+    print_line(report::format_memory("Idle", &report.idle));
 
     let mut clients = Vec::new();
     for _ in 0..arguments.connections {
@@ -170,7 +170,7 @@ async fn node(arguments: NodeArguments) -> Result<ExitCode> {
     }
     let recipient = network.node("PartyB").name.clone();
     let currency: Currency = "GBP".parse()?;
-    let load = Load {
+    let load = LoadSpec {
         in_flight: arguments.clients.into(),
         warmup: Duration::from_secs(arguments.warmup),
         window: Duration::from_secs(arguments.seconds),
@@ -181,34 +181,37 @@ async fn node(arguments: NodeArguments) -> Result<ExitCode> {
             flow["recipient"] = json!(recipient);
         }
         if *scenario == Scenario::Payment {
-            let coins = stock(&clients, &load, &arguments, currency).await?;
+            let coins = issue_payment_coins(&clients, &load, &arguments, currency).await?;
             report.balances.issued += coins * AMOUNT;
         }
-        let watched = Watched {
+        let sampler = Sampler {
             network: &network,
             processes: &processes,
         };
-        let run = load::drive(&clients, scenario.flow(), &flow, &load, || watched.look()).await?;
-        let done = run.completed as i64 * AMOUNT;
+        let run = load::run_load(&clients, scenario.flow_name(), &flow, &load, || {
+            sampler.sample()
+        })
+        .await?;
+        let quantity = run.completed as i64 * AMOUNT;
         match scenario {
-            Scenario::Issue => report.balances.issued += done,
-            Scenario::Payment => report.balances.paid += done,
+            Scenario::Issue => report.balances.issued += quantity,
+            Scenario::Payment => report.balances.paid += quantity,
             Scenario::IssueAndPay => {
-                report.balances.issued += done;
-                report.balances.paid += done;
+                report.balances.issued += quantity;
+                report.balances.paid += quantity;
             }
         }
-        let measured = ScenarioReport::new(scenario.flow(), run);
-        say(measured.to_string());
+        let measured = ScenarioReport::new(scenario.flow_name(), run);
+        print_line(measured.to_string());
         report.scenarios.push(measured);
     }
     report.loaded = processes.memory()?;
-    say(report::memory("Loaded", &report.loaded));
+    print_line(report::format_memory("Loaded", &report.loaded));
 
-    let a = network.node("PartyA").client().await?;
-    let b = network.node("PartyB").client().await?;
-    count(&a, &b, currency, &mut report.balances).await?;
-    say(report.balances.to_string());
+    let client_a = network.node("PartyA").client().await?;
+    let client_b = network.node("PartyB").client().await?;
+    check_balances(&client_a, &client_b, currency, &mut report.balances).await?;
+    print_line(report.balances.to_string());
     network.stop().await?;
     if arguments.json {
         println!("{}", serde_json::to_string_pretty(&report)?);
@@ -221,66 +224,78 @@ async fn node(arguments: NodeArguments) -> Result<ExitCode> {
     })
 }
 
-/// Issues as many coins as payments can be made in the time; how many.
-async fn stock(
+/// Issues enough cash states for the payment scenario, unless the vault already has plenty. Returns
+/// the number of states issued.
+async fn issue_payment_coins(
     clients: &[Client],
-    load: &Load,
+    load: &LoadSpec,
     arguments: &NodeArguments,
     currency: Currency,
 ) -> Result<i64> {
-    let there = holdings::of(&clients[0], currency).await?.states.len();
-    // Payments are slower than issues, so that the same time is more than enough.
+    let existing_coins = holdings::query_cash(&clients[0], currency)
+        .await?
+        .states
+        .len();
+    // Issuing is faster than paying, so issuing for the duration of the scenario yields enough
+    // states.
     let flow = json!({ "amount": AMOUNT as f64 / 100.0, "currency": currency });
-    if there > usize::from(arguments.clients) * 100 {
+    if existing_coins > usize::from(arguments.clients) * 100 {
         return Ok(0);
     }
-    let load = Load {
+    let load = LoadSpec {
         warmup: Duration::ZERO,
         window: load.warmup + load.window,
         in_flight: load.in_flight,
     };
-    let run = load::drive(clients, Issue::NAME, &flow, &load, async || Ok(())).await?;
+    let run = load::run_load(clients, Issue::NAME, &flow, &load, async || Ok(())).await?;
     Ok(run.completed as i64)
 }
 
-/// What is looked at before and after a measurement.
-struct Watched<'a> {
+/// Takes a [`Sample`] of the network at the start and at the end of a measurement.
+struct Sampler<'a> {
     network: &'a LocalNetwork,
-    processes: &'a Processes,
+    processes: &'a ProcessMonitor,
 }
 
-/// One look.
-struct Look {
+/// The CPU time of each process and the metrics of each node at one point in time.
+struct Sample {
     cpu: Vec<(String, f64)>,
-    meters: Vec<(String, Meters)>,
+    metrics: Vec<(String, MetricsSnapshot)>,
 }
 
-impl Watched<'_> {
-    async fn look(&self) -> Result<Look> {
-        let mut meters = Vec::new();
+impl Sampler<'_> {
+    async fn sample(&self) -> Result<Sample> {
+        let mut metrics = Vec::new();
         for node in &self.network.nodes {
             let (_, text) = node.get("/metrics").await?;
-            meters.push((node.label.to_owned(), Meters::read(&text)));
+            metrics.push((node.label.to_owned(), MetricsSnapshot::parse(&text)));
         }
         let cpu = self.processes.cpu()?;
-        Ok(Look { cpu, meters })
+        Ok(Sample { cpu, metrics })
     }
 }
 
-/// Counts the money in both vaults, when it has settled.
-async fn count(a: &Client, b: &Client, currency: Currency, sums: &mut Balances) -> Result<()> {
-    let began = Instant::now();
+/// Waits for the payments to reach PartyB, then stores both vault balances in `balances` and checks
+/// them against the amounts issued and paid.
+async fn check_balances(
+    client_a: &Client,
+    client_b: &Client,
+    currency: Currency,
+    balances: &mut Balances,
+) -> Result<()> {
+    let started_at = Instant::now();
     loop {
-        let at_b = holdings::of(b, currency).await?;
-        if at_b.quantity == sums.paid || began.elapsed() > SETTLING {
-            let at_a = holdings::of(a, currency).await?;
-            sums.party_a = at_a.quantity;
-            sums.party_b = at_b.quantity;
-            let apart = at_a.states.is_disjoint(&at_b.states);
-            sums.correct =
-                apart && sums.party_b == sums.paid && sums.party_a == sums.issued - sums.paid;
+        let holdings_b = holdings::query_cash(client_b, currency).await?;
+        if holdings_b.quantity == balances.paid || started_at.elapsed() > SETTLE_TIMEOUT {
+            let holdings_a = holdings::query_cash(client_a, currency).await?;
+            balances.party_a = holdings_a.quantity;
+            balances.party_b = holdings_b.quantity;
+            let disjoint = holdings_a.states.is_disjoint(&holdings_b.states);
+            balances.correct = disjoint
+                && balances.party_b == balances.paid
+                && balances.party_a == balances.issued - balances.paid;
             return Ok(());
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

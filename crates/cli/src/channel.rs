@@ -1,4 +1,5 @@
-//! `quorate channel`: what an operator does with an ordering service's channels, against our orderers and Fabric's.
+//! `quorate channel`: administers the channels of an ordering service. It works with both Quorate
+//! and Fabric orderers.
 
 mod access;
 mod advice;
@@ -33,21 +34,21 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make a channel's first block from a profile of a configtx.yaml
+    /// Create a channel's genesis block from a profile in configtx.yaml
     Genesis(genesis::Arguments),
-    /// Show what is in a block, an envelope, a configuration or a configuration update
+    /// Show the contents of a block, envelope, configuration or configuration update
     Inspect(inspect::Arguments),
     /// Fetch one block of a channel from an orderer
     Fetch(fetch::Arguments),
     /// Add, remove or rotate one consenter of a channel
     #[command(subcommand)]
     Consenter(Box<consenter::Command>),
-    /// Change settings of a channel
+    /// Change the settings of a channel
     Set(Box<set::Arguments>),
-    /// Change a channel as a file says, or submit an update that others have signed
+    /// Apply the changes in a YAML file to a channel, or submit a signed configuration update
     Update(Box<update::Arguments>),
-    /// Sign an update of a channel that came by file
-    Sign(update::Sign),
+    /// Sign a configuration update file
+    Sign(update::SignArguments),
     #[command(flatten)]
     Participation(participation::Command),
 }
@@ -65,62 +66,68 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>> {
-    fs::read(path).with_context(|| format!("reading {}", path.display()))
+fn read_file(path: &Path) -> Result<Vec<u8>> {
+    fs::read(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// What to do where a file is that is to be written.
+/// What [`write_atomically`] does if the target file already exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Existing {
-    Kept,
-    Replaced,
+enum IfExists {
+    Fail,
+    Replace,
 }
 
-/// Writes a whole file or none of it. A file that is kept is an error, of kind `AlreadyExists`. A device or a pipe is written to
-/// as it is.
-fn write(path: &Path, bytes: &[u8], existing: Existing) -> std::io::Result<()> {
+/// Writes a file atomically and durably.
+///
+/// With [`IfExists::Fail`], an existing file causes an `AlreadyExists` error. With
+/// [`IfExists::Replace`], a special file such as a pipe is written to directly.
+fn write_atomically(path: &Path, bytes: &[u8], if_exists: IfExists) -> std::io::Result<()> {
     use std::io::Write as _;
     use std::os::unix::fs::PermissionsExt as _;
 
-    // `/dev/stdout` is a link, and nobody wants it to become a block.
+    // Resolve symbolic links so that a link such as `/dev/stdout` is not replaced by a regular
+    // file.
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    if existing == Existing::Replaced
-        && fs::metadata(path).is_ok_and(|there| !there.is_file() && !there.is_dir())
+    if if_exists == IfExists::Replace
+        && fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
     {
         return fs::write(path, bytes);
     }
-    let folder = match path.parent() {
-        Some(folder) if folder != Path::new("") => folder,
+    let dir = match path.parent() {
+        Some(dir) if dir != Path::new("") => dir,
         _ => Path::new("."),
     };
-    // Blocks are no secrets. The process's mask takes away what it takes away from other files.
+    // Blocks are not secret, so use the usual mode and let the umask restrict it.
     let mut file = Builder::new()
         .permissions(fs::Permissions::from_mode(0o666))
-        .tempfile_in(folder)?;
+        .tempfile_in(dir)?;
     file.write_all(bytes)?;
     file.as_file().sync_all()?;
-    match existing {
-        Existing::Kept => file.persist_noclobber(path)?,
-        Existing::Replaced => file.persist(path)?,
+    match if_exists {
+        IfExists::Fail => file.persist_noclobber(path)?,
+        IfExists::Replace => file.persist(path)?,
     };
-    fs::File::open(folder)?.sync_all()
+    fs::File::open(dir)?.sync_all()
 }
 
-/// TLS to an orderer: whom to believe, what to show, for how long after its end a certificate counts, and which protocol to
-/// name in the handshake.
-pub(crate) fn tls(
+/// Loads the TLS settings for connecting to an orderer.
+///
+/// `roots` is the file of trusted CA certificates, and `client_files` are the client's certificate
+/// and key. `grace` is how long an expired server certificate is still accepted. `protocol` is the
+/// ALPN protocol to offer.
+pub(crate) fn load_client_tls(
     roots: &Path,
-    own: Option<(&Path, &Path)>,
+    client_files: Option<(&Path, &Path)>,
     grace: Duration,
     protocol: Option<&[u8]>,
 ) -> Result<ClientTls> {
-    let in_file = |path: &Path| path.display().to_string();
-    let trusted = read(roots)?;
-    let credentials = match own {
+    let file_name = |path: &Path| path.display().to_string();
+    let trusted = read_file(roots)?;
+    let credentials = match client_files {
         Some((certificate, key)) => {
             let files = || format!("{} and {}", certificate.display(), key.display());
-            let read = Credentials::from_pem(&read(certificate)?, &read(key)?);
-            Some(read.with_context(files)?)
+            let parsed = Credentials::from_pem(&read_file(certificate)?, &read_file(key)?);
+            Some(parsed.with_context(files)?)
         }
         None => None,
     };
@@ -128,7 +135,7 @@ pub(crate) fn tls(
     let clock = Arc::new(move || UnixTime(system.now_seconds()));
     Ok(ClientTls {
         credentials,
-        roots: Roots::from_pem([trusted.as_slice()]).with_context(|| in_file(roots))?,
+        roots: Roots::from_pem([trusted.as_slice()]).with_context(|| file_name(roots))?,
         clock,
         grace,
         alpn: protocol.map(<[u8]>::to_vec).into_iter().collect(),

@@ -1,9 +1,8 @@
-//! `quorate database`: the schema of a node's database, looked at and brought up to date; what
-//! follows its restoration from a backup; and the audit of RPC and what a notary has let be spent,
-//! read out.
+//! `quorate database`: inspects and migrates the schema of a node's database, prepares a database
+//! that was restored from a backup, and exports the RPC audit log and a notary's spent states.
 //!
-//! For a migration the node must not run: on PostgreSQL it waits for nobody, on SQLite it is
-//! refused. Reading the audit disturbs nobody.
+//! Stop the node before a migration. On PostgreSQL the migration does not wait for a running node,
+//! and on SQLite it is rejected. The audit log can be read while the node is running.
 
 use std::fs;
 use std::io::{self, BufWriter, ErrorKind, Write as _};
@@ -21,98 +20,101 @@ use quorate_storage::migrate::{self, Migration, MigrationState};
 use quorate_storage::{Engine, RpcAuditFilter, RpcAuditRecord, SpentState, Store};
 use serde_json::json;
 
-use crate::node::Place;
+use crate::node::NodeLocation;
 
-/// Look at and migrate a node's database, and read the audit of RPC
+/// Inspect and migrate a node's database, and read the RPC audit log
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    place: Place,
-    /// A database user with the right to change the schema, instead of the node's own
+    location: NodeLocation,
+    /// Connect as this database user, who may change the schema, instead of the node's user
     #[arg(long, global = true, requires = "db_admin_password_file")]
     db_admin_user: Option<String>,
-    /// A file whose first line is that user's password
+    /// File whose first line is the password of --db-admin-user
     #[arg(long, global = true, requires = "db_admin_user")]
     db_admin_password_file: Option<PathBuf>,
-    /// Which database
+    /// Database to operate on
     #[arg(long, global = true, value_enum, ignore_case = true, default_value_t)]
     mode: Mode,
     #[command(subcommand)]
     command: Command,
 }
 
-/// Which of the databases that a configuration names.
+/// Selects one of the databases in a node's configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 enum Mode {
-    /// The node's own
+    /// The node's own database
     #[default]
     #[value(name = "NODE")]
     Node,
-    /// The one that the workers of a notary share: notary.jpa.dataSourceProperties
+    /// The database that a notary's workers share (notary.jpa.dataSourceProperties)
     #[value(name = "JPA_NOTARY")]
     Notary,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Tell which migrations the database has; exit code 2 if any is missing
+    /// List the migrations and their status. Exits with code 2 if any are pending
     Status,
-    /// Print the SQL of the missing migrations, and run nothing
+    /// Print the SQL of the pending migrations without running it
     DryRun,
-    /// Run the missing migrations, all or none
+    /// Apply all pending migrations atomically
     ExecuteMigration,
-    /// End a migration that hangs
+    /// Terminate a hung migration to release the migration lock
     ReleaseLock,
-    /// Note that the database was restored from a backup, before the node is started again: without that it and its
-    /// peers do not understand each other any more
+    /// Record that the database was restored from a backup. Run this before restarting the node, or
+    /// messaging with its peers will be out of sync
     Restored,
-    /// Read out what users asked for by RPC, if auditService.eventsToRecord is RPC or ALL
-    RpcAudit(Selection),
-    /// Read out what the notary has let be spent, and check it; exit code 3 if something is missing
+    /// Print the RPC audit log, which is recorded if auditService.eventsToRecord is RPC or ALL
+    RpcAudit(AuditSelection),
+    /// Print and check the states that the notary has recorded as spent. Exits with code 3 if a
+    /// consuming transaction is missing
     SpentStates {
-        /// This state only, as TRANSACTION(INDEX)
+        /// Print only this state, given as TRANSACTION(INDEX)
         #[arg(long)]
         state: Option<StateRef>,
-        /// One JSON object a line
+        /// Print one JSON object per line
         #[arg(long)]
         json: bool,
     },
-    /// Run a SELECT statement that changes nothing, and print the rows as JSON objects, one a line
+    /// Run a read-only SELECT statement and print each row as a JSON object on its own line
     #[command(visible_alias = "jdbc")]
     Query {
-        /// The statement, as in "select status, count(*) from flows group by status"
+        /// SQL statement, such as "select status, count(*) from flows group by status"
         sql: String,
-        /// Rows that are printed at the most
+        /// Maximum number of rows to print
         #[arg(long, default_value_t = 1_000)]
         limit: u32,
     },
-    /// Print the SQL of everything that an application keeps, whatever the database has
+    /// Print the SQL that creates all tables of an application, regardless of the database's
+    /// current state
     #[command(name = "create-migration-sql-for-cordapp")]
     CreateMigrationSql {
-        /// The application; all if left out
+        /// Application name [default: all applications]
         application: Option<String>,
-        /// For which database; if left out, for the node's and the schema that its configuration names
+        /// Database engine to generate SQL for [default: the engine and schema in the node's
+        /// configuration]
         #[arg(long)]
         engine: Option<EngineName>,
     },
 }
 
-/// Which calls.
+/// Filters for the RPC audit log.
 #[derive(Args)]
-struct Selection {
-    /// Recorded at this time or later: 2026-01-31T09:30:00Z
+struct AuditSelection {
+    /// Only calls recorded at or after this time, such as 2026-01-31T09:30:00Z
     #[arg(long, value_name = "TIME")]
     from: Option<Timestamp>,
-    /// Recorded before this time
+    /// Only calls recorded before this time
     #[arg(long, value_name = "TIME")]
     until: Option<Timestamp>,
-    /// Of this user
+    /// Only calls by this user
     #[arg(long)]
     user: Option<String>,
-    /// Of this operation, as startFlow
+    /// Only calls of this operation, such as startFlow
     #[arg(long)]
     action: Option<String>,
-    /// One JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
 }
@@ -123,15 +125,15 @@ enum EngineName {
     Sqlite,
 }
 
-/// The exit code for a schema that is not current.
+/// The exit code when migrations are pending.
 const NOT_CURRENT: u8 = 2;
 
-/// The exit codes for a state that is not spent, and for damage.
+/// The exit code when the requested state is not spent.
 const NOT_SPENT: u8 = 1;
-const BROKEN: u8 = 3;
+const CORRUPT: u8 = 3;
 
-/// Calls that are read at a time.
-const AUDIT_PAGE: u32 = 1_000;
+/// Number of audit records or spent states that are read per query.
+const PAGE_SIZE: u32 = 1_000;
 
 pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     match &arguments.command {
@@ -143,31 +145,31 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
                 Some(EngineName::Postgres) => (Engine::Postgres, None),
                 Some(EngineName::Sqlite) => (Engine::Sqlite, None),
                 None => {
-                    let configuration = configuration(&arguments)?;
-                    let options = of_mode(&configuration, arguments.mode)?.store_options();
+                    let configuration = load_configuration(&arguments)?;
+                    let options = select_database(&configuration, arguments.mode)?.store_options();
                     let schema = options.postgres_schema().map(str::to_owned);
                     (options.url.engine(), schema)
                 }
             };
-            let tables = schemas_of(application.as_deref())?;
+            let tables = application_schemas(application.as_deref())?;
             let script = migrate::application_sql(engine, schema.as_deref(), tables)?;
             print!("{script}");
             Ok(ExitCode::SUCCESS)
         }
         _ => {
-            let store = open(&arguments).await?;
-            let result = with_store(&arguments, &store).await;
+            let store = open_store(&arguments).await?;
+            let result = run_with_store(&arguments, &store).await;
             store.close().await;
             result
         }
     }
 }
 
-async fn with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode> {
+async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode> {
     match &arguments.command {
         Command::Status => {
             let migrations = migrate::status(store).await?;
-            let place = store.place();
+            let location_flags = store.command_args();
             show!("Database: {}", store.name());
             print_table(&migrations);
             let pending = migrations
@@ -177,20 +179,23 @@ async fn with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode> {
             match migrate::check_current(store).await {
                 Ok(()) => {
                     show!("The schema is current.");
-                    let to_be_filled =
-                        |m: &Migration| matches!(m.state, MigrationState::ToBeFilled(_));
-                    if migrations.iter().any(to_be_filled) {
+                    let needs_backfill = |entry: &Migration| {
+                        matches!(entry.state, MigrationState::BackfillPending(_))
+                    };
+                    if migrations.iter().any(needs_backfill) {
                         show!(
-                            "The node fills what is to be filled when it begins to serve; \
-                             `quorate database execute-migration{place}` does it while nobody serves."
+                            "The node backfills the marked tables when it becomes active. To \
+                             backfill them now, run `quorate database \
+                             execute-migration{location_flags}` while no instance is active."
                         );
                     }
                     Ok(ExitCode::SUCCESS)
                 }
                 Err(_) if pending > 0 => {
                     show!(
-                        "{pending} missing: see them with `quorate database dry-run{place}`, \
-                         run them with `quorate database execute-migration{place}`."
+                        "{pending} missing: view them with `quorate database \
+                         dry-run{location_flags}`, apply them with `quorate database \
+                         execute-migration{location_flags}`."
                     );
                     Ok(ExitCode::from(NOT_CURRENT))
                 }
@@ -200,62 +205,64 @@ async fn with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode> {
         Command::DryRun => {
             let script = migrate::dry_run(store).await?;
             if script.is_empty() {
-                eprintln!("Nothing is missing in {}.", store.name());
+                eprintln!("No migrations are pending in {}.", store.name());
             } else {
                 print!("{script}");
             }
             Ok(ExitCode::SUCCESS)
         }
         Command::ExecuteMigration => {
-            let done = migrate::execute(store).await?;
+            let applied = migrate::execute(store).await?;
             show!("Database: {}", store.name());
-            if done.is_empty() {
-                show!("Nothing was missing.");
+            if applied.is_empty() {
+                show!("No migrations were pending.");
             } else {
-                let width = component_width(&done);
-                for migration in &done {
-                    let how = match migration.state {
-                        MigrationState::ToBeFilled(_) => " (made before, and filled now)",
+                let width = component_width(&applied);
+                for migration in &applied {
+                    let suffix = match migration.state {
+                        MigrationState::BackfillPending(_) => " (applied earlier, backfilled now)",
                         _ => "",
                     };
                     show!(
-                        "  {:<width$} {:>3}  {}{how}",
+                        "  {:<width$} {:>3}  {}{suffix}",
                         migration.component,
                         migration.version,
                         migration.description
                     );
                 }
-                show!("Done: {} run.", done.len());
+                show!("Done: {} applied.", applied.len());
             }
-            if migrate::check_filled(store).await.is_err() {
+            if migrate::check_backfilled(store).await.is_err() {
                 show!(
-                    "Somebody serves the node, or did so a moment ago: the tables of applications are filled when the next \
-                     one begins to serve."
+                    "An instance of the node is active, or was until recently. The \
+                     application tables will be backfilled when an instance next becomes \
+                     active."
                 );
             }
             Ok(ExitCode::SUCCESS)
         }
         Command::ReleaseLock => {
-            let ended = migrate::release_lock(store).await?;
+            let terminated = migrate::release_lock(store).await?;
             if store.engine() == Engine::Sqlite {
                 show!(
-                    "A SQLite file is locked by a running process only: end that process, and \
-                     the lock is gone."
+                    "Only a running process can lock a SQLite file. Stop that process to \
+                     release the lock."
                 );
-            } else if ended == 0 {
+            } else if terminated == 0 {
                 show!("No migration holds the lock of {}.", store.name());
             } else {
-                show!("Ended {ended} migration(s). Nothing of them has happened.");
+                show!("Terminated {terminated} migration(s). Their changes were rolled back.");
             }
             Ok(ExitCode::SUCCESS)
         }
-        Command::Restored => restored(arguments, store).await,
+        Command::Restored => mark_restored(arguments, store).await,
         Command::RpcAudit(selection) => {
             migrate::check_current(store).await?;
-            if !read_rpc_audit(selection, store).await? {
+            if !print_rpc_audit(selection, store).await? {
                 eprintln!(
-                    "{} has no record of such calls. They are recorded only with \
-                     enterpriseConfiguration.auditService.eventsToRecord = RPC in node.conf.",
+                    "{} has no matching audit records. RPC calls are recorded only if \
+                     node.conf sets enterpriseConfiguration.auditService.eventsToRecord = \
+                     RPC.",
                     store.name()
                 );
             }
@@ -264,41 +271,43 @@ async fn with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode> {
         Command::SpentStates { state, json } => {
             migrate::check_current(store).await?;
             match state {
-                Some(state) => one_spent_state(state, *json, store).await,
-                None => read_spent_states(*json, store).await,
+                Some(state) => print_spent_state(state, *json, store).await,
+                None => print_spent_states(*json, store).await,
             }
         }
         Command::Query { sql, limit } => {
             let mut out = BufWriter::new(io::stdout());
-            for row in store.look(sql, *limit).await? {
+            for row in store.ad_hoc_query(sql, *limit).await? {
                 writeln!(out, "{row}")?;
             }
             out.flush()?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::CreateMigrationSql { .. } => bail!("this needs no database"),
+        Command::CreateMigrationSql { .. } => bail!("this command does not use a database"),
     }
 }
 
-async fn restored(arguments: &Arguments, store: &Store) -> Result<ExitCode> {
+async fn mark_restored(arguments: &Arguments, store: &Store) -> Result<ExitCode> {
     if arguments.mode == Mode::Notary {
         bail!(
-            "the database that a notary's workers share must not be restored to an earlier moment: states that were \
-             spent since could be spent again"
+            "the shared database of a notary's workers must not be restored to an earlier \
+             point in time: states spent since the backup could be spent again"
         );
     }
     migrate::check_current(store).await?;
-    quorate_node::begin_anew(&configuration(arguments)?, store).await?;
+    quorate_node::mark_restored(&load_configuration(arguments)?, store).await?;
     show!("Database: {}", store.name());
     show!(
-        "Messages to and from peers are numbered anew, and flows of before are paused: what they have done since the \
-         backup they would do again. Start the node, look at `flow list`, and retry or kill each of them."
+        "Message sequence numbers have been reset. Existing flows are paused, because they \
+         would repeat the work done since the backup. Start the node, review `flow list`, and \
+         retry or kill each flow."
     );
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the calls, oldest first, page by page: there may be millions. Answers whether there are any.
-async fn read_rpc_audit(selection: &Selection, store: &Store) -> Result<bool> {
+/// Prints the matching audit records, oldest first. Reads them in pages, because there may be
+/// millions. Returns whether any record matched.
+async fn print_rpc_audit(selection: &AuditSelection, store: &Store) -> Result<bool> {
     let filter = RpcAuditFilter {
         from: selection.from,
         until: selection.until,
@@ -308,22 +317,22 @@ async fn read_rpc_audit(selection: &Selection, store: &Store) -> Result<bool> {
     let mut out = BufWriter::new(io::stdout());
     let (mut after, mut found) = (None, false);
     loop {
-        let page = store.rpc_audit(&filter, after, AUDIT_PAGE).await?;
+        let page = store.rpc_audit(&filter, after, PAGE_SIZE).await?;
         found |= !page.is_empty();
         for record in &page {
             let line = if selection.json {
                 audit_json(record).to_string()
             } else {
-                audit_line(record)
+                format_audit_record(record)
             };
             match writeln!(out, "{line}") {
-                // Whoever reads has seen enough.
+                // The reader, such as `head`, has closed the pipe.
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(true),
                 other => other?,
             }
         }
         match page.last() {
-            Some(last) if page.len() == AUDIT_PAGE as usize => {
+            Some(last) if page.len() == PAGE_SIZE as usize => {
                 after = Some((last.recorded_at, last.id));
             }
             _ => break,
@@ -335,17 +344,18 @@ async fn read_rpc_audit(selection: &Selection, store: &Store) -> Result<bool> {
     }
 }
 
-/// Prints everything that is spent, page by page, and counts.
-async fn read_spent_states(json: bool, store: &Store) -> Result<ExitCode> {
+/// Prints all spent states and their count. Returns a failure exit code if a consuming transaction
+/// is missing from the database.
+async fn print_spent_states(json: bool, store: &Store) -> Result<ExitCode> {
     let mut out = BufWriter::new(io::stdout());
-    let (mut after, mut count, mut broken) = (None, 0_u64, 0_u64);
+    let (mut after, mut count, mut corrupt) = (None, 0_u64, 0_u64);
     loop {
-        let page = store.spent_states(after, AUDIT_PAGE).await?;
+        let page = store.spent_states(after, PAGE_SIZE).await?;
         for spent in &page {
             count += 1;
-            broken += u64::from(spent.request.is_none());
-            match writeln!(out, "{}", spent_line(spent, json)) {
-                // Whoever reads has seen enough.
+            corrupt += u64::from(spent.request.is_none());
+            match writeln!(out, "{}", format_spent_state(spent, json)) {
+                // The reader, such as `head`, has closed the pipe.
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => {
                     return Ok(ExitCode::SUCCESS);
                 }
@@ -353,7 +363,7 @@ async fn read_spent_states(json: bool, store: &Store) -> Result<ExitCode> {
             }
         }
         match page.last() {
-            Some(last) if page.len() == AUDIT_PAGE as usize => after = Some(last.state),
+            Some(last) if page.len() == PAGE_SIZE as usize => after = Some(last.state),
             _ => break,
         }
     }
@@ -362,34 +372,35 @@ async fn read_spent_states(json: bool, store: &Store) -> Result<ExitCode> {
         other => other?,
     }
     eprintln!("{count} states are spent in {}.", store.name());
-    if broken > 0 {
+    if corrupt > 0 {
         eprintln!(
-            "{broken} of them by transactions that the database lacks: it is damaged, or was edited."
+            "{corrupt} of them refer to transactions that are missing from the database, \
+             which is corrupt or was edited."
         );
-        return Ok(ExitCode::from(BROKEN));
+        return Ok(ExitCode::from(CORRUPT));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn one_spent_state(state: &StateRef, json: bool, store: &Store) -> Result<ExitCode> {
+async fn print_spent_state(state: &StateRef, json: bool, store: &Store) -> Result<ExitCode> {
     match store.spent_state(state).await? {
         Some(spent) => {
-            show!("{}", spent_line(&spent, json));
-            let broken = spent.request.is_none();
-            Ok(if broken {
-                ExitCode::from(BROKEN)
+            show!("{}", format_spent_state(&spent, json));
+            let corrupt = spent.request.is_none();
+            Ok(if corrupt {
+                ExitCode::from(CORRUPT)
             } else {
                 ExitCode::SUCCESS
             })
         }
         None => {
-            eprintln!("{state} is not spent, as far as {} knows.", store.name());
+            eprintln!("{state} is not recorded as spent in {}.", store.name());
             Ok(ExitCode::from(NOT_SPENT))
         }
     }
 }
 
-fn spent_line(spent: &SpentState, json: bool) -> String {
+fn format_spent_state(spent: &SpentState, json: bool) -> String {
     let SpentState {
         state,
         consumed_by,
@@ -406,11 +417,13 @@ fn spent_line(spent: &SpentState, json: bool) -> String {
         (false, Some((requester, at))) => {
             format!("{at}  {state}  by {consumed_by}  for {requester}")
         }
-        (false, None) => format!("MISSING  {state}  by {consumed_by}, which the database lacks"),
+        (false, None) => {
+            format!("MISSING  {state}  by {consumed_by}, which is not in the database")
+        }
     }
 }
 
-/// Under Corda's names.
+/// Converts an audit record to JSON, using Corda's field names.
 fn audit_json(record: &RpcAuditRecord) -> serde_json::Value {
     json!({
         "invocationtime": record.recorded_at,
@@ -423,7 +436,7 @@ fn audit_json(record: &RpcAuditRecord) -> serde_json::Value {
     })
 }
 
-fn audit_line(record: &RpcAuditRecord) -> String {
+fn format_audit_record(record: &RpcAuditRecord) -> String {
     let RpcAuditRecord {
         recorded_at,
         username,
@@ -433,7 +446,7 @@ fn audit_line(record: &RpcAuditRecord) -> String {
         allowed,
         ..
     } = record;
-    let allowed = if *allowed { "allowed" } else { "REFUSED" };
+    let allowed = if *allowed { "allowed" } else { "REJECTED" };
     let id = call_id(record);
     format!("{recorded_at}  {id}  {allowed}  {username}  {interface}  {action}({parameters})")
 }
@@ -443,48 +456,55 @@ fn call_id(record: &RpcAuditRecord) -> String {
     format!("{id:032x}")
 }
 
-fn configuration(arguments: &Arguments) -> Result<NodeConfiguration> {
-    arguments.place.configuration(OnUnknownKeys::default())
+fn load_configuration(arguments: &Arguments) -> Result<NodeConfiguration> {
+    arguments
+        .location
+        .load_configuration(OnUnknownKeys::default())
 }
 
-/// The database that is meant.
-fn of_mode(configuration: &NodeConfiguration, mode: Mode) -> Result<&DatabaseConfiguration> {
+/// Returns the configuration of the database that `mode` selects.
+fn select_database(
+    configuration: &NodeConfiguration,
+    mode: Mode,
+) -> Result<&DatabaseConfiguration> {
     let notary = configuration.notary.as_ref();
     match mode {
         Mode::Node => Ok(&configuration.database),
         Mode::Notary => notary
             .and_then(|notary| notary.shared_database.as_ref())
             .context(
-                "the configuration has no notary.jpa.dataSourceProperties; for the node's own database leave out --mode",
+                "the configuration has no notary.jpa.dataSourceProperties; omit --mode to \
+                 use the node's own database",
             ),
     }
 }
 
-async fn open(arguments: &Arguments) -> Result<Store> {
-    let configuration = configuration(arguments)?;
-    let database = of_mode(&configuration, arguments.mode)?;
+async fn open_store(arguments: &Arguments) -> Result<Store> {
+    let configuration = load_configuration(arguments)?;
+    let database = select_database(&configuration, arguments.mode)?;
     let mut options = database.store_options();
     if let Some(user) = &arguments.db_admin_user {
         if database.url.engine() == Engine::Sqlite {
-            bail!("--db-admin-user has no meaning: a SQLite file has no users");
+            bail!("--db-admin-user does not apply to SQLite, which has no users");
         }
         options.user = Some(user.clone());
     }
     if let Some(file) = &arguments.db_admin_password_file {
         let text = fs::read_to_string(file)
-            .with_context(|| format!("reading the password from {}", file.display()))?;
+            .with_context(|| format!("cannot read the password file {}", file.display()))?;
         options.password = text.lines().next().map(Secret::new);
     }
     let schemas = match arguments.mode {
-        Mode::Node => schemas_of(None)?,
-        // No application keeps anything there.
+        Mode::Node => application_schemas(None)?,
+        // The shared notary database has no application tables.
         Mode::Notary => Vec::new(),
     };
     Ok(Store::connect(options, schemas).await?)
 }
 
-/// The tables of one application, or of all.
-fn schemas_of(application: Option<&str>) -> Result<Vec<MappedSchema>> {
+/// Returns the table schemas of the named application, or of all applications if `application` is
+/// `None`.
+fn application_schemas(application: Option<&str>) -> Result<Vec<MappedSchema>> {
     let applications = crate::applications();
     let Some(name) = application else {
         return Ok(applications.iter().flat_map(|app| app.schemas()).collect());
@@ -511,10 +531,10 @@ fn print_table(migrations: &[Migration]) {
     for migration in migrations {
         let state = match migration.state {
             MigrationState::Applied(at) => format!("applied {at}"),
-            MigrationState::ToBeFilled(at) => format!("applied {at}, to be filled"),
+            MigrationState::BackfillPending(at) => format!("applied {at}, backfill pending"),
             MigrationState::Pending => "MISSING".to_owned(),
-            MigrationState::Changed => "DIFFERENT from this program's".to_owned(),
-            MigrationState::Unknown(at) => format!("applied {at}, unknown to this program"),
+            MigrationState::Changed => "DIFFERENT from this binary's".to_owned(),
+            MigrationState::Unknown(at) => format!("applied {at}, unknown to this binary"),
         };
         show!(
             "  {:<width$} {:>3}  {state:<38}  {}",

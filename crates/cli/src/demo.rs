@@ -1,16 +1,16 @@
-//! `quorate demo`: processes on this machine pay cash to each other, are killed, and go on.
+//! `quorate demo`: runs a local network, kills processes under load and shows that nothing is lost.
 //!
-//! `failover` is the demonstration: one of the parties is served by two instances, and whichever
-//! of them is killed, the other one goes on. `cash` is what one sees without a standby. `thief` is
-//! an application that only the demonstration installs.
+//! By default, one party runs as an active instance and a standby, which fail over during payments.
+//! `--cash` runs three nodes without a standby and includes a double-spend attempt. `orderer` kills
+//! the leader of an ordering service.
 
 mod cash;
 mod failover;
 mod haproxy;
+mod observer;
 mod orderer;
 mod thief;
 mod timeline;
-mod witness;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -26,64 +26,66 @@ use quorate_rpc::{Client, RunningFlow};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::local_network::{Engine, LocalNetwork, Plan, RPC_USER, unless_stopped};
+use crate::local_network::{Engine, LocalNetwork, NetworkSpec, RPC_USER, run_until_signal};
 
 pub(crate) use thief::Thief;
 
-/// The argument of `quorate node` that installs [`Thief`].
-pub(crate) const THIEF_ARGUMENT: &str = "--demonstrate-theft";
+/// The `quorate node` flag that installs the [`Thief`] application.
+pub(crate) const THIEF_FLAG: &str = "--demonstrate-theft";
 
-/// How long one flow may take, the restart of a node included.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// How long a recipient may take to record what the payer has recorded.
-const SETTLING: Duration = Duration::from_secs(10);
-/// Pause between two looks at a condition.
-const POLL: Duration = Duration::from_millis(10);
+/// Timeout for one flow. It allows for a node restart.
+const FLOW_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for the recipient of a payment to record a transaction that the payer has recorded.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Poll interval while waiting for a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const PARTY_A: &str = "PartyA";
 const PARTY_B: &str = "PartyB";
 const NOTARY: &str = "Notary";
 
-/// See it work: a node on two instances is killed in the midst of payments, and goes on
+/// Run a demo in which a node's active instance is killed during payments and its standby takes
+/// over
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// What to show: the node with its standby unless given
+    /// Demo to run [default: node failover]
     #[arg(value_enum)]
     scenario: Option<Scenario>,
-    /// Without a standby: three nodes issue and pay cash, cheat, and are killed
+    /// Run three nodes without a standby. They issue and pay cash, attempt a double spend, and are
+    /// killed and restarted
     #[arg(long, conflicts_with = "haproxy")]
     cash: bool,
-    /// With HAProxy in front of the two instances
+    /// Put HAProxy in front of the two instances
     #[arg(long)]
     haproxy: bool,
-    /// Make the network in this new or empty directory, and leave it there
+    /// Create the network in this new or empty directory and keep it afterwards
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Leave the network's directory behind
+    /// Keep the network's temporary directory afterwards
     #[arg(long)]
     keep: bool,
-    /// On a private PostgreSQL server instead of SQLite files
+    /// Use a private PostgreSQL server instead of SQLite files
     #[arg(long)]
     postgres: bool,
 }
 
-/// What there is to see besides the node.
+/// The demos that are available in addition to the default node demo.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Scenario {
-    /// Three orderers order ten thousand messages while their leader dies
+    /// Three orderers order 10,000 messages while their leader is killed
     Orderer,
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     if let Some(Scenario::Orderer) = arguments.scenario {
-        return unless_stopped(orderer::show(arguments.dir, arguments.keep)).await;
+        return run_until_signal(orderer::run(arguments.dir, arguments.keep)).await;
     }
     let engine = if arguments.postgres {
         Engine::Postgres
     } else {
         Engine::Sqlite
     };
-    let mut plan = Plan {
+    let mut plan = NetworkSpec {
         directory: arguments.dir,
         keep: arguments.keep,
         engine,
@@ -96,80 +98,82 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     };
     if arguments.cash {
         plan.nodes.push((PARTY_B, "New York", "US", false));
-        plan.arguments.push(THIEF_ARGUMENT);
-        unless_stopped(cash::show(&plan)).await
+        plan.arguments.push(THIEF_FLAG);
+        run_until_signal(cash::run(&plan)).await
     } else {
-        plan.pair = Some(failover::pair(arguments.haproxy));
-        unless_stopped(failover::show(&plan)).await
+        plan.pair = Some(failover::party_b_pair(arguments.haproxy));
+        run_until_signal(failover::run(&plan)).await
     }
 }
 
-/// What is wrong with what PartyA and PartyB own, if anything is.
-fn mistake(owned: [Amount; 2], expected: [Amount; 2]) -> Option<String> {
+/// Returns an error message if the balances of PartyA and PartyB differ from the expected ones.
+fn balance_mismatch(actual: [Amount; 2], expected: [Amount; 2]) -> Option<String> {
     let [a, b] = expected;
-    (owned != expected).then(|| format!("{PARTY_A} should have {a}, {PARTY_B} {b}"))
+    (actual != expected).then(|| format!("{PARTY_A} should have {a}, {PARTY_B} {b}"))
 }
 
-/// The last line of a demonstration, and the exit code: a failure if anything was wrong.
-fn verdict(correct: bool, what: &str, began: Instant) -> ExitCode {
-    let seconds = began.elapsed().as_secs_f64();
+/// Prints the last line of a demo and returns its exit code, which is a failure unless `correct` is
+/// set.
+fn print_verdict(correct: bool, subject: &str, started_at: Instant) -> ExitCode {
+    let seconds = started_at.elapsed().as_secs_f64();
     if correct {
-        println!("{what} are right. {seconds:.1} s in all.");
+        println!("{subject} are correct. Total time: {seconds:.1} s.");
         ExitCode::SUCCESS
     } else {
-        println!("SOMETHING IS WRONG, see above. {seconds:.1} s in all.");
+        println!("THE DEMO FAILED, see above. Total time: {seconds:.1} s.");
         ExitCode::FAILURE
     }
 }
 
-/// Stops the network, and says how to go on with it if it stays: `shells` are RPC addresses.
-async fn farewell(network: &mut LocalNetwork, shells: &[String]) -> Result<()> {
+/// Stops the network. If its directory is kept, prints the commands to restart it and to open a
+/// shell on each of `rpc_addresses`.
+async fn shut_down(network: &mut LocalNetwork, rpc_addresses: &[String]) -> Result<()> {
     network.stop().await?;
     println!();
     if network.is_kept() {
         let path = network.path().display();
         if network.postgres().is_some() {
-            println!("The network stays in {path}; its PostgreSQL server ends now.");
+            println!("The network is kept in {path}, but its PostgreSQL server stops now.");
             return Ok(());
         }
-        println!("The network stays in {path}. To go on with it:");
+        println!("The network is kept in {path}. To restart it:");
         for node in &network.nodes {
             println!("  quorate node -b {}", node.directory.display());
         }
         if network.balancer.is_some() {
-            println!("  {}", haproxy::HaProxy::command(network.path()));
+            println!("  {}", haproxy::HaProxy::restart_command(network.path()));
         }
-        for address in shells {
+        for address in rpc_addresses {
             println!("  quorate shell -u {RPC_USER} -a {address}");
         }
     }
     Ok(())
 }
 
-/// Runs a flow to its end: its result, and how long it took.
-async fn flow<F: Flow, R: DeserializeOwned>(
+/// Runs a flow to completion and returns its result and duration.
+async fn run_flow<F: Flow, R: DeserializeOwned>(
     client: &Client,
     arguments: Value,
 ) -> Result<(R, Duration)> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let flow: RunningFlow = client.start_flow(F::NAME, arguments).await?;
-    let result = flow.result(PATIENCE).await?;
-    Ok((serde_json::from_value(result)?, began.elapsed()))
+    let result = flow.result(FLOW_TIMEOUT).await?;
+    Ok((serde_json::from_value(result)?, started_at.elapsed()))
 }
 
-/// How many flows of a node have not ended.
-async fn unfinished(client: &Client) -> Result<usize> {
+/// Returns the number of unfinished flows on a node.
+async fn count_unfinished_flows(client: &Client) -> Result<usize> {
     let flows = client.flows().await?;
     Ok(flows
         .iter()
-        .filter(|flow| !FlowState::ended(flow.state))
+        .filter(|flow| !FlowState::is_finished(flow.state))
         .count())
 }
 
-/// A duration for people.
-struct Took(Duration);
+/// Displays a duration in milliseconds below one second, and in seconds otherwise.
+struct HumanDuration(Duration);
 
-impl fmt::Display for Took {
+impl fmt::Display for HumanDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = if self.0 < Duration::from_secs(1) {
             format!("{} ms", self.0.as_millis())
@@ -186,21 +190,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_balance_makes_the_demonstration_a_failure() {
-        let pounds = |pence: [i64; 2]| pence.map(|it| Amount::new(it, "GBP".parse().unwrap()));
+    fn wrong_balance_fails_demo() {
+        let pounds =
+            |pence: [i64; 2]| pence.map(|quantity| Amount::new(quantity, "GBP".parse().unwrap()));
         let expected = pounds([900, 100]);
-        for (owned, code) in [
+        for (actual, code) in [
             ([900, 100], ExitCode::SUCCESS),
             ([901, 100], ExitCode::FAILURE),
             ([900, 99], ExitCode::FAILURE),
             ([100, 900], ExitCode::FAILURE),
         ] {
-            let mut line = Timeline::start();
-            line.balances(pounds(owned), expected);
-            // What is right later does not make up for it.
-            line.balances(expected, expected);
-            let verdict = verdict(line.is_correct(), "Balances", Instant::now());
-            assert_eq!(verdict, code, "{owned:?}");
+            let mut timeline = Timeline::start();
+            timeline.check_balances(pounds(actual), expected);
+            // A later correct balance must not clear the failure.
+            timeline.check_balances(expected, expected);
+            let exit_code = print_verdict(timeline.is_correct(), "Balances", Instant::now());
+            assert_eq!(exit_code, code, "{actual:?}");
         }
     }
 }

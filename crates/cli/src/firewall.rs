@@ -1,4 +1,5 @@
-//! `quorate firewall`: runs a float, a bridge or both until it is asked to stop, and makes the keys of their links.
+//! `quorate firewall`: runs a float, a bridge or both, and generates the TLS keys for their
+//! internal links.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -10,27 +11,28 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use quorate_identity::{TlsParty, UnixTime, X500Name, link_keys};
 use quorate_messaging::firewall::{
-    Configuration, FILE_NAME, Firewall, FirewallHandle, LoadOptions, Surroundings,
+    Configuration, FILE_NAME, Firewall, FirewallContext, FirewallHandle, LoadOptions,
 };
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry::{self, FileOptions, LogSpec, RollingFile};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http, in_use};
 use sd_notify::NotifyState;
 use zeroize::Zeroizing;
 
-use crate::node::{ASKED, RESERVED_VARIABLES, banner, stop_on_signals};
+use crate::node::{RESERVED_VARIABLES, STOPPED_BY_SIGNAL, print_banner, stop_on_signals};
 use crate::watchdog::MISCONFIGURED;
 
-/// How long peers' connections may take to end. What is cut off loses nothing.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How often it is looked whether peers can come through.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Shortest password that is taken for keys, in characters.
+/// Timeout for closing peer connections at shutdown. Cutting a connection off loses no messages.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which the firewall's status is polled for changes to report.
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum length of a key store or trust store password, in characters.
 const MIN_PASSWORD_CHARS: usize = 6;
 
-/// Prints a line. A firewall does not end because nobody reads what it prints any more.
+/// Prints a line and ignores write errors, so that a closed standard output does not stop the
+/// firewall.
 macro_rules! show {
     ($($text:tt)*) => {{
         let _ = writeln!(io::stdout(), $($text)*);
@@ -39,19 +41,19 @@ macro_rules! show {
 
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// The firewall's directory
+    /// Base directory of the firewall
     #[arg(short, long, default_value = ".", global = true)]
     base_directory: PathBuf,
-    /// The configuration, if it is not firewall.conf in that directory
+    /// Configuration file [default: firewall.conf in the base directory]
     #[arg(short = 'f', long, global = true)]
     config_file: Option<PathBuf>,
-    /// Log to the console too
+    /// Also log to the console
     #[arg(short = 'v', long, alias = "verbose")]
     log_to_console: bool,
-    /// What to log: a level, or names and levels as in 'messaging=debug:info'
+    /// Log level, or per-logger levels such as 'messaging=debug:info'
     #[arg(long)]
     logging_level: Option<LogSpec>,
-    /// What to do about keys of the configuration that nobody knows: fail, warn or ignore
+    /// How to handle unknown configuration keys: fail, warn or ignore
     #[arg(long, global = true)]
     on_unknown_config_keys: Option<OnUnknownKeys>,
     #[command(subcommand)]
@@ -60,27 +62,29 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Check the configuration and show it as the firewall understands it
+    /// Validate the configuration and print the effective values
     ValidateConfiguration,
-    /// Make the keys of the link between bridges and floats: bridge, bridge-trust, float and float-trust
+    /// Generate the key stores for the link between bridges and floats: bridge, bridge-trust, float
+    /// and float-trust
     GenerateInternalTunnelSslKeystores(KeysArguments),
-    /// Make the keys of the link between nodes and bridges: artemis and artemis-trust for both sides
+    /// Generate the key stores for the link between nodes and bridges: artemis and artemis-trust,
+    /// used by both sides
     GenerateInternalArtemisSslKeystores(KeysArguments),
 }
 
-/// Where keys of a link go.
+/// Options for generating the key stores of an internal link.
 #[derive(Args)]
 struct KeysArguments {
-    /// The folder for the files; `tunnel` or `artemis` in the base directory unless given
+    /// Output directory [default: `tunnel` or `artemis` in the base directory]
     #[arg(long)]
     directory: Option<PathBuf>,
-    /// A file whose first line is the password for the key stores
+    /// File whose first line is the password for the key stores
     #[arg(long)]
     key_store_password_file: PathBuf,
-    /// A file whose first line is the password for the trust stores
+    /// File whose first line is the password for the trust stores
     #[arg(long)]
     trust_store_password_file: PathBuf,
-    /// The organisation, locality and country in the certificates' subjects
+    /// Organisation, locality and country for the certificate subjects
     #[arg(long, default_value = "O=Quorate, L=London, C=GB")]
     subject: X500Name,
 }
@@ -89,29 +93,31 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let base = &arguments.base_directory;
     match &arguments.command {
         Some(Command::GenerateInternalTunnelSslKeystores(keys)) => {
-            return tunnel_keys(keys, base);
+            return generate_tunnel_keys(keys, base);
         }
         Some(Command::GenerateInternalArtemisSslKeystores(keys)) => {
-            return artemis_keys(keys, base);
+            return generate_artemis_keys(keys, base);
         }
         Some(Command::ValidateConfiguration) | None => {}
     }
-    let configuration = match configuration(&arguments) {
+    let configuration = match load_configuration(&arguments) {
         Ok(configuration) => configuration,
-        Err(error) => return Ok(failed(&error)),
+        Err(error) => return Ok(report_misconfiguration(&error)),
     };
     if arguments.command.is_some() {
-        crate::show_valid(&configuration.findings);
+        crate::print_valid_configuration(&configuration.findings);
         return Ok(ExitCode::SUCCESS);
     }
     serve(arguments, configuration).await
 }
 
-fn configuration(arguments: &Arguments) -> Result<Configuration> {
-    let base = arguments
-        .base_directory
-        .canonicalize()
-        .with_context(|| format!("base directory {}", arguments.base_directory.display()))?;
+fn load_configuration(arguments: &Arguments) -> Result<Configuration> {
+    let base = arguments.base_directory.canonicalize().with_context(|| {
+        format!(
+            "cannot access the base directory {}",
+            arguments.base_directory.display()
+        )
+    })?;
     let options = LoadOptions {
         environment: crate::environment(),
         reserved_variables: RESERVED_VARIABLES.to_vec(),
@@ -121,11 +127,12 @@ fn configuration(arguments: &Arguments) -> Result<Configuration> {
     Ok(Configuration::load(&base, file, &options)?)
 }
 
-/// Whoever looks after this process must know that starting it again cannot help.
-fn failed(error: &anyhow::Error) -> ExitCode {
-    let error = chain(error.as_ref());
+/// Reports a startup error and returns the exit code that signals to a supervisor that restarting
+/// will not help.
+fn report_misconfiguration(error: &anyhow::Error) -> ExitCode {
+    let error = error_chain(error.as_ref());
     let _ = writeln!(io::stderr(), "quorate: {error}");
-    tracing::error!(error, "the firewall does not run");
+    tracing::error!(error, "the firewall cannot start");
     ExitCode::from(MISCONFIGURED)
 }
 
@@ -142,7 +149,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
         layout: telemetry::Layout::Corda,
         metrics: None,
     })?;
-    banner();
+    print_banner();
     show!("Logs can be found in              : {}", log_file.display());
     show!(
         "Connections are recorded in       : {}",
@@ -174,92 +181,98 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
         server.serve(&tasks, operations.router());
     }
     let audit_log = RollingFile::open(&FileOptions::new(&audit_file))
-        .with_context(|| format!("audit log {}", audit_file.display()))?;
-    let surroundings = Surroundings {
+        .with_context(|| format!("cannot open the audit log {}", audit_file.display()))?;
+    let context = FirewallContext {
         clock: Clock::system(),
         entropy: Entropy::system(),
         metrics,
         audit_log: Some(audit_log),
     };
-    let firewall = match Firewall::prepare(&configuration, surroundings).await {
+    let firewall = match Firewall::prepare(&configuration, context).await {
         Ok(firewall) => firewall,
-        Err(error) => return Ok(failed(&error.into())),
+        Err(error) => return Ok(report_misconfiguration(&error.into())),
     };
     stop_on_signals(&tasks)?;
     let mode = configuration.mode;
     let handle = firewall.start(&tasks);
     if let Some(address) = handle.tunnel_address() {
-        show!("Bridges are awaited on            : {address}");
+        show!("Listening for bridges on          : {address}");
     }
     let reporter = handle.clone();
-    readiness.report_with(move || reporter.readiness());
+    readiness.set_reporter(move || reporter.readiness());
     show!(
         "Firewall as {mode} started up in {:.2} sec",
         started.elapsed().as_secs_f64()
     );
-    attend(handle, &tasks);
+    spawn_status_reporter(handle, &tasks);
 
     let shutdown = tasks.shutdown().clone();
     shutdown.requested().await;
     let reason = shutdown.reason().unwrap_or_default();
-    let report = tasks.stop(PATIENCE).await;
+    let report = tasks.stop(STOP_TIMEOUT).await;
     if !report.is_clean() {
-        tracing::warn!(%report, "not everything had finished when the process stopped");
+        tracing::warn!(%report, "some tasks had not finished at shutdown");
     }
     show!("Firewall as {mode} has stopped: {reason}");
     tracing::info!(reason, "the firewall has stopped");
-    Ok(if reason == ASKED {
+    Ok(if reason == STOPPED_BY_SIGNAL {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     })
 }
 
-/// Tells the console and the service manager how it stands, whenever that changes.
-fn attend(handle: FirewallHandle, tasks: &Tasks) {
+/// Spawns a task that reports each change of the firewall's status to the console and to systemd.
+fn spawn_status_reporter(handle: FirewallHandle, tasks: &Tasks) {
     let shutdown = tasks.shutdown().clone();
     tasks.spawn("service manager", async move {
-        let mut told = None;
+        let mut reported = None;
         while !shutdown.is_requested() {
             let status = handle.status();
-            if told.as_ref() != Some(&status) {
+            if reported.as_ref() != Some(&status) {
                 let report = handle.readiness();
                 let text = match status.listening {
-                    Some(address) => format!("{}: peers are accepted on {address}", report.status),
+                    Some(address) => format!("{}: accepting peers on {address}", report.status),
                     None => report.status.clone(),
                 };
-                if told.as_ref().is_none_or(|told| {
-                    (told.listening, told.nodes, told.floats, told.bridges)
-                        != (
-                            status.listening,
-                            status.nodes,
-                            status.floats,
-                            status.bridges,
-                        )
+                if reported.as_ref().is_none_or(|reported| {
+                    (
+                        reported.listening,
+                        reported.nodes,
+                        reported.floats,
+                        reported.bridges,
+                    ) != (
+                        status.listening,
+                        status.nodes,
+                        status.floats,
+                        status.bridges,
+                    )
                 }) {
                     show!("{text}");
-                    tell(&[NotifyState::Ready, NotifyState::Status(&text)]);
+                    notify_systemd(&[NotifyState::Ready, NotifyState::Status(&text)]);
                 }
-                told = Some(status);
+                reported = Some(status);
             }
             tokio::select! {
                 () = shutdown.requested() => {}
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(STATUS_POLL_INTERVAL) => {}
             }
         }
-        tell(&[NotifyState::Stopping]);
+        notify_systemd(&[NotifyState::Stopping]);
     });
 }
 
-fn tell(states: &[NotifyState<'_>]) {
+fn notify_systemd(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::warn!(%error, "the service manager cannot be told");
+        tracing::warn!(%error, "cannot notify the service manager");
     }
 }
 
-fn password(file: &Path) -> Result<Zeroizing<String>> {
+fn read_password(file: &Path) -> Result<Zeroizing<String>> {
     let text = fs::read_to_string(file);
-    let text = Zeroizing::new(text.with_context(|| format!("password file {}", file.display()))?);
+    let text = Zeroizing::new(
+        text.with_context(|| format!("cannot read the password file {}", file.display()))?,
+    );
     let password = text.lines().next().unwrap_or_default();
     if password.chars().count() < MIN_PASSWORD_CHARS {
         bail!(
@@ -270,39 +283,40 @@ fn password(file: &Path) -> Result<Zeroizing<String>> {
     Ok(Zeroizing::new(password.to_owned()))
 }
 
-/// Files of one link that are to be made.
+/// The output directory and passwords for the key stores of one internal link.
 struct KeyFiles {
-    folder: PathBuf,
+    dir: PathBuf,
     key_store_password: Zeroizing<String>,
     trust_store_password: Zeroizing<String>,
 }
 
 impl KeyFiles {
-    fn new(arguments: &KeysArguments, base: &Path, folder: &str) -> Result<Self> {
-        let default = || base.join(folder);
+    fn new(arguments: &KeysArguments, base: &Path, dir: &str) -> Result<Self> {
+        let default = || base.join(dir);
         Ok(Self {
-            folder: arguments.directory.clone().unwrap_or_else(default),
-            key_store_password: password(&arguments.key_store_password_file)?,
-            trust_store_password: password(&arguments.trust_store_password_file)?,
+            dir: arguments.directory.clone().unwrap_or_else(default),
+            key_store_password: read_password(&arguments.key_store_password_file)?,
+            trust_store_password: read_password(&arguments.trust_store_password_file)?,
         })
     }
 
-    fn paths(&self, whose: &str) -> (PathBuf, PathBuf) {
-        let file = |name: String| self.folder.join(name);
+    fn paths(&self, side: &str) -> (PathBuf, PathBuf) {
+        let file = |name: String| self.dir.join(name);
         (
-            file(format!("{whose}.json")),
-            file(format!("{whose}-trust.json")),
+            file(format!("{side}.json")),
+            file(format!("{side}-trust.json")),
         )
     }
 
-    /// Nothing is overwritten: one new file among old ones would break the link.
-    fn refuse_existing(&self, all: &[&str]) -> Result<()> {
-        for whose in all {
-            let (key_store, trust_store) = self.paths(whose);
+    /// Fails if any of the stores already exists. Mixing new and old stores would break the link.
+    fn check_not_existing(&self, names: &[&str]) -> Result<()> {
+        for name in names {
+            let (key_store, trust_store) = self.paths(name);
             for path in [key_store, trust_store] {
                 if path.exists() {
                     bail!(
-                        "{} is there already; make new keys in another folder, and exchange them on all sides",
+                        "{} already exists; generate the new keys in another directory, then \
+                         replace the keys on both sides of the link",
                         path.display()
                     );
                 }
@@ -311,8 +325,8 @@ impl KeyFiles {
         Ok(())
     }
 
-    fn save(&self, whose: &str, party: &TlsParty) -> Result<()> {
-        let (key_store, trust_store) = self.paths(whose);
+    fn save(&self, name: &str, party: &TlsParty) -> Result<()> {
+        let (key_store, trust_store) = self.paths(name);
         link_keys::save(
             party,
             (&key_store, self.key_store_password.as_str()),
@@ -323,49 +337,54 @@ impl KeyFiles {
     }
 }
 
-fn named(subject: &X500Name, common_name: &str) -> Result<X500Name> {
+fn subject_with_name(subject: &X500Name, common_name: &str) -> Result<X500Name> {
     Ok(subject.with_common_name(common_name)?)
 }
 
-fn tunnel_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitCode> {
+fn generate_tunnel_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitCode> {
     const SIDES: [&str; 2] = ["bridge", "float"];
     let files = KeyFiles::new(arguments, base, "tunnel")?;
-    files.refuse_existing(&SIDES)?;
+    files.check_not_existing(&SIDES)?;
     let subject = &arguments.subject;
-    let names = [named(subject, SIDES[0])?, named(subject, SIDES[1])?];
+    let names = [
+        subject_with_name(subject, SIDES[0])?,
+        subject_with_name(subject, SIDES[1])?,
+    ];
     let now = UnixTime(Clock::system().now_seconds());
-    let parties = link_keys::generate(&named(subject, "tunnel")?, &names, now)?;
-    for (whose, party) in SIDES.iter().zip(&parties) {
-        files.save(whose, party)?;
+    let parties = link_keys::generate(&subject_with_name(subject, "tunnel")?, &names, now)?;
+    for (name, party) in SIDES.iter().zip(&parties) {
+        files.save(name, party)?;
     }
     show!(
-        "Take the two of the float to the floats, those of the bridge to the bridges, and write there"
+        "Copy the two float stores to each float and the two bridge stores to each bridge. \
+         Then set"
     );
     show!(
-        "into {FILE_NAME} of bridges: expectedCertificateSubject = \"{}\"",
+        "in {FILE_NAME} of bridges: expectedCertificateSubject = \"{}\"",
         names[1]
     );
     show!(
-        "into {FILE_NAME} of floats : expectedCertificateSubject = \"{}\"",
+        "in {FILE_NAME} of floats : expectedCertificateSubject = \"{}\"",
         names[0]
     );
     Ok(ExitCode::SUCCESS)
 }
 
-fn artemis_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitCode> {
-    const BOTH: &str = "artemis";
-    let files = KeyFiles::new(arguments, base, BOTH)?;
-    files.refuse_existing(&[BOTH])?;
+fn generate_artemis_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitCode> {
+    const KEY_NAME: &str = "artemis";
+    let files = KeyFiles::new(arguments, base, KEY_NAME)?;
+    files.check_not_existing(&[KEY_NAME])?;
     let subject = &arguments.subject;
-    let names = [named(subject, BOTH)?];
+    let names = [subject_with_name(subject, KEY_NAME)?];
     let now = UnixTime(Clock::system().now_seconds());
-    let authority = named(subject, "artemis root")?;
-    for party in link_keys::generate(&authority, &names, now)? {
-        files.save(BOTH, &party)?;
+    let ca_name = subject_with_name(subject, "artemis root")?;
+    for party in link_keys::generate(&ca_name, &names, now)? {
+        files.save(KEY_NAME, &party)?;
     }
     show!(
-        "Take both to the nodes and the bridges, and name them in messagingServerSslConfiguration of the"
+        "Copy both stores to each node and bridge. Configure them in \
+         messagingServerSslConfiguration on the"
     );
-    show!("nodes and in artemisSSLConfiguration of the bridges.");
+    show!("nodes and in artemisSSLConfiguration on the bridges.");
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! What a node's vault holds, asked of it by RPC.
+//! Queries the cash in a node's vault over RPC.
 
 use std::collections::BTreeSet;
 
@@ -8,25 +8,25 @@ use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_ledger::{ContractState, StateRef};
 use quorate_rpc::Client;
 
-/// States that are asked for at once; with their fields they fit into one message.
-const PAGE: u32 = 1_000;
+/// Number of states per vault query page, chosen so that a page fits into one RPC message.
+const PAGE_SIZE: u32 = 1_000;
 
-/// Cash of one currency.
+/// The unconsumed cash of one currency in a vault.
 #[derive(Debug, Default)]
 pub(crate) struct Holdings {
-    /// In minor units.
+    /// The total amount, in minor currency units.
     pub(crate) quantity: i64,
     pub(crate) states: BTreeSet<StateRef>,
 }
 
-/// All cash in a node's vault that is not consumed. The pages belong together only if nothing is
-/// recorded meanwhile.
-pub(crate) async fn of(client: &Client, currency: Currency) -> Result<Holdings> {
+/// Returns all unconsumed cash of `currency` in a node's vault. The query is paged, so the result
+/// is consistent only if the node records no transactions in the meantime.
+pub(crate) async fn query_cash(client: &Client, currency: Currency) -> Result<Holdings> {
     let criteria = Criteria::unconsumed().and(Criteria::of_type(Cash::TYPE));
     let mut query = VaultQuery::new(criteria);
     query.page = PageRequest {
         number: 1,
-        size: PAGE,
+        size: PAGE_SIZE,
     };
     let mut holdings = Holdings::default();
     loop {
@@ -35,11 +35,12 @@ pub(crate) async fn of(client: &Client, currency: Currency) -> Result<Holdings> 
             let cash: Cash = row.state.read()?;
             if cash.amount.currency == currency {
                 let sum = holdings.quantity.checked_add(cash.amount.quantity);
-                holdings.quantity = sum.context("the vault holds more than can be counted")?;
+                holdings.quantity =
+                    sum.context("the vault's total balance overflows a 64-bit integer")?;
                 holdings.states.insert(row.state.reference);
             }
         }
-        if u64::from(query.page.number) * u64::from(PAGE) >= page.total {
+        if u64::from(query.page.number) * u64::from(PAGE_SIZE) >= page.total {
             return Ok(holdings);
         }
         query.page.number += 1;

@@ -1,10 +1,9 @@
-//! A network of nodes as processes of this program on this machine, for the demonstration and for
-//! benchmarks.
+//! Runs a network of nodes as local child processes, for demos and benchmarks.
 //!
-//! [`LocalNetwork::prepare`] writes configurations, bootstraps the network, and starts a private
-//! PostgreSQL server if one is wanted; [`LocalNode`] starts, kills and stops its process and has
-//! clients for it. Nothing outlives the value: processes are ended by their ids when it is dropped.
-//! Every port is on 127.0.0.1.
+//! [`LocalNetwork::prepare`] writes the configurations, bootstraps the network and, if requested,
+//! starts a private PostgreSQL server. A [`LocalNode`] starts, kills and stops one node process and
+//! creates clients for it. Dropping the network kills all its processes. All ports are bound to
+//! 127.0.0.1.
 
 mod pair;
 
@@ -28,29 +27,30 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-pub(crate) use pair::Pair;
+pub(crate) use pair::InstancePair;
 
-/// How long a node may take until it serves, or until it has stopped when asked to.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Pause between two looks at a condition.
-const POLL: Duration = Duration::from_millis(10);
-/// How long one HTTP request may take.
-const HTTP_PATIENCE: Duration = Duration::from_secs(5);
-/// Largest answer that is read over HTTP, in bytes.
+/// Timeout for a node to start or to stop.
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Poll interval while waiting for a node to start or to stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Timeout for one HTTP request.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of an HTTP response, in bytes.
 const MAX_HTTP_BYTES: u64 = 8 * 1024 * 1024;
-/// This very program, also when its file has been replaced by another one since.
-pub(crate) const PROGRAM: &str = "/proc/self/exe";
-/// How many lines of a node's output an error shows.
-const SHOWN_LINES: usize = 15;
-/// User and password of every node's RPC; the ports are this machine's only.
+/// A path to the running binary that stays valid even if the file on disk has been replaced.
+pub(crate) const CURRENT_EXE: &str = "/proc/self/exe";
+/// Number of lines from the end of each node log that are included in an error.
+const TAIL_LINES: usize = 15;
+/// The RPC user name and password of every node. The RPC ports are reachable only from the local
+/// machine.
 pub(crate) const RPC_USER: &str = "demo";
 
-/// Where the nodes keep what is durable.
+/// The database engine of a local network's nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Engine {
-    /// A file for each node
+    /// One SQLite file per node
     Sqlite,
-    /// A private PostgreSQL server with durable commits, and a database for each node
+    /// A private PostgreSQL server with durable commits and one database per node
     Postgres,
 }
 
@@ -63,30 +63,30 @@ impl Engine {
     }
 }
 
-/// What the network is made of.
+/// Describes the local network to create.
 #[derive(Debug)]
-pub(crate) struct Plan {
-    /// Where; a temporary directory if absent.
+pub(crate) struct NetworkSpec {
+    /// The network's directory, or `None` for a temporary directory.
     pub(crate) directory: Option<PathBuf>,
-    /// Whether a temporary directory stays.
+    /// Whether to keep the temporary directory afterwards.
     pub(crate) keep: bool,
     pub(crate) engine: Engine,
     /// Organisation, locality and country of each node, and whether it is a notary.
     pub(crate) nodes: Vec<(&'static str, &'static str, &'static str, bool)>,
-    /// A further node, served by two instances.
-    pub(crate) pair: Option<Pair>,
-    /// Arguments of `quorate node` besides the base directory.
+    /// An additional node that runs as an active instance and a standby.
+    pub(crate) pair: Option<InstancePair>,
+    /// Extra arguments for `quorate node`, in addition to the base directory.
     pub(crate) arguments: Vec<&'static str>,
 }
 
-/// A directory that may be temporary.
+/// The directory of a local network. A temporary directory is deleted on drop.
 #[derive(Debug)]
-pub(crate) enum Directory {
+pub(crate) enum NetworkDir {
     Temporary(tempfile::TempDir),
     Kept(PathBuf),
 }
 
-impl Directory {
+impl NetworkDir {
     pub(crate) fn path(&self) -> &Path {
         match self {
             Self::Temporary(directory) => directory.path(),
@@ -95,22 +95,24 @@ impl Directory {
     }
 }
 
-/// A network on this machine.
+/// A network of local node processes.
 #[derive(Debug)]
 pub(crate) struct LocalNetwork {
-    // Dropped in this order: processes, their database server, their files.
+    // Field order matters: the processes are dropped first, then their database server, then their
+    // files.
     pub(crate) nodes: Vec<LocalNode>,
-    /// Where a load balancer shall listen, if the plan has one. `operations` is not used.
+    /// The ports reserved for a load balancer, if the network has one. The `operations` port is
+    /// unused.
     pub(crate) balancer: Option<Ports>,
     postgres: Option<Postgres>,
-    directory: Directory,
+    directory: NetworkDir,
 }
 
 impl LocalNetwork {
-    /// Makes everything that the nodes need to start; starts none of them.
-    pub(crate) fn prepare(plan: &Plan) -> Result<Self> {
-        let directory = directory(plan.directory.as_deref(), plan.keep)?;
-        let postgres = match plan.engine {
+    /// Creates the configurations, keys and databases of all nodes without starting them.
+    pub(crate) fn prepare(spec: &NetworkSpec) -> Result<Self> {
+        let directory = directory(spec.directory.as_deref(), spec.keep)?;
+        let postgres = match spec.engine {
             Engine::Sqlite => None,
             Engine::Postgres => Some(Postgres::start(&PostgresOptions::default())?),
         };
@@ -127,21 +129,21 @@ impl LocalNetwork {
             web: free_port(),
             operations: free_port(),
         };
-        for (organisation, locality, country, notary) in &plan.nodes {
+        for (organisation, locality, country, notary) in &spec.nodes {
             let ports = ports();
             let name = format!("O={organisation}, L={locality}, C={country}").parse()?;
-            let mut text = configuration(&name, &[ports.p2p], &ports);
+            let mut text = base_config(&name, &[ports.p2p], &ports);
             if *notary {
                 text.push_str("notary { validating = false }\n");
             }
             if let Some(url) = network.new_database(organisation)? {
-                text.push_str(&data_source(&url));
+                text.push_str(&data_source_config(&url));
             }
-            network.write(&format!("{organisation}_node.conf"), &text)?;
-            network.add(plan, organisation, name, ports);
+            network.write_file(&format!("{organisation}_node.conf"), &text)?;
+            network.add_node(spec, organisation, name, ports);
         }
-        let second = match &plan.pair {
-            Some(pair) => Some(network.add_pair(plan, pair, [ports(), ports()], ports())?),
+        let second = match &spec.pair {
+            Some(pair) => Some(network.add_pair(spec, pair, [ports(), ports()], ports())?),
             None => None,
         };
         let options = BootstrapOptions {
@@ -150,75 +152,77 @@ impl LocalNetwork {
             ..BootstrapOptions::default()
         };
         bootstrap::bootstrap(&options, &Clock::system(), &Entropy::system())
-            .with_context(|| format!("bootstrapping the network in {}", path.display()))?;
-        if let (Some(pair), Some(second)) = (&plan.pair, second) {
-            network.part(pair, &second)?;
+            .with_context(|| format!("cannot bootstrap the network in {}", path.display()))?;
+        if let (Some(pair), Some(second)) = (&spec.pair, second) {
+            network.split_pair_dir(pair, &second)?;
         }
         Ok(network)
     }
 
-    fn add(&mut self, plan: &Plan, label: &'static str, name: X500Name, ports: Ports) {
+    fn add_node(&mut self, spec: &NetworkSpec, label: &'static str, name: X500Name, ports: Ports) {
         self.nodes.push(LocalNode {
             label,
             name,
             ports,
             directory: self.path().join(label),
-            arguments: plan.arguments.clone(),
+            arguments: spec.arguments.clone(),
             child: None,
         });
     }
 
-    fn write(&self, file: &str, text: &str) -> Result<()> {
+    fn write_file(&self, file: &str, text: &str) -> Result<()> {
         let file = self.path().join(file);
-        fs::write(&file, text).with_context(|| format!("writing {}", file.display()))
+        fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))
     }
 
-    /// Starts every node that does not run, and waits until all serve.
+    /// Starts every node that is not running, and waits until all are ready.
     pub(crate) async fn start(&mut self) -> Result<()> {
         for node in &mut self.nodes {
             node.spawn()?;
         }
         for node in &mut self.nodes {
-            node.ready().await?;
+            node.wait_until_ready().await?;
         }
         Ok(())
     }
 
-    /// Asks every node to stop, and waits until all have.
+    /// Sends SIGTERM to every node and waits until all have exited.
     pub(crate) async fn stop(&mut self) -> Result<()> {
         for node in &self.nodes {
-            node.ask_to_stop()?;
+            node.request_stop()?;
         }
         for node in &mut self.nodes {
-            node.stopped().await?;
+            node.wait_until_stopped().await?;
         }
         Ok(())
     }
 
-    /// The node of an organisation of the plan, or an instance of its pair.
+    /// Returns the node whose organisation name or instance name is `label`. Panics if there is
+    /// none.
     pub(crate) fn node(&mut self, label: &str) -> &mut LocalNode {
         self.nodes
             .iter_mut()
             .find(|node| node.label == label)
-            .expect("only nodes of the plan are asked for")
+            .expect("the label names a node of this network")
     }
 
-    /// The directory with the nodes' directories.
+    /// Returns the directory that contains the nodes' base directories.
     pub(crate) fn path(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Whether the directory stays.
+    /// Returns whether the network's directory is kept after the network is dropped.
     pub(crate) fn is_kept(&self) -> bool {
-        matches!(self.directory, Directory::Kept(_))
+        matches!(self.directory, NetworkDir::Kept(_))
     }
 
-    /// The private PostgreSQL server, if there is one.
+    /// Returns the private PostgreSQL server, if the network uses one.
     pub(crate) fn postgres(&self) -> Option<&Postgres> {
         self.postgres.as_ref()
     }
 
-    /// The JDBC URL of a new database for a node, if it is on PostgreSQL.
+    /// Creates a PostgreSQL database for a node and returns its JDBC URL. Returns `None` if the
+    /// network uses SQLite.
     fn new_database(&self, organisation: &str) -> Result<Option<String>> {
         let Some(postgres) = &self.postgres else {
             return Ok(None);
@@ -232,31 +236,33 @@ impl LocalNetwork {
     }
 }
 
-/// A new temporary directory, or the one that somebody wants it in.
-pub(crate) fn directory(wanted: Option<&Path>, keep: bool) -> Result<Directory> {
-    let Some(path) = wanted else {
+/// Creates the directory for a local network. Uses `requested`, which must be new or empty, or else
+/// a temporary directory.
+pub(crate) fn directory(requested: Option<&Path>, keep: bool) -> Result<NetworkDir> {
+    let Some(path) = requested else {
         let directory = tempfile::Builder::new()
             .prefix("quorate-network-")
             .tempdir()
-            .context("making a temporary directory")?;
+            .context("cannot create a temporary directory")?;
         return Ok(if keep {
-            Directory::Kept(directory.keep())
+            NetworkDir::Kept(directory.keep())
         } else {
-            Directory::Temporary(directory)
+            NetworkDir::Temporary(directory)
         });
     };
-    fs::create_dir_all(path).with_context(|| format!("making {}", path.display()))?;
+    fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
     let path = path.canonicalize()?;
     ensure!(
         fs::read_dir(&path)?.next().is_none(),
-        "{} is not empty; name a new directory",
+        "{} is not empty; choose a new or empty directory",
         path.display()
     );
-    Ok(Directory::Kept(path))
+    Ok(NetworkDir::Kept(path))
 }
 
-/// What every configuration says. `advertised` are the P2P ports that peers are told.
-fn configuration(name: &X500Name, advertised: &[u16], ports: &Ports) -> String {
+/// Returns the part of `node.conf` that every node needs. `advertised` are the P2P ports advertised
+/// to peers.
+fn base_config(name: &X500Name, advertised: &[u16], ports: &Ports) -> String {
     let Ports {
         p2p,
         rpc,
@@ -267,7 +273,7 @@ fn configuration(name: &X500Name, advertised: &[u16], ports: &Ports) -> String {
         .iter()
         .map(|port| format!("\"127.0.0.1:{port}\""));
     let first = addresses.next().unwrap_or_default();
-    let further: Vec<String> = addresses.collect();
+    let additional: Vec<String> = addresses.collect();
     format!(
         r#"myLegalName = "{name}"
 devMode = true
@@ -280,12 +286,12 @@ operations {{ address = "127.0.0.1:{operations}" }}
 rpcUsers = [ {{ user = "{RPC_USER}", password = "{RPC_USER}", permissions = [ "ALL" ] }} ]
 database {{ runMigration = true }}
 "#,
-        further.join(", ")
+        additional.join(", ")
     )
 }
 
-/// The part of a configuration that names the database.
-fn data_source(url: &str) -> String {
+/// Returns the `dataSourceProperties` section of `node.conf` for a JDBC URL.
+fn data_source_config(url: &str) -> String {
     if url.starts_with("jdbc:sqlite:") {
         return format!("dataSourceProperties {{ dataSource {{ url = \"{url}\" }} }}\n");
     }
@@ -299,7 +305,7 @@ fn data_source(url: &str) -> String {
     )
 }
 
-/// Where a node listens, on 127.0.0.1. There are `PORTS` of them.
+/// The ports on which a node listens, on 127.0.0.1.
 #[derive(Debug, Clone)]
 pub(crate) struct Ports {
     pub(crate) p2p: u16,
@@ -308,10 +314,10 @@ pub(crate) struct Ports {
     pub(crate) operations: u16,
 }
 
-/// A node of the network, running or not.
+/// One node of a local network, with its process if it is running.
 #[derive(Debug)]
 pub(crate) struct LocalNode {
-    /// The organisation; of a pair, the instance.
+    /// The organisation name, or the instance name if the node has two instances.
     pub(crate) label: &'static str,
     pub(crate) name: X500Name,
     pub(crate) ports: Ports,
@@ -321,7 +327,7 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    /// Starts the process; does nothing if it runs.
+    /// Starts the node's process unless it is already running.
     pub(crate) fn spawn(&mut self) -> Result<()> {
         if self.child.is_some() {
             return Ok(());
@@ -329,9 +335,9 @@ impl LocalNode {
         let output = File::options()
             .create(true)
             .append(true)
-            .open(self.console())
-            .with_context(|| format!("opening {}", self.console().display()))?;
-        let child = Command::new(PROGRAM)
+            .open(self.console_log_path())
+            .with_context(|| format!("cannot open {}", self.console_log_path().display()))?;
+        let child = Command::new(CURRENT_EXE)
             .arg0("quorate")
             .arg("node")
             .arg("--base-directory")
@@ -341,44 +347,44 @@ impl LocalNode {
             .stdout(output.try_clone()?)
             .stderr(output)
             .spawn()
-            .with_context(|| format!("starting the node of {}", self.label))?;
+            .with_context(|| format!("cannot start node {}", self.label))?;
         self.child = Some(child);
         Ok(())
     }
 
-    /// Waits until the node says that traffic may come; how long that took from the call.
-    pub(crate) async fn ready(&mut self) -> Result<Duration> {
-        let began = Instant::now();
-        while began.elapsed() < PATIENCE {
-            if let Some(status) = self.exited()? {
+    /// Waits until the node's `/readyz` reports that it is ready. Returns the time waited.
+    pub(crate) async fn wait_until_ready(&mut self) -> Result<Duration> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < PROCESS_TIMEOUT {
+            if let Some(status) = self.try_wait()? {
                 bail!(
-                    "the node of {} ended with {status}:\n{}",
+                    "node {} exited with {status}:\n{}",
                     self.label,
-                    self.tail()
+                    self.log_tail()
                 );
             }
             if matches!(self.get("/readyz").await, Ok((200, _))) {
-                return Ok(began.elapsed());
+                return Ok(started_at.elapsed());
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         bail!(
-            "the node of {} was not ready within {} s:\n{}",
+            "node {} was not ready within {} s:\n{}",
             self.label,
-            PATIENCE.as_secs(),
-            self.tail()
+            PROCESS_TIMEOUT.as_secs(),
+            self.log_tail()
         )
     }
 
-    /// Waits until the node says that it stands by.
-    pub(crate) async fn standing_by(&mut self) -> Result<()> {
-        let began = Instant::now();
-        while began.elapsed() < PATIENCE {
-            if let Some(status) = self.exited()? {
+    /// Waits until the node reports that it is a standby and knows the lease holder.
+    pub(crate) async fn wait_until_standby(&mut self) -> Result<()> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < PROCESS_TIMEOUT {
+            if let Some(status) = self.try_wait()? {
                 bail!(
-                    "the standby {} ended with {status}:\n{}",
+                    "standby {} exited with {status}:\n{}",
                     self.label,
-                    self.tail()
+                    self.log_tail()
                 );
             }
             if let Ok((503, text)) = self.get("/readyz").await
@@ -388,22 +394,22 @@ impl LocalNode {
             {
                 return Ok(());
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         bail!(
-            "{} did not stand by within {} s:\n{}",
+            "{} did not become a standby within {} s:\n{}",
             self.label,
-            PATIENCE.as_secs(),
-            self.tail()
+            PROCESS_TIMEOUT.as_secs(),
+            self.log_tail()
         )
     }
 
-    /// The process's id, if it runs.
-    pub(crate) fn process(&self) -> Option<u32> {
+    /// Returns the node's process id, if it is running.
+    pub(crate) fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Ends the process as `kill -9` does.
+    /// Kills the node's process with SIGKILL and waits for it to exit.
     pub(crate) fn kill(&mut self) -> Result<()> {
         if let Some(mut child) = self.child.take() {
             child.kill()?;
@@ -412,44 +418,45 @@ impl LocalNode {
         Ok(())
     }
 
-    /// Starts the node, anew after [`Self::kill`]; how long until it served.
+    /// Starts the node, for example after [`Self::kill`], and returns how long it took to become
+    /// ready.
     pub(crate) async fn start(&mut self) -> Result<Duration> {
         self.spawn()?;
-        self.ready().await
+        self.wait_until_ready().await
     }
 
-    /// Stops the process in the midst of whatever it does, as a machine does that hangs.
+    /// Suspends the node's process with SIGSTOP, to simulate a hung machine.
     pub(crate) fn freeze(&self) -> Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets it go on after [`Self::freeze`].
+    /// Resumes the node's process after [`Self::freeze`].
     pub(crate) fn thaw(&self) -> Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// Waits until the process has ended by itself.
-    pub(crate) async fn ended(&mut self) -> Result<ExitStatus> {
-        let began = Instant::now();
-        while began.elapsed() < PATIENCE {
-            if let Some(status) = self.exited()? {
+    /// Waits until the node's process exits on its own, and returns its exit status.
+    pub(crate) async fn wait_for_exit(&mut self) -> Result<ExitStatus> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < PROCESS_TIMEOUT {
+            if let Some(status) = self.try_wait()? {
                 self.child = None;
                 return Ok(status);
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         bail!(
-            "{} did not end within {} s:\n{}",
+            "{} did not exit within {} s:\n{}",
             self.label,
-            PATIENCE.as_secs(),
-            self.tail()
+            PROCESS_TIMEOUT.as_secs(),
+            self.log_tail()
         )
     }
 
-    /// The last line that the process has printed.
-    pub(crate) fn last_words(&self) -> String {
-        let printed = fs::read_to_string(self.console()).unwrap_or_default();
-        printed.lines().last().unwrap_or_default().to_owned()
+    /// Returns the last line of the node's console output.
+    pub(crate) fn last_output_line(&self) -> String {
+        let output = fs::read_to_string(self.console_log_path()).unwrap_or_default();
+        output.lines().last().unwrap_or_default().to_owned()
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
@@ -459,65 +466,65 @@ impl LocalNode {
         Ok(())
     }
 
-    fn ask_to_stop(&self) -> Result<()> {
+    fn request_stop(&self) -> Result<()> {
         self.signal(Signal::TERM)
     }
 
-    async fn stopped(&mut self) -> Result<()> {
-        let began = Instant::now();
+    async fn wait_until_stopped(&mut self) -> Result<()> {
+        let started_at = Instant::now();
         while self.child.is_some() {
-            if let Some(status) = self.exited()? {
+            if let Some(status) = self.try_wait()? {
                 self.child = None;
                 ensure!(
                     status.success(),
-                    "the node of {} was asked to stop and ended with {status}:\n{}",
+                    "node {} exited with {status} during shutdown:\n{}",
                     self.label,
-                    self.tail()
+                    self.log_tail()
                 );
-            } else if began.elapsed() > PATIENCE {
+            } else if started_at.elapsed() > PROCESS_TIMEOUT {
                 bail!(
-                    "the node of {} did not stop within {} s:\n{}",
+                    "node {} did not stop within {} s:\n{}",
                     self.label,
-                    PATIENCE.as_secs(),
-                    self.tail()
+                    PROCESS_TIMEOUT.as_secs(),
+                    self.log_tail()
                 );
             } else {
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
-    fn exited(&mut self) -> Result<Option<ExitStatus>> {
+    fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
         match &mut self.child {
             Some(child) => Ok(child.try_wait()?),
-            None => bail!("the node of {} was not started", self.label),
+            None => bail!("node {} was not started", self.label),
         }
     }
 
-    /// A client that is connected.
+    /// Connects an RPC client to the node.
     pub(crate) async fn client(&self) -> Result<Client> {
         Client::connect(client_options(&[self.ports.rpc]))
             .await
-            .with_context(|| format!("connecting to the RPC port of {}", self.label))
+            .with_context(|| format!("cannot connect to the RPC port of {}", self.label))
     }
 
-    /// Status and body of a page of the operations endpoint.
+    /// Fetches a page from the node's operations endpoint and returns the HTTP status and body.
     pub(crate) async fn get(&self, page: &str) -> Result<(u16, String)> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.ports.operations));
-        timeout(HTTP_PATIENCE, get(address, page))
+        timeout(HTTP_TIMEOUT, get(address, page))
             .await
-            .with_context(|| format!("{page} of {} did not answer", self.label))?
+            .with_context(|| format!("timed out fetching {page} from {}", self.label))?
     }
 
-    /// What the process has printed.
-    fn console(&self) -> PathBuf {
+    /// Returns the path of the file that captures the node's console output.
+    fn console_log_path(&self) -> PathBuf {
         self.directory.join("console.log")
     }
 
-    /// The ends of the process's output and of the node's log.
-    fn tail(&self) -> String {
-        let mut files = vec![self.console()];
+    /// Returns the last lines of the node's console output and of each of its log files.
+    fn log_tail(&self) -> String {
+        let mut files = vec![self.console_log_path()];
         if let Ok(logs) = fs::read_dir(self.directory.join("logs")) {
             files.extend(logs.flatten().map(|entry| entry.path()));
         }
@@ -525,16 +532,16 @@ impl LocalNode {
         for file in files {
             let content = fs::read_to_string(&file).unwrap_or_default();
             let lines: Vec<&str> = content.lines().collect();
-            let shown = &lines[lines.len().saturating_sub(SHOWN_LINES)..];
+            let last_lines = &lines[lines.len().saturating_sub(TAIL_LINES)..];
             // Writing to a String cannot fail.
-            let _ = write!(text, "--- {}\n{}\n", file.display(), shown.join("\n"));
+            let _ = write!(text, "--- {}\n{}\n", file.display(), last_lines.join("\n"));
         }
         text
     }
 }
 
-/// How clients reach a node whose RPC is at one of these ports. The other end is this machine: who
-/// does not answer soon is not there.
+/// Returns RPC client options for a node that listens on one of these local ports. The reconnection
+/// backoff is short, because all connections are local.
 pub(crate) fn client_options(ports: &[u16]) -> Options {
     let addresses = ports.iter().map(|port| format!("127.0.0.1:{port}"));
     let mut options = Options::new(addresses, RPC_USER, Password::new(RPC_USER));
@@ -544,29 +551,36 @@ pub(crate) fn client_options(ports: &[u16]) -> Options {
 
 impl Drop for LocalNode {
     fn drop(&mut self) {
-        // Nobody is left who could be told.
+        // Errors cannot be reported from `drop`.
         let _ = self.kill();
     }
 }
 
-/// A page by HTTP. Version 1.0, so that the answer comes in one piece and ends with the connection.
+/// Sends an HTTP GET request and returns the status and body. Uses HTTP/1.0, so that the response
+/// is not chunked and ends when the connection closes.
 pub(crate) async fn get(address: SocketAddr, page: &str) -> Result<(u16, String)> {
     let mut stream = TcpStream::connect(address).await?;
     let request = format!("GET {page} HTTP/1.0\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(MAX_HTTP_BYTES).read_to_end(&mut answer).await?;
-    let answer = String::from_utf8(answer)?;
-    let (head, body) = answer
+    let mut response = Vec::new();
+    stream
+        .take(MAX_HTTP_BYTES)
+        .read_to_end(&mut response)
+        .await?;
+    let response = String::from_utf8(response)?;
+    let (head, body) = response
         .split_once("\r\n\r\n")
-        .context("the answer is not HTTP")?;
+        .context("the response is not valid HTTP")?;
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    Ok((status.context("the answer is not HTTP")?, body.to_owned()))
+    Ok((
+        status.context("the response is not valid HTTP")?,
+        body.to_owned(),
+    ))
 }
 
-/// Runs `work` to its end, or drops it when a signal asks this process to stop: what it has started
-/// ends with it.
-pub(crate) async fn unless_stopped<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+/// Runs `work` to completion, or cancels it on SIGTERM, SIGINT or SIGHUP. Cancelling drops `work`,
+/// which kills the processes that it started.
+pub(crate) async fn run_until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

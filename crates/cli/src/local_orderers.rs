@@ -1,5 +1,5 @@
-//! A cluster of orderers on this machine, for demonstrations and measurements: real processes with material, a genesis block
-//! and configurations that are made here, and clients of theirs.
+//! Runs a cluster of orderers as local child processes, for demos and benchmarks. Generates their
+//! keys, genesis block and configurations, and creates clients for them.
 //!
 //! Start reading at [`LocalOrderers`].
 
@@ -18,7 +18,7 @@ use anyhow::{Context, Result, bail, ensure};
 use prost::Message as _;
 use quorate_fabric::crypto_material;
 use quorate_fabric::envelope::{ChannelId, RawEnvelope, sign};
-use quorate_fabric::genesis::{BesideConfigtx, Profile};
+use quorate_fabric::genesis::{DiskFiles, Profile};
 use quorate_fabric::msp::{LocalMsp, Signer, SigningIdentity};
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType};
 use quorate_identity::UnixTime;
@@ -32,54 +32,54 @@ use quorate_testkit::ports::free_port;
 use time::OffsetDateTime;
 use tokio::time::sleep;
 
-use crate::local_network::{Directory, PROGRAM, directory, get};
+use crate::local_network::{CURRENT_EXE, NetworkDir, directory, get};
 
-/// The channel that all of this is about.
+/// The name of the channel that demos and benchmarks use.
 pub(crate) const CHANNEL: &str = "quorate";
-/// How long an orderer may take to serve.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Pause between two looks at a condition.
-const POLL: Duration = Duration::from_millis(20);
-/// Pause between two looks at a process that starts: short, for the time is told to people.
-const LOOK: Duration = Duration::from_millis(2);
-/// The largest message between us and an orderer, in bytes.
+/// Timeout for client requests, and for an orderer to start, stop or find a leader.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Poll interval while waiting for a leader or for an orderer to stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Poll interval while an orderer starts. It is short because benchmarks report the startup time.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Maximum size of a gRPC message to or from an orderer, in bytes.
 const MAX_MESSAGE_BYTES: usize = 100 * 1024 * 1024;
 
-/// What the cluster shall be.
-pub(crate) struct OrderersPlan {
-    /// Where; a temporary directory unless given.
+/// Describes the local orderer cluster to create.
+pub(crate) struct ClusterSpec {
+    /// The cluster's directory, or `None` for a temporary directory.
     pub(crate) directory: Option<PathBuf>,
-    /// Whether to leave the directory behind.
+    /// Whether to keep the temporary directory afterwards.
     pub(crate) keep: bool,
-    /// How many orderers the channels have.
+    /// Number of consenters in each channel.
     pub(crate) count: usize,
-    /// How many there are besides, which belong to the same organisation and to no channel.
+    /// Number of additional orderers that belong to the same organisation but to no channel.
     pub(crate) spares: usize,
-    /// Messages in a block.
+    /// Maximum number of messages per block.
     pub(crate) max_message_count: u32,
-    /// How long a message waits for others.
+    /// How long the block cutter waits for more messages before cutting a partial block.
     pub(crate) batch_timeout: Duration,
-    /// Whether SUCCESS means that a majority has the message.
+    /// Whether the orderers return SUCCESS only after a majority has stored the message.
     pub(crate) committed: bool,
 }
 
-/// The cluster. Dropping it ends its processes.
+/// A cluster of local orderer processes. Dropping it kills the processes.
 pub(crate) struct LocalOrderers {
-    /// Spares are the last.
+    /// All orderers: the consenters first, then the spares.
     pub(crate) orderers: Vec<LocalOrderer>,
     consenters: usize,
-    directory: Directory,
+    directory: NetworkDir,
     user: Arc<LocalMsp>,
     tls: ClientTls,
     /// The text of `configtx.yaml`.
     configtx: String,
-    /// The first block of [`CHANNEL`].
+    /// The genesis block of [`CHANNEL`].
     genesis: Vec<u8>,
-    /// Own our connections.
+    /// Owns the tasks of the client connections.
     tasks: Tasks,
 }
 
-/// One of its processes.
+/// One orderer of a local cluster, with its process if it is running.
 pub(crate) struct LocalOrderer {
     pub(crate) label: String,
     pub(crate) port: u16,
@@ -90,11 +90,11 @@ pub(crate) struct LocalOrderer {
 }
 
 impl LocalOrderers {
-    /// Makes everything on disk.
-    pub(crate) fn prepare(plan: &OrderersPlan) -> Result<Self> {
-        let place = directory(plan.directory.as_deref(), plan.keep)?;
-        let root = place.path();
-        let count = plan.count + plan.spares;
+    /// Writes the cluster's keys, configurations and genesis block without starting any orderer.
+    pub(crate) fn prepare(spec: &ClusterSpec) -> Result<Self> {
+        let cluster_dir = directory(spec.directory.as_deref(), spec.keep)?;
+        let root = cluster_dir.path();
+        let count = spec.count + spec.spares;
         let orderers: Vec<_> = (0..count)
             .map(|index| LocalOrderer {
                 label: format!("orderer{index}"),
@@ -107,22 +107,22 @@ impl LocalOrderers {
             .collect();
         crypto_material::generate(&crypto_config(count, 1), OffsetDateTime::now_utc())?
             .write(&root.join("crypto"))?;
-        let configtx = configtx(plan, &orderers[..plan.count]);
+        let configtx = configtx(spec, &orderers[..spec.count]);
         fs::write(root.join("configtx.yaml"), &configtx)?;
         for orderer in &orderers {
             fs::create_dir_all(&orderer.directory)?;
-            let text = orderer.configuration(root, plan.committed);
+            let text = orderer.configuration(root, spec.committed);
             fs::write(orderer.directory.join("orderer.yaml"), text)?;
         }
         let user = LocalMsp::load(&root.join("crypto").join(user_msp(1)), "Org1MSP")?;
         let ca = fs::read(root.join(
             "crypto/ordererOrganizations/orderer.local/msp/tlscacerts/tlsca.orderer.local-cert.pem",
         ))?;
-        let own = root
+        let orderer_dir = root
             .join("crypto/ordererOrganizations/orderer.local/orderers/orderer0.orderer.local/tls");
         let credentials = Credentials::from_pem(
-            &fs::read(own.join("server.crt"))?,
-            &fs::read(own.join("server.key"))?,
+            &fs::read(orderer_dir.join("server.crt"))?,
+            &fs::read(orderer_dir.join("server.key"))?,
         )?;
         let clock = Clock::system();
         let tls = ClientTls {
@@ -132,70 +132,72 @@ impl LocalOrderers {
             grace: Duration::ZERO,
             alpn: Vec::new(),
         };
-        let mut made = Self {
+        let mut cluster = Self {
             orderers,
-            consenters: plan.count,
-            directory: place,
+            consenters: spec.count,
+            directory: cluster_dir,
             user: Arc::new(user),
             tls,
             configtx,
             genesis: Vec::new(),
             tasks: Tasks::new("clients"),
         };
-        made.genesis = made.genesis_of(CHANNEL)?;
-        fs::write(made.path().join("genesis.block"), &made.genesis)?;
-        Ok(made)
+        cluster.genesis = cluster.build_genesis(CHANNEL)?;
+        fs::write(cluster.path().join("genesis.block"), &cluster.genesis)?;
+        Ok(cluster)
     }
 
-    /// The first block of [`CHANNEL`].
+    /// Returns the genesis block of [`CHANNEL`].
     pub(crate) fn genesis(&self) -> &[u8] {
         &self.genesis
     }
 
-    /// The first block of another channel, with the same orderers.
-    pub(crate) fn genesis_of(&self, channel: &str) -> Result<Vec<u8>> {
-        let block = Profile::read(&self.configtx, "Local")?.genesis_block(
+    /// Builds the genesis block of `channel`, with the cluster's consenters.
+    pub(crate) fn build_genesis(&self, channel: &str) -> Result<Vec<u8>> {
+        let block = Profile::from_yaml(&self.configtx, "Local")?.genesis_block(
             &ChannelId::new(channel)?,
-            &BesideConfigtx(self.path().to_owned()),
+            &DiskFiles(self.path().to_owned()),
             Clock::system().now_seconds(),
             &Entropy::system().bytes::<24>(),
         )?;
         Ok(block.encode_to_vec())
     }
 
-    /// Starts every process and makes it join the channel; spares are left alone.
+    /// Starts all consenters, joins them to the channel and waits until each knows the leader.
+    /// Spares are not started.
     pub(crate) async fn start(&mut self) -> Result<()> {
         let count = self.consenters;
         for index in 0..count {
             self.orderers[index].spawn()?;
-            self.orderers[index].serving().await?;
+            self.orderers[index].wait_until_serving().await?;
             self.admin(index)?.join(&self.genesis).await?;
         }
         for orderer in &self.orderers[..count] {
-            orderer.has_leader().await?;
+            orderer.wait_for_leader().await?;
         }
         Ok(())
     }
 
-    /// An operator's connection to an orderer.
+    /// Returns a client for the admin endpoint of the orderer at `index`.
     pub(crate) fn admin(&self, index: usize) -> Result<AdminClient> {
         let address = format!("localhost:{}", self.orderers[index].admin);
-        Ok(AdminClient::new(address, Some(self.tls.clone()), PATIENCE)?)
+        Ok(AdminClient::new(address, Some(self.tls.clone()), TIMEOUT)?)
     }
 
-    /// Where all of this is.
+    /// Returns the cluster's directory.
     pub(crate) fn path(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Whose messages these are.
+    /// Returns the client identity that signs messages and Deliver requests.
     pub(crate) fn identity(&self) -> Arc<LocalMsp> {
         self.user.clone()
     }
 
     /// Issues `count` more identities that may write to the channel.
     ///
-    /// They stay in memory, because writing and deleting a thousand MSP directories takes longer than a benchmark.
+    /// They stay in memory, because writing and deleting a thousand MSP directories takes longer
+    /// than a benchmark.
     pub(crate) fn issue_signers(&self, count: usize) -> Result<Vec<SigningIdentity>> {
         let config = crypto_config(self.orderers.len(), 1 + count);
         let now = OffsetDateTime::now_utc();
@@ -214,7 +216,7 @@ impl LocalOrderers {
         (2..2 + count).map(signer).collect()
     }
 
-    /// A connection to an orderer, over TLS.
+    /// Opens a TLS connection to the Broadcast and Deliver services of the orderer at `index`.
     pub(crate) async fn connect(&self, index: usize) -> Result<AtomicBroadcastClient<Link>> {
         let mut tls = self.tls.clone();
         tls.credentials = None;
@@ -223,43 +225,47 @@ impl LocalOrderers {
         let context = DeliverContext {
             tls: Some(tls),
             signer: self.identity(),
-            patience: PATIENCE,
+            timeout: TIMEOUT,
             clock: Clock::system(),
             entropy: Entropy::system(),
             tasks: self.tasks.clone(),
         };
         let client = DeliverClient::connect(&address, context).await?;
-        Ok(client.calls(MAX_MESSAGE_BYTES))
+        Ok(client.grpc_client(MAX_MESSAGE_BYTES))
     }
 
-    /// Waits until all running consenters report the same leader, and that leader is running. Returns its index.
+    /// Waits until all running consenters report the same leader, and that leader is running.
+    /// Returns its index.
     ///
-    /// A follower reports no leader during an election, and still reports a killed leader until it detects the failure.
+    /// A follower reports no leader during an election, and still reports a killed leader until it
+    /// detects the failure.
     pub(crate) async fn leader(&self) -> Result<usize> {
         let consenters = &self.orderers[..self.consenters];
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             let mut reported = Vec::new();
-            for orderer in consenters.iter().filter(|one| one.child.is_some()) {
+            for orderer in consenters.iter().filter(|member| member.child.is_some()) {
                 reported.push(orderer.leader().await);
             }
             reported.dedup();
             if let [Some(leader)] = reported[..]
                 && let Some(index) = (leader as usize).checked_sub(1)
-                && consenters.get(index).is_some_and(|one| one.child.is_some())
+                && consenters
+                    .get(index)
+                    .is_some_and(|member| member.child.is_some())
             {
                 return Ok(index);
             }
             ensure!(
-                began.elapsed() < PATIENCE,
+                started_at.elapsed() < TIMEOUT,
                 "the orderers did not agree on a running leader within {} s",
-                PATIENCE.as_secs()
+                TIMEOUT.as_secs()
             );
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Ends every process in an orderly way, and takes the files away unless they are to be kept.
+    /// Stops every orderer gracefully.
     pub(crate) async fn stop(&mut self) -> Result<()> {
         for orderer in &mut self.orderers {
             orderer.stop().await?;
@@ -268,8 +274,8 @@ impl LocalOrderers {
     }
 }
 
-/// A signed message of `bytes` bytes of payload data that begins with `text`.
-pub(crate) fn message(
+/// Builds a signed message whose payload is `text`, padded to `bytes` bytes.
+pub(crate) fn signed_message(
     identity: &dyn Signer,
     entropy: &Entropy,
     text: &str,
@@ -295,22 +301,22 @@ impl LocalOrderer {
             directory,
             ..
         } = self;
-        let own = root.join(format!(
+        let orderer_dir = root.join(format!(
             "crypto/ordererOrganizations/orderer.local/orderers/{label}.orderer.local"
         ));
-        let (own, data) = (own.display(), directory.display());
+        let (orderer_dir, data) = (orderer_dir.display(), directory.display());
         let ack = if committed { "committed" } else { "enqueued" };
         let tls = format!(
-            "Enabled: true, PrivateKey: {own}/tls/server.key, Certificate: {own}/tls/server.crt, RootCAs: [{own}/tls/ca.crt]"
+            "Enabled: true, PrivateKey: {orderer_dir}/tls/server.key, Certificate: {orderer_dir}/tls/server.crt, RootCAs: [{orderer_dir}/tls/ca.crt]"
         );
         format!(
             "General:
   ListenAddress: 127.0.0.1
   ListenPort: {port}
   TLS: {{ {tls} }}
-  Cluster: {{ ClientCertificate: {own}/tls/server.crt, ClientPrivateKey: {own}/tls/server.key, RootCAs: [{own}/tls/ca.crt] }}
+  Cluster: {{ ClientCertificate: {orderer_dir}/tls/server.crt, ClientPrivateKey: {orderer_dir}/tls/server.key, RootCAs: [{orderer_dir}/tls/ca.crt] }}
   BootstrapMethod: none
-  LocalMSPDir: {own}/msp
+  LocalMSPDir: {orderer_dir}/msp
   LocalMSPID: OrdererMSP
 FileLedger: {{ Location: {data}/ledger }}
 Consensus: {{ WALDir: {data}/wal, SnapDir: {data}/snap }}
@@ -318,14 +324,14 @@ Operations: {{ ListenAddress: '127.0.0.1:{operations}' }}
 Metrics: {{ Provider: prometheus }}
 Admin:
   ListenAddress: 127.0.0.1:{admin}
-  TLS: {{ {tls}, ClientAuthRequired: true, ClientRootCAs: [{own}/tls/ca.crt] }}
+  TLS: {{ {tls}, ClientAuthRequired: true, ClientRootCAs: [{orderer_dir}/tls/ca.crt] }}
 ChannelParticipation: {{ Enabled: true, MaxRequestBodySize: 1 MB }}
 Quorate: {{ Ack: {ack} }}
 "
         )
     }
 
-    /// Starts the process; does nothing if it runs.
+    /// Starts the orderer's process unless it is already running.
     pub(crate) fn spawn(&mut self) -> Result<()> {
         if self.child.is_some() {
             return Ok(());
@@ -333,9 +339,9 @@ Quorate: {{ Ack: {ack} }}
         let output = File::options()
             .create(true)
             .append(true)
-            .open(self.console())
-            .with_context(|| format!("opening {}", self.console().display()))?;
-        let child = Command::new(PROGRAM)
+            .open(self.log_path())
+            .with_context(|| format!("cannot open {}", self.log_path().display()))?;
+        let child = Command::new(CURRENT_EXE)
             .arg0("quorate")
             .arg("orderer")
             .env("FABRIC_CFG_PATH", &self.directory)
@@ -343,12 +349,12 @@ Quorate: {{ Ack: {ack} }}
             .stdout(output.try_clone()?)
             .stderr(output)
             .spawn()
-            .with_context(|| format!("starting {}", self.label))?;
+            .with_context(|| format!("cannot start {}", self.label))?;
         self.child = Some(child);
         Ok(())
     }
 
-    /// Status and body of a page of the operations endpoint.
+    /// Fetches a page from the orderer's operations endpoint and returns the HTTP status and body.
     pub(crate) async fn get(&self, page: &str) -> Result<(u16, String)> {
         get(
             SocketAddr::from((Ipv4Addr::LOCALHOST, self.operations)),
@@ -357,50 +363,52 @@ Quorate: {{ Ack: {ack} }}
         .await
     }
 
-    /// Waits until its ports answer.
-    pub(crate) async fn serving(&mut self) -> Result<Duration> {
-        let began = Instant::now();
-        while began.elapsed() < PATIENCE {
+    /// Waits until the orderer has finished starting and accepts connections. Returns the time
+    /// waited.
+    pub(crate) async fn wait_until_serving(&mut self) -> Result<Duration> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < TIMEOUT {
             if let Some(child) = &mut self.child
                 && let Some(status) = child.try_wait()?
             {
-                bail!("{} ended with {status}:\n{}", self.label, self.tail());
+                bail!("{} exited with {status}:\n{}", self.label, self.log_tail());
             }
-            // The operations endpoint answers before the other ports do, and says so.
+            // The operations endpoint opens before the other ports, and reports `starting` until
+            // they are open.
             if let Ok((_, text)) = self.get("/readyz").await
                 && serde_json::from_str::<serde_json::Value>(&text)
                     .is_ok_and(|report| report["status"] != "starting")
             {
-                return Ok(began.elapsed());
+                return Ok(started_at.elapsed());
             }
-            sleep(LOOK).await;
+            sleep(START_POLL_INTERVAL).await;
         }
         bail!(
-            "{} did not serve within {} s:\n{}",
+            "{} did not start serving within {} s:\n{}",
             self.label,
-            PATIENCE.as_secs(),
-            self.tail()
+            TIMEOUT.as_secs(),
+            self.log_tail()
         )
     }
 
-    /// Waits until it knows the channel's leader; how long that took.
-    pub(crate) async fn has_leader(&self) -> Result<Duration> {
-        let began = Instant::now();
-        while began.elapsed() < PATIENCE {
+    /// Waits until the orderer knows the channel's leader. Returns the time waited.
+    pub(crate) async fn wait_for_leader(&self) -> Result<Duration> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < TIMEOUT {
             if self.leader().await.is_some() {
-                return Ok(began.elapsed());
+                return Ok(started_at.elapsed());
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         bail!(
             "{} had no leader within {} s:\n{}",
             self.label,
-            PATIENCE.as_secs(),
-            self.tail()
+            TIMEOUT.as_secs(),
+            self.log_tail()
         )
     }
 
-    /// The Raft id of the leader that it knows.
+    /// Returns the Raft id of the channel's leader, if this orderer knows one.
     pub(crate) async fn leader(&self) -> Option<u64> {
         let (_, text) = self.get("/readyz").await.ok()?;
         let report: serde_json::Value = serde_json::from_str(&text).ok()?;
@@ -409,21 +417,21 @@ Quorate: {{ Ack: {ack} }}
             .filter(|leader| *leader != 0)
     }
 
-    /// Blocks that it has.
+    /// Returns the number of blocks of the channel that this orderer has.
     pub(crate) async fn height(&self) -> Result<u64> {
         let (_, text) = self.get("/readyz").await?;
         let report: serde_json::Value = serde_json::from_str(&text)?;
         report["channels"][CHANNEL]["height"]
             .as_u64()
-            .context("the orderer does not say how many blocks it has")
+            .context("the orderer did not report the channel's height")
     }
 
-    /// The process's id, if it runs.
-    pub(crate) fn process(&self) -> Option<u32> {
+    /// Returns the orderer's process id, if it is running.
+    pub(crate) fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Ends the process as `kill -9` does.
+    /// Kills the orderer's process with SIGKILL and waits for it to exit.
     pub(crate) fn kill(&mut self) -> Result<()> {
         if let Some(mut child) = self.child.take() {
             child.kill()?;
@@ -432,33 +440,33 @@ Quorate: {{ Ack: {ack} }}
         Ok(())
     }
 
-    /// Ends the process in an orderly way.
+    /// Sends SIGTERM to the orderer's process and waits for it to exit.
     pub(crate) async fn stop(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else {
             return Ok(());
         };
-        let process = rustix::process::Pid::from_child(&child);
-        rustix::process::kill_process(process, rustix::process::Signal::TERM)?;
-        let began = Instant::now();
+        let pid = rustix::process::Pid::from_child(&child);
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
+        let started_at = Instant::now();
         while child.try_wait()?.is_none() {
             ensure!(
-                began.elapsed() < PATIENCE,
+                started_at.elapsed() < TIMEOUT,
                 "{} did not stop within {} s:\n{}",
                 self.label,
-                PATIENCE.as_secs(),
-                self.tail()
+                TIMEOUT.as_secs(),
+                self.log_tail()
             );
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    fn console(&self) -> PathBuf {
+    fn log_path(&self) -> PathBuf {
         self.directory.join("orderer.log")
     }
 
-    fn tail(&self) -> String {
-        let text = fs::read_to_string(self.console()).unwrap_or_default();
+    fn log_tail(&self) -> String {
+        let text = fs::read_to_string(self.log_path()).unwrap_or_default();
         let lines: Vec<_> = text.lines().rev().take(20).collect();
         lines.into_iter().rev().collect::<Vec<_>>().join("\n")
     }
@@ -466,12 +474,13 @@ Quorate: {{ Ack: {ack} }}
 
 impl Drop for LocalOrderer {
     fn drop(&mut self) {
-        // Nobody is left who could be told.
+        // Errors cannot be reported from `drop`.
         let _ = self.kill();
     }
 }
 
-/// A user's MSP directory, relative to the directory of the generated keys and certificates.
+/// Returns a user's MSP directory, relative to the directory of the generated keys and
+/// certificates.
 fn user_msp(number: usize) -> PathBuf {
     format!("peerOrganizations/org1.local/users/User{number}@org1.local/msp").into()
 }
@@ -498,7 +507,7 @@ fn crypto_config(count: usize, users: usize) -> String {
     )
 }
 
-fn configtx(plan: &OrderersPlan, orderers: &[LocalOrderer]) -> String {
+fn configtx(spec: &ClusterSpec, orderers: &[LocalOrderer]) -> String {
     let addresses: String = orderers
         .iter()
         .map(|orderer| format!("      - 127.0.0.1:{}\n", orderer.port))
@@ -514,11 +523,11 @@ fn configtx(plan: &OrderersPlan, orderers: &[LocalOrderer]) -> String {
             )
         })
         .collect();
-    let organisation = |name: &str, msp: &str, folder: &str| {
+    let organisation = |name: &str, msp: &str, dir: &str| {
         format!(
             "      - Name: {name}
         ID: {msp}
-        MSPDir: crypto/{folder}/msp
+        MSPDir: crypto/{dir}/msp
         Policies:
           Readers: {{ Type: Signature, Rule: \"OR('{msp}.member')\" }}
           Writers: {{ Type: Signature, Rule: \"OR('{msp}.member')\" }}
@@ -557,8 +566,8 @@ fn configtx(plan: &OrderersPlan, orderers: &[LocalOrderer]) -> String {
       Organizations:
 {}",
         implicit("      "),
-        plan.batch_timeout.as_millis(),
-        plan.max_message_count,
+        spec.batch_timeout.as_millis(),
+        spec.max_message_count,
         implicit("        "),
         organisation("Orderer", "OrdererMSP", "ordererOrganizations/orderer.local"),
         implicit("        "),

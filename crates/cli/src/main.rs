@@ -1,9 +1,8 @@
-//! `quorate`: the one program. Arguments, output and exit codes; everything else is in the
-//! crates that it composes. Only here is anything printed, is the environment read, does the
-//! process end.
+//! The `quorate` binary: command-line arguments, output and exit codes. All other functionality is
+//! in the library crates. Only this crate prints, reads the environment or exits the process.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
-/// Prints a line. Nothing ends badly because nobody reads what is printed any more.
+/// Prints a line and ignores write errors, so that a closed standard output does not cause a panic.
 macro_rules! show {
     ($($text:tt)*) => {{
         use std::io::Write as _;
@@ -16,6 +15,7 @@ mod channel;
 mod crypto;
 mod database;
 mod demo;
+mod explain;
 mod firewall;
 mod holdings;
 mod local_network;
@@ -24,7 +24,6 @@ mod network;
 mod node;
 mod obfuscate;
 mod orderer;
-mod reasons;
 mod rpc_ssl;
 mod service_manager;
 mod shell;
@@ -34,21 +33,21 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-// Under load glibc's allocator takes a tenth of the throughput, and holds half as much memory again.
+// Under load, glibc's allocator costs about 10 % of throughput and uses about 50 % more memory.
 #[cfg(all(feature = "jemalloc", not(target_env = "msvc")))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The release of this program.
+/// The release version of the binary.
 pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// The git commit that this program was built from, or `unknown`. Set by `build.rs`.
+/// The git commit that the binary was built from, or `unknown`. Set by `build.rs`.
 pub(crate) const REVISION: &str = env!("BUILD_REVISION");
 
-/// What `--version` prints after the program's name.
+/// The text that `--version` prints after the binary's name.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_REVISION"), ")");
 
-/// A permissioned ledger between organisations that keeps working when machines fail.
+/// A fault-tolerant permissioned ledger shared between organisations.
 #[derive(Parser)]
 #[command(name = "quorate", version = VERSION, propagate_version = true)]
 struct Arguments {
@@ -58,34 +57,35 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run one organisation's ledger node, or look at its configuration
+    /// Run, configure or control an organisation's ledger node
     Node(node::Arguments),
     /// Run a firewall between a node and its peers: a float, a bridge, or both
     Firewall(firewall::Arguments),
-    /// Run an ordering node, with a Fabric orderer's configuration
+    /// Run an ordering node from a Fabric orderer configuration
     Orderer(orderer::Arguments),
-    /// Keep a node running: check it, and start it again when it does not work
+    /// Supervise a node: check its health and restart it when it fails
     Watchdog(watchdog::Arguments),
-    /// Look at and migrate a node's database
+    /// Inspect and migrate a node's database
     Database(database::Arguments),
-    /// Make a network of nodes from a folder of configurations
+    /// Bootstrap a network from a directory of node configurations
     Network(network::Arguments),
-    /// Make, look at and operate the channels of an ordering service
+    /// Create, inspect and administer the channels of an ordering service
     Channel(channel::Arguments),
-    /// Make keys and certificates for trying an ordering service
+    /// Generate keys and certificates for testing an ordering service
     Crypto(crypto::Arguments),
-    /// Talk to a running node: start flows, look into the vault, operate
+    /// Connect to a running node to start flows, query the vault and administer it
     Shell(shell::ShellArgs),
-    /// Say what an error code of a node that does not run means, and what to do
-    Explain(reasons::Arguments),
-    /// See it work: a node on two instances is killed in the midst of payments, and goes on
+    /// Explain a node's error code and how to fix the problem
+    Explain(explain::Arguments),
+    /// Run a demo in which a node's active instance is killed during payments and its standby takes
+    /// over
     Demo(demo::Arguments),
-    /// Measure it on this machine
+    /// Run benchmarks on the local machine
     Bench(bench::Arguments),
 }
 
 fn main() -> ExitCode {
-    let arguments = match orderer::by_name() {
+    let arguments = match orderer::arguments_if_invoked_as_orderer() {
         Some(arguments) => Arguments::parse_from(arguments),
         None => Arguments::parse(),
     };
@@ -93,8 +93,8 @@ fn main() -> ExitCode {
         .install_default()
         .is_err()
     {
-        // Only this program installs one, and only here.
-        eprintln!("quorate: the cryptographic provider is installed already");
+        // This cannot happen, because no other code installs a provider.
+        eprintln!("quorate: a cryptographic provider is already installed");
         return ExitCode::FAILURE;
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread()
@@ -118,7 +118,7 @@ fn main() -> ExitCode {
             Command::Channel(arguments) => channel::run(arguments).await,
             Command::Crypto(arguments) => crypto::run(arguments),
             Command::Shell(arguments) => shell::run(arguments).await,
-            Command::Explain(arguments) => reasons::run(&arguments),
+            Command::Explain(arguments) => explain::run(&arguments),
             Command::Demo(arguments) => demo::run(arguments).await,
             Command::Bench(arguments) => bench::run(arguments).await,
         }
@@ -126,13 +126,17 @@ fn main() -> ExitCode {
     match result {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("quorate: {}", quorate_runtime::tasks::chain(error.as_ref()));
+            eprintln!(
+                "quorate: {}",
+                quorate_runtime::tasks::error_chain(error.as_ref())
+            );
             ExitCode::FAILURE
         }
     }
 }
 
-/// Prints what was asked for. Whoever looks at the first lines only has seen enough; a full disk is an error.
+/// Writes a command's result to standard output. A broken pipe, as caused by `head`, is ignored.
+/// Other errors, such as a full disk, are returned.
 pub(crate) fn print(text: &str) -> std::io::Result<()> {
     use std::io::Write as _;
     let mut out = std::io::stdout().lock();
@@ -142,7 +146,8 @@ pub(crate) fn print(text: &str) -> std::io::Result<()> {
     }
 }
 
-/// The variables of this process. One that is not text was not meant for us: no setting has such a name or value.
+/// Returns the process's environment variables. Variables that are not valid Unicode are skipped,
+/// because they cannot be settings.
 pub(crate) fn environment<C: FromIterator<(String, String)>>() -> C {
     let variables = std::env::vars_os();
     variables
@@ -150,8 +155,9 @@ pub(crate) fn environment<C: FromIterator<(String, String)>>() -> C {
         .collect()
 }
 
-/// What `validate-configuration` says: every value in force, and what of the file is odd or not needed.
-fn show_valid(findings: &quorate_runtime::config::Findings) {
+/// Prints the output of `validate-configuration`: all effective values, followed by notes and
+/// warnings.
+fn print_valid_configuration(findings: &quorate_runtime::config::DecodeSummary) {
     show!("{}", findings.describe().trim_end());
     for note in &findings.notes {
         show!("note: {note}");
@@ -162,7 +168,7 @@ fn show_valid(findings: &quorate_runtime::config::Findings) {
     show!("The configuration is valid.");
 }
 
-/// The applications that this program has installed.
+/// Returns the applications that are compiled into the binary.
 pub(crate) fn applications() -> Vec<std::sync::Arc<dyn quorate_flow::App>> {
     vec![std::sync::Arc::new(quorate_cash::CashApp)]
 }

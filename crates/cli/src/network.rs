@@ -1,4 +1,4 @@
-//! `quorate network bootstrap`: a folder of configurations becomes a network.
+//! `quorate network bootstrap`: creates a network from a directory of node configurations.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -18,32 +18,35 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make a ready network from a folder of `*_node.conf` files; run again to add nodes
+    /// Create a ready-to-run network from a directory of `*_node.conf` files. Run it again to add
+    /// nodes
     Bootstrap {
-        /// The folder
+        /// Directory that contains the `*_node.conf` files
         #[arg(long, default_value = ".")]
         dir: PathBuf,
-        /// The lowest platform version that may take part
+        /// Minimum platform version that a node needs to participate
         #[arg(long)]
         minimum_platform_version: Option<u32>,
-        /// Largest message between nodes, in bytes
+        /// Maximum size of a message between nodes, in bytes
         #[arg(long)]
         max_message_size: Option<u64>,
-        /// Largest transaction, in bytes
+        /// Maximum size of a transaction, in bytes
         #[arg(long)]
         max_transaction_size: Option<u64>,
-        /// Days for which nodes still recognise repeated messages of a peer that has begun its queues anew, on top of their
-        /// own `senderRetentionPeriodInDays`. No node is forgotten for being silent
+        /// Days for which nodes keep detecting duplicate messages from a peer that has reset its
+        /// queues, in addition to their own `senderRetentionPeriodInDays`. Inactive nodes are never
+        /// removed from the network map
         #[arg(long)]
         event_horizon: Option<u32>,
-        /// A former notary whose signatures count no longer, those of the past included, because its key was stolen
+        /// Distrust all signatures of this former notary, including past ones, because its key was
+        /// compromised
         #[arg(long, value_name = "NAME")]
         distrust_notary: Vec<X500Name>,
-        /// Propose changed parameters to the nodes, who accept them until then, when they come into force; like
-        /// 2027-01-31T02:00:00Z. Without it they are in force at once
+        /// Propose the changed parameters instead of applying them immediately. Nodes can accept
+        /// them until this time, such as 2027-01-31T02:00:00Z, when they take effect
         #[arg(long, value_name = "TIME")]
         propose_until: Option<Timestamp>,
-        /// What changes and why, for those who are to accept it
+        /// Description of the proposed change, for the operators who must accept it
         #[arg(long, requires = "propose_until", default_value = "")]
         description: String,
     },

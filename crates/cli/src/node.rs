@@ -1,4 +1,5 @@
-//! `quorate node`: runs a node until it is asked to stop.
+//! `quorate node`: runs a node until it is stopped, and provides subcommands to configure and
+//! control it.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -13,170 +14,182 @@ use quorate_identity::X500Name;
 use quorate_identity::node_keys::KeyPurpose;
 use quorate_identity::obfuscation::ObfuscationKey;
 use quorate_node::config::{FILE_NAME, LoadOptions, NodeConfiguration};
-use quorate_node::control::{self, Answer, Question};
+use quorate_node::control::{self, ControlRequest, ControlResponse};
 use quorate_node::crypto_service;
 use quorate_node::network_map::node_info_file;
-use quorate_node::node_keys::{FORMER, KeysOptions, renew_certificates};
-use quorate_node::{Milestone, Node, NodeError, NodeOptions, Reason};
+use quorate_node::node_keys::{BACKUP_SUFFIX, KeyOptions, renew_certificates};
+use quorate_node::{FailureReason, LifecycleEvent, Node, NodeError, NodeOptions};
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry::{self, FileOptions, LogSpec};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http, in_use};
 
 use zeroize::Zeroizing;
 
-use crate::reasons;
+use crate::explain;
 use crate::service_manager::ServiceManager;
-use crate::watchdog::{self, Checked};
+use crate::watchdog::{self, NodeHealth};
 
-/// How long everything outside of the node may take to stop.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for stopping the tasks that run alongside the node, such as the operations endpoint.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the running process may take to answer: longer than what it does may take by itself.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(35);
+/// Timeout for a control socket request. It exceeds the node's own timeouts for the requested
+/// operations.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// How long a self-check may take to be answered: longer than the process gives it.
-const CHECK_PATIENCE: Duration = Duration::from_secs(12);
+/// Timeout for a health check request. It exceeds the node's own self-check timeout.
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(12);
 
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    place: Place,
-    /// Log to the console too
+    location: NodeLocation,
+    /// Also log to the console
     #[arg(short = 'v', long, alias = "verbose")]
     log_to_console: bool,
-    /// What to log instead of what the configuration says: a level, or names and levels as in
-    /// 'node=debug:info'
+    /// Log level, or per-logger levels such as 'node=debug:info'. Overrides the configuration
     #[arg(long)]
     logging_level: Option<LogSpec>,
-    /// Do not continue the flows of before, but keep them paused until they are retried
+    /// Keep existing flows paused until they are retried, instead of resuming them
     #[arg(long)]
     pause_all_flows: bool,
-    /// Only answer questions: the database may be that of another instance, or a copy
+    /// Serve only read-only queries. The database may belong to another instance or be a copy
     #[arg(long)]
     readonly_mode: bool,
-    /// What to do about keys of the configuration that nobody knows: fail, warn or ignore
+    /// How to handle unknown configuration keys: fail, warn or ignore
     #[arg(long, global = true)]
     on_unknown_config_keys: Option<OnUnknownKeys>,
-    /// Install the application of `quorate demo` that tries to spend cash twice
+    /// Install the `quorate demo` application that attempts a double spend
     #[arg(long, hide = true)]
     demonstrate_theft: bool,
     #[command(subcommand)]
     command: Option<Command>,
 }
 
-/// Where a node lives.
+/// Options that locate and load a node's configuration.
 #[derive(Args, Clone)]
-pub(crate) struct Place {
-    /// The node's directory
+pub(crate) struct NodeLocation {
+    /// Base directory of the node
     #[arg(short, long, default_value = ".", global = true)]
     base_directory: PathBuf,
-    /// The configuration, if it is not node.conf in that directory
+    /// Configuration file [default: node.conf in the base directory]
     #[arg(short = 'f', long, global = true)]
     config_file: Option<PathBuf>,
-    /// Development mode, whatever the configuration says
+    /// Enable development mode, overriding the configuration
     #[arg(long, global = true)]
     dev_mode: bool,
-    /// The seed with which values of the configuration were obfuscated
+    /// Seed with which configuration values were obfuscated
     #[arg(long, global = true, env = SEED_VARIABLE, hide_env_values = true)]
     config_obfuscation_seed: Option<String>,
-    /// The passphrase with which they were obfuscated; other users of this machine can see a command line, so prefer the
-    /// environment variable
+    /// Passphrase with which configuration values were obfuscated. Prefer the environment variable,
+    /// because other users can see the command line
     #[arg(long, global = true, env = PASSPHRASE_VARIABLE, hide_env_values = true)]
     config_obfuscation_passphrase: Option<Zeroizing<String>>,
 }
 
-/// Where services get the seed and passphrase of obfuscated configurations from, as Corda's do.
+/// The environment variable for the configuration obfuscation seed. This and the passphrase
+/// variable have the same names as in Corda.
 const SEED_VARIABLE: &str = "CONFIG_OBFUSCATION_SEED";
 const PASSPHRASE_VARIABLE: &str = "CONFIG_OBFUSCATION_PASSPHRASE";
 
 #[derive(Subcommand)]
 enum Command {
-    /// Check the configuration and show it as the node understands it
+    /// Validate the configuration and print the effective values
     ValidateConfiguration,
-    /// Write the node's signed entry for other nodes' network maps, and stop
+    /// Write the node's signed node info file for other nodes' network maps, then exit
     GenerateNodeInfo,
-    /// Hide what is marked as `<encrypt{…}>` in a configuration; prints the result unless told to write it
+    /// Obfuscate the values marked as `<encrypt{…}>` in a configuration file. Prints the result
+    /// unless --write is given
     ObfuscateConfig {
-        /// The configuration; node.conf in the base directory unless given
+        /// Configuration file [default: node.conf in the base directory]
         file: Option<PathBuf>,
-        /// Write the result to this file; without a value, back to where it came from
+        /// Write the result to this file, or overwrite the input file if no value is given
         #[arg(short, long, num_args = 0..=1)]
         write: Option<Option<PathBuf>>,
     },
-    /// Have the node's own CA issue new certificates for identity and TLS, with a new TLS key; the identity's key stays
+    /// Issue new identity and TLS certificates from the node's CA. The TLS key is replaced and the
+    /// identity key is kept
     RenewCertificates,
-    /// Make a certificate for the RPC server, and what clients need to trust it
+    /// Generate a TLS certificate for the RPC server and a trust file for its clients
     GenerateRpcSslSettings(crate::rpc_ssl::Arguments),
-    /// Keys in the hardware security module that the configuration names
+    /// Manage the node's keys in the configured hardware security module (HSM)
     Hsm {
         #[command(subcommand)]
         command: HsmCommand,
     },
-    /// Ask the process that runs in the base directory for its role
+    /// Show the role of the instance that is running in the base directory
     Status,
-    /// Let the standby in the base directory take over when the lease lapses
+    /// Allow the standby in the base directory to take over when the lease expires
     Promote {
-        /// Take over now: whoever holds the lease can write no more
+        /// Take over immediately. The current lease holder is fenced and can no longer write
         #[arg(long)]
         force: bool,
     },
-    /// Let another instance serve instead of the one in the base directory
+    /// Make the active instance in the base directory hand over to another instance
     Handover,
-    /// Check that flows, messages and database work; exits like a Nagios plugin
+    /// Check that flows, messaging and the database work. Uses the exit codes of a Nagios plugin
     Health,
 }
 
 #[derive(Subcommand)]
 enum HsmCommand {
-    /// Show the keys that are there, and which of them this node uses
+    /// List the keys in the HSM and show which of them this node uses
     List,
-    /// Make the keys that this node lacks, under its aliases; those that are there stay
+    /// Generate the node's missing keys under its configured aliases. Existing keys are kept
     Generate,
 }
 
 impl Arguments {
-    /// The directory of the node that these arguments run; `None` if they only look at one.
-    pub(crate) fn served(&self) -> Option<&Path> {
+    /// Returns the base directory if these arguments run a node, or `None` if they select a
+    /// subcommand.
+    pub(crate) fn run_directory(&self) -> Option<&Path> {
         let runs = self.command.is_none();
-        runs.then_some(self.place.base_directory.as_path())
+        runs.then_some(self.location.base_directory.as_path())
     }
 }
 
-impl Place {
-    /// What reveals obfuscated values: given by the passphrase, with an empty seed if there is none.
-    fn obfuscation(&self) -> Option<ObfuscationKey> {
+impl NodeLocation {
+    /// Derives the key for obfuscated configuration values. Returns `None` if no passphrase was
+    /// given. The seed defaults to an empty string.
+    fn obfuscation_key(&self) -> Option<ObfuscationKey> {
         let passphrase = self.config_obfuscation_passphrase.as_ref()?;
         let seed = self.config_obfuscation_seed.as_deref().unwrap_or_default();
         Some(ObfuscationKey::derive(seed, passphrase))
     }
 
-    /// The node's directory, which must be there.
-    fn base(&self) -> Result<PathBuf> {
-        self.base_directory
-            .canonicalize()
-            .with_context(|| format!("base directory {}", self.base_directory.display()))
+    /// Returns the canonical path of the base directory, which must exist.
+    fn base_dir(&self) -> Result<PathBuf> {
+        self.base_directory.canonicalize().with_context(|| {
+            format!(
+                "cannot access the base directory {}",
+                self.base_directory.display()
+            )
+        })
     }
 
-    /// Reads and checks the configuration.
-    pub(crate) fn configuration(&self, unknown: OnUnknownKeys) -> Result<NodeConfiguration> {
-        let base = self.base()?;
+    /// Loads and validates the node's configuration.
+    pub(crate) fn load_configuration(
+        &self,
+        on_unknown_keys: OnUnknownKeys,
+    ) -> Result<NodeConfiguration> {
+        let base_dir = self.base_dir()?;
         let options = LoadOptions {
             dev_mode: self.dev_mode.then_some(true),
-            on_unknown_keys: unknown,
-            obfuscation: self.obfuscation().map(Arc::new),
+            on_unknown_keys,
+            obfuscation: self.obfuscation_key().map(Arc::new),
             ..load_options()
         };
         Ok(NodeConfiguration::load(
-            &base,
+            &base_dir,
             self.config_file.as_deref(),
             &options,
         )?)
     }
 }
 
-/// What this machine contributes to every configuration.
+/// Returns the options for loading a node configuration with this process's environment variables
+/// and host name.
 pub(crate) fn load_options() -> LoadOptions {
     LoadOptions {
         environment: crate::environment(),
@@ -186,7 +199,8 @@ pub(crate) fn load_options() -> LoadOptions {
     }
 }
 
-/// Environment variables of this program that are not overrides of configuration keys.
+/// Environment variables that the binary uses for other purposes than overriding configuration
+/// keys.
 pub(crate) const RESERVED_VARIABLES: [&str; 8] = [
     SEED_VARIABLE,
     PASSPHRASE_VARIABLE,
@@ -200,36 +214,42 @@ pub(crate) const RESERVED_VARIABLES: [&str; 8] = [
 
 pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     if let Some(Command::ObfuscateConfig { file, write }) = &arguments.command {
-        return obfuscate(&arguments.place, file.as_deref(), write.as_ref());
+        return obfuscate_config(&arguments.location, file.as_deref(), write.as_ref());
     }
-    // Whoever asks the process that runs needs neither its configuration nor the secrets in it.
-    let place = &arguments.place;
+    // Control socket commands do not load the configuration, so they need no access to its secrets.
+    let location = &arguments.location;
     match arguments.command {
-        Some(Command::Health) => return Ok(health(place).await),
-        Some(Command::Status) => return tell(place, Question::Status).await,
-        Some(Command::Promote { force }) => return tell(place, Question::Promote { force }).await,
-        Some(Command::Handover) => return tell(place, Question::HandOver).await,
+        Some(Command::Health) => return Ok(check_health(location).await),
+        Some(Command::Status) => {
+            return run_control_command(location, ControlRequest::Status).await;
+        }
+        Some(Command::Promote { force }) => {
+            return run_control_command(location, ControlRequest::Promote { force }).await;
+        }
+        Some(Command::Handover) => {
+            return run_control_command(location, ControlRequest::HandOver).await;
+        }
         _ => {}
     }
     let configuration = arguments
-        .place
-        .configuration(arguments.on_unknown_config_keys.unwrap_or_default());
+        .location
+        .load_configuration(arguments.on_unknown_config_keys.unwrap_or_default());
     if arguments.command.is_none() {
-        // Whoever looks after this process must know whether starting it again can help.
+        // The exit code must show a supervisor whether restarting can help.
         let served = match configuration {
             Ok(mut configuration) => {
                 configuration.pause_all_flows |= arguments.pause_all_flows;
                 configuration.read_only |= arguments.readonly_mode;
                 serve(arguments, configuration).await
             }
-            Err(error) => return Ok(failed(&error, Reason::CONFIGURATION)),
+            Err(error) => return Ok(report_failure(&error, FailureReason::CONFIGURATION)),
         };
-        return Ok(served.unwrap_or_else(|error| failed(&error, reasons::reason(&error))));
+        return Ok(served.unwrap_or_else(|error| report_failure(&error, explain::classify(&error))));
     }
     let configuration = configuration?;
     match arguments.command {
         Some(Command::ValidateConfiguration) => {
-            crate::show_valid(&configuration.findings);
+            crate::print_valid_configuration(&configuration.findings);
             Ok(ExitCode::SUCCESS)
         }
         Some(Command::GenerateNodeInfo) => {
@@ -239,17 +259,20 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         }
         Some(Command::RenewCertificates) => {
             let now = UnixTime(Clock::system().now_seconds());
-            let expires = renew_certificates(&KeysOptions::of(&configuration), now)?;
-            let folder = configuration.certificates_directory.display();
-            show!("{folder} has new certificates; the first of all expires at {expires}.");
-            show!("The former key stores are beside them, as *{FORMER}.");
+            let expires = renew_certificates(&KeyOptions::from_config(&configuration), now)?;
+            let dir = configuration.certificates_directory.display();
+            show!("New certificates were written to {dir}. The earliest expiry is {expires}.");
+            show!("The previous key stores are kept in the same directory as *{BACKUP_SUFFIX}.");
             show!(
-                "Copy the folder to the node's other machines, then restart each: certificates are read at the start."
+                "Copy the directory to the node's other instances, then restart every \
+                 instance. Certificates are read only at startup."
             );
             let info = node_info_file(&configuration.my_legal_name);
             let info = configuration.base_directory.join(info);
             show!(
-                "The node writes a new {} then. Put it into the other nodes' additional-node-infos: the one that they have counts until the former certificates expire.",
+                "The node then writes a new {} file. Copy it to the other nodes' \
+                 additional-node-infos. Their current copy is valid only until the previous \
+                 certificates expire.",
                 info.display()
             );
             Ok(ExitCode::SUCCESS)
@@ -257,8 +280,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::GenerateRpcSslSettings(arguments)) => {
             crate::rpc_ssl::run(&arguments, &configuration.base_directory)
         }
-        Some(Command::Hsm { command }) => hsm(&configuration, &command),
-        // These have returned above.
+        Some(Command::Hsm { command }) => run_hsm_command(&configuration, &command),
+        // These cases were handled above.
         Some(
             Command::Status
             | Command::Promote { .. }
@@ -270,11 +293,12 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     }
 }
 
-fn hsm(configuration: &NodeConfiguration, command: &HsmCommand) -> Result<ExitCode> {
+fn run_hsm_command(configuration: &NodeConfiguration, command: &HsmCommand) -> Result<ExitCode> {
     let services = &configuration.crypto_services;
     if services.identity.is_none() && services.tls.is_none() {
         bail!(
-            "no hardware security module is configured: set cryptoServiceName = PKCS11 and cryptoServiceConf in {FILE_NAME}"
+            "no HSM is configured: set cryptoServiceName = PKCS11 and cryptoServiceConf in \
+             {FILE_NAME}"
         );
     }
     let keys = match command {
@@ -285,53 +309,72 @@ fn hsm(configuration: &NodeConfiguration, command: &HsmCommand) -> Result<ExitCo
             crypto_service::generate(services, with_service)?
         }
     };
-    for listed in keys {
-        let purpose = match listed.purpose {
+    for entry in keys {
+        let purpose = match entry.purpose {
             Some(KeyPurpose::NodeCa) => "node CA",
             Some(KeyPurpose::LegalIdentity) => "legal identity",
             Some(KeyPurpose::NotaryService) => "notary service",
             Some(KeyPurpose::Tls) => "TLS",
-            None => "not of this node",
+            None => "not used by this node",
         };
-        let made = if listed.made { ", made now" } else { "" };
-        let (token, key) = (&listed.token, &listed.key);
-        show!("{token}  {}  {}  ({purpose}{made})", key.label, key.public);
+        let suffix = if entry.generated {
+            ", newly generated"
+        } else {
+            ""
+        };
+        let (token, key) = (&entry.token, &entry.key);
+        show!(
+            "{token}  {}  {}  ({purpose}{suffix})",
+            key.label,
+            key.public
+        );
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// The file is only read as text: it need not be a complete configuration.
-fn obfuscate(
-    place: &Place,
+/// Runs `obfuscate-config`. The file is treated as plain text, so it need not be a complete
+/// configuration.
+fn obfuscate_config(
+    location: &NodeLocation,
     file: Option<&Path>,
     write: Option<&Option<PathBuf>>,
 ) -> Result<ExitCode> {
-    let Some(key) = place.obfuscation() else {
-        bail!("give a passphrase in {PASSPHRASE_VARIABLE}, and a seed in {SEED_VARIABLE}");
+    let Some(key) = location.obfuscation_key() else {
+        bail!(
+            "no passphrase given: set {PASSPHRASE_VARIABLE}, and optionally a seed in \
+             {SEED_VARIABLE}"
+        );
     };
-    let configured = place.config_file.as_deref();
-    let default = place.base_directory.join(FILE_NAME);
+    let configured = location.config_file.as_deref();
+    let default = location.base_directory.join(FILE_NAME);
     let file = file.or(configured).unwrap_or(&default);
     let target = write.map(|target| target.as_deref().unwrap_or(file));
     crate::obfuscate::run(&key, file, target)
 }
 
-/// Tells why the node does not run: on the console, and as the last line of its log.
-fn failed(error: &anyhow::Error, reason: Reason) -> ExitCode {
-    let error = chain(error.as_ref());
-    // Nobody may be left who reads it.
-    let _ = writeln!(io::stderr(), "quorate: {error} {}", reasons::more(reason));
-    tracing::error!(error, code = reason.code, "the node does not run");
-    reasons::exit_code(reason)
+/// Reports a fatal node error on standard error and in the log, and returns the matching exit code.
+fn report_failure(error: &anyhow::Error, reason: FailureReason) -> ExitCode {
+    let error = error_chain(error.as_ref());
+    // Standard error may already be closed.
+    let _ = writeln!(
+        io::stderr(),
+        "quorate: {error} {}",
+        explain::error_code_hint(reason)
+    );
+    tracing::error!(error, code = reason.code, "the node cannot run");
+    explain::exit_code(reason)
 }
 
-/// Runs the node until it has stopped.
+/// Starts the node and runs it until it stops.
 async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result<ExitCode> {
     let started = Instant::now();
     // This comes before logging starts, because the log file belongs to the other process.
-    let check_alone = || async { control::check_alone(&configuration.base_directory) };
+    let check_not_running = || async { control::check_not_running(&configuration.base_directory) };
     let is_running = |error: &NodeError| matches!(error, NodeError::AlreadyRunning { .. });
-    if check_alone().await.is_err_and(|error| is_running(&error)) {
+    if check_not_running()
+        .await
+        .is_err_and(|error| is_running(&error))
+    {
         let timeout = in_use::TIMEOUT;
         let message = "another node is using this directory";
         let _ = writeln!(
@@ -339,7 +382,7 @@ async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result
             "quorate: {message}; waiting up to {timeout:?} for it to exit"
         );
     }
-    in_use::retry(is_running, check_alone).await?;
+    in_use::retry(is_running, check_not_running).await?;
     let host = host::host_name().unwrap_or_else(|_| "localhost".to_owned());
     let log_file = configuration
         .base_directory
@@ -354,7 +397,7 @@ async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result
         file: Some(FileOptions {
             path: log_file.clone(),
             max_bytes: logging.max_file_bytes,
-            kept: logging.kept_files,
+            max_rotated_files: logging.kept_files,
         }),
         layout: if logging.json {
             telemetry::Layout::Json
@@ -364,7 +407,7 @@ async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result
         metrics: None,
     })?;
 
-    banner();
+    print_banner();
     show!("Logs can be found in              : {}", log_file.display());
     if configuration.dev_mode {
         show!(
@@ -446,55 +489,65 @@ async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result
     stop_on_signals(&tasks)?;
     node.control()
         .listen(&base_directory, Clock::system(), &tasks)?;
-    let manager = ServiceManager::of_this_process();
-    manager.attend(node.control(), Clock::system(), &tasks);
+    let manager = ServiceManager::from_environment();
+    manager.spawn_heartbeat(node.control(), Clock::system(), &tasks);
     let shutdown = tasks.shutdown().clone();
-    // Until something else than the start itself takes its time.
+    // The startup time is measured from process start, unless the node first had to wait as a
+    // standby or for an error to clear.
     let mut starting = Some(started);
     let result = node
         .run(&tasks, |milestone| match milestone {
-            Milestone::Hindered(error) => {
+            LifecycleEvent::DatabaseUnavailable(error) => {
                 starting = None;
-                let (why, more) = (chain(&error), reasons::more(error.reason()));
-                manager.ready(&format!("cannot serve: {why}"));
-                show!("Node for \"{organisation}\" cannot serve, and tries until it can: {why} {more}");
+                let (cause, hint) = (
+                    error_chain(&error),
+                    explain::error_code_hint(error.reason()),
+                );
+                manager.notify_ready(&format!("cannot serve: {cause}"));
+                show!(
+                    "Node for \"{organisation}\" cannot serve and will keep retrying: \
+                     {cause} {hint}"
+                );
             }
-            Milestone::Standby {
+            LifecycleEvent::Standby {
                 holder,
-                lapses_in,
+                expires_in,
                 waits_for_promotion,
             } => {
                 starting = None;
-                manager.ready(&format!("standing by: {holder} holds the lease"));
+                manager.notify_ready(&format!("standby: {holder} holds the lease"));
                 show!(
-                    "Node for \"{organisation}\" stands by: {holder} holds the lease, \
-                     which lapses in {:.1} s without a sign of life",
-                    lapses_in.as_secs_f64()
+                    "Node for \"{organisation}\" is on standby: {holder} holds the lease, \
+                     which expires in {:.1} s without a heartbeat",
+                    expires_in.as_secs_f64()
                 );
                 if waits_for_promotion {
-                    show!("It takes over when you say so: `quorate node promote`");
+                    show!("It takes over only after you run `quorate node promote`");
                 }
             }
-            Milestone::ReadOnly { rpc, web } => {
-                manager.ready(&format!("read-only: RPC {rpc}"));
+            LifecycleEvent::ReadOnly { rpc, web } => {
+                manager.notify_ready(&format!("read-only: RPC {rpc}"));
                 show!("RPC connection address            : {rpc}");
                 if let Some(web) = web {
                     show!("Web address                       : {web}");
                 }
-                show!("Node for \"{organisation}\" is read-only: it answers questions, and peers cannot reach it");
+                show!(
+                    "Node for \"{organisation}\" is read-only: it serves queries, and peers \
+                     cannot connect to it"
+                );
             }
-            Milestone::SteppedDown { reason } => {
+            LifecycleEvent::SteppedDown { reason } => {
                 starting = None;
-                manager.ready(&format!("standing by: {reason}"));
-                show!("Node for \"{organisation}\" serves no more: {reason}");
+                manager.notify_ready(&format!("standby: {reason}"));
+                show!("Node for \"{organisation}\" is no longer active: {reason}");
             }
-            Milestone::Active {
+            LifecycleEvent::Active {
                 addresses,
                 generation,
-                took,
+                startup_time: elapsed,
             } => {
-                let took = starting.take().map_or(took, |started| started.elapsed());
-                manager.ready(&format!(
+                let elapsed = starting.take().map_or(elapsed, |started| started.elapsed());
+                manager.notify_ready(&format!(
                     "active in generation {generation}: P2P {}, RPC {}",
                     addresses.p2p, addresses.rpc
                 ));
@@ -506,122 +559,133 @@ async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result
                 show!(
                     "Node for \"{organisation}\" started up and registered in {:.2} sec \
                      (lease generation {generation})",
-                    took.as_secs_f64()
+                    elapsed.as_secs_f64()
                 );
             }
         })
         .await;
     let (reason, failure) = (shutdown.reason(), shutdown.failure::<NodeError>());
-    let report = tasks.stop(PATIENCE).await;
+    let report = tasks.stop(STOP_TIMEOUT).await;
     if !report.is_clean() {
-        tracing::warn!(%report, "not everything had finished when the process stopped");
+        tracing::warn!(%report, "some tasks had not finished at shutdown");
     }
     result?;
-    let reason = reason.unwrap_or_else(|| "its work is done".to_owned());
-    if reason == ASKED || reason.starts_with("an operator") {
+    let reason = reason.unwrap_or_else(|| "the node exited without a shutdown request".to_owned());
+    if reason == STOPPED_BY_SIGNAL || reason.starts_with("an operator") {
         show!("Node for \"{organisation}\" has stopped: {reason}");
         tracing::info!(reason, "the node has stopped");
         return Ok(ExitCode::SUCCESS);
     }
-    // Nobody has asked for this end: it is told as a start that has failed, with a code.
+    // The shutdown was not requested, so report it like a startup failure, with an error code.
     match failure {
         Some(failure) => Err(failure.into()),
         None => bail!(reason),
     }
 }
 
-/// Asks the running process, and shows what it says.
-async fn tell(place: &Place, question: Question) -> Result<ExitCode> {
-    let answer = ask(&place.base()?, &question, ANSWER_PATIENCE).await?;
-    show!("role: {}", answer.role);
-    if let Some(report) = answer.report.as_object() {
+/// Sends a request to the running instance's control socket and prints the response.
+async fn run_control_command(location: &NodeLocation, request: ControlRequest) -> Result<ExitCode> {
+    let response = query_node(&location.base_dir()?, &request, CONTROL_TIMEOUT).await?;
+    show!("role: {}", response.role);
+    if let Some(report) = response.report.as_object() {
         for (name, value) in report.iter().filter(|(name, _)| *name != "status") {
             show!("{name}: {}", value.to_string().trim_matches('"'));
         }
     }
-    if !answer.message.is_empty() {
-        show!("{}", answer.message);
+    if !response.message.is_empty() {
+        show!("{}", response.message);
     }
-    Ok(if answer.ok {
+    Ok(if response.ok {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     })
 }
 
-/// Asks the running process. One that is stopped takes the question and never answers.
-async fn ask(base: &Path, question: &Question, patience: Duration) -> Result<Answer> {
-    let answer = control::ask(base, question);
-    match tokio::time::timeout(patience, answer).await {
-        Ok(answer) => Ok(answer?),
+/// Sends a request to the running instance's control socket. The timeout is needed because a
+/// suspended process accepts the connection but never responds.
+async fn query_node(
+    base: &Path,
+    request: &ControlRequest,
+    timeout: Duration,
+) -> Result<ControlResponse> {
+    let response = control::send_request(base, request);
+    match tokio::time::timeout(timeout, response).await {
+        Ok(response) => Ok(response?),
         Err(_) => bail!(
-            "the node does not answer within {} s: it is stopped or stuck",
-            patience.as_secs()
+            "the node did not respond within {} s: it is suspended or hung",
+            timeout.as_secs()
         ),
     }
 }
 
-/// Exit codes of Nagios plugins.
+/// The Nagios plugin exit code for a warning.
 const WARNING: u8 = 1;
 const CRITICAL: u8 = 2;
 const UNKNOWN: u8 = 3;
 
-/// One line and an exit code for monitoring: 0 well, 1 on its way, 2 not well, 3 cannot tell.
-async fn health(place: &Place) -> ExitCode {
-    let base = match place.base() {
+/// Prints a one-line health report and returns a Nagios plugin exit code: 0 if healthy, 1 if
+/// starting, stopping, draining or handed over, 2 if unhealthy and 3 if unknown.
+async fn check_health(location: &NodeLocation) -> ExitCode {
+    let base = match location.base_dir() {
         Ok(base) => base,
         Err(error) => {
             show!("QUORATE UNKNOWN - {error:#}");
             return ExitCode::from(UNKNOWN);
         }
     };
-    let answer = ask(&base, &Question::Check, CHECK_PATIENCE).await;
-    let name = organisation(place, &base, answer.as_ref().ok());
-    let (code, word, text) = match answer {
-        Ok(answer) => {
-            let (role, message) = (answer.role.clone(), answer.message.clone());
-            let is = |what: &str| answer.report.get(what) == Some(&true.into());
-            // Well, and serving nobody, or soon nobody.
-            let idle = is("draining") || is("handedOver");
-            match watchdog::judge(answer) {
-                Checked::Well if idle => (WARNING, "WARNING", message),
-                Checked::Well => (0, "OK", format!("{role}, {message}")),
-                Checked::OnItsWay => (WARNING, "WARNING", message),
-                Checked::Hindered(why) => (CRITICAL, "CRITICAL", format!("{role}, {why}")),
-                Checked::Failed(why) => (CRITICAL, "CRITICAL", why),
+    let response = query_node(&base, &ControlRequest::Check, HEALTH_CHECK_TIMEOUT).await;
+    let name = display_name(location, &base, response.as_ref().ok());
+    let (code, level, text) = match response {
+        Ok(response) => {
+            let (role, message) = (response.role.clone(), response.message.clone());
+            let has_flag = |flag: &str| response.report.get(flag) == Some(&true.into());
+            // A node that is draining or has handed over is healthy but accepts no new work.
+            let idle = has_flag("draining") || has_flag("handedOver");
+            match watchdog::health_from_response(response) {
+                NodeHealth::Healthy if idle => (WARNING, "WARNING", message),
+                NodeHealth::Healthy => (0, "OK", format!("{role}, {message}")),
+                NodeHealth::Transitioning => (WARNING, "WARNING", message),
+                NodeHealth::Blocked(cause) => (CRITICAL, "CRITICAL", format!("{role}, {cause}")),
+                NodeHealth::Failed(cause) => (CRITICAL, "CRITICAL", cause),
             }
         }
-        // A node that others may not ask may be well.
-        Err(error) if is_forbidden(&error) => (UNKNOWN, "UNKNOWN", format!("{error:#}")),
+        // Lacking permission to open the control socket does not mean that the node is unhealthy.
+        Err(error) if is_permission_denied(&error) => (UNKNOWN, "UNKNOWN", format!("{error:#}")),
         Err(error) => (CRITICAL, "CRITICAL", error.to_string()),
     };
-    show!("QUORATE {word} - {name}: {text}");
+    show!("QUORATE {level} - {name}: {text}");
     ExitCode::from(code)
 }
 
-/// How the node is called in a line for monitoring: as it says itself, as its configuration says if that can be read here,
-/// or else by its directory.
-fn organisation(place: &Place, base: &Path, answer: Option<&Answer>) -> String {
-    let said = answer.and_then(|answer| answer.report.get("node")?.as_str()?.parse().ok());
+/// Returns the node's name for the health report. Uses the organisation reported by the node, then
+/// the one in its configuration, and finally the base directory.
+fn display_name(
+    location: &NodeLocation,
+    base: &Path,
+    response: Option<&ControlResponse>,
+) -> String {
+    let reported =
+        response.and_then(|response| response.report.get("node")?.as_str()?.parse().ok());
     let configured = || {
-        let configuration = place.configuration(OnUnknownKeys::Ignore).ok()?;
+        let configuration = location.load_configuration(OnUnknownKeys::Ignore).ok()?;
         Some(configuration.my_legal_name)
     };
-    said.or_else(configured).map_or_else(
+    reported.or_else(configured).map_or_else(
         || base.display().to_string(),
         |name: X500Name| name.organisation().to_owned(),
     )
 }
 
-fn is_forbidden(error: &anyhow::Error) -> bool {
-    let unreachable = error.downcast_ref::<control::Unreachable>();
+fn is_permission_denied(error: &anyhow::Error) -> bool {
+    let unreachable = error.downcast_ref::<control::UnreachableError>();
     unreachable.is_some_and(|error| error.source.kind() == io::ErrorKind::PermissionDenied)
 }
 
-/// The reason of a stop that somebody asked for by a signal.
-pub(crate) const ASKED: &str = "it was asked to by a signal";
+/// The shutdown reason for SIGTERM and SIGINT.
+pub(crate) const STOPPED_BY_SIGNAL: &str = "received a termination signal";
 
-/// Stops `tasks` when this process is asked to end.
+/// Requests the shutdown of `tasks` when the process receives SIGTERM or SIGINT.
 pub(crate) fn stop_on_signals(tasks: &Tasks) -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
@@ -629,15 +693,15 @@ pub(crate) fn stop_on_signals(tasks: &Tasks) -> Result<()> {
     let shutdown = tasks.shutdown().clone();
     tasks.spawn("signals", async move {
         tokio::select! {
-            _ = terminate.recv() => shutdown.request(ASKED),
-            _ = interrupt.recv() => shutdown.request(ASKED),
+            _ = terminate.recv() => shutdown.request(STOPPED_BY_SIGNAL),
+            _ = interrupt.recv() => shutdown.request(STOPPED_BY_SIGNAL),
             () = shutdown.requested() => {}
         }
     });
     Ok(())
 }
 
-pub(crate) fn banner() {
+pub(crate) fn print_banner() {
     show!();
     show!("   ____                        _       ");
     show!("  / __ \\__  ______  _________ _/ /____  ");

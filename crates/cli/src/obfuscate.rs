@@ -1,4 +1,4 @@
-//! `quorate node obfuscate-config`: hides the secrets that are marked in a configuration.
+//! `quorate node obfuscate-config`: obfuscates the marked secrets in a configuration file.
 
 use std::fs;
 use std::io::Write as _;
@@ -9,34 +9,37 @@ use anyhow::{Context, Result};
 use quorate_identity::obfuscation::ObfuscationKey;
 use zeroize::Zeroizing;
 
-/// Obfuscates `file`; prints the result, or writes it to `target`.
+/// Obfuscates the marked values in `file` and writes the result to `target`, or to standard output
+/// if `target` is `None`.
 pub(crate) fn run(key: &ObfuscationKey, file: &Path, target: Option<&Path>) -> Result<ExitCode> {
     let text = Zeroizing::new(
-        fs::read_to_string(file).with_context(|| format!("reading {}", file.display()))?,
+        fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?,
     );
-    let (hidden, count) = key
+    let (obfuscated, count) = key
         .obfuscate(&text)
         .with_context(|| file.display().to_string())?;
     let Some(target) = target else {
-        print!("{hidden}");
+        print!("{obfuscated}");
         return Ok(ExitCode::SUCCESS);
     };
-    replace(file, target, &hidden).with_context(|| format!("writing {}", target.display()))?;
-    println!("{count} value(s) hidden in {}", target.display());
+    replace_file(file, target, &obfuscated)
+        .with_context(|| format!("cannot write {}", target.display()))?;
+    println!("{count} value(s) obfuscated in {}", target.display());
     Ok(ExitCode::SUCCESS)
 }
 
-/// Puts a file in the place of `target`, whole or not at all, readable for those who may read `source`.
-fn replace(source: &Path, target: &Path, text: &str) -> Result<()> {
-    let folder = match target.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder,
+/// Atomically replaces `target` with a file that contains `text` and has the permissions of
+/// `source`.
+fn replace_file(source: &Path, target: &Path, text: &str) -> Result<()> {
+    let dir = match target.parent() {
+        Some(dir) if !dir.as_os_str().is_empty() => dir,
         _ => Path::new("."),
     };
-    let mut new = tempfile::NamedTempFile::new_in(folder)?;
-    new.write_all(text.as_bytes())?;
-    let file = new.as_file();
+    let mut temp_file = tempfile::NamedTempFile::new_in(dir)?;
+    temp_file.write_all(text.as_bytes())?;
+    let file = temp_file.as_file();
     file.set_permissions(fs::metadata(source)?.permissions())?;
     file.sync_all()?;
-    new.persist(target)?;
+    temp_file.persist(target)?;
     Ok(())
 }

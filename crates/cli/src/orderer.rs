@@ -1,10 +1,11 @@
-//! `quorate orderer`: runs an ordering node until it is asked to stop.
+//! `quorate orderer`: runs an ordering node until it is stopped.
 //!
-//! It is also what runs when the program is called by the name `orderer`, as scripts and images call Fabric's: without
-//! arguments, told only where `orderer.yaml` is (`FABRIC_CFG_PATH`).
+//! This command also runs when the binary is invoked under the name `orderer`. That is how scripts
+//! and container images start Fabric's orderer: without arguments, and with `FABRIC_CFG_PATH`
+//! pointing to `orderer.yaml`.
 //!
-//! The other verbs look after what an orderer has on disk: `verify` (module `verify`), `backup` and `restore` (`backup`),
-//! `prune` (`prune`); `status` (`status`) shows how it is.
+//! The subcommands `verify`, `backup`, `restore` and `prune` maintain an orderer's ledgers, and
+//! `status` reports on a running orderer.
 
 mod backup;
 mod prune;
@@ -21,10 +22,10 @@ use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use quorate_orderer::admin_client::AdminClient;
 use quorate_orderer::metrics::OrdererMetrics;
-use quorate_orderer::options::{self, CONFIG_PATH_VARIABLE, Remark};
-use quorate_orderer::service::{Orderer, Parts};
+use quorate_orderer::options::{self, CONFIG_PATH_VARIABLE, ConfigNotice};
+use quorate_orderer::service::{Orderer, OrdererContext};
 use quorate_runtime::operations::Version;
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -33,18 +34,19 @@ use tracing::{error, info, warn};
 
 use crate::service_manager::ServiceManager;
 
-/// By this name the program is an orderer and nothing else.
-const NAME: &str = "orderer";
+/// When invoked under this name, the binary behaves as `quorate orderer`.
+const BINARY_ALIAS: &str = "orderer";
 
-/// How long everything may take to stop. What is cut off then loses nothing: the next start is as after a crash.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for a graceful shutdown. Exceeding it loses no data, because the next start recovers as
+/// it would after a crash.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Under what name these log lines are known.
-const LOG: &str = "orderer.common.server";
+/// The logger name for this module's log lines, as in Fabric.
+const LOG_TARGET: &str = "orderer.common.server";
 
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// The directory of orderer.yaml; FABRIC_CFG_PATH unless given
+    /// Directory that contains orderer.yaml [default: FABRIC_CFG_PATH]
     #[arg(long, global = true, value_name = "DIR")]
     config_path: Option<PathBuf>,
     #[command(subcommand)]
@@ -53,29 +55,30 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Start the orderer; the same as without a verb
+    /// Start the orderer (the default if no subcommand is given)
     Start,
     /// Show the version
     Version,
-    /// Show how a running orderer and its channels are
+    /// Show the status of a running orderer and its channels
     Status(status::Arguments),
-    /// Look at stored chains without an orderer: is every block what the channel's orderers made?
+    /// Verify the hashes and signatures of stored blocks, without needing a running orderer
     Verify(verify::Arguments),
-    /// Copy the ledgers, or what is new of them, to another folder; the orderer may run
+    /// Back up the ledgers incrementally to another directory. The orderer may be running
     Backup(backup::BackupArguments),
-    /// Bring ledgers back from a backup; refuses to make forks. The orderer must not run
+    /// Restore ledgers from a backup, unless that would fork the chain. The orderer must be stopped
     Restore(backup::RestoreArguments),
     /// Move a channel's oldest blocks to an archive
     Prune(prune::Arguments),
 }
 
-/// The arguments of a program that was called `orderer`: those after its name, as if `quorate orderer` had been typed.
-pub(crate) fn by_name() -> Option<Vec<std::ffi::OsString>> {
+/// If the binary was invoked under the name `orderer`, returns its arguments rewritten as a
+/// `quorate orderer` command line.
+pub(crate) fn arguments_if_invoked_as_orderer() -> Option<Vec<std::ffi::OsString>> {
     let mut arguments = std::env::args_os();
     let program = arguments.next()?;
-    let called = Path::new(&program).file_stem()?;
-    (called == NAME).then(|| {
-        ["quorate".into(), NAME.into()]
+    let invoked_as = Path::new(&program).file_stem()?;
+    (invoked_as == BINARY_ALIAS).then(|| {
+        ["quorate".into(), BINARY_ALIAS.into()]
             .into_iter()
             .chain(arguments)
             .collect()
@@ -91,7 +94,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         );
         return Ok(ExitCode::SUCCESS);
     }
-    let environment = environment(arguments.config_path.as_deref());
+    let environment = config_environment(arguments.config_path.as_deref());
     match arguments.command {
         Some(Command::Status(status)) => return status::run(&status, &environment).await,
         Some(Command::Verify(verify)) => return verify::run(&verify, &environment),
@@ -103,8 +106,12 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let loaded = match options::load(&environment) {
         Ok(loaded) => loaded,
         Err(reason) => {
-            // As Fabric's orderer words it; scripts look for it.
-            let _ = writeln!(io::stderr(), "failed to parse config: {}", chain(&reason));
+            // Scripts depend on this wording, which is that of Fabric's orderer.
+            let _ = writeln!(
+                io::stderr(),
+                "failed to parse config: {}",
+                error_chain(&reason)
+            );
             return Ok(ExitCode::FAILURE);
         }
     };
@@ -112,23 +119,23 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let statsd = loaded.options.metrics.provider == options::MetricsProvider::Statsd;
     let metrics = OrdererMetrics::new(&registry, statsd);
     let colours = io::stderr().is_terminal();
-    let logs = telemetry::init(&options::logging(
+    let logs = telemetry::init(&options::logging_options(
         &loaded.options,
         &environment,
         &registry,
         colours,
     )?)?;
-    for remark in &loaded.remarks {
-        match remark {
-            Remark::Info(text) => info!(target: "localconfig", "{text}"),
-            Remark::Warning(text) => warn!(target: "localconfig", "{text}"),
+    for warning in &loaded.notices {
+        match warning {
+            ConfigNotice::Info(text) => info!(target: "localconfig", "{text}"),
+            ConfigNotice::Warning(text) => warn!(target: "localconfig", "{text}"),
         }
     }
-    info!(target: LOG, "Starting quorate {} ({}) as an orderer with {}", crate::RELEASE, crate::REVISION, loaded.file.display());
+    info!(target: LOG_TARGET, "Starting quorate {} ({}) as an orderer with {}", crate::RELEASE, crate::REVISION, loaded.file.display());
     raise_file_limit();
-    let mut signals = signals()?;
+    let mut signals = install_signal_handlers()?;
     let tasks = Tasks::new("");
-    let starting = Orderer::start(Parts {
+    let starting = Orderer::start(OrdererContext {
         options: loaded.options,
         version: Version {
             version: crate::RELEASE.to_owned(),
@@ -140,35 +147,35 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         entropy: Entropy::system(),
         tasks: tasks.clone(),
     });
-    // It may wait for other orderers, and must not be deaf meanwhile.
+    // Startup may wait for other orderers, so signals must be handled in the meantime.
     let started = tokio::select! {
         started = starting => started,
-        code = signals.serve(&tasks) => {
-            tasks.stop(PATIENCE).await;
+        code = signals.wait_for_shutdown(&tasks) => {
+            tasks.stop(STOP_TIMEOUT).await;
             return Ok(code);
         }
     };
     let orderer = match started {
         Ok(orderer) => orderer,
         Err(reason) => {
-            error!(target: LOG, "The orderer cannot start: {}", chain(&reason));
-            tasks.stop(PATIENCE).await;
+            error!(target: LOG_TARGET, "The orderer cannot start: {}", error_chain(&reason));
+            tasks.stop(STOP_TIMEOUT).await;
             return Ok(ExitCode::FAILURE);
         }
     };
-    ServiceManager::of_this_process().ready("serving");
-    let code = signals.serve(&tasks).await;
-    orderer.resign().await;
-    let report = tasks.stop(PATIENCE).await;
+    ServiceManager::from_environment().notify_ready("serving");
+    let code = signals.wait_for_shutdown(&tasks).await;
+    orderer.transfer_leadership().await;
+    let report = tasks.stop(STOP_TIMEOUT).await;
     if !report.is_clean() {
-        warn!(target: LOG, "Not everything stopped by itself: {report}");
+        warn!(target: LOG_TARGET, "Some tasks had not finished at shutdown: {report}");
     }
-    orderer.settle().await;
+    orderer.sync_ledgers().await;
     Ok(code)
 }
 
-/// Takes as many open files as this process may have, as Fabric's orderer does: the usual limit is meant for other programs,
-/// and ends with some hundred channels.
+/// Raises the soft limit on open files to the hard limit, as Fabric's orderer does. The usual soft
+/// limit allows only a few hundred channels.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
@@ -177,13 +184,14 @@ fn raise_file_limit() {
             ..limit
         };
         if let Err(reason) = setrlimit(Resource::Nofile, raised) {
-            warn!(target: LOG, "The limit of open files stays as it is: {reason}");
+            warn!(target: LOG_TARGET, "Cannot raise the open file limit: {reason}");
         }
     }
 }
 
-/// The variables that make up a configuration, with the directory that was given instead of Fabric's.
-fn environment(config_path: Option<&Path>) -> BTreeMap<String, String> {
+/// Returns the environment variables for loading the configuration. `config_path`, if given,
+/// replaces `FABRIC_CFG_PATH`.
+fn config_environment(config_path: Option<&Path>) -> BTreeMap<String, String> {
     let mut environment: BTreeMap<String, String> = crate::environment();
     if let Some(path) = config_path {
         let path = path.to_string_lossy().into_owned();
@@ -192,13 +200,13 @@ fn environment(config_path: Option<&Path>) -> BTreeMap<String, String> {
     environment
 }
 
-/// Which ledgers a verb is about.
+/// Selects the ledgers that a subcommand operates on.
 #[derive(Args)]
-struct Ledgers {
-    /// The folder of the ledgers, or of a backup; FileLedger.Location of orderer.yaml unless given
+struct LedgerSelection {
+    /// Directory of the ledgers or of a backup [default: FileLedger.Location in orderer.yaml]
     #[arg(long, value_name = "DIR")]
     ledger: Option<PathBuf>,
-    /// The channel, or several; all unless given
+    /// Channel name. Can be repeated [default: all channels]
     #[arg(
         short = 'c',
         long = "channelID",
@@ -208,7 +216,7 @@ struct Ledgers {
     channels: Vec<String>,
 }
 
-impl Ledgers {
+impl LedgerSelection {
     fn location(&self, environment: &BTreeMap<String, String>) -> Result<PathBuf> {
         match &self.ledger {
             Some(location) => Ok(location.clone()),
@@ -216,16 +224,17 @@ impl Ledgers {
         }
     }
 
-    /// The channels in `location` that are meant.
+    /// Returns the selected channels, or all channels in `location` if none were selected. Fails if
+    /// a selected channel has no ledger there.
     fn channels(&self, location: &Path) -> Result<Vec<String>> {
-        let found = quorate_orderer::backup::channels(location)?;
+        let found = quorate_orderer::backup::list_channels(location)?;
         if self.channels.is_empty() {
             return Ok(found);
         }
-        for wanted in &self.channels {
-            if !found.contains(wanted) {
+        for channel in &self.channels {
+            if !found.contains(channel) {
                 bail!(
-                    "there is no ledger of channel {wanted} in {}",
+                    "there is no ledger for channel {channel} in {}",
                     location.display()
                 );
             }
@@ -234,65 +243,71 @@ impl Ledgers {
     }
 }
 
-/// How to reach one of an orderer's endpoints by TLS.
+/// TLS options for connecting to an orderer's admin or operations endpoint.
 #[derive(Args)]
 struct EndpointTls {
-    /// CA certificates (PEM) that the orderer's TLS certificate is checked with
+    /// CA certificates (PEM) for verifying the orderer's TLS certificate
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// Our TLS certificate (PEM)
+    /// Client TLS certificate (PEM)
     #[arg(long, requires_all = ["client_key", "ca_file"], value_name = "FILE")]
     client_cert: Option<PathBuf>,
-    /// Its private key (PEM)
+    /// Private key (PEM) of the client TLS certificate
     #[arg(long, requires = "client_cert", value_name = "FILE")]
     client_key: Option<PathBuf>,
 }
 
 impl EndpointTls {
-    fn client(&self, address: &str, patience: Duration) -> Result<AdminClient> {
-        let own = self.client_cert.as_deref().zip(self.client_key.as_deref());
+    fn client(&self, address: &str, timeout: Duration) -> Result<AdminClient> {
+        let client_files = self.client_cert.as_deref().zip(self.client_key.as_deref());
         let tls = match &self.ca_file {
-            Some(roots) => Some(crate::channel::tls(roots, own, Duration::ZERO, None)?),
+            Some(roots) => Some(crate::channel::load_client_tls(
+                roots,
+                client_files,
+                Duration::ZERO,
+                None,
+            )?),
             None => None,
         };
-        Ok(AdminClient::new(address, tls, patience)?)
+        Ok(AdminClient::new(address, tls, timeout)?)
     }
 }
 
 struct Signals {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
-    inquire: tokio::signal::unix::Signal,
+    user_defined1: tokio::signal::unix::Signal,
 }
 
-fn signals() -> io::Result<Signals> {
+fn install_signal_handlers() -> io::Result<Signals> {
     Ok(Signals {
         terminate: signal(SignalKind::terminate())?,
         interrupt: signal(SignalKind::interrupt())?,
-        inquire: signal(SignalKind::user_defined1())?,
+        user_defined1: signal(SignalKind::user_defined1())?,
     })
 }
 
 impl Signals {
-    /// Waits for the end: somebody asks for it, or a part without which nothing works has failed.
-    async fn serve(&mut self, tasks: &Tasks) -> ExitCode {
+    /// Handles signals until SIGTERM or SIGINT arrives or a critical task fails, and returns the
+    /// exit code.
+    async fn wait_for_shutdown(&mut self, tasks: &Tasks) -> ExitCode {
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => {
-                    info!(target: LOG, "Received signal: 15 (terminated)");
+                    info!(target: LOG_TARGET, "Received signal: 15 (terminated)");
                     return ExitCode::SUCCESS;
                 }
                 _ = self.interrupt.recv() => {
-                    info!(target: LOG, "Received signal: 2 (interrupt)");
+                    info!(target: LOG_TARGET, "Received signal: 2 (interrupt)");
                     return ExitCode::SUCCESS;
                 }
-                _ = self.inquire.recv() => {
-                    info!(target: LOG, "Received signal: 10 (user defined signal 1)");
-                    info!(target: LOG, "Go routines report:\n{}", tasks.running().join("\n"));
+                _ = self.user_defined1.recv() => {
+                    info!(target: LOG_TARGET, "Received signal: 10 (user defined signal 1)");
+                    info!(target: LOG_TARGET, "Go routines report:\n{}", tasks.running().join("\n"));
                 }
                 () = tasks.shutdown().requested() => {
                     let reason = tasks.shutdown().reason().unwrap_or_default();
-                    error!(target: LOG, "The orderer stops: {reason}");
+                    error!(target: LOG_TARGET, "The orderer is stopping: {reason}");
                     return ExitCode::FAILURE;
                 }
             }

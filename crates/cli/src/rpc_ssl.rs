@@ -1,5 +1,5 @@
-//! `quorate node generate-rpc-ssl-settings`: a certificate for the RPC server, and what clients
-//! need to trust it.
+//! `quorate node generate-rpc-ssl-settings`: generates a self-signed certificate for the RPC server
+//! and a trust file for its clients.
 
 use std::fs;
 use std::io::Write as _;
@@ -13,21 +13,21 @@ use quorate_identity::rpc_tls::RpcIdentity;
 use quorate_runtime::Clock;
 use zeroize::Zeroizing;
 
-/// The key store, relative to the base directory.
+/// The path of the RPC server's key store, relative to the base directory.
 const KEY_STORE: &str = "certificates/rpcsslkeystore.json";
 
-/// The certificate for clients, relative to the base directory.
-const TRUST: &str = "certificates/export/rpcssltrust.pem";
+/// The path of the certificate file for clients, relative to the base directory.
+const TRUST_FILE: &str = "certificates/export/rpcssltrust.pem";
 
-/// Shortest password that is taken, in characters.
+/// Minimum length of the key store password, in characters.
 const MIN_PASSWORD_CHARS: usize = 6;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// A host name or address under which clients reach the node; give it once for each
+    /// Host name or IP address at which clients reach the node. Can be repeated
     #[arg(long = "host", default_value = "localhost")]
     hosts: Vec<String>,
-    /// A file whose first line is the password for the key store
+    /// File whose first line is the password for the key store
     #[arg(long)]
     key_store_password_file: std::path::PathBuf,
 }
@@ -35,7 +35,8 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCode> {
     let file = &arguments.key_store_password_file;
     let text = Zeroizing::new(
-        fs::read_to_string(file).with_context(|| format!("password file {}", file.display()))?,
+        fs::read_to_string(file)
+            .with_context(|| format!("cannot read the password file {}", file.display()))?,
     );
     let password = text.lines().next().unwrap_or_default();
     if password.chars().count() < MIN_PASSWORD_CHARS {
@@ -45,29 +46,33 @@ pub(crate) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCo
             file.display()
         );
     }
-    let (key_store, trust) = (base_directory.join(KEY_STORE), base_directory.join(TRUST));
+    let (key_store, trust) = (
+        base_directory.join(KEY_STORE),
+        base_directory.join(TRUST_FILE),
+    );
     for path in [&key_store, &trust] {
         if path.exists() {
             bail!(
-                "{} is there already; remove it to make a new one",
+                "{} already exists; remove it to generate a new one",
                 path.display()
             );
         }
-        if let Some(folder) = path.parent() {
-            fs::create_dir_all(folder).with_context(|| format!("folder {}", folder.display()))?;
+        if let Some(dir) = path.parent() {
+            fs::create_dir_all(dir)
+                .with_context(|| format!("cannot create the directory {}", dir.display()))?;
         }
     }
     let now = UnixTime(Clock::system().now_seconds());
     let identity = RpcIdentity::self_signed(&arguments.hosts, now)?;
     identity.save(&key_store, password)?;
-    let mut written =
-        fs::File::create_new(&trust).with_context(|| format!("trust file {}", trust.display()))?;
-    written.write_all(identity.certificates_pem().as_bytes())?;
-    written.sync_all()?;
-    println!("The RPC server's key store   : {}", key_store.display());
-    println!("Give to clients, as trust    : {}", trust.display());
-    println!("They connect with            : quorate shell --tls-trust {TRUST} …");
-    println!("Write into node.conf, with the password of the key store:");
+    let mut trust_file = fs::File::create_new(&trust)
+        .with_context(|| format!("cannot create the trust file {}", trust.display()))?;
+    trust_file.write_all(identity.certificates_pem().as_bytes())?;
+    trust_file.sync_all()?;
+    println!("RPC server key store         : {}", key_store.display());
+    println!("Trust file for clients       : {}", trust.display());
+    println!("Clients connect with         : quorate shell --tls-trust {TRUST_FILE} …");
+    println!("Add this to node.conf, and fill in the key store password:");
     println!();
     println!("rpcSettings {{");
     println!("    useSsl = true");

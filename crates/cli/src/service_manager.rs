@@ -1,112 +1,120 @@
-//! What a server tells the service manager that started it: systemd, by its notification socket.
+//! Reports a server's state to systemd through its notification socket (`sd_notify`).
 //!
-//! *Ready* is told when an orderer serves, and when a node is active or stands by, even if it could not serve now. Of a node
-//! the role is the status line, and the manager's watchdog is fed while the node's self-check passes, while it stands by, also
-//! without its database, and for a while when it starts or stops. Without such a manager all of this does nothing.
+//! An orderer reports *ready* once it is serving. A node reports *ready* once it is active or on
+//! standby, even if it cannot currently serve, and reports its role as the status line.
+//!
+//! A node sends watchdog heartbeats while its self-check passes, while it is on standby (even
+//! without its database), and for a limited time while it starts or stops. Without systemd, this
+//! module does nothing.
 
 use std::time::{Duration, Instant};
 
-use quorate_node::control::{Control, Question};
+use quorate_node::control::{ControlRequest, NodeControl};
 use quorate_runtime::{Clock, Tasks};
 use sd_notify::NotifyState;
 
-use crate::watchdog::{Checked, judge};
+use crate::watchdog::{NodeHealth, health_from_response};
 
-/// How long a node may be starting or stopping before its watchdog goes hungry.
-const TRANSITION_PATIENCE: Duration = Duration::from_secs(300);
+/// How long a node may be starting or stopping before it stops sending watchdog heartbeats.
+const TRANSITION_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Signs of life within the interval of the manager's watchdog: one may be late, and one be lost.
-const BEATS_PER_INTERVAL: u32 = 3;
+/// Number of heartbeats per systemd watchdog interval. Three allow for one late and one lost
+/// heartbeat.
+const HEARTBEATS_PER_INTERVAL: u32 = 3;
 
-/// The service manager of this process, if there is one.
+/// A handle for notifying the service manager that started this process, if there is one.
 pub(crate) struct ServiceManager {
     watchdog: Option<Duration>,
 }
 
 impl ServiceManager {
-    /// As the environment describes it.
-    pub(crate) fn of_this_process() -> Self {
+    /// Reads the systemd watchdog interval from the environment.
+    pub(crate) fn from_environment() -> Self {
         Self {
             watchdog: sd_notify::watchdog_enabled(),
         }
     }
 
-    /// The server does what it is there for; `status` says what.
-    pub(crate) fn ready(&self, status: &str) {
-        tell(&[NotifyState::Ready, NotifyState::Status(status)]);
+    /// Notifies systemd that the server is ready, with `status` as the status line.
+    pub(crate) fn notify_ready(&self, status: &str) {
+        notify_systemd(&[NotifyState::Ready, NotifyState::Status(status)]);
     }
 
-    /// Feeds the watchdog while the node works, and says when the node begins to stop.
-    pub(crate) fn attend(&self, control: Control, clock: Clock, tasks: &Tasks) {
-        let pause = self
+    /// Spawns a task that sends watchdog heartbeats while the node is healthy and notifies systemd
+    /// when shutdown starts.
+    pub(crate) fn spawn_heartbeat(&self, control: NodeControl, clock: Clock, tasks: &Tasks) {
+        let period = self
             .watchdog
-            .map(|interval| interval / BEATS_PER_INTERVAL)
-            .filter(|pause| !pause.is_zero());
+            .map(|interval| interval / HEARTBEATS_PER_INTERVAL)
+            .filter(|period| !period.is_zero());
         let shutdown = tasks.shutdown().clone();
         tasks.spawn("service manager", async move {
-            let mut beats = Beats::default();
+            let mut policy = HeartbeatPolicy::default();
             loop {
                 tokio::select! {
                     () = shutdown.requested() => break,
-                    () = next(pause) => {}
+                    () = wait_for_period(period) => {}
                 }
-                let answer = tokio::select! {
+                let response = tokio::select! {
                     () = shutdown.requested() => break,
-                    answer = control.answer(Question::Check, &clock) => answer,
+                    response = control.handle(ControlRequest::Check, &clock) => response,
                 };
-                match beats.allow(Instant::now(), judge(answer)) {
-                    Ok(()) => tell(&[NotifyState::Watchdog]),
+                match policy.allow(Instant::now(), health_from_response(response)) {
+                    Ok(()) => notify_systemd(&[NotifyState::Watchdog]),
                     Err(why) => {
-                        tracing::error!(why, "the service manager's watchdog is not fed");
+                        tracing::error!(
+                            why,
+                            "withholding the heartbeat from the service manager's watchdog"
+                        );
                     }
                 }
             }
             let reason = shutdown.reason().unwrap_or_default();
             let status = format!("stopping: {reason}");
-            tell(&[NotifyState::Stopping, NotifyState::Status(&status)]);
+            notify_systemd(&[NotifyState::Stopping, NotifyState::Status(&status)]);
         });
     }
 }
 
-async fn next(pause: Option<Duration>) {
-    match pause {
-        Some(pause) => tokio::time::sleep(pause).await,
+async fn wait_for_period(period: Option<Duration>) {
+    match period {
+        Some(period) => tokio::time::sleep(period).await,
         None => std::future::pending().await,
     }
 }
 
-fn tell(states: &[NotifyState<'_>]) {
+fn notify_systemd(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::warn!(%error, "the service manager cannot be told");
+        tracing::warn!(%error, "cannot notify the service manager");
     }
 }
 
-/// Which checks count as a sign of life.
+/// Decides which health check results permit a watchdog heartbeat.
 #[derive(Debug, Default)]
-struct Beats {
-    /// Since when the node is starting or stopping.
-    on_its_way: Option<Instant>,
+struct HeartbeatPolicy {
+    /// When the node was first seen to be starting or stopping, if it still is.
+    transitioning_since: Option<Instant>,
 }
 
-impl Beats {
-    fn allow(&mut self, now: Instant, checked: Checked) -> Result<(), String> {
-        match checked {
-            // To start a standby again does not bring its database back.
-            Checked::Well | Checked::Hindered(_) => {
-                self.on_its_way = None;
+impl HeartbeatPolicy {
+    fn allow(&mut self, now: Instant, health: NodeHealth) -> Result<(), String> {
+        match health {
+            // Restarting a standby would not make its database reachable.
+            NodeHealth::Healthy | NodeHealth::Blocked(_) => {
+                self.transitioning_since = None;
                 Ok(())
             }
-            Checked::OnItsWay => {
-                let since = *self.on_its_way.get_or_insert(now);
-                if now.saturating_duration_since(since) < TRANSITION_PATIENCE {
+            NodeHealth::Transitioning => {
+                let since = *self.transitioning_since.get_or_insert(now);
+                if now.saturating_duration_since(since) < TRANSITION_TIMEOUT {
                     Ok(())
                 } else {
                     Err(format!(
-                        "the node has been starting or stopping for more than {TRANSITION_PATIENCE:?}"
+                        "the node has been starting or stopping for more than {TRANSITION_TIMEOUT:?}"
                     ))
                 }
             }
-            Checked::Failed(why) => Err(why),
+            NodeHealth::Failed(why) => Err(why),
         }
     }
 }
@@ -116,20 +124,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_works_or_is_soon_going_to_counts() {
-        let mut beats = Beats::default();
+    fn heartbeat_requires_health_or_recent_transition() {
+        let mut policy = HeartbeatPolicy::default();
         let now = Instant::now();
-        let later = now + TRANSITION_PATIENCE;
-        assert!(beats.allow(now, Checked::OnItsWay).is_ok());
+        let later = now + TRANSITION_TIMEOUT;
+        assert!(policy.allow(now, NodeHealth::Transitioning).is_ok());
         assert!(
-            beats
-                .allow(now, Checked::Failed("stuck".to_owned()))
+            policy
+                .allow(now, NodeHealth::Failed("stuck".to_owned()))
                 .is_err()
         );
-        assert!(beats.allow(later, Checked::OnItsWay).is_err());
-        let hindered = Checked::Hindered("its database is away".to_owned());
-        assert!(beats.allow(later, hindered).is_ok());
-        assert!(beats.allow(later, Checked::Well).is_ok());
-        assert!(beats.allow(later, Checked::OnItsWay).is_ok());
+        assert!(policy.allow(later, NodeHealth::Transitioning).is_err());
+        let blocked = NodeHealth::Blocked("the database is unreachable".to_owned());
+        assert!(policy.allow(later, blocked).is_ok());
+        assert!(policy.allow(later, NodeHealth::Healthy).is_ok());
+        assert!(policy.allow(later, NodeHealth::Transitioning).is_ok());
     }
 }

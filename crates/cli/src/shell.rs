@@ -1,9 +1,7 @@
-//! `quorate shell`: Corda's shell, over RPC.
+//! `quorate shell`: an equivalent of Corda's shell that works over RPC.
 //!
-//! With a command in its arguments it carries that one out; with a script on its input, each line,
-//! until one fails; at a terminal it is interactive. [`commands`] has the commands, [`invoke`] every
-//! operation of the API by name, [`arguments`] the notation of arguments, [`names`] what is meant by a
-//! part of a name.
+//! The shell runs a single command given as arguments, runs a script from standard input until a
+//! line fails, or prompts interactively at a terminal.
 
 mod arguments;
 mod commands;
@@ -28,97 +26,101 @@ use quorate_rpc::{Client, ClientError, Event, Events, Options, Password, Tls};
 use quorate_runtime::Clock;
 use serde_json::Value;
 
-use self::commands::{Failure, Next, Session, Sink};
-use self::interactive::{Prompt, Typed};
-use self::output::Format;
+use self::commands::{CommandError, NextStep, ShellSession, Sink};
+use self::interactive::{Prompt, PromptInput};
+use self::output::OutputFormat;
 
-/// Longest line of a script, in bytes.
+/// Maximum length of a script line, in bytes.
 const MAX_LINE_BYTES: usize = 1024 * 1024;
 
-/// How long connecting may take before anything is said about it.
-const SILENCE: Duration = Duration::from_secs(1);
+/// How long connecting may take before the shell prints why it is still waiting.
+const CONNECT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// Talk to a running node: start flows, look into the vault, operate.
+/// Connect to a running node to start flows, query the vault and administer it.
 #[derive(Args, Clone)]
 pub(crate) struct ShellArgs {
-    /// The node's RPC address, host:port, instead of --host and --port; several for a node of several machines
+    /// RPC address of the node, as host:port. Overrides --host and --port. Give several addresses
+    /// for a node with several instances
     #[arg(long, short = 'a', value_delimiter = ',', env = "QUORATE_RPC_ADDRESS")]
     address: Vec<String>,
 
-    /// The host of the RPC address
+    /// RPC host of the node
     #[arg(long, default_value = "localhost")]
     host: String,
 
-    /// The port of the RPC address
+    /// RPC port of the node
     #[arg(long, short = 'p', default_value_t = 10003)]
     port: u16,
 
-    /// The RPC user
+    /// RPC user name
     #[arg(long, short = 'u', env = "QUORATE_RPC_USER")]
     user: String,
 
-    /// The user's password; other users of this machine can see it here, so prefer the other ways
+    /// RPC password. Prefer --password-file or the environment variable, because other users can
+    /// see the command line
     #[arg(long, env = "QUORATE_RPC_PASSWORD", hide_env_values = true)]
     password: Option<String>,
 
-    /// A file whose first line is the user's password; goes before --password
+    /// File whose first line is the RPC password. Overrides --password
     #[arg(long)]
     password_file: Option<PathBuf>,
 
-    /// Speak TLS, trusting the certificates in this PEM file: the node's own, or those of authorities
+    /// Use TLS and trust the certificates in this PEM file (the node's own certificate or CA
+    /// certificates)
     #[arg(long, value_name = "PEM")]
     tls_trust: Option<PathBuf>,
 
-    /// The name in the node's certificate, if it is not the host of the address
+    /// Name to expect in the node's certificate, if it differs from the host name
     #[arg(long, requires = "tls_trust")]
     tls_server_name: Option<String>,
 
-    /// How answers are shown
-    #[arg(long, value_enum, default_value_t = Format::Yaml)]
-    output_format: Format,
+    /// Output format for results
+    #[arg(long, value_enum, default_value_t = OutputFormat::Yaml)]
+    output_format: OutputFormat,
 
-    /// Seconds to wait for an answer, and for a connection
+    /// Timeout in seconds for connecting and for each response
     #[arg(long, default_value_t = 30)]
     timeout: u64,
 
-    /// Seconds to wait for the result of a flow
+    /// Timeout in seconds for the result of a flow
     #[arg(long, default_value_t = 300)]
     flow_timeout: u64,
 
-    /// A script goes on after a command that failed; it still ends with that command's code
+    /// Continue a script after a command fails. The shell still exits with the failed command's
+    /// code
     #[arg(long)]
     keep_going: bool,
 
-    /// Where the history of commands is kept [default: .quorate_history in the home directory]
+    /// Command history file [default: .quorate_history in the home directory]
     #[arg(long)]
     history_file: Option<PathBuf>,
 
-    /// The command; without one, commands are read from the terminal or from the input
+    /// Command to run. If omitted, commands are read from the terminal or from standard input
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
-/// Runs the shell. Ends with 0; 1 when a command failed, 2 when it was not understood, 3 when the
-/// node could not be reached.
+/// Runs the shell. The exit code is 0 on success, 1 if a command failed, 2 for a usage error and 3
+/// if the node was unreachable.
 pub(crate) async fn run(args: ShellArgs) -> anyhow::Result<ExitCode> {
     let options = client_options(&args)?;
     let mut output = Stdout;
     let client = match connect(options).await {
         Ok(client) => client,
         Err(error) => {
-            let failure = Failure::from(error);
-            complain(&failure);
+            let failure = CommandError::from(error);
+            print_failure(&failure);
             return Ok(ExitCode::from(failure.exit_code()));
         }
     };
-    let patience = Duration::from_secs(args.flow_timeout);
-    let mut session = Session::new(client, args.output_format, patience);
+    let flow_timeout = Duration::from_secs(args.flow_timeout);
+    let mut session = ShellSession::new(client, args.output_format, flow_timeout);
     let code = if !args.command.is_empty() {
         let line = args.command.join(" ");
         match session.execute(&line, &mut output).await {
             Ok(_) => 0,
             Err(failure) => {
-                complain(&failure);
+                print_failure(&failure);
                 failure.exit_code()
             }
         }
@@ -126,25 +128,27 @@ pub(crate) async fn run(args: ShellArgs) -> anyhow::Result<ExitCode> {
         interactive(session, &args, &mut output).await?;
         0
     } else {
-        script(session, args.keep_going, &mut output).await?
+        run_script(session, args.keep_going, &mut output).await?
     };
     Ok(ExitCode::from(code))
 }
 
-/// Connects, and says what is in the way if that takes long: a node may be changing machines, and the address may be wrong.
+/// Connects to the node. If that takes long, prints the last connection error, since the cause may
+/// be either a failover or a wrong address.
 async fn connect(options: Options) -> Result<Client, ClientError> {
-    let patience = options.call_timeout;
+    let call_timeout = options.call_timeout;
     let client = Client::new(options)?;
     {
         let mut connected = std::pin::pin!(client.connected());
-        match tokio::time::timeout(SILENCE, &mut connected).await {
+        match tokio::time::timeout(CONNECT_NOTICE_DELAY, &mut connected).await {
             Ok(done) => done?,
             Err(_) => {
-                if let Some(reason) = client.obstacle() {
-                    let seconds = patience.as_secs();
+                if let Some(reason) = client.connect_error() {
+                    let seconds = call_timeout.as_secs();
                     let _ = writeln!(
                         std::io::stderr().lock(),
-                        "no connection yet: {reason}; trying for {seconds} s (--timeout)"
+                        "not connected yet: {reason}; retrying for up to {seconds} s \
+                         (--timeout)"
                     );
                 }
                 connected.await?;
@@ -168,9 +172,10 @@ fn client_options(args: &ShellArgs) -> anyhow::Result<Options> {
             let text = zeroize::Zeroizing::new(text);
             Password::new(text.lines().next().unwrap_or_default())
         }
-        (None, None) if std::io::stdin().is_terminal() => interactive::ask_password(&args.user)?,
+        (None, None) if std::io::stdin().is_terminal() => interactive::prompt_password(&args.user)?,
         (None, None) => bail!(
-            "the password of RPC user '{}' is missing: give --password-file, or set QUORATE_RPC_PASSWORD",
+            "the password of RPC user '{}' is missing: pass --password-file or set \
+             QUORATE_RPC_PASSWORD",
             args.user
         ),
     };
@@ -178,31 +183,36 @@ fn client_options(args: &ShellArgs) -> anyhow::Result<Options> {
     options.call_timeout = Duration::from_secs(args.timeout);
     options.connect_timeout = options.connect_timeout.min(options.call_timeout);
     if let Some(path) = &args.tls_trust {
-        let read = || format!("cannot trust the certificates in {}", path.display());
-        let trusted = std::fs::read(path).with_context(read)?;
+        let context = || {
+            format!(
+                "cannot load the trusted certificates from {}",
+                path.display()
+            )
+        };
+        let trusted = std::fs::read(path).with_context(context)?;
         let clock = Arc::new(|| UnixTime(Clock::system().now_seconds()));
         options.tls = Some(Tls {
-            config: rpc_client_config(&trusted, &[], clock).with_context(read)?,
+            config: rpc_client_config(&trusted, &[], clock).with_context(context)?,
             server_name: args.tls_server_name.clone(),
         });
     }
     Ok(options)
 }
 
-/// Standard output, one block of text at a time.
+/// A [`Sink`] that writes to standard output and flushes after each block of text.
 struct Stdout;
 
 impl Sink for Stdout {
-    fn line(&mut self, text: &str) -> Result<(), Failure> {
+    fn line(&mut self, text: &str) -> Result<(), CommandError> {
         let mut out = std::io::stdout().lock();
         writeln!(out, "{text}")
             .and_then(|()| out.flush())
-            .map_err(|_| Failure::OutputGone)
+            .map_err(|_| CommandError::OutputClosed)
     }
 
-    /// Items of a stream are one JSON value a line, whatever the format, so that other programs
-    /// can take them as they come.
-    fn item(&mut self, value: Option<Value>) -> Result<bool, Failure> {
+    /// Writes a stream item as one line of JSON regardless of the output format, so that other
+    /// programs can process items as they arrive.
+    fn item(&mut self, value: Option<Value>) -> Result<bool, CommandError> {
         if let Some(value) = value {
             self.line(&value.to_string())?;
         }
@@ -210,17 +220,18 @@ impl Sink for Stdout {
     }
 }
 
-fn complain(failure: &Failure) {
-    if matches!(failure, Failure::OutputGone) {
+fn print_failure(failure: &CommandError) {
+    if matches!(failure, CommandError::OutputClosed) {
         return;
     }
-    // If not even this can be written, the exit code says it.
+    // If standard error cannot be written, the exit code still reports the failure.
     let _ = writeln!(std::io::stderr().lock(), "{failure}");
 }
 
-/// Each line of the input, until one fails.
-async fn script(
-    mut session: Session,
+/// Runs each line of standard input as a command and returns the exit code. Stops at the first
+/// failure unless `keep_going` is set.
+async fn run_script(
+    mut session: ShellSession,
     keep_going: bool,
     output: &mut dyn Sink,
 ) -> anyhow::Result<u8> {
@@ -230,13 +241,13 @@ async fn script(
             break;
         };
         match session.execute(&line, output).await {
-            Ok(Next::Continue) => {}
-            Ok(Next::Bye) => break,
+            Ok(NextStep::Continue) => {}
+            Ok(NextStep::Exit) => break,
             Err(failure) => {
                 let _ = write!(std::io::stderr().lock(), "line {number}: ");
-                complain(&failure);
+                print_failure(&failure);
                 code = failure.exit_code();
-                if !keep_going || matches!(failure, Failure::OutputGone) {
+                if !keep_going || matches!(failure, CommandError::OutputClosed) {
                     break;
                 }
             }
@@ -252,71 +263,73 @@ async fn next_line() -> anyhow::Result<Option<String>> {
         input.read_until(b'\n', &mut line)?;
         Ok::<_, std::io::Error>(line)
     });
-    let line = read.await.context("the input cannot be read")??;
+    let line = read.await.context("cannot read standard input")??;
     if line.is_empty() {
         return Ok(None);
     }
     if line.len() > MAX_LINE_BYTES {
-        bail!("a line of the input has more than {MAX_LINE_BYTES} bytes");
+        bail!("an input line is longer than {MAX_LINE_BYTES} bytes");
     }
     String::from_utf8(line)
         .map(Some)
-        .context("the input is not UTF-8 text")
+        .context("the input is not valid UTF-8")
 }
 
 async fn interactive(
-    mut session: Session,
+    mut session: ShellSession,
     args: &ShellArgs,
     output: &mut dyn Sink,
 ) -> anyhow::Result<()> {
-    session.watched = std::io::stdout().is_terminal();
+    session.interactive = std::io::stdout().is_terminal();
     let mut events = session.client.events();
     let connected = session.client.connected_to();
     let organisation = connected
         .as_ref()
         .map_or("quorate", |(_, name)| name.organisation());
     if let Some((address, name)) = &connected {
-        let greeting =
-            format!("Connected to {name} at {address}. 'help' lists the commands, 'bye' ends.");
+        let greeting = format!(
+            "Connected to {name} at {address}. Type 'help' to list the commands or 'bye' \
+                 to exit."
+        );
         let _ = output.line(&greeting);
     }
     let flows = match session.client.registered_flows().await {
         Ok(flows) => flows.into_iter().map(|flow| flow.name).collect(),
-        // Completion does without them for a user who may not see them.
+        // The user may lack permission to list flows. Completion then omits flow names.
         Err(_) => Vec::new(),
     };
     let mut prompt = Prompt::start(organisation, history_file(args), flows)?;
     loop {
         let line = match prompt.read().await? {
-            Typed::Line(line) => line,
-            Typed::GivenUp => continue,
-            Typed::End => return Ok(()),
+            PromptInput::Line(line) => line,
+            PromptInput::Cancelled => continue,
+            PromptInput::Eof => return Ok(()),
         };
-        tell(&mut events, output).await;
+        print_connection_events(&mut events, output).await;
         let outcome = tokio::select! {
             outcome = session.execute(&line, output) => outcome,
             _ = tokio::signal::ctrl_c() => {
-                if let Some(what) = session.given_up() {
+                if let Some(what) = session.interrupted_flow_notice() {
                     let _ = output.line(&what);
                 }
                 continue;
             }
         };
         match outcome {
-            Ok(Next::Continue) => {}
-            Ok(Next::Bye) => return Ok(()),
-            Err(Failure::OutputGone) => return Ok(()),
-            Err(failure) => complain(&failure),
+            Ok(NextStep::Continue) => {}
+            Ok(NextStep::Exit) => return Ok(()),
+            Err(CommandError::OutputClosed) => return Ok(()),
+            Err(failure) => print_failure(&failure),
         }
-        tell(&mut events, output).await;
+        print_connection_events(&mut events, output).await;
     }
 }
 
-/// Says what has happened to the connection meanwhile.
-async fn tell(events: &mut Events, output: &mut dyn Sink) {
+/// Prints the connection and disconnection events that have occurred since the last call.
+async fn print_connection_events(events: &mut Events, output: &mut dyn Sink) {
     loop {
-        let happened = tokio::time::timeout(Duration::ZERO, events.next()).await;
-        let line = match happened {
+        let event = tokio::time::timeout(Duration::ZERO, events.next()).await;
+        let line = match event {
             Ok(Some(Event::Connected { address, .. })) => format!("[connected to {address}]"),
             Ok(Some(Event::Disconnected { address, reason })) => {
                 format!("[disconnected from {address}: {reason}]")

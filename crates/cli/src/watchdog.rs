@@ -1,11 +1,12 @@
-//! `quorate watchdog`: keeps a node running where nothing else does.
+//! `quorate watchdog`: supervises a node on systems without a service manager.
 //!
-//! It starts the node as its child, asks it every few seconds whether it works (the control
-//! socket's self-check; a standby is left alone, also while its database is away), and starts it
-//! again when it has ended or no longer works. What it does when is in [`rules`]; here is what carries that out. It holds nothing that
-//! could be lost: a watchdog that is killed leaves the node running.
+//! The watchdog starts the node as a child process and periodically runs the self-check through the
+//! control socket. It restarts the node if it exits or fails the check. A standby is not restarted
+//! merely because its database is unreachable.
 //!
-//! Where systemd is, its own watchdog does the same: see `service_manager`.
+//! [`Supervisor`] makes the decisions, and this module performs the I/O. The watchdog has no
+//! durable state, and killing it leaves the node running. Under systemd, use systemd's own watchdog
+//! instead.
 
 mod rules;
 
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Parser};
-use quorate_node::control::{self, Answer, Question, SELF_CHECK_PATIENCE};
+use quorate_node::control::{self, ControlRequest, ControlResponse, SELF_CHECK_TIMEOUT};
 use rustix::process::{Pid, Signal, kill_process};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -25,63 +26,63 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep_until, timeout};
 
-use rules::{Action, Ended, Event, Limits, MAX_RESTARTS, Rules, Verdict};
-pub(crate) use rules::{Checked, HELD, MISCONFIGURED};
+use rules::{Action, ChildExit, Event, MAX_RESTARTS, Outcome, Supervisor, SupervisorLimits};
+pub(crate) use rules::{LEASE_HELD, MISCONFIGURED, NodeHealth};
 
-/// Exit code of a watchdog that has given up.
+/// The exit code when the watchdog exceeds its restart limit.
 const GAVE_UP: u8 = 69;
 
-/// What a shell answers for a process that a signal has ended, without the signal.
-const ENDED_BY_SIGNAL: u8 = 128;
+/// Added to the signal number to form the exit code for a process killed by a signal, as shells do.
+const SIGNAL_EXIT_BASE: u8 = 128;
 
-/// Run a node, check it, and start it again when it has ended or no longer works
+/// Run a node, check its health and restart it when it exits or fails
 #[derive(Args)]
 #[command(after_help = "Exit codes:\n  \
-    0   the node has ended because an operator asked it, or this watchdog, to\n  \
-    69  it had to be restarted more often than --max-restarts, and nobody looks after it any more\n  \
-    75  another instance serves, and the node is configured not to wait (whenHeld = EXIT)\n  \
-    78  the node cannot follow its configuration")]
+    0   an operator stopped the node or this watchdog\n  \
+    69  the node exceeded --max-restarts and is no longer supervised\n  \
+    75  another instance is active, and the node is configured not to wait (whenHeld = EXIT)\n  \
+    78  the node is misconfigured")]
 pub(crate) struct Arguments {
-    /// Seconds between two checks
-    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = seconds)]
+    /// Interval between health checks, in seconds
+    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = parse_seconds)]
     interval: Duration,
-    /// Seconds within which a check must be answered
-    #[arg(long, value_name = "SECONDS", default_value = "12", value_parser = seconds)]
+    /// Timeout for one health check, in seconds
+    #[arg(long, value_name = "SECONDS", default_value = "12", value_parser = parse_seconds)]
     check_timeout: Duration,
-    /// Checks in a row that fail before the node is restarted
+    /// Number of consecutive failed health checks after which the node is restarted
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     failures: u32,
-    /// Seconds that a start may take, migrations and taking up of flows included
-    #[arg(long, value_name = "SECONDS", default_value = "300", value_parser = seconds)]
-    start_patience: Duration,
-    /// Seconds between asking the node to end and killing it
-    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = seconds)]
-    patience: Duration,
-    /// Seconds before the first restart; doubled with each further one within the window
-    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
+    /// Timeout for the node to start, including migrations and resuming flows, in seconds
+    #[arg(long, value_name = "SECONDS", default_value = "300", value_parser = parse_seconds)]
+    start_timeout: Duration,
+    /// Timeout for the node to stop after SIGTERM before it is killed, in seconds
+    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = parse_seconds)]
+    stop_timeout: Duration,
+    /// Delay before the first restart, in seconds. It doubles with each further restart within
+    /// --window
+    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = parse_seconds)]
     backoff: Duration,
-    /// Longest pause before a restart, in seconds
-    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = seconds)]
+    /// Maximum delay before a restart, in seconds
+    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = parse_seconds)]
     max_backoff: Duration,
-    /// Restarts within the window before giving up; 0: never give up, for a database may be away for long
+    /// Maximum number of restarts within --window before the watchdog gives up. 0 means no limit,
+    /// which allows for long database outages
     #[arg(long, default_value_t = 0,
           value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_RESTARTS)))]
     max_restarts: u32,
-    /// For how many seconds a restart counts
-    #[arg(long, value_name = "SECONDS", default_value = "900", value_parser = seconds)]
+    /// Length of the sliding window in which restarts are counted, in seconds
+    #[arg(long, value_name = "SECONDS", default_value = "900", value_parser = parse_seconds)]
     window: Duration,
-    /// The node's directory, if it cannot be seen from the command
+    /// Base directory of the node, if it cannot be derived from the command
     #[arg(short, long)]
     base_directory: Option<PathBuf>,
-    /// What to run: `quorate node …`
+    /// Command to run: `quorate node …`
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
 
-fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds: f64 = text
-        .parse()
-        .map_err(|_| "a number of seconds is expected")?;
+fn parse_seconds(text: &str) -> Result<Duration, String> {
+    let seconds: f64 = text.parse().map_err(|_| "expected a number of seconds")?;
     match Duration::try_from_secs_f64(seconds) {
         Ok(duration) if !duration.is_zero() => Ok(duration),
         _ => Err("must be more than zero seconds".to_owned()),
@@ -90,107 +91,118 @@ fn seconds(text: &str) -> Result<Duration, String> {
 
 pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let base = match &arguments.base_directory {
-        Some(given) => given.clone(),
-        None => base_directory_of(&arguments.command)?,
+        Some(dir) => dir.clone(),
+        None => base_directory_from_command(&arguments.command)?,
     };
-    if arguments.check_timeout <= SELF_CHECK_PATIENCE {
-        say(&format!(
-            "a check takes up to {SELF_CHECK_PATIENCE:?} to find out what is stuck; \
-             --check-timeout is shorter, so that the reason stays unknown"
+    if arguments.check_timeout <= SELF_CHECK_TIMEOUT {
+        log(&format!(
+            "the node's self-check needs up to {SELF_CHECK_TIMEOUT:?} to identify a stuck \
+             component; with this --check-timeout, the cause of a failed check may not be \
+             reported"
         ));
     }
-    let limits = Limits {
+    let limits = SupervisorLimits {
         interval: arguments.interval,
         failures: arguments.failures,
-        start_patience: arguments.start_patience,
-        stop_patience: arguments.patience,
+        start_timeout: arguments.start_timeout,
+        stop_timeout: arguments.stop_timeout,
         backoff_min: arguments.backoff,
         backoff_max: arguments.max_backoff,
         max_restarts: arguments.max_restarts,
         window: arguments.window,
     };
-    let verdict = watch(limits, &base, &arguments).await?;
-    Ok(ExitCode::from(match verdict {
-        Verdict::Done => 0,
-        Verdict::Stopped(Ended::Code(code)) => code,
-        Verdict::Stopped(Ended::Signal(signal)) => {
-            u8::try_from(signal).map_or(ENDED_BY_SIGNAL, |signal| ENDED_BY_SIGNAL | signal)
+    let outcome = supervise(limits, &base, &arguments).await?;
+    Ok(ExitCode::from(match outcome {
+        Outcome::Done => 0,
+        Outcome::Stopped(ChildExit::Code(code)) => code,
+        Outcome::Stopped(ChildExit::Signal(signal)) => {
+            u8::try_from(signal).map_or(SIGNAL_EXIT_BASE, |signal| SIGNAL_EXIT_BASE | signal)
         }
-        Verdict::Stopped(Ended::NotStarted) => 0,
-        Verdict::GaveUp => GAVE_UP,
-        Verdict::Misconfigured => MISCONFIGURED,
-        Verdict::Held => HELD,
+        Outcome::Stopped(ChildExit::NotStarted) => 0,
+        Outcome::GaveUp => GAVE_UP,
+        Outcome::Misconfigured => MISCONFIGURED,
+        Outcome::LeaseHeld => LEASE_HELD,
     }))
 }
 
-/// Where the node lives whose command line this is.
-fn base_directory_of(command: &[String]) -> Result<PathBuf> {
-    let advice = "give its directory to the watchdog: quorate watchdog --base-directory DIR -- …";
+/// Extracts the node's base directory from a `quorate node` command line.
+fn base_directory_from_command(command: &[String]) -> Result<PathBuf> {
+    let advice = "pass the node's base directory explicitly: quorate watchdog --base-directory DIR -- \
+         …";
     let parsed = crate::Arguments::try_parse_from(command)
-        .with_context(|| format!("the command is not one of this program's; {advice}"))?;
+        .with_context(|| format!("the command is not a valid quorate command; {advice}"))?;
     match parsed.command {
-        crate::Command::Node(node) => match node.served() {
+        crate::Command::Node(node) => match node.run_directory() {
             Some(base) => Ok(base.to_owned()),
-            None => bail!("the command looks at a node instead of running one; leave out its verb"),
+            None => bail!(
+                "the command is a `quorate node` subcommand and does not run a node; omit \
+                 the subcommand"
+            ),
         },
-        _ => bail!("the command does not run a node: quorate watchdog -- quorate node …"),
+        _ => bail!("the command does not run a node; use: quorate watchdog -- quorate node …"),
     }
 }
 
-/// What the driver waits for.
-type Check = std::pin::Pin<Box<dyn Future<Output = Checked> + Send>>;
+/// A health check in progress.
+type PendingCheck = std::pin::Pin<Box<dyn Future<Output = NodeHealth> + Send>>;
 
-/// Carries the rules out until they say that it is over. Dropped halfway, it leaves the child
-/// running.
-async fn watch(limits: Limits, base: &Path, arguments: &Arguments) -> Result<Verdict> {
+/// Feeds events to the [`Supervisor`] and performs its actions until it finishes. Cancelling this
+/// future leaves the child running.
+async fn supervise(
+    limits: SupervisorLimits,
+    base: &Path,
+    arguments: &Arguments,
+) -> Result<Outcome> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut rules = Rules::new(limits);
-    let beginning = Instant::now();
+    let mut rules = Supervisor::new(limits);
+    let started_at = Instant::now();
     let mut child: Option<Child> = None;
-    let mut check: Option<Check> = None;
+    let mut check: Option<PendingCheck> = None;
     loop {
-        let wakes_at = rules.wakes_at().map(|at| beginning + at);
+        let wakes_at = rules.next_deadline().map(|at| started_at + at);
         let event = tokio::select! {
-            status = ended(&mut child) => {
-                // A check of a child that has gone is of no interest.
+            status = wait_for_exit(&mut child) => {
+                // Discard any health check in progress, because the child has exited.
                 (child, check) = (None, None);
-                Event::Ended(how(status?))
+                Event::Exited(child_exit(status?))
             }
-            checked = answered(&mut check) => {
+            health = wait_for_check(&mut check) => {
                 check = None;
-                Event::Checked(checked)
+                Event::HealthChecked(health)
             }
-            () = due(wakes_at) => Event::Time,
+            () = sleep_until_deadline(wakes_at) => Event::Timer,
             _ = terminate.recv() => Event::Stop,
             _ = interrupt.recv() => Event::Stop,
         };
         let mut events = vec![event];
         while let Some(event) = events.pop() {
-            for action in rules.handle(beginning.elapsed(), event) {
+            for action in rules.handle(started_at.elapsed(), event) {
                 match action {
-                    Action::Start => match start(&arguments.command) {
+                    Action::Start => match spawn_child(&arguments.command) {
                         Ok(started) => child = Some(started),
                         Err(error) => {
-                            say(&format!("{error:#}"));
-                            events.push(Event::Ended(Ended::NotStarted));
+                            log(&format!("{error:#}"));
+                            events.push(Event::Exited(ChildExit::NotStarted));
                         }
                     },
                     Action::Check => {
-                        let (base, patience) = (base.to_owned(), arguments.check_timeout);
-                        check = Some(Box::pin(async move { look(&base, patience).await }));
+                        let (base, check_timeout) = (base.to_owned(), arguments.check_timeout);
+                        check = Some(Box::pin(
+                            async move { check_health(&base, check_timeout).await },
+                        ));
                     }
-                    Action::Terminate => send(child.as_ref(), Signal::TERM),
-                    Action::Kill => send(child.as_ref(), Signal::KILL),
-                    Action::Say(text) => say(&text),
-                    Action::Finish(verdict) => return Ok(verdict),
+                    Action::Terminate => send_signal(child.as_ref(), Signal::TERM),
+                    Action::Kill => send_signal(child.as_ref(), Signal::KILL),
+                    Action::Log(text) => log(&text),
+                    Action::Finish(outcome) => return Ok(outcome),
                 }
             }
         }
     }
 }
 
-fn start(command: &[String]) -> Result<Child> {
+fn spawn_child(command: &[String]) -> Result<Child> {
     let (program, arguments) = command
         .split_first()
         .context("there is no command to run")?;
@@ -198,8 +210,8 @@ fn start(command: &[String]) -> Result<Child> {
         .args(arguments)
         .stdin(Stdio::null())
         .spawn()
-        .with_context(|| format!("`{program}` cannot be started"))?;
-    say(&format!(
+        .with_context(|| format!("cannot start `{program}`"))?;
+    log(&format!(
         "started `{}` as process {}",
         command.join(" "),
         child.id().unwrap_or_default()
@@ -207,74 +219,79 @@ fn start(command: &[String]) -> Result<Child> {
     Ok(child)
 }
 
-/// Resolves when there is a child and it has ended.
-async fn ended(child: &mut Option<Child>) -> std::io::Result<ExitStatus> {
+/// Waits for the child to exit. Never completes if there is no child.
+async fn wait_for_exit(child: &mut Option<Child>) -> std::io::Result<ExitStatus> {
     match child {
         Some(child) => child.wait().await,
         None => std::future::pending().await,
     }
 }
 
-async fn answered(check: &mut Option<Check>) -> Checked {
+async fn wait_for_check(check: &mut Option<PendingCheck>) -> NodeHealth {
     match check {
         Some(check) => check.await,
         None => std::future::pending().await,
     }
 }
 
-async fn due(at: Option<Instant>) {
+async fn sleep_until_deadline(at: Option<Instant>) {
     match at {
         Some(at) => sleep_until(at.into()).await,
         None => std::future::pending().await,
     }
 }
 
-fn how(status: ExitStatus) -> Ended {
+fn child_exit(status: ExitStatus) -> ChildExit {
     match (status.code(), status.signal()) {
-        (Some(code), _) => Ended::Code(u8::try_from(code).unwrap_or(u8::MAX)),
-        (None, signal) => Ended::Signal(signal.unwrap_or_default()),
+        (Some(code), _) => ChildExit::Code(u8::try_from(code).unwrap_or(u8::MAX)),
+        (None, signal) => ChildExit::Signal(signal.unwrap_or_default()),
     }
 }
 
-fn send(child: Option<&Child>, signal: Signal) {
+fn send_signal(child: Option<&Child>, signal: Signal) {
     let pid = child
         .and_then(Child::id)
         .and_then(|id| i32::try_from(id).ok())
         .and_then(Pid::from_raw);
-    // A child that has not been waited for keeps its id, so that nobody else can be hit.
+    // The child has not been reaped, so its process id cannot have been reused.
     if let Some(pid) = pid
         && let Err(error) = kill_process(pid, signal)
     {
-        say(&format!("process {pid:?} cannot be signalled: {error}"));
+        log(&format!("cannot signal process {pid:?}: {error}"));
     }
 }
 
-/// Asks the node whether it works.
-async fn look(base: &Path, patience: Duration) -> Checked {
-    match timeout(patience, control::ask(base, &Question::Check)).await {
-        Ok(Ok(answer)) => judge(answer),
-        Ok(Err(error)) => Checked::Failed(error.to_string()),
-        Err(_) => Checked::Failed(format!("it does not answer within {patience:?}")),
+/// Runs the node's self-check through its control socket.
+async fn check_health(base: &Path, check_timeout: Duration) -> NodeHealth {
+    match timeout(
+        check_timeout,
+        control::send_request(base, &ControlRequest::Check),
+    )
+    .await
+    {
+        Ok(Ok(response)) => health_from_response(response),
+        Ok(Err(error)) => NodeHealth::Failed(error.to_string()),
+        Err(_) => NodeHealth::Failed(format!("the node did not respond within {check_timeout:?}")),
     }
 }
 
-/// What a node's answer to a check means.
-pub(crate) fn judge(answer: Answer) -> Checked {
-    if answer.ok {
-        return Checked::Well;
+/// Converts a node's self-check response to a health status.
+pub(crate) fn health_from_response(response: ControlResponse) -> NodeHealth {
+    if response.ok {
+        return NodeHealth::Healthy;
     }
-    match answer.role.as_str() {
-        "starting" | "stopping" => Checked::OnItsWay,
-        "standby" => Checked::Hindered(answer.message),
-        _ => Checked::Failed(answer.message),
+    match response.role.as_str() {
+        "starting" | "stopping" => NodeHealth::Transitioning,
+        "standby" => NodeHealth::Blocked(response.message),
+        _ => NodeHealth::Failed(response.message),
     }
 }
 
-/// One line for people, among the child's own.
-fn say(text: &str) {
+/// Writes a timestamped line to standard error, which is shared with the child.
+fn log(text: &str) {
     let now = OffsetDateTime::now_utc()
         .format(&Rfc3339)
         .unwrap_or_default();
-    // Nobody may be left who reads it; the node is looked after all the same.
+    // Supervision must continue even if standard error is closed.
     let _ = writeln!(io::stderr(), "{now} quorate watchdog: {text}");
 }

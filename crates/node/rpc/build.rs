@@ -1,4 +1,5 @@
-//! Generates the Rust side of `proto/quorate/rpc/v1/node.proto`; protox parses it, so no protoc is needed.
+//! Generates Rust code from `proto/quorate/rpc/v1/node.proto`. The file is parsed with protox, so
+//! `protoc` is not needed.
 
 use std::error::Error;
 

@@ -1,4 +1,4 @@
-//! Generates Rust types for `proto/`; protox parses it, so no protoc is needed.
+//! Generates Rust types from `proto/`. Uses protox for parsing, so `protoc` is not needed.
 
 use std::error::Error;
 
@@ -15,7 +15,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ],
         ["proto"],
     )?;
-    // Ordered maps: the bytes we write are the same every time. Payloads are shared, not copied.
+    // Ordered maps make the encoding deterministic. `Bytes` fields avoid copying payloads.
     prost_build::Config::new()
         .btree_map(["."])
         .bytes([

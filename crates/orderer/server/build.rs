@@ -1,4 +1,5 @@
-//! Generates clients and servers of the gRPC services; the messages are the crate `fabric`'s own.
+//! Generates the clients and servers of the orderer's gRPC services. The message types come from
+//! the `fabric` crate.
 
 use std::error::Error;
 

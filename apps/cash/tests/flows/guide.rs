@@ -1,5 +1,5 @@
-//! The application of `docs/tutorials/write-an-app.md`, whole. The guide quotes it piece by piece, and
-//! a test below compares.
+//! The complete example application of `docs/tutorials/write-an-app.md`. The guide quotes this file,
+//! and a test at the end checks that the quotations match.
 
 use std::sync::Arc;
 
@@ -21,9 +21,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::json;
 
-use crate::network::{Net, party};
+use crate::network::{TestNetwork, party};
 
-/// Somebody promises something to somebody else.
+/// A promise that one party, the maker, has made to another, the receiver.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub(crate) struct Promise {
     pub(crate) id: UniqueId,
@@ -55,31 +55,34 @@ impl Contract for PromiseContract {
     }
 
     fn code(&self) -> SecureHash {
-        SecureHash::of(b"contract promise.Promise version 1")
+        SecureHash::sha256(b"contract promise.Promise version 1")
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
-        ContractViolation::unless(
+        ContractViolation::require(
             tx.inputs().len() + tx.outputs().len() == 1,
-            "a transaction makes one promise or keeps one, and does nothing else",
+            "a transaction must either create or consume exactly one promise",
         )?;
         for made in tx.outputs_of::<Promise>()? {
             let signers = &tx.single_command(MAKE)?.signers;
-            ContractViolation::unless(!made.text.is_empty(), "a promise must say something")?;
-            ContractViolation::unless(
-                made.maker.owning_key != made.receiver.owning_key,
-                "a promise must be made to somebody else",
+            ContractViolation::require(
+                !made.text.is_empty(),
+                "the text of a promise must not be empty",
             )?;
-            ContractViolation::unless(
+            ContractViolation::require(
+                made.maker.owning_key != made.receiver.owning_key,
+                "the maker and the receiver must differ",
+            )?;
+            ContractViolation::require(
                 made.participants().iter().all(|key| signers.contains(key)),
-                "maker and receiver must sign a new promise",
+                "the maker and the receiver must sign a new promise",
             )?;
         }
         for kept in tx.inputs_of::<Promise>()? {
             let signers = &tx.single_command(KEEP)?.signers;
-            ContractViolation::unless(
+            ContractViolation::require(
                 signers.contains(&kept.receiver.owning_key),
-                "the receiver must sign that a promise is kept",
+                "the receiver must sign to confirm that a promise was kept",
             )?;
         }
         Ok(())
@@ -108,7 +111,7 @@ fn columns(state: &TransactionState) -> Option<Vec<ColumnValue>> {
     ])
 }
 
-/// `promise.Make`: promises something to another party, who must agree.
+/// `promise.Make`: records a new promise to another party, who must also sign it.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Make {
@@ -160,7 +163,7 @@ impl Flow for Make {
     }
 }
 
-/// The receiver's side of [`Make`].
+/// The receiver's responder for [`Make`]: checks the promise, signs it and records it.
 pub(crate) struct Agree;
 
 impl Responder for Agree {
@@ -173,7 +176,9 @@ impl Responder for Agree {
             let promises = transaction.wire().outputs_of::<Promise>();
             match promises.as_deref() {
                 Ok([promise]) if promise.maker == maker && promise.receiver == me => Ok(()),
-                _ => Err(FlowError::failed("this is not a promise of yours to us")),
+                _ => Err(FlowError::failed(
+                    "expected one promise from the initiator to this node",
+                )),
             }
         })
         .await?;
@@ -183,7 +188,7 @@ impl Responder for Agree {
     }
 }
 
-/// `promise.Keep`: the receiver confirms that a promise was kept, and so ends it.
+/// `promise.Keep`: the receiver confirms that a promise was kept, which consumes its state.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Keep {
@@ -216,7 +221,7 @@ impl Flow for Keep {
     }
 }
 
-/// The maker's side of [`Keep`].
+/// The maker's responder for [`Keep`]: records the transaction that consumes the promise.
 pub(crate) struct Learn;
 
 impl Responder for Learn {
@@ -226,7 +231,7 @@ impl Responder for Learn {
         let check = |transaction: SignedTransaction| {
             let commands = transaction.wire().commands();
             let kept = commands.iter().all(|command| command.kind == KEEP);
-            let refused = || FlowError::failed("only the end of a promise was expected");
+            let refused = || FlowError::failed("expected only promise.Keep commands");
             std::future::ready(kept.then_some(()).ok_or_else(refused))
         };
         receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, check).await?;
@@ -267,9 +272,9 @@ impl App for PromiseApp {
 }
 
 #[test]
-fn a_promise_is_made_and_kept() {
+fn promise_is_made_and_kept() {
     let apps = || -> Vec<Arc<dyn App>> { vec![Arc::new(PromiseApp)] };
-    let mut net = Net::new(&[("Alice", apps()), ("Bob", apps())], &["Notary"]);
+    let mut net = TestNetwork::new(&[("Alice", apps()), ("Bob", apps())], &["Notary"]);
     let arguments = json!({ "receiver": party("Bob").name, "text": "dinner on Friday" });
     let made = net.run::<Make>("Alice", arguments).unwrap();
     for name in ["Alice", "Bob"] {
@@ -277,7 +282,7 @@ fn a_promise_is_made_and_kept() {
         let promise: Promise = states[0].read().unwrap();
         assert_eq!((promise.id, promise.maker), (made.id, party("Alice")));
     }
-    // Alice cannot declare her own promise kept.
+    // Only the receiver can confirm a promise, so Alice's attempt fails.
     net.run::<Keep>("Alice", json!({ "id": made.id }))
         .unwrap_err();
     net.run::<Keep>("Bob", json!({ "id": made.id })).unwrap();
@@ -286,9 +291,9 @@ fn a_promise_is_made_and_kept() {
     }
 }
 
-/// Every piece of code in the guide is code of this file.
+/// Every Rust code block in the guide must appear verbatim in this file.
 #[test]
-fn the_guide_quotes_this_application() {
+fn guide_matches_this_application() {
     let guide = include_str!("../../../../docs/tutorials/write-an-app.md");
     let source = include_str!("guide.rs").replace("pub(crate) ", "pub ");
     let blocks: Vec<&str> = guide
@@ -296,7 +301,11 @@ fn the_guide_quotes_this_application() {
         .skip(1)
         .filter_map(|rest| rest.split("```").next())
         .collect();
-    assert!(blocks.len() > 8, "{} pieces", blocks.len());
+    assert!(
+        blocks.len() > 8,
+        "the guide has only {} code blocks",
+        blocks.len()
+    );
     for block in blocks {
         for piece in block.split("// …\n") {
             assert!(

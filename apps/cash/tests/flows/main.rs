@@ -1,6 +1,6 @@
-//! The flows between two and three parties, on real flow machines.
+//! Tests of the cash and IOU flows between two or three parties, on real flow machines.
 
-#![allow(clippy::unwrap_used, clippy::panic)] // helpers of tests
+#![allow(clippy::unwrap_used, clippy::panic)] // for test helpers
 
 mod guide;
 mod network;
@@ -8,7 +8,7 @@ mod refusals;
 
 use std::sync::Arc;
 
-use network::{Net, Node, party};
+use network::{Node, TestNetwork, party};
 use proptest::prelude::*;
 use quorate_cash::{
     CashApp, Exit, Iou, Issue, IssueAndPay, IssueIou, Payment, SettleIou, Swap, balances,
@@ -21,30 +21,30 @@ fn cash() -> Vec<Arc<dyn App>> {
     vec![Arc::new(CashApp)]
 }
 
-/// Alice, Bob and Carol have the application; the network has two notaries.
-fn net() -> Net {
+/// Returns a network with two notaries, in which Alice, Bob and Carol run the cash application.
+fn net() -> TestNetwork {
     let names = ["Alice", "Bob", "Carol"];
     let nodes: Vec<_> = names.iter().map(|name| (*name, cash())).collect();
-    Net::new(&nodes, &["Notary", "OtherNotary"])
+    TestNetwork::new(&nodes, &["Notary", "OtherNotary"])
 }
 
 fn name(organisation: &str) -> String {
     party(organisation).name.to_string()
 }
 
-/// `100.50 GBP, 7.00 USD`: what a node owns.
-fn wealth(net: &mut Net, organisation: &str) -> String {
+/// Returns a node's cash balances as text, such as `100.50 GBP, 7.00 USD`.
+fn balance(net: &mut TestNetwork, organisation: &str) -> String {
     let states = net.node(organisation).unconsumed();
     let sums = balances(&states).unwrap();
     let sums: Vec<_> = sums.values().map(ToString::to_string).collect();
     sums.join(", ")
 }
 
-fn issue(net: &mut Net, issuer: &str, amount: &str) {
+fn issue(net: &mut TestNetwork, issuer: &str, amount: &str) {
     issue_under(net, issuer, amount, "Notary");
 }
 
-fn issue_under(net: &mut Net, issuer: &str, amount: &str, notary: &str) {
+fn issue_under(net: &mut TestNetwork, issuer: &str, amount: &str, notary: &str) {
     let arguments = json!({ "amount": amount, "currency": "GBP", "notary": name(notary) });
     net.run::<Issue>(issuer, arguments).unwrap();
 }
@@ -53,7 +53,7 @@ fn payment(amount: &str, recipient: &str) -> Value {
     json!({ "amount": amount, "currency": "GBP", "recipient": name(recipient) })
 }
 
-fn pay(net: &mut Net, payer: &str, amount: &str, recipient: &str) {
+fn pay(net: &mut TestNetwork, payer: &str, amount: &str, recipient: &str) {
     net.run::<Payment>(payer, payment(amount, recipient))
         .unwrap();
 }
@@ -80,12 +80,12 @@ fn payment_with_change() {
         .unwrap();
     assert_eq!(paid.amount.to_string(), "30.25 GBP");
     assert_eq!(paid.change.unwrap().to_string(), "70.25 GBP");
-    assert_eq!(wealth(&mut net, "Alice"), "70.25 GBP");
-    assert_eq!(wealth(&mut net, "Bob"), "30.25 GBP");
-    // Bob pays on what Alice issued; Carol fetches the history.
+    assert_eq!(balance(&mut net, "Alice"), "70.25 GBP");
+    assert_eq!(balance(&mut net, "Bob"), "30.25 GBP");
+    // Bob spends the cash that Alice issued, so Carol fetches the backchain.
     pay(&mut net, "Bob", "30.25", "Carol");
-    assert_eq!(wealth(&mut net, "Bob"), "");
-    assert_eq!(wealth(&mut net, "Carol"), "30.25 GBP");
+    assert_eq!(balance(&mut net, "Bob"), "");
+    assert_eq!(balance(&mut net, "Carol"), "30.25 GBP");
     for tx in [issued.tx, paid.tx] {
         assert!(net.node("Carol").transaction(tx).is_some());
     }
@@ -102,25 +102,25 @@ fn a_payment_joins_coins_of_many_issuers() {
     issue(&mut net, "Bob", "20");
     pay(&mut net, "Bob", "20", "Alice");
     pay(&mut net, "Alice", "33", "Carol");
-    assert_eq!(wealth(&mut net, "Alice"), "2.00 GBP");
-    assert_eq!(wealth(&mut net, "Carol"), "33.00 GBP");
+    assert_eq!(balance(&mut net, "Alice"), "2.00 GBP");
+    assert_eq!(balance(&mut net, "Carol"), "33.00 GBP");
 }
 
-/// Two hundred transactions of history are too much for one message. What a flow has found out about that it knows
-/// after a restart, whatever the network permits by then.
+/// A backchain of 200 transactions does not fit in one message. Replay after a restart must split
+/// it in the same way, even if the size limit has changed.
 #[test]
-fn a_long_history_comes_in_as_many_messages_as_it_takes() {
+fn long_backchain_spans_several_messages() {
     const SMALL: usize = 100_000;
     for sizes in [[SMALL; 2], [SMALL, quorate_ledger::MAX_MESSAGE_BYTES]] {
         let mut net = net();
         for _ in 0..200 {
             issue(&mut net, "Alice", "1");
         }
-        let mut net = net.carrying(sizes).crashing();
+        let mut net = net.with_max_message_sizes(sizes).crashing();
         pay(&mut net, "Alice", "200", "Bob");
-        assert_eq!(wealth(&mut net, "Bob"), "200.00 GBP");
+        assert_eq!(balance(&mut net, "Bob"), "200.00 GBP");
         if sizes == [SMALL; 2] {
-            assert!(net.largest <= SMALL, "{}", net.largest);
+            assert!(net.largest_message <= SMALL, "{}", net.largest_message);
         }
     }
 }
@@ -131,7 +131,7 @@ fn paying_oneself_merges_coins() {
     issue(&mut net, "Alice", "10");
     issue(&mut net, "Alice", "5");
     pay(&mut net, "Alice", "15", "Alice");
-    assert_eq!(wealth(&mut net, "Alice"), "15.00 GBP");
+    assert_eq!(balance(&mut net, "Alice"), "15.00 GBP");
     assert_eq!(net.node("Alice").unconsumed().len(), 1);
 }
 
@@ -141,54 +141,55 @@ fn a_payment_stays_under_one_notary() {
     issue_under(&mut net, "Alice", "10", "Notary");
     issue_under(&mut net, "Alice", "15", "OtherNotary");
     let error = failure(net.run::<Payment>("Alice", payment("20", "Bob")));
-    let short = "not enough cash in the vault: 20.00 GBP wanted, 15.00 GBP available";
-    assert_eq!(error, short);
+    let expected = "not enough cash in the vault: 20.00 GBP requested, 15.00 GBP available";
+    assert_eq!(error, expected);
     let mut only = payment("12", "Bob");
     only["notary"] = name("Notary").into();
     let error = failure(net.run::<Payment>("Alice", only));
-    let short = format!(
-        "not enough cash under notary {} in the vault: 12.00 GBP wanted, 10.00 GBP available",
+    let expected = format!(
+        "not enough cash under notary {} in the vault: 12.00 GBP requested, 10.00 GBP \
+         available",
         name("Notary")
     );
-    assert_eq!(error, short);
+    assert_eq!(error, expected);
     pay(&mut net, "Alice", "12", "Bob");
     let states = net.node("Bob").unconsumed();
     assert_eq!(states[0].state.notary, party("OtherNotary"));
 }
 
 #[test]
-fn insufficient_funds_leave_everything_as_it_was() {
+fn insufficient_funds_change_nothing() {
     let mut net = net();
     issue(&mut net, "Alice", "10");
-    for (payer, amount, payee, short) in [
-        ("Alice", "10.01", "Bob", "10.01 GBP wanted, 10.00 GBP"),
-        ("Bob", "1", "Alice", "1.00 GBP wanted, 0.00 GBP"),
+    for (payer, amount, payee, expected) in [
+        ("Alice", "10.01", "Bob", "10.01 GBP requested, 10.00 GBP"),
+        ("Bob", "1", "Alice", "1.00 GBP requested, 0.00 GBP"),
     ] {
         let error = failure(net.run::<Payment>(payer, payment(amount, payee)));
-        let short = format!("not enough cash in the vault: {short} available");
-        assert_eq!(error, short);
+        let expected = format!("not enough cash in the vault: {expected} available");
+        assert_eq!(error, expected);
     }
     // The failed flows hold no locks.
     pay(&mut net, "Alice", "10", "Bob");
-    assert_eq!(wealth(&mut net, "Bob"), "10.00 GBP");
+    assert_eq!(balance(&mut net, "Bob"), "10.00 GBP");
 }
 
 #[test]
-fn a_network_without_a_notary_is_called_that() {
-    let mut net = Net::new(&[("Alice", cash())], &[]);
+fn missing_notary_is_reported() {
+    let mut net = TestNetwork::new(&[("Alice", cash())], &[]);
     let error = failure(net.run::<Issue>("Alice", json!({ "amount": 1, "currency": "GBP" })));
     assert_eq!(error, "this network has no notary");
 }
 
 #[test]
-fn nonsense_from_the_operator_is_refused_by_name() {
+fn invalid_arguments_are_explained() {
     let mut net = net();
     issue(&mut net, "Alice", "10");
     for (arguments, reason) in [
         (payment("1.001", "Bob"), "GBP has 2 decimals"),
         (
             payment("1", "Nobody"),
-            "O=Nobody, L=London, C=GB' (of whom there is no node info",
+            "O=Nobody, L=London, C=GB' (no node info is available",
         ),
         (payment("92233720368547758.08", "Bob"), "larger than"),
     ] {
@@ -199,11 +200,11 @@ fn nonsense_from_the_operator_is_refused_by_name() {
     elsewhere["notary"] = name("Carol").into();
     let error = failure(net.run::<Payment>("Alice", elsewhere));
     assert!(error.contains("notary 'O=Carol"), "{error}");
-    assert_eq!(wealth(&mut net, "Alice"), "10.00 GBP");
+    assert_eq!(balance(&mut net, "Alice"), "10.00 GBP");
 }
 
 #[test]
-fn a_double_spend_is_refused_by_the_notary() {
+fn notary_rejects_double_spend() {
     let mut net = net();
     issue(&mut net, "Alice", "10");
     let backup = net.node("Alice").store.vault.clone();
@@ -221,19 +222,19 @@ fn a_double_spend_is_refused_by_the_notary() {
         panic!("{error:?}");
     };
     assert!(consumed.values().all(|by| by.tx == first.tx));
-    // Nobody keeps in flight what will never be notarised.
+    // Neither party keeps an in-flight transaction that can never be notarised.
     assert_eq!((net.in_flight("Alice"), net.in_flight("Carol")), (0, 0));
-    assert_eq!(wealth(&mut net, "Bob"), "10.00 GBP");
-    assert_eq!(wealth(&mut net, "Carol"), "");
-    // Alice has learnt it, and does not try again with the same.
-    assert_eq!(wealth(&mut net, "Alice"), "");
+    assert_eq!(balance(&mut net, "Bob"), "10.00 GBP");
+    assert_eq!(balance(&mut net, "Carol"), "");
+    // Alice has marked the state as consumed, so she will not select it again.
+    assert_eq!(balance(&mut net, "Alice"), "");
 }
 
-/// Nobody else could tell what became of it.
+/// A payment to oneself has no counterparty that could report its outcome.
 #[test]
-fn a_payment_to_oneself_that_is_killed_is_found_again() {
-    let apps: Vec<Arc<dyn App>> = vec![Arc::new(CashApp), Arc::new(standard::Standard)];
-    let mut net = Net::new(&[("Alice", apps)], &["Notary"]);
+fn killed_self_payment_is_recovered() {
+    let apps: Vec<Arc<dyn App>> = vec![Arc::new(CashApp), Arc::new(standard::StandardApp)];
+    let mut net = TestNetwork::new(&[("Alice", apps)], &["Notary"]);
     issue(&mut net, "Alice", "10");
     let flow = net.start::<Payment>("Alice", payment("10", "Alice"));
     net.settle_until(|net| net.spent() == 1);
@@ -242,30 +243,39 @@ fn a_payment_to_oneself_that_is_killed_is_found_again() {
     assert_eq!(net.in_flight("Alice"), 1);
     let recovery = json!({ "force": false });
     let recovered = net.run::<standard::RecoverFinality>("Alice", recovery);
-    assert_eq!(recovered.unwrap()[0].fate, standard::Fate::Final);
-    assert_eq!(wealth(&mut net, "Alice"), "10.00 GBP");
+    assert_eq!(
+        recovered.unwrap()[0].outcome,
+        standard::FinalityOutcome::Final
+    );
+    assert_eq!(balance(&mut net, "Alice"), "10.00 GBP");
     assert_eq!(
         (net.in_flight("Alice"), net.node("Alice").unconsumed().len()),
         (0, 1)
     );
 }
 
-/// An operator kills a payment's flow when its recipient has the transaction, before or after the notary has signed it.
+/// An operator kills a payment flow after the recipient has received the transaction, either before
+/// or after the notary signs it.
 #[test]
-fn what_became_of_a_killed_payment_is_found_out() {
+fn killed_payment_is_recovered() {
     let nodes: Vec<_> = ["Alice", "Bob"]
         .map(|name| {
-            let apps: Vec<Arc<dyn App>> = vec![Arc::new(CashApp), Arc::new(standard::Standard)];
+            let apps: Vec<Arc<dyn App>> = vec![Arc::new(CashApp), Arc::new(standard::StandardApp)];
             (name, apps)
         })
         .into();
     let recovery = |force: bool| json!({ "force": force });
-    let recover = |net: &mut Net, name: &str, force: bool| -> Vec<standard::Fate> {
-        let recovered = net.run::<standard::RecoverFinality>(name, recovery(force));
-        recovered.unwrap().iter().map(|one| one.fate).collect()
-    };
+    let recover =
+        |net: &mut TestNetwork, name: &str, force: bool| -> Vec<standard::FinalityOutcome> {
+            let recovered = net.run::<standard::RecoverFinality>(name, recovery(force));
+            recovered
+                .unwrap()
+                .iter()
+                .map(|entry| entry.outcome)
+                .collect()
+        };
     for signed in [false, true] {
-        let mut net = Net::new(&nodes, &["Notary"]);
+        let mut net = TestNetwork::new(&nodes, &["Notary"]);
         issue(&mut net, "Alice", "10");
         let flow = net.start::<Payment>("Alice", payment("10", "Bob"));
         net.settle_until(|net| match signed {
@@ -275,27 +285,37 @@ fn what_became_of_a_killed_payment_is_found_out() {
         net.kill("Alice", flow);
         net.settle();
         if !signed {
-            // Nobody decides for Alice; but all have agreed, and an operator may.
-            assert_eq!(recover(&mut net, "Bob", false), [standard::Fate::InFlight]);
+            // Recovery does not notarise on Alice's behalf by default. All parties have signed, so
+            // an operator may force it.
+            assert_eq!(
+                recover(&mut net, "Bob", false),
+                [standard::FinalityOutcome::InFlight]
+            );
             assert_eq!((net.spent(), net.in_flight("Bob")), (0, 1));
-            assert_eq!(recover(&mut net, "Bob", true), [standard::Fate::Final]);
+            assert_eq!(
+                recover(&mut net, "Bob", true),
+                [standard::FinalityOutcome::Final]
+            );
         }
-        // Otherwise Bob's flow has asked by itself.
-        assert_eq!(wealth(&mut net, "Bob"), "10.00 GBP");
+        // If the notary had signed, Bob's flow has recovered the transaction by itself.
+        assert_eq!(balance(&mut net, "Bob"), "10.00 GBP");
         assert_eq!(
-            wealth(&mut net, "Alice"),
+            balance(&mut net, "Alice"),
             "10.00 GBP",
-            "she does not know yet"
+            "Alice has not recovered the transaction yet"
         );
-        assert_eq!(recover(&mut net, "Alice", false), [standard::Fate::Final]);
-        assert_eq!(wealth(&mut net, "Alice"), "");
+        assert_eq!(
+            recover(&mut net, "Alice", false),
+            [standard::FinalityOutcome::Final]
+        );
+        assert_eq!(balance(&mut net, "Alice"), "");
         assert_eq!((net.in_flight("Alice"), net.in_flight("Bob")), (0, 0));
     }
 }
 
-/// No notary could tell what became of it.
+/// An IOU issuance is not notarised, so no notary could report its outcome.
 #[test]
-fn an_obligation_whose_flow_is_killed_is_known_to_both() {
+fn killed_iou_issue_is_recorded_by_both() {
     let mut net = net();
     let arguments = json!({ "amount": 50, "currency": "GBP", "lender": name("Bob") });
     let flow = net.start::<IssueIou>("Alice", arguments);
@@ -317,11 +337,11 @@ fn issue_and_pay() {
     assert_eq!(done.paid.change, None);
     let payment_tx = net.node("Bob").transaction(done.paid.tx).unwrap();
     assert_eq!(payment_tx.wire().inputs(), [done.issued.state]);
-    assert_eq!(wealth(&mut net, "Alice"), "1.00 GBP");
-    assert_eq!(wealth(&mut net, "Bob"), "25.00 GBP");
+    assert_eq!(balance(&mut net, "Alice"), "1.00 GBP");
+    assert_eq!(balance(&mut net, "Bob"), "25.00 GBP");
     let error = failure(net.run::<IssueAndPay>("Alice", payment("25", "Nobody")));
     assert!(error.contains("O=Nobody"), "{error}");
-    assert_eq!(wealth(&mut net, "Alice"), "1.00 GBP");
+    assert_eq!(balance(&mut net, "Alice"), "1.00 GBP");
 }
 
 #[test]
@@ -333,14 +353,15 @@ fn exit_needs_cash_of_our_own_issue() {
     failure(net.run::<Exit>("Bob", exit("4")));
     let exited = net.run::<Exit>("Alice", exit("5")).unwrap();
     assert_eq!(exited.change.unwrap().to_string(), "1.00 GBP");
-    assert_eq!(wealth(&mut net, "Alice"), "1.00 GBP");
+    assert_eq!(balance(&mut net, "Alice"), "1.00 GBP");
     pay(&mut net, "Bob", "4", "Alice");
     net.run::<Exit>("Alice", exit("5")).unwrap();
-    assert_eq!(wealth(&mut net, "Alice"), "");
+    assert_eq!(balance(&mut net, "Alice"), "");
 }
 
-/// Alice owes Bob 50, payable in Carol's cash; Alice and Carol have 100 of that.
-fn indebted(net: &mut Net) -> UniqueId {
+/// Sets up an IOU of 50 from Alice to Bob, payable in cash issued by Carol. Alice and Carol each
+/// hold 100 of that cash.
+fn set_up_iou(net: &mut TestNetwork) -> UniqueId {
     issue(net, "Carol", "200");
     pay(net, "Carol", "100", "Alice");
     let arguments = json!({
@@ -356,11 +377,11 @@ fn swap(iou: UniqueId, price: &str, seller: &str) -> Value {
 #[test]
 fn swap_delivers_versus_payment() {
     let mut net = net();
-    let iou = indebted(&mut net);
+    let iou = set_up_iou(&mut net);
     let swapped = net.run::<Swap>("Carol", swap(iou, "55", "Bob")).unwrap();
     assert_eq!(swapped.price.to_string(), "55.00 GBP");
-    assert_eq!(wealth(&mut net, "Bob"), "55.00 GBP");
-    assert_eq!(wealth(&mut net, "Carol"), "45.00 GBP");
+    assert_eq!(balance(&mut net, "Bob"), "55.00 GBP");
+    assert_eq!(balance(&mut net, "Carol"), "45.00 GBP");
     assert_eq!(ious(net.node("Bob")), []);
     for organisation in ["Alice", "Carol"] {
         let known = ious(net.node(organisation));
@@ -376,8 +397,8 @@ fn swap_delivers_versus_payment() {
         .run::<SettleIou>("Alice", json!({ "iou": iou }))
         .unwrap();
     assert_eq!(settled.outstanding.to_string(), "0.00 GBP");
-    assert_eq!(wealth(&mut net, "Carol"), "95.00 GBP");
-    assert_eq!(wealth(&mut net, "Alice"), "50.00 GBP");
+    assert_eq!(balance(&mut net, "Carol"), "95.00 GBP");
+    assert_eq!(balance(&mut net, "Alice"), "50.00 GBP");
     for organisation in ["Alice", "Carol"] {
         assert_eq!(ious(net.node(organisation)), [], "{organisation}");
     }
@@ -386,13 +407,13 @@ fn swap_delivers_versus_payment() {
 #[test]
 fn swaps_and_settlements_without_agreement_change_nothing() {
     let mut net = net();
-    let iou = indebted(&mut net);
+    let iou = set_up_iou(&mut net);
     let other = UniqueId::from_bytes([9; 16]);
-    for (who, arguments, reason) in [
+    for (organisation, arguments, reason) in [
         (
             "Carol",
             swap(iou, "49.99", "Bob"),
-            "is sold for 50.00 GBP or more",
+            "must be at least 50.00 GBP",
         ),
         (
             "Carol",
@@ -405,13 +426,21 @@ fn swaps_and_settlements_without_agreement_change_nothing() {
             "is not in this node's vault",
         ),
         ("Carol", swap(iou, "5000", "Bob"), "not enough"),
-        ("Bob", swap(iou, "50", "Bob"), "another party is needed"),
-        ("Alice", swap(iou, "50", "Bob"), "another party is needed"),
+        (
+            "Bob",
+            swap(iou, "50", "Bob"),
+            "the counterparty must be another party",
+        ),
+        (
+            "Alice",
+            swap(iou, "50", "Bob"),
+            "the counterparty must be another party",
+        ),
     ] {
-        let error = failure(net.run::<Swap>(who, arguments));
+        let error = failure(net.run::<Swap>(organisation, arguments));
         assert!(error.contains(reason), "{error}");
     }
-    for (who, arguments, reason) in [
+    for (organisation, arguments, reason) in [
         (
             "Alice",
             json!({ "iou": iou, "amount": 51 }),
@@ -419,70 +448,73 @@ fn swaps_and_settlements_without_agreement_change_nothing() {
         ),
         ("Bob", json!({ "iou": iou }), "is not in this node's vault"),
     ] {
-        let error = failure(net.run::<SettleIou>(who, arguments));
+        let error = failure(net.run::<SettleIou>(organisation, arguments));
         assert!(error.contains(reason), "{error}");
     }
-    assert_eq!(wealth(&mut net, "Alice"), "100.00 GBP");
-    assert_eq!(wealth(&mut net, "Carol"), "100.00 GBP");
+    assert_eq!(balance(&mut net, "Alice"), "100.00 GBP");
+    assert_eq!(balance(&mut net, "Carol"), "100.00 GBP");
     assert_eq!(ious(net.node("Bob")).len(), 1);
 }
 
-/// The seller hears that nothing comes of it, and not what the buyer has.
+/// The seller learns that the swap failed, but not the buyer's balance.
 #[test]
-fn a_buyer_does_not_say_how_much_cash_he_has() {
+fn buyer_balance_is_not_disclosed() {
     let mut net = net().crashing();
-    let iou = indebted(&mut net);
+    let iou = set_up_iou(&mut net);
     let buying = net.start::<Swap>("Carol", swap(iou, "5000", "Bob"));
     net.settle();
     let error = failure(net.outcome::<Swap>("Carol", buying));
     assert!(
-        error.ends_with("5000.00 GBP wanted, 100.00 GBP available"),
+        error.ends_with("5000.00 GBP requested, 100.00 GBP available"),
         "{error}"
     );
-    let told = format!("its flow {buying} has failed; its operator can see why");
-    assert_eq!(net.last_words, [told]);
+    let expected = format!(
+        "flow {buying} failed with an internal error; ask the operator of its node for \
+         details"
+    );
+    assert_eq!(net.errors_sent, [expected]);
 }
 
-/// For the seller can introduce him.
+/// The error is disclosed because the seller can introduce the borrower to the buyer.
 #[test]
-fn the_seller_hears_that_the_buyer_does_not_know_the_borrower() {
+fn unknown_borrower_is_reported_to_seller() {
     let mut net = net();
-    let iou = indebted(&mut net);
-    net.forget("Carol", "Alice");
+    let iou = set_up_iou(&mut net);
+    net.remove_node_info("Carol", "Alice");
     let error = failure(net.run::<Swap>("Carol", swap(iou, "50", "Bob")));
     assert!(
-        error.contains("O=Alice, L=London, C=GB' (of whom"),
+        error.contains("O=Alice, L=London, C=GB' (no node info"),
         "{error}"
     );
-    assert_eq!(net.last_words, [error]);
+    assert_eq!(net.errors_sent, [error]);
 }
 
 #[test]
 fn cash_of_another_issuer_does_not_pay_a_debt() {
     let mut net = net();
-    indebted(&mut net);
+    set_up_iou(&mut net);
     let arguments = json!({ "amount": 10, "currency": "GBP", "lender": name("Bob") });
     // Payable in the lender's own cash, of which the borrower has none.
     let iou = net.run::<IssueIou>("Alice", arguments).unwrap().iou;
     issue(&mut net, "Alice", "10");
     let error = failure(net.run::<SettleIou>("Alice", json!({ "iou": iou })));
-    let short = format!("not enough cash issued by {} under notary", name("Bob"));
-    assert!(error.starts_with(&short), "{error}");
+    let expected = format!("not enough cash issued by {} under notary", name("Bob"));
+    assert!(error.starts_with(&expected), "{error}");
     assert!(
-        error.ends_with("10.00 GBP wanted, 0.00 GBP available"),
+        error.ends_with("10.00 GBP requested, 0.00 GBP available"),
         "{error}"
     );
     net.run::<IssueAndPay>("Bob", payment("10", "Alice"))
         .unwrap();
     net.run::<SettleIou>("Alice", json!({ "iou": iou }))
         .unwrap();
-    assert_eq!(wealth(&mut net, "Bob"), "10.00 GBP");
+    assert_eq!(balance(&mut net, "Bob"), "10.00 GBP");
 }
 
 #[test]
 fn every_flow_survives_a_crash_after_every_commit() {
     let mut net = net().crashing();
-    let iou = indebted(&mut net);
+    let iou = set_up_iou(&mut net);
     net.run::<Swap>("Carol", swap(iou, "50", "Bob")).unwrap();
     net.run::<SettleIou>("Alice", json!({ "iou": iou }))
         .unwrap();
@@ -490,14 +522,14 @@ fn every_flow_survives_a_crash_after_every_commit() {
         .unwrap();
     net.run::<Exit>("Carol", json!({ "amount": 40, "currency": "GBP" }))
         .unwrap();
-    assert_eq!(wealth(&mut net, "Alice"), "57.00 GBP");
-    assert_eq!(wealth(&mut net, "Bob"), "50.00 GBP");
-    assert_eq!(wealth(&mut net, "Carol"), "60.00 GBP");
+    assert_eq!(balance(&mut net, "Alice"), "57.00 GBP");
+    assert_eq!(balance(&mut net, "Bob"), "50.00 GBP");
+    assert_eq!(balance(&mut net, "Carol"), "60.00 GBP");
     assert!(net.restarts > 50, "{} restarts only", net.restarts);
 }
 
 #[test]
-fn payments_at_once_do_not_spend_the_same_state() {
+fn concurrent_payments_use_distinct_states() {
     let mut net = net();
     for _ in 0..3 {
         issue(&mut net, "Alice", "10");
@@ -513,15 +545,15 @@ fn payments_at_once_do_not_spend_the_same_state() {
     let paid = flows.map(|flow| net.outcome::<Payment>("Alice", flow).is_ok());
     // Three coins, each locked by one flow; the fourth payment finds none.
     assert_eq!(paid, [true, true, true, false]);
-    assert_eq!(wealth(&mut net, "Alice"), "15.00 GBP");
-    assert_eq!(wealth(&mut net, "Bob"), "10.00 GBP");
-    assert_eq!(wealth(&mut net, "Carol"), "5.00 GBP");
+    assert_eq!(balance(&mut net, "Alice"), "15.00 GBP");
+    assert_eq!(balance(&mut net, "Bob"), "10.00 GBP");
+    assert_eq!(balance(&mut net, "Carol"), "5.00 GBP");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
-    /// Whoever pays whom, whether it succeeds or not: what was issued is still there.
+    /// The total cash is unchanged by any sequence of payments, whether they succeed or fail.
     #[test]
     fn money_is_conserved(
         payments in proptest::collection::vec((0..3_usize, 0..3_usize, 1..700_i64), 1..12),
@@ -542,7 +574,7 @@ proptest! {
 }
 
 #[test]
-fn arguments_are_as_they_are_typed_in_the_shell() {
+fn shell_arguments_are_parsed() {
     for (arguments, reason) in [
         (
             json!({ "amount": 100.50, "currency": "GBP", "recipient": name("Bob") }),

@@ -1,8 +1,8 @@
-//! A network in memory: real flow machines, with a host that keeps what a node would keep.
+//! An in-memory network of real flow machines, with a minimal host and store for each node.
 //!
-//! Each node commits steps whole and sends only what is committed. A message is in the inbox until
-//! a step consumes it. The notary answers at once. With [`Net::crashing`] every node loses its
-//! memory after each commit and goes on from what it has stored.
+//! Each node commits steps atomically and sends only committed messages. A message stays in the
+//! inbox until a step consumes it. The notary responds immediately. With [`TestNetwork::crashing`],
+//! every node restarts from its store after each commit.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
@@ -12,21 +12,21 @@ use quorate_flow::standard::NOTARISE;
 use quorate_flow::{
     Action, App, Checkpoint, Envelope, Event, Finality, Flow, FlowError, FlowId, FlowOutcome,
     FlowRegistry, FlowStart, FlowTimeout, HostError, HostRequest, InboxId, Limits, LockTarget,
-    Machine, Origin, Owner, Reply, RetryPolicy, SessionMessage, SignaturePolicy, StatesToRecord,
-    StepCommit, Surroundings,
+    Machine, NetworkView, Origin, Owner, Reply, RetryPolicy, SessionMessage, SignaturePolicy,
+    StatesToRecord, StepCommit,
 };
 use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::schema::ColumnValue;
 use quorate_ledger::vault::{Cmp, Criteria, StateStatus};
 use quorate_ledger::{
-    ConsumingTx, Contracts, LedgerTransaction, NotarisationAnswer, NotarisationMessage,
+    ConsumingTx, ContractRegistry, LedgerTransaction, NotarisationMessage, NotarisationResponse,
     NotaryError, SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionState, TxId,
     sign_transaction,
 };
 
 pub(crate) fn key(name: &str) -> KeyPair {
-    KeyPair::ed25519_from_seed(SecureHash::of(name.as_bytes()).as_bytes())
+    KeyPair::ed25519_from_seed(SecureHash::sha256(name.as_bytes()).as_bytes())
 }
 
 pub(crate) fn party(name: &str) -> Party {
@@ -36,18 +36,19 @@ pub(crate) fn party(name: &str) -> Party {
 
 /// A state in a vault.
 #[derive(Clone)]
-pub(crate) struct Kept {
+pub(crate) struct VaultEntry {
     pub(crate) state: TransactionState,
     pub(crate) consumed: bool,
 }
 
-/// What a node keeps on disk.
+/// The durable state of a node.
 #[derive(Clone, Default)]
 pub(crate) struct Store {
     pub(crate) transactions: BTreeMap<TxId, SignedTransaction>,
     pub(crate) in_flight: BTreeMap<TxId, SignedTransaction>,
-    pub(crate) vault: BTreeMap<StateRef, Kept>,
-    /// What each lock request was given: repeating it gives the same.
+    pub(crate) vault: BTreeMap<StateRef, VaultEntry>,
+    /// The states granted to each soft lock request, so that a repeated request gets the same
+    /// states.
     locks: BTreeMap<(FlowId, u32), Vec<StateRef>>,
     flows: BTreeMap<FlowId, Checkpoint>,
     inbox: BTreeMap<InboxId, Envelope>,
@@ -63,31 +64,31 @@ pub(crate) struct Node {
     pub(crate) store: Store,
 }
 
-pub(crate) struct Net {
+pub(crate) struct TestNetwork {
     nodes: BTreeMap<X500Name, Node>,
     parties: BTreeMap<X500Name, Party>,
     notaries: Vec<Party>,
     spent: BTreeMap<StateRef, TxId>,
     messages: VecDeque<(InboxId, Envelope)>,
-    /// What flows that have failed have told others.
-    pub(crate) last_words: Vec<String>,
+    /// The error messages that failed flows have sent to their counterparties.
+    pub(crate) errors_sent: Vec<String>,
     crashing: bool,
-    /// How large messages may be; with every restart of a node it is the other one of both that counts there.
+    /// Two message size limits in bytes, which alternate with every node restart.
     max_message_sizes: [usize; 2],
-    /// The size of the largest message between nodes.
-    pub(crate) largest: usize,
-    /// How often nodes have restarted.
+    /// The size in bytes of the largest message sent between nodes.
+    pub(crate) largest_message: usize,
+    /// The total number of node restarts.
     pub(crate) restarts: usize,
     started: u64,
-    drawn: u64,
+    seed_counter: u64,
 }
 
 const NOW: Timestamp = Timestamp::from_micros(1_800_000_000_000_000);
-/// More events than any of these tests needs.
+/// An event limit that no correct test reaches.
 const MAX_EVENTS: usize = 100_000;
 
-impl Net {
-    /// Nodes of these names with these applications, and notaries.
+impl TestNetwork {
+    /// Creates a network with the given nodes, their applications, and notaries.
     pub(crate) fn new(nodes: &[(&str, Vec<Arc<dyn App>>)], notaries: &[&str]) -> Self {
         let names = nodes
             .iter()
@@ -99,13 +100,13 @@ impl Net {
             notaries: notaries.iter().map(|name| party(name)).collect(),
             spent: BTreeMap::new(),
             messages: VecDeque::new(),
-            last_words: Vec::new(),
+            errors_sent: Vec::new(),
             crashing: false,
             max_message_sizes: [quorate_ledger::MAX_MESSAGE_BYTES; 2],
-            largest: 0,
+            largest_message: 0,
             restarts: 0,
             started: 0,
-            drawn: 0,
+            seed_counter: 0,
         };
         for (name, apps) in nodes {
             let mut registry = FlowRegistry::new();
@@ -126,16 +127,16 @@ impl Net {
         net
     }
 
-    /// From now on every node restarts after each of its commits.
+    /// Makes every node restart after each of its commits.
     pub(crate) fn crashing(mut self) -> Self {
         self.crashing = true;
         self
     }
 
-    /// From now on messages may be as large as one of these says, and after the next restart as the other.
-    pub(crate) fn carrying(mut self, max_message_sizes: [usize; 2]) -> Self {
+    /// Sets two message size limits, which alternate with every node restart.
+    pub(crate) fn with_max_message_sizes(mut self, max_message_sizes: [usize; 2]) -> Self {
         self.max_message_sizes = max_message_sizes;
-        self.largest = 0;
+        self.largest_message = 0;
         for name in self.nodes.keys().cloned().collect::<Vec<_>>() {
             self.restart(&name);
         }
@@ -146,7 +147,7 @@ impl Net {
         let contracts = apps.iter().flat_map(|app| app.contracts());
         let validating = false;
         let notaries = self.notaries.iter().cloned();
-        let surroundings = Surroundings {
+        let network_view = NetworkView {
             me: me.clone(),
             services: Vec::new(),
             parties: self.parties.clone(),
@@ -158,7 +159,7 @@ impl Net {
                     validating,
                 })
                 .collect(),
-            parameters: Some(SecureHash::of(b"parameters")),
+            parameters: Some(SecureHash::sha256(b"parameters")),
             max_message_size: self.max_message_sizes[self.restarts % 2],
             contracts: contracts
                 .map(|contract| (contract.name().to_owned(), contract.code()))
@@ -170,15 +171,15 @@ impl Net {
         };
         Machine::new(
             Arc::clone(registry),
-            Arc::new(surroundings),
+            Arc::new(network_view),
             owner,
             Limits::default(),
             RetryPolicy::default(),
         )
     }
 
-    /// A node restarts without the node info of another.
-    pub(crate) fn forget(&mut self, name: &str, other: &str) {
+    /// Restarts the node `name` without the node info of `other`.
+    pub(crate) fn remove_node_info(&mut self, name: &str, other: &str) {
         let other = party(other);
         self.parties.remove(&other.name);
         self.restart(&party(name).name);
@@ -189,7 +190,8 @@ impl Net {
         self.nodes.get_mut(&party(name).name).unwrap()
     }
 
-    /// Runs a flow with these arguments, as the shell would give them, until nothing moves.
+    /// Runs a flow with JSON arguments, as the shell does, until the network is idle. Returns the
+    /// flow's outcome.
     pub(crate) fn run<F: Flow>(
         &mut self,
         name: &str,
@@ -241,21 +243,21 @@ impl Net {
         }
     }
 
-    /// Delivers messages until there are none and every flow of every node has ended.
+    /// Delivers all messages, then checks that every flow has finished.
     pub(crate) fn settle(&mut self) {
         self.settle_until(|_| false);
         for node in self.nodes.values() {
             let left: Vec<_> = node.machine.views().collect();
-            assert!(left.is_empty(), "not ended: {left:#?}");
+            assert!(left.is_empty(), "unfinished flows: {left:#?}");
             assert!(node.store.inbox.is_empty(), "unread messages");
             assert!(node.store.locks.is_empty(), "locks outlive their flows");
         }
     }
 
-    /// Delivers messages until there are none, or enough has happened.
-    pub(crate) fn settle_until(&mut self, enough: impl Fn(&Self) -> bool) {
+    /// Delivers messages until none are left or `stop` returns true.
+    pub(crate) fn settle_until(&mut self, stop: impl Fn(&Self) -> bool) {
         for _ in 0..MAX_EVENTS {
-            if enough(self) {
+            if stop(self) {
                 return;
             }
             let Some((inbox, envelope)) = self.messages.pop_front() else {
@@ -270,15 +272,15 @@ impl Net {
             node.store.inbox.insert(inbox.clone(), envelope.clone());
             self.deliver(&to, inbox, envelope);
         }
-        panic!("the network does not come to rest");
+        panic!("the network does not become idle");
     }
 
-    /// An operator ends a flow.
+    /// Kills a flow, as an operator would.
     pub(crate) fn kill(&mut self, name: &str, flow: FlowId) {
         self.handle(&party(name).name, Event::Kill { flow });
     }
 
-    /// States that the notaries have let be spent.
+    /// Returns the number of states that the notaries have marked as spent.
     pub(crate) fn spent(&self) -> usize {
         self.spent.len()
     }
@@ -297,8 +299,8 @@ impl Net {
     }
 
     fn seed(&mut self) -> [u8; 32] {
-        self.drawn += 1;
-        *SecureHash::of(&self.drawn.to_le_bytes()).as_bytes()
+        self.seed_counter += 1;
+        *SecureHash::sha256(&self.seed_counter.to_le_bytes()).as_bytes()
     }
 
     fn handle(&mut self, me: &X500Name, event: Event) {
@@ -310,9 +312,10 @@ impl Net {
                 Action::Commit(step) => {
                     let flow = step.flow;
                     let outgoing = node.commit(*step);
-                    self.post(me, outgoing);
+                    self.send(me, outgoing);
                     if self.crashing {
-                        // What the machine still wanted is in the store, or was never decided.
+                        // The remaining actions are dropped: the restart derives them from the
+                        // store.
                         return self.restart(me);
                     }
                     let node = self.nodes.get_mut(me).unwrap();
@@ -320,14 +323,14 @@ impl Net {
                 }
                 Action::Discard { inbox, reply } => {
                     node.store.inbox.remove(&inbox);
-                    self.post(me, reply.into_iter().map(|reply| *reply).collect());
+                    self.send(me, reply.into_iter().map(|reply| *reply).collect());
                 }
                 Action::Execute {
                     flow,
                     sequence,
                     request,
                 } => {
-                    let result = node.answer(flow, sequence, request);
+                    let result = node.handle_request(flow, sequence, request);
                     let event = Event::HostResult {
                         flow,
                         sequence,
@@ -336,13 +339,13 @@ impl Net {
                     todo.extend(node.machine.handle(NOW, event));
                 }
                 Action::Load { .. } | Action::Fetch { .. } => {
-                    panic!("nobody retries a flow here, and there is room for all")
+                    panic!("unexpected reload: these tests never retry or evict a flow")
                 }
             }
         }
     }
 
-    /// A node's memory is gone: it reads its store and goes on.
+    /// Replaces a node's machine and restores its flows and inbox from the store.
     fn restart(&mut self, me: &X500Name) {
         let node = &self.nodes[me];
         let party = self.parties[me].clone();
@@ -358,7 +361,7 @@ impl Net {
             let seed = self.seed();
             self.handle(me, Event::Restore { checkpoint, seed });
             if self.restarts != this {
-                // It committed and restarted; that restart has done the rest.
+                // A commit triggered another restart, which has restored the remaining flows.
                 return;
             }
         }
@@ -370,14 +373,14 @@ impl Net {
         }
     }
 
-    fn post(&mut self, me: &X500Name, outgoing: Vec<Envelope>) {
+    fn send(&mut self, me: &X500Name, outgoing: Vec<Envelope>) {
         let node = self.nodes.get_mut(me).unwrap();
         for envelope in outgoing {
             let encoded = envelope.encode();
-            self.largest = self.largest.max(encoded.len());
+            self.largest_message = self.largest_message.max(encoded.len());
             let decoded = Envelope::decode(&encoded).unwrap();
             if let SessionMessage::Error { message } = &decoded.body {
-                self.last_words.push(message.clone());
+                self.errors_sent.push(message.clone());
             }
             let next = node.store.next_to.entry(envelope.recipient).or_insert(0);
             *next += 1;
@@ -389,7 +392,7 @@ impl Net {
         }
     }
 
-    /// A non-validating notary: one request, one answer.
+    /// Acts as a non-validating notary, which sends one response to each request.
     fn notarise(&mut self, envelope: Envelope) {
         let SessionMessage::Initiate { flow, first, .. } = &envelope.body else {
             return;
@@ -412,15 +415,15 @@ impl Net {
                 (input, ConsumingTx { tx, as_reference })
             })
             .collect();
-        let answer = if conflicts.is_empty() {
+        let response = if conflicts.is_empty() {
             let spent = request.inputs().iter().map(|input| (*input, tx));
             self.spent.extend(spent);
             let me = self.notaries.iter().find(|n| n.name == envelope.recipient);
             let organisation = me.unwrap().name.organisation();
-            NotarisationAnswer::Signed(vec![sign_transaction(&key(organisation), &tx)])
+            NotarisationResponse::Signed(vec![sign_transaction(&key(organisation), &tx)])
         } else {
             let consumed = conflicts;
-            NotarisationAnswer::Refused(NotaryError::Conflict { tx, consumed })
+            NotarisationResponse::Refused(NotaryError::Conflict { tx, consumed })
         };
         let reply = Envelope::new(
             envelope.recipient.clone(),
@@ -429,24 +432,25 @@ impl Net {
             0,
             envelope.owner,
             SessionMessage::Data {
-                payload: answer.encode(),
+                payload: response.encode(),
                 last: true,
             },
         );
-        self.drawn += 1;
+        self.seed_counter += 1;
         let inbox = InboxId {
             peer: envelope.recipient,
-            sequence: self.drawn,
+            sequence: self.seed_counter,
         };
         self.messages.push_back((inbox, reply));
     }
 }
 
 impl Node {
-    /// The states of the vault that are not consumed.
+    /// Returns the unconsumed states in the vault.
     pub(crate) fn unconsumed(&self) -> Vec<StateAndRef> {
-        let kept = self.store.vault.iter().filter(|(_, kept)| !kept.consumed);
-        kept.map(|(reference, kept)| StateAndRef::new(kept.state.clone(), *reference))
+        let entry = self.store.vault.iter().filter(|(_, entry)| !entry.consumed);
+        entry
+            .map(|(reference, entry)| StateAndRef::new(entry.state.clone(), *reference))
             .collect()
     }
 
@@ -494,8 +498,8 @@ impl Node {
             transaction.verify_required_signatures().unwrap();
             store.in_flight.remove(&id);
             for input in transaction.wire().inputs() {
-                if let Some(kept) = store.vault.get_mut(input) {
-                    kept.consumed = true;
+                if let Some(entry) = store.vault.get_mut(input) {
+                    entry.consumed = true;
                 }
             }
             let relevant = |state: &TransactionState| match recording.states {
@@ -505,11 +509,11 @@ impl Node {
             };
             for output in transaction.wire().outputs_with_refs() {
                 if relevant(&output.state) {
-                    let kept = Kept {
+                    let entry = VaultEntry {
                         state: output.state,
                         consumed: false,
                     };
-                    store.vault.entry(output.reference).or_insert(kept);
+                    store.vault.entry(output.reference).or_insert(entry);
                 }
             }
             store.transactions.insert(id, transaction);
@@ -517,7 +521,7 @@ impl Node {
         step.outgoing
     }
 
-    fn answer(
+    fn handle_request(
         &mut self,
         flow: FlowId,
         sequence: u32,
@@ -540,7 +544,7 @@ impl Node {
                 self.verify(&transaction, &dependencies, &signatures)?;
                 Reply::Done
             }
-            HostRequest::Missing { ids } => {
+            HostRequest::MissingTransactions { ids } => {
                 let known = &self.store.transactions;
                 Reply::TxIds(
                     ids.into_iter()
@@ -548,20 +552,24 @@ impl Node {
                         .collect(),
                 )
             }
-            // They are small: there is room for all.
+            // The transactions are small, so the size limit is ignored.
             HostRequest::Transactions { ids, .. } => {
                 let known = ids.iter().filter_map(|id| self.store.transactions.get(id));
                 Reply::Transactions(known.cloned().collect())
             }
             HostRequest::InFlight { id, .. } => {
                 let known = self.store.in_flight.iter();
-                let wanted = known.filter(|(known, _)| id.is_none_or(|id| id == **known));
-                Reply::Transactions(wanted.map(|(_, transaction)| transaction.clone()).collect())
+                let requested = known.filter(|(known, _)| id.is_none_or(|id| id == **known));
+                Reply::Transactions(
+                    requested
+                        .map(|(_, transaction)| transaction.clone())
+                        .collect(),
+                )
             }
-            HostRequest::NoteConsumed { states } => {
+            HostRequest::MarkConsumed { states } => {
                 for (state, _) in states {
-                    if let Some(kept) = self.store.vault.get_mut(&state) {
-                        kept.consumed = true;
+                    if let Some(entry) = self.store.vault.get_mut(&state) {
+                        entry.consumed = true;
                     }
                 }
                 Reply::Done
@@ -571,7 +579,7 @@ impl Node {
                 target,
                 max_states,
             } => Reply::States(self.lock(flow, sequence, &criteria, &target, max_states)?),
-            other => panic!("cash does not ask for {other:?}"),
+            other => panic!("unsupported host request: {other:?}"),
         })
     }
 
@@ -581,7 +589,7 @@ impl Node {
         dependencies: &[SignedTransaction],
         policy: &SignaturePolicy,
     ) -> Result<(), FlowError> {
-        let mut contracts = Contracts::new();
+        let mut contracts = ContractRegistry::new();
         for contract in self.apps.iter().flat_map(|app| app.contracts()) {
             contracts.register(contract).unwrap();
         }
@@ -636,59 +644,62 @@ impl Node {
                 .collect());
         }
         let mut taken = Vec::new();
-        let (mut sum, mut wanted) = (0, 0);
+        let (mut sum, mut requested) = (0, 0);
         for state in found.filter(|state| !locked.contains(&state.reference)) {
-            if !self.meets(&state, criteria) {
+            if !self.matches_criteria(&state, criteria) {
                 continue;
             }
-            let worth = match target {
+            let amount = match target {
                 LockTarget::Sum {
                     schema,
                     column,
                     at_least,
                 } => {
-                    wanted = *at_least;
+                    requested = *at_least;
                     match self.column(&state.state, schema, column) {
-                        Some(ColumnValue::BigInt(worth)) => worth,
+                        Some(ColumnValue::BigInt(amount)) => amount,
                         other => panic!("{column} is {other:?}"),
                     }
                 }
                 LockTarget::References(references) => {
-                    wanted = references.len() as i64;
+                    requested = references.len() as i64;
                     i64::from(references.contains(&state.reference))
                 }
                 LockTarget::Count(count) => {
-                    wanted = i64::from(*count);
+                    requested = i64::from(*count);
                     1
                 }
             };
-            if worth > 0 && sum < wanted && taken.len() < max_states as usize {
-                sum += worth;
+            if amount > 0 && sum < requested && taken.len() < max_states as usize {
+                sum += amount;
                 taken.push(state);
             }
         }
-        if taken.is_empty() || sum < wanted {
+        if taken.is_empty() || sum < requested {
             let available = sum;
-            return Err(FlowError::Insufficient { wanted, available });
+            return Err(FlowError::Insufficient {
+                wanted: requested,
+                available,
+            });
         }
         let references = taken.iter().map(|state| state.reference).collect();
         self.store.locks.insert((flow, sequence), references);
         Ok(taken)
     }
 
-    fn meets(&self, state: &StateAndRef, criteria: &Criteria) -> bool {
+    fn matches_criteria(&self, state: &StateAndRef, criteria: &Criteria) -> bool {
         criteria.validate().unwrap();
         match criteria {
             Criteria::Status(StateStatus::Unconsumed) => true,
             Criteria::Notaries(names) => names.contains(&state.state.notary.name),
-            Criteria::And(all) => all.iter().all(|one| self.meets(state, one)),
+            Criteria::And(all) => all.iter().all(|part| self.matches_criteria(state, part)),
             Criteria::Column {
                 schema,
                 column,
                 op: Cmp::Equal,
                 value,
             } => self.column(&state.state, schema, column).as_ref() == Some(value),
-            other => panic!("cash does not ask for {other:?}"),
+            other => panic!("unsupported criteria: {other:?}"),
         }
     }
 

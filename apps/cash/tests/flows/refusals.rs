@@ -1,5 +1,5 @@
-//! Mallory speaks the protocol of the application's flows with transactions that are valid, but
-//! not what was agreed. Nobody accepts, signs or records them.
+//! Mallory follows the protocols of the application's flows, but sends valid transactions that
+//! differ from what was agreed. Honest nodes must not sign or record them.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use quorate_cash::{
     Amount, IssuanceReference, IssueAndPay, IssueIou, Payment, SettleIou, Swap, Token,
 };
 use quorate_flow::standard::{
-    ChangeNotary, MAX_DEPENDENCIES, Standard, collect_signatures, finalise, notarise,
+    ChangeNotary, MAX_DEPENDENCIES, StandardApp, collect_signatures, finalise, notarise,
     receive_transaction, send_transaction,
 };
 use quorate_flow::{
@@ -24,12 +24,12 @@ use quorate_ledger::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::network::{Net, party};
-use crate::{cash as honest, ious, issue, name, pay, wealth};
+use crate::network::{TestNetwork, party};
+use crate::{balance, cash as honest, ious, issue, name, pay};
 
-struct Mischief;
+struct MaliciousApp;
 
-impl App for Mischief {
+impl App for MaliciousApp {
     fn name(&self) -> &str {
         "mischief"
     }
@@ -44,12 +44,12 @@ impl App for Mischief {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry
-            .flow::<OddPayment>()
-            .flow::<OddSwap>()
-            .flow::<OddGift>()
-            .flow::<OddDebt>()
-            .flow::<OddHistory>()
-            .flow::<OddChange>();
+            .flow::<MaliciousPayment>()
+            .flow::<MaliciousSwap>()
+            .flow::<ForgedCashGift>()
+            .flow::<MisdirectedIou>()
+            .flow::<UncheckedBackchain>()
+            .flow::<MaliciousNotaryChange>();
     }
 }
 
@@ -62,7 +62,7 @@ impl Contract for AnythingGoes {
     }
 
     fn code(&self) -> SecureHash {
-        SecureHash::of(b"anything goes")
+        SecureHash::sha256(b"anything goes")
     }
 
     fn verify(&self, _: &LedgerTransaction) -> Result<(), ContractViolation> {
@@ -82,12 +82,12 @@ async fn code<S: ContractState>(ctx: &Context) -> Result<SecureHash, FlowError> 
 
 /// Issues cash of several tokens to Mallory and sends the victim a transaction that spends it.
 #[derive(Serialize, Deserialize)]
-struct OddPayment {
+struct MaliciousPayment {
     victim: X500Name,
     oddity: String,
 }
 
-impl Flow for OddPayment {
+impl Flow for MaliciousPayment {
     const NAME: &'static str = "mischief.OddPayment";
     type Output = ();
 
@@ -98,7 +98,7 @@ impl Flow for OddPayment {
         let code = code::<Cash>(&ctx).await?;
         let token = |issuer: &str, currency: &str| Token {
             currency: currency.parse().unwrap(),
-            // The name of another, with a key of Mallory's.
+            // Uses another party's name with Mallory's key.
             issuer: Party::new(party(issuer).name, me.owning_key.clone()),
             reference: IssuanceReference::default(),
         };
@@ -116,11 +116,11 @@ impl Flow for OddPayment {
         let mut builder = TransactionBuilder::new(notary.clone());
         for token in &tokens {
             builder = builder.add_output(state(token, &me));
-            builder = builder.add_command(cash::issue(token));
+            builder = builder.add_command(cash::issue_command(token));
         }
         let issued = finalise(&ctx, &sign(&ctx, builder).await?, &[]).await?.id();
         let mut builder = TransactionBuilder::new(notary.clone());
-        // The vault goes by keys.
+        // The vault selects states by key, not by name.
         let misnamed = Party::new(party("Nobody").name, victim.owning_key.clone());
         for (index, token) in (0..).zip(&tokens) {
             let owner = match self.oddity.as_str() {
@@ -131,7 +131,7 @@ impl Flow for OddPayment {
             builder = builder.add_input(StateRef::new(issued, index));
             builder = builder.add_output(state(token, owner));
         }
-        builder = builder.add_command(cash::moved([me.owning_key.clone()]));
+        builder = builder.add_command(cash::move_command([me.owning_key.clone()]));
         if self.oddity == "unknown contract" {
             let mut other = state(&good, &victim);
             other.contract = ctx.contract("mischief.Anything").await?;
@@ -140,7 +140,7 @@ impl Flow for OddPayment {
         if self.oddity == "another command" {
             let extra = token("Mallory", "EUR");
             builder = builder.add_output(state(&extra, &me));
-            builder = builder.add_command(cash::issue(&extra));
+            builder = builder.add_command(cash::issue_command(&extra));
         }
         let signed = sign(&ctx, builder).await?;
         if self.oddity == "forgotten" {
@@ -157,31 +157,34 @@ impl Flow for OddPayment {
 }
 
 #[test]
-fn odd_payments_are_refused() {
+fn malicious_payments_are_rejected() {
     for (oddity, reason) in [
         ("none", ""),
         ("called off", ""),
         ("not to us", "does not pay O=Bob"),
         ("two currencies", "in one currency"),
-        ("false issuer", "is not that of O=Alice"),
+        ("false issuer", "does not match the key of O=Alice"),
         (
             "unknown issuer",
-            "O=Nobody, L=London, C=GB' (of whom there is no node info",
+            "O=Nobody, L=London, C=GB' (no node info is available",
         ),
-        ("false issuer under another name", "is not that of O=Alice"),
-        ("unknown contract", "contract mischief.Anything is unknown"),
-        ("another command", "no command but cash.Move"),
         (
-            "no transaction",
-            "is not a message of a transaction exchange",
+            "false issuer under another name",
+            "does not match the key of O=Alice",
         ),
+        (
+            "unknown contract",
+            "contract mischief.Anything is not installed",
+        ),
+        ("another command", "no command other than cash.Move"),
+        ("no transaction", "expected a transaction exchange message"),
     ] {
-        let mut net = mallory_among_others();
+        let mut net = network_with_mallory();
         let arguments = json!({ "victim": name("Bob"), "oddity": oddity });
-        let result = net.run::<OddPayment>("Mallory", arguments);
+        let result = net.run::<MaliciousPayment>("Mallory", arguments);
         if reason.is_empty() {
             result.unwrap();
-            assert_eq!(wealth(&mut net, "Bob"), "0.10 GBP");
+            assert_eq!(balance(&mut net, "Bob"), "0.10 GBP");
             continue;
         }
         match result.expect_err(oddity) {
@@ -196,10 +199,10 @@ fn odd_payments_are_refused() {
 }
 
 #[test]
-fn nobody_is_paid_without_being_told() {
-    let mut net = mallory_among_others();
+fn finality_requires_session_with_each_participant() {
+    let mut net = network_with_mallory();
     let arguments = json!({ "victim": name("Bob"), "oddity": "forgotten" });
-    let result = net.run::<OddPayment>("Mallory", arguments);
+    let result = net.run::<MaliciousPayment>("Mallory", arguments);
     let Err(FlowError::Internal(reason)) = result else {
         panic!("{result:?}");
     };
@@ -207,38 +210,38 @@ fn nobody_is_paid_without_being_told() {
     assert!(net.node("Mallory").store.in_flight.is_empty());
 }
 
-fn mallory_among_others() -> Net {
+fn network_with_mallory() -> TestNetwork {
     let mut apps = honest();
-    apps.push(Arc::new(Mischief));
+    apps.push(Arc::new(MaliciousApp));
     let nodes = [
         ("Alice", honest()),
         ("Bob", honest()),
         ("Carol", honest()),
         ("Mallory", apps),
     ];
-    Net::new(&nodes, &["Notary"])
+    TestNetwork::new(&nodes, &["Notary"])
 }
 
 /// Proposes a swap as [`Swap`] does, and then asks the seller to sign something else.
 #[derive(Serialize, Deserialize)]
-struct OddSwap {
+struct MaliciousSwap {
     seller: X500Name,
     iou: UniqueId,
-    /// 50.00 GBP of Mallory's, issued by the issuer whom the obligation names.
+    /// A state of 50.00 GBP that Mallory owns, from the issuer that the IOU names.
     coin: StateRef,
-    /// 7.00 GBP of the seller's.
+    /// A state of 7.00 GBP that the seller owns.
     sellers_coin: StateRef,
     oddity: String,
 }
 
-/// Has a party told of an obligation's new lender, as [`Swap`] does.
+/// Opens a session to inform a party of an IOU's new lender, as [`Swap`] does.
 async fn inform(ctx: &Context, party: &Party, iou: UniqueId) -> Result<Session, FlowError> {
     let session = ctx.session_for(&party.name, Swap::NAME).await?;
     session.send(&json!({ "inform": { "iou": iou } })).await?;
     Ok(session)
 }
 
-impl OddSwap {
+impl MaliciousSwap {
     async fn read(&self, ctx: &Context, state: StateRef) -> Result<Cash, FlowError> {
         let transactions = ctx.transactions(vec![state.tx]).await?;
         let output = transactions[0].wire().output(state.index).unwrap();
@@ -246,7 +249,7 @@ impl OddSwap {
     }
 }
 
-impl Flow for OddSwap {
+impl Flow for MaliciousSwap {
     const NAME: &'static str = "mischief.OddSwap";
     type Output = ();
 
@@ -271,15 +274,15 @@ impl Flow for OddSwap {
         };
         let token = self.read(&ctx, self.coin).await?.token();
         let sold = match self.oddity.as_str() {
-            "to another" => iou.owed_to(&ctx.party(&party("Carol").name).await?),
-            _ => iou.owed_to(&me),
+            "to another" => iou.with_lender(&ctx.party(&party("Carol").name).await?),
+            _ => iou.with_lender(&me),
         };
         let sold = TransactionState::new(&sold, code::<Iou>(&ctx).await?, notary.clone());
         let mut builder = TransactionBuilder::new(notary.clone())
             .add_input(&input)
             .add_input(self.coin)
             .add_output(sold)
-            .add_command(iou::transfer(&iou));
+            .add_command(iou::transfer_command(&iou));
         let mut movers = vec![me.owning_key.clone()];
         match self.oddity.as_str() {
             "too little" => {
@@ -293,7 +296,7 @@ impl Flow for OddSwap {
                 };
                 builder = builder.add_output(state(&token, &me, 5_000));
                 builder = builder.add_output(state(&own, &seller, 5_000));
-                builder = builder.add_command(cash::issue(&own));
+                builder = builder.add_command(cash::issue_command(&own));
             }
             "seller's cash" => {
                 let theirs = self.read(&ctx, self.sellers_coin).await?;
@@ -304,7 +307,7 @@ impl Flow for OddSwap {
             }
             _ => builder = builder.add_output(state(&token, &seller, 5_000)),
         }
-        builder = builder.add_command(cash::moved(movers));
+        builder = builder.add_command(cash::move_command(movers));
         let signed = sign(&ctx, builder).await?;
         let sessions = [session];
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
@@ -321,15 +324,18 @@ impl Flow for OddSwap {
 }
 
 #[test]
-fn odd_swaps_are_not_signed() {
+fn malicious_swaps_are_not_signed() {
     for (oddity, reason) in [
         ("none", ""),
         ("to another", "does not produce IOU"),
         ("too little", "pays 49.99 GBP"),
         ("other cash", "pays 0.00 GBP"),
-        ("seller's cash", "asks us to sign more"),
+        (
+            "seller's cash",
+            "the only command that this node is asked to sign",
+        ),
     ] {
-        let mut net = mallory_among_others();
+        let mut net = network_with_mallory();
         // Alice owes Bob, payable in Alice's cash; Mallory has some of it.
         let arguments = json!({
             "amount": 50, "currency": "GBP", "lender": name("Bob"), "issuer": name("Alice"),
@@ -347,10 +353,10 @@ fn odd_swaps_are_not_signed() {
             "seller": name("Bob"), "iou": iou, "coin": coin, "sellers_coin": sellers_coin,
             "oddity": oddity,
         });
-        let result = net.run::<OddSwap>("Mallory", arguments);
+        let result = net.run::<MaliciousSwap>("Mallory", arguments);
         if reason.is_empty() {
             result.unwrap();
-            assert_eq!(wealth(&mut net, "Bob"), "57.00 GBP");
+            assert_eq!(balance(&mut net, "Bob"), "57.00 GBP");
             continue;
         }
         match result.expect_err(oddity) {
@@ -359,22 +365,22 @@ fn odd_swaps_are_not_signed() {
             }
             other => panic!("{oddity}: {other}"),
         }
-        assert_eq!(wealth(&mut net, "Bob"), "7.00 GBP", "{oddity}");
+        assert_eq!(balance(&mut net, "Bob"), "7.00 GBP", "{oddity}");
         assert_eq!(ious(net.node("Bob")).len(), 1, "{oddity}");
         assert!(net.node("Bob").store.in_flight.is_empty(), "{oddity}");
     }
 }
 
-/// Does with an obligation what the parties expect, and adds cash that Mallory has issued in the name of Alice.
+/// Settles or transfers an IOU as expected, but adds cash that Mallory has issued in Alice's name.
 #[derive(Serialize, Deserialize)]
-struct OddGift {
+struct ForgedCashGift {
     victim: X500Name,
     iou: StateRef,
-    /// What pays the obligation if Mallory owes it; otherwise she passes it on.
+    /// The cash with which Mallory settles the IOU. If `None`, she transfers the IOU instead.
     coin: Option<StateRef>,
 }
 
-impl Flow for OddGift {
+impl Flow for ForgedCashGift {
     const NAME: &'static str = "mischief.OddGift";
     type Output = ();
 
@@ -390,15 +396,15 @@ impl Flow for OddGift {
             let cash = token.held_by(&victim, quantity);
             TransactionState::new(&cash, cash_code, notary.clone())
         };
-        let false_money = Token {
+        let forged_token = Token {
             currency: "GBP".parse().unwrap(),
             issuer: Party::new(party("Alice").name, me.owning_key.clone()),
             reference: IssuanceReference::default(),
         };
         let builder = TransactionBuilder::new(notary.clone())
             .add_input(&input)
-            .add_output(to_victim(&false_money, 1_000_000))
-            .add_command(cash::issue(&false_money));
+            .add_output(to_victim(&forged_token, 1_000_000))
+            .add_command(cash::issue_command(&forged_token));
         if let Some(coin) = self.coin {
             let paid_by = ctx.transactions(vec![coin.tx]).await?;
             let coin_state = paid_by[0].wire().output(coin.index).unwrap();
@@ -406,8 +412,8 @@ impl Flow for OddGift {
             let builder = builder
                 .add_input(coin)
                 .add_output(to_victim(&money.token(), money.amount.quantity))
-                .add_command(cash::moved([me.owning_key.clone()]))
-                .add_command(iou::settle(&iou));
+                .add_command(cash::move_command([me.owning_key.clone()]))
+                .add_command(iou::settle_command(&iou));
             let signed = sign(&ctx, builder).await?;
             let sessions = [ctx.session_for(&victim.name, SettleIou::NAME).await?];
             sessions[0].send(&iou.id).await?;
@@ -415,11 +421,11 @@ impl Flow for OddGift {
             finalise(&ctx, &signed, &sessions).await?;
             return Ok(());
         }
-        let passed_on = iou.owed_to(&ctx.party(&party("Carol").name).await?);
+        let passed_on = iou.with_lender(&ctx.party(&party("Carol").name).await?);
         let iou_code = code::<Iou>(&ctx).await?;
         let builder = builder
             .add_output(TransactionState::new(&passed_on, iou_code, notary.clone()))
-            .add_command(iou::transfer(&iou));
+            .add_command(iou::transfer_command(&iou));
         let signed = sign(&ctx, builder).await?;
         let mut sessions = Vec::new();
         for party in [&victim, &ctx.party(&party("Carol").name).await?] {
@@ -430,8 +436,8 @@ impl Flow for OddGift {
     }
 }
 
-/// What the other side has said.
-fn refusal(result: Result<(), FlowError>) -> String {
+/// Returns the error message that the counterparty sent.
+fn rejection(result: Result<(), FlowError>) -> String {
     match result {
         Err(FlowError::Counterparty { message, .. }) => message,
         other => panic!("{other:?}"),
@@ -439,9 +445,9 @@ fn refusal(result: Result<(), FlowError>) -> String {
 }
 
 #[test]
-fn false_cash_does_not_come_with_an_obligation() {
+fn forged_cash_in_iou_transaction_is_rejected() {
     for borrower in ["Mallory", "Bob"] {
-        let mut net = mallory_among_others();
+        let mut net = network_with_mallory();
         let lender = if borrower == "Bob" { "Mallory" } else { "Bob" };
         let arguments = json!({ "amount": 50, "currency": "GBP", "lender": name(lender) });
         net.run::<IssueIou>(borrower, arguments).unwrap();
@@ -454,21 +460,24 @@ fn false_cash_does_not_come_with_an_obligation() {
             StateRef::new(paid.paid.tx, 0)
         });
         let arguments = json!({ "victim": name("Bob"), "iou": iou, "coin": coin });
-        let refusal = refusal(net.run::<OddGift>("Mallory", arguments));
-        assert!(refusal.contains("is not that of O=Alice"), "{refusal}");
-        assert_eq!(wealth(&mut net, "Bob"), "");
+        let rejection = rejection(net.run::<ForgedCashGift>("Mallory", arguments));
+        assert!(
+            rejection.contains("does not match the key of O=Alice"),
+            "{rejection}"
+        );
+        assert_eq!(balance(&mut net, "Bob"), "");
         assert_eq!(ious(net.node("Bob")).len(), 1);
     }
 }
 
-/// Owes a lender something, and passes that on to somebody who expects a payment.
+/// Issues an IOU to a lender, and also sends the transaction to a bystander who expects a payment.
 #[derive(Serialize, Deserialize)]
-struct OddDebt {
+struct MisdirectedIou {
     lender: X500Name,
     bystander: X500Name,
 }
 
-impl Flow for OddDebt {
+impl Flow for MisdirectedIou {
     const NAME: &'static str = "mischief.OddDebt";
     type Output = ();
 
@@ -487,7 +496,7 @@ impl Flow for OddDebt {
         let state = TransactionState::new(&iou, code::<Iou>(&ctx).await?, notary.clone());
         let builder = TransactionBuilder::new(notary)
             .add_output(state)
-            .add_command(iou::issue(&iou));
+            .add_command(iou::issue_command(&iou));
         let signed = sign(&ctx, builder).await?;
         let sessions = [
             ctx.session_for(&self.bystander, Payment::NAME).await?,
@@ -500,27 +509,28 @@ impl Flow for OddDebt {
     }
 }
 
-/// Whoever has a transaction that all have signed, and that needs no notary, can hold the others to it.
+/// A fully signed transaction that needs no notary is binding, because any holder can present it to
+/// the signers.
 #[test]
-fn what_all_have_signed_is_final_though_a_participant_refuses_it() {
-    let mut net = mallory_among_others();
+fn fully_signed_transaction_is_final_despite_rejection() {
+    let mut net = network_with_mallory();
     let arguments = json!({ "lender": name("Bob"), "bystander": name("Carol") });
-    let refusal = refusal(net.run::<OddDebt>("Mallory", arguments));
-    assert!(refusal.contains("also produces a state"), "{refusal}");
+    let rejection = rejection(net.run::<MisdirectedIou>("Mallory", arguments));
+    assert!(rejection.contains("also produces a state"), "{rejection}");
     for (organisation, known) in [("Mallory", 1), ("Bob", 1), ("Carol", 0)] {
         assert_eq!(ious(net.node(organisation)).len(), known, "{organisation}");
         assert_eq!(net.in_flight(organisation), 0, "{organisation}");
     }
 }
 
-/// Sends somebody a transaction as if it paid him, whatever stands behind it.
+/// Sends a transaction to the victim as a payment, without checking its backchain.
 #[derive(Serialize, Deserialize)]
-struct OddHistory {
+struct UncheckedBackchain {
     victim: X500Name,
     transaction: SignedTransaction,
 }
 
-impl Flow for OddHistory {
+impl Flow for UncheckedBackchain {
     const NAME: &'static str = "mischief.OddHistory";
     type Output = ();
 
@@ -531,7 +541,7 @@ impl Flow for OddHistory {
 }
 
 #[test]
-fn a_history_without_end_is_not_fetched() {
+fn oversized_backchain_is_rejected() {
     let notary = party("Notary");
     let command = Command::new("mischief.Spend", [party("Mallory").owning_key]);
     let spending = |states: &[StateRef]| {
@@ -543,10 +553,11 @@ fn a_history_without_end_is_not_fetched() {
     };
     let output = |transaction: &SignedTransaction| StateRef::new(transaction.id(), 0);
     let invented = |number: usize| {
-        let tx = TxId::new(SecureHash::of(&number.to_le_bytes()));
+        let tx = TxId::new(SecureHash::sha256(&number.to_le_bytes()));
         StateRef::new(tx, 0)
     };
-    // Very many transactions, a few that come after all of these, and one after the few.
+    // Builds three layers: very many transactions, a few that spend their outputs, and one that
+    // spends those.
     let many = (0..MAX_DEPENDENCIES).map(|number| spending(&[invented(number)]));
     let many: Vec<SignedTransaction> = many.collect();
     let outputs: Vec<StateRef> = many.iter().map(output).collect();
@@ -554,25 +565,25 @@ fn a_history_without_end_is_not_fetched() {
     let outputs: Vec<StateRef> = few.iter().map(output).collect();
     let last = spending(&outputs);
 
-    let mut net = mallory_among_others();
-    let history = many.into_iter().chain(few);
+    let mut net = network_with_mallory();
+    let backchain = many.into_iter().chain(few);
     let known = &mut net.node("Mallory").store.transactions;
-    known.extend(history.map(|transaction| (transaction.id(), transaction)));
+    known.extend(backchain.map(|transaction| (transaction.id(), transaction)));
     let arguments = json!({ "victim": name("Bob"), "transaction": last });
-    let refusal = refusal(net.run::<OddHistory>("Mallory", arguments));
-    let bound = format!("exceeds {MAX_DEPENDENCIES} transactions");
-    assert!(refusal.contains(&bound), "{refusal}");
+    let rejection = rejection(net.run::<UncheckedBackchain>("Mallory", arguments));
+    let limit = format!("exceeds the transfer limit of {MAX_DEPENDENCIES} transactions");
+    assert!(rejection.contains(&limit), "{rejection}");
     assert!(net.node("Bob").store.transactions.is_empty());
 }
 
 /// Asks the owner of a state to have it moved to another notary.
 #[derive(Serialize, Deserialize)]
-struct OddChange {
+struct MaliciousNotaryChange {
     owner: X500Name,
     state: StateRef,
 }
 
-impl Flow for OddChange {
+impl Flow for MaliciousNotaryChange {
     const NAME: &'static str = "mischief.OddChange";
     type Output = ();
 
@@ -590,21 +601,21 @@ impl Flow for OddChange {
 }
 
 #[test]
-fn nobody_moves_the_cash_of_others_to_another_notary() {
+fn only_participants_can_change_notary() {
     let with = |app: Arc<dyn App>| {
         let mut apps = honest();
         apps.push(app);
         apps
     };
     let nodes = [
-        ("Bob", with(Arc::new(Standard))),
-        ("Mallory", with(Arc::new(Mischief))),
+        ("Bob", with(Arc::new(StandardApp))),
+        ("Mallory", with(Arc::new(MaliciousApp))),
     ];
-    let mut net = Net::new(&nodes, &["Notary", "OtherNotary"]);
+    let mut net = TestNetwork::new(&nodes, &["Notary", "OtherNotary"]);
     issue(&mut net, "Mallory", "10");
     pay(&mut net, "Mallory", "10", "Bob");
     let state = net.node("Bob").unconsumed()[0].reference;
     let arguments = json!({ "owner": name("Bob"), "state": state });
-    let refusal = refusal(net.run::<OddChange>("Mallory", arguments));
-    assert!(refusal.contains("only a participant"), "{refusal}");
+    let rejection = rejection(net.run::<MaliciousNotaryChange>("Mallory", arguments));
+    assert!(rejection.contains("only a participant"), "{rejection}");
 }

@@ -1,6 +1,8 @@
-//! What this machine can do at the most of the three things an ordering service spends its time on.
+//! Measures the hardware limits that matter to an ordering service: signature verification, disk
+//! syncs and TLS throughput.
 //!
-//! Shared machines differ from hour to hour. A throughput says more as a share of these limits, measured in the same run.
+//! The performance of shared machines varies from hour to hour. Throughput is therefore easier to
+//! compare as a fraction of limits that were measured in the same run.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -23,73 +25,76 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// How long each limit is measured.
 const WINDOW: Duration = Duration::from_secs(1);
-/// What is made durable at a time: one record, small.
+/// The record that is appended before each sync in the disk measurement.
 const RECORD: [u8; 4_096] = [0x51; 4_096];
-/// What is sent at a time.
-const CHUNK: usize = 64 * 1024;
-/// Verifications between two looks at the clock.
-const VERIFICATIONS: u64 = 64;
+/// Bytes per write in the TLS measurement.
+const CHUNK_BYTES: usize = 64 * 1024;
+/// Number of signature verifications between two reads of the clock.
+const VERIFICATIONS_PER_BATCH: u64 = 64;
 
-/// The limits of this machine, now.
+/// The measured hardware limits of the local machine.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Limits {
-    /// ECDSA P-256 signatures that one core verifies in a second.
+pub(super) struct HardwareLimits {
+    /// ECDSA P-256 signature verifications per second on one core.
     pub(super) verifications_per_second_and_core: f64,
-    /// 4 KiB appended to one file and made durable, one after the other, in a second.
+    /// Sequential 4 KiB appends per second to one file, each followed by `fdatasync`.
     pub(super) syncs_per_second: f64,
-    /// Bytes through one TLS connection over loopback in a second, both ends on this machine.
+    /// Bytes per second through one loopback TLS connection.
     pub(super) tls_bytes_per_second: f64,
 }
 
-impl Limits {
-    /// Measures for three seconds; the disk is the one under `directory`.
+impl HardwareLimits {
+    /// Measures the limits, which takes three seconds. The disk measurement writes a file in
+    /// `directory`.
     pub(super) async fn measure(directory: &Path) -> Result<Self> {
         let path = directory.to_owned();
-        let work = move || Ok::<_, anyhow::Error>((verifications(), syncs(&path)?));
+        let work = move || Ok::<_, anyhow::Error>((verification_rate(), sync_rate(&path)?));
         let (verifications, syncs) = blocking("measuring limits", work).await??;
         Ok(Self {
             verifications_per_second_and_core: verifications,
             syncs_per_second: syncs,
-            tls_bytes_per_second: tls().await.context("measuring TLS over loopback")?,
+            tls_bytes_per_second: tls_throughput()
+                .await
+                .context("cannot measure TLS throughput over loopback")?,
         })
     }
 }
 
-fn verifications() -> f64 {
+fn verification_rate() -> f64 {
     let key = KeyPair::generate(SignatureScheme::EcdsaP256);
     let message = [7_u8; 1_024];
     let signature = key.sign(&message);
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut count = 0;
-    while began.elapsed() < WINDOW {
-        for _ in 0..VERIFICATIONS {
-            // The result is known; what counts is that it was worked out.
+    while started_at.elapsed() < WINDOW {
+        for _ in 0..VERIFICATIONS_PER_BATCH {
+            // `black_box` prevents the compiler from optimising the verification away.
             let _ = std::hint::black_box(key.public().verify(&message, &signature));
         }
-        count += VERIFICATIONS;
+        count += VERIFICATIONS_PER_BATCH;
     }
-    count as f64 / began.elapsed().as_secs_f64()
+    count as f64 / started_at.elapsed().as_secs_f64()
 }
 
-fn syncs(directory: &Path) -> Result<f64> {
+fn sync_rate(directory: &Path) -> Result<f64> {
     let path = directory.join("limit-measurement");
     let measured = (|| {
         let mut file = File::create(&path)?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut count = 0_u32;
-        while began.elapsed() < WINDOW {
+        while started_at.elapsed() < WINDOW {
             file.write_all(&RECORD)?;
             file.sync_data()?;
             count += 1;
         }
-        Ok::<_, std::io::Error>(f64::from(count) / began.elapsed().as_secs_f64())
+        Ok::<_, std::io::Error>(f64::from(count) / started_at.elapsed().as_secs_f64())
     })();
     let _ = fs::remove_file(&path);
-    measured.context("measuring fdatasync")
+    measured.context("cannot measure fdatasync")
 }
 
-async fn tls() -> Result<f64> {
+async fn tls_throughput() -> Result<f64> {
     let now = Clock::system().now_seconds();
     let clock: quorate_identity::Clock = Arc::new(move || UnixTime(now));
     let identity = RpcIdentity::self_signed(&["localhost".to_owned()], UnixTime(now))?;
@@ -100,24 +105,24 @@ async fn tls() -> Result<f64> {
     let receiving = async {
         let (stream, _) = listener.accept().await?;
         let mut stream = TlsAcceptor::from(server).accept(stream).await?;
-        let mut buffer = vec![0; CHUNK];
-        let began = Instant::now();
+        let mut buffer = vec![0; CHUNK_BYTES];
+        let started_at = Instant::now();
         let mut bytes = 0_u64;
-        while began.elapsed() < WINDOW {
+        while started_at.elapsed() < WINDOW {
             match stream.read(&mut buffer).await? {
                 0 => break,
                 read => bytes += read as u64,
             }
         }
-        Ok::<_, std::io::Error>(bytes as f64 / began.elapsed().as_secs_f64())
+        Ok::<_, std::io::Error>(bytes as f64 / started_at.elapsed().as_secs_f64())
     };
     let sending = async {
         let stream = TcpStream::connect(address).await?;
-        let name = ServerName::try_from("localhost").expect("a host name");
+        let name = ServerName::try_from("localhost").expect("localhost is a valid host name");
         let mut stream = TlsConnector::from(client).connect(name, stream).await?;
-        let chunk = vec![0x51; CHUNK];
+        let chunk = vec![0x51; CHUNK_BYTES];
         loop {
-            // Ends when the receiver has seen enough and is gone.
+            // The write fails once the receiver has finished measuring and closed the connection.
             if stream.write_all(&chunk).await.is_err() {
                 return Ok::<_, std::io::Error>(());
             }
@@ -127,12 +132,12 @@ async fn tls() -> Result<f64> {
         rate = receiving => Ok(rate?),
         sent = sending => {
             sent?;
-            anyhow::bail!("the receiver ended before its time")
+            anyhow::bail!("the TLS receiver closed the connection before the measurement finished")
         }
     }
 }
 
-impl fmt::Display for Limits {
+impl fmt::Display for HardwareLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

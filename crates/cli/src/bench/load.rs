@@ -1,8 +1,9 @@
-//! Load in a closed loop: so many flows under way, each followed by the next as soon as its result
-//! is known.
+//! A closed-loop load generator. It keeps a fixed number of flows in flight and starts a new flow
+//! whenever one returns its result.
 //!
-//! A flow's time runs from the call that starts it to the arrival of its result. Flows that end in
-//! the window count, and those only; all that were started are waited for.
+//! Latency runs from the call that starts a flow to the arrival of its result. Only flows that
+//! finish within the measurement window count towards latency and throughput, but every started
+//! flow is awaited.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,61 +15,64 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// How long one flow may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for the result of one flow.
+const FLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How much, how long.
-pub(super) struct Load {
+/// The concurrency, warm-up time and measurement window of a load run.
+pub(super) struct LoadSpec {
     pub(super) in_flight: usize,
     pub(super) warmup: Duration,
     pub(super) window: Duration,
 }
 
-/// What came of it.
-pub(super) struct Run<L> {
-    /// The length of the window.
+/// The result of a load run.
+pub(super) struct LoadResult<L> {
+    /// The actual duration of the measurement window.
     pub(super) window: Duration,
-    /// Times of the flows that ended in the window, shortest first.
+    /// Latencies of the flows that finished within the measurement window, in ascending order.
     pub(super) latencies: Vec<Duration>,
-    /// Flows that ended with a result, in the window and outside of it.
+    /// Number of flows that succeeded, inside or outside the measurement window.
     pub(super) completed: u64,
-    /// Flows that ended without.
+    /// Number of flows that failed.
     pub(super) failed: u64,
-    /// Why the first of those did.
+    /// The error message of the first failed flow.
     pub(super) first_failure: Option<String>,
-    /// What `look` saw at the window's beginning and end.
+    /// The sample taken at the start of the measurement window. `after` is taken at its end.
     pub(super) before: L,
     pub(super) after: L,
 }
 
 #[derive(Default)]
-struct Worker {
-    ended: Vec<(Instant, Duration)>,
+struct WorkerStats {
+    completions: Vec<(Instant, Duration)>,
     completed: u64,
     failed: u64,
     first_failure: Option<String>,
 }
 
-/// Drives one flow over these connections.
-pub(super) async fn drive<L>(
+/// Runs `flow` in a closed loop over `clients`. Calls `sample` at the start and at the end of the
+/// measurement window.
+pub(super) async fn run_load<L>(
     clients: &[Client],
     flow: &'static str,
     arguments: &Value,
-    load: &Load,
-    look: impl AsyncFn() -> Result<L>,
-) -> Result<Run<L>> {
+    load: &LoadSpec,
+    sample: impl AsyncFn() -> Result<L>,
+) -> Result<LoadResult<L>> {
     let stop = Arc::new(AtomicBool::new(false));
     let mut workers = JoinSet::new();
     for client in clients.iter().cycle().take(load.in_flight) {
         let (client, arguments, stop) = (client.clone(), arguments.clone(), Arc::clone(&stop));
         workers.spawn(async move {
-            let mut worker = Worker::default();
+            let mut worker = WorkerStats::default();
             while !stop.load(Ordering::Relaxed) {
-                let began = Instant::now();
-                match once(&client, flow, &arguments).await {
+                let started_at = Instant::now();
+                match run_flow(&client, flow, &arguments).await {
                     Ok(()) => {
                         worker.completed += 1;
-                        worker.ended.push((Instant::now(), began.elapsed()));
+                        worker
+                            .completions
+                            .push((Instant::now(), started_at.elapsed()));
                     }
                     Err(error) => {
                         worker.failed += 1;
@@ -80,15 +84,15 @@ pub(super) async fn drive<L>(
         });
     }
     sleep(load.warmup).await;
-    let before = look().await?;
-    let began = Instant::now();
+    let before = sample().await?;
+    let started_at = Instant::now();
     sleep(load.window).await;
-    let ended = Instant::now();
-    let after = look().await?;
+    let ended_at = Instant::now();
+    let after = sample().await?;
     stop.store(true, Ordering::Relaxed);
 
-    let mut run = Run {
-        window: ended - began,
+    let mut run = LoadResult {
+        window: ended_at - started_at,
         latencies: Vec::new(),
         completed: 0,
         failed: 0,
@@ -96,27 +100,27 @@ pub(super) async fn drive<L>(
         before,
         after,
     };
-    let all = async {
+    let join_workers = async {
         while let Some(worker) = workers.join_next().await {
             let worker = worker?;
             run.completed += worker.completed;
             run.failed += worker.failed;
             run.first_failure = run.first_failure.take().or(worker.first_failure);
-            let inside = |(at, _): &&(Instant, Duration)| (began..ended).contains(at);
-            let inside = worker.ended.iter().filter(inside);
-            run.latencies.extend(inside.map(|(_, took)| *took));
+            let in_window = |(at, _): &&(Instant, Duration)| (started_at..ended_at).contains(at);
+            let in_window = worker.completions.iter().filter(in_window);
+            run.latencies.extend(in_window.map(|(_, latency)| *latency));
         }
         anyhow::Ok(())
     };
-    timeout(2 * PATIENCE, all)
+    timeout(2 * FLOW_TIMEOUT, join_workers)
         .await
-        .context("the last flows did not end")??;
+        .context("timed out waiting for the last flows to finish")??;
     run.latencies.sort_unstable();
     Ok(run)
 }
 
-async fn once(client: &Client, flow: &str, arguments: &Value) -> Result<(), ClientError> {
+async fn run_flow(client: &Client, flow: &str, arguments: &Value) -> Result<(), ClientError> {
     let running = client.start_flow(flow, arguments.clone()).await?;
-    running.result(PATIENCE).await?;
+    running.result(FLOW_TIMEOUT).await?;
     Ok(())
 }

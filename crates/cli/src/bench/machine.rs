@@ -1,4 +1,4 @@
-//! The machine that is measured.
+//! Describes the machine on which a benchmark runs.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -11,88 +11,90 @@ use serde::Serialize;
 
 use super::report::{millis, percentile};
 
-/// How often a write is made durable to know how long that takes.
-const SYNCS: usize = 200;
-/// What is written each time: a page of a database's log.
+/// Number of syncs used to measure sync latency.
+const SYNC_SAMPLES: usize = 200;
+/// The data written before each sync. It has the size of a database WAL page.
 const PAGE: [u8; 8192] = [0x51; 8192];
 
-/// Facts that figures depend on.
+/// The hardware and operating system properties that affect benchmark results.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Machine {
+pub(super) struct MachineInfo {
     cores: usize,
     processor: String,
     memory_bytes: u64,
     kernel: String,
-    /// The file system of the databases.
+    /// The type of the file system that holds the databases.
     file_system: String,
-    /// 8 KiB appended and made durable by fdatasync, in milliseconds.
+    /// Median latency of an 8 KiB append followed by `fdatasync`, in milliseconds.
     sync_millis_p50: f64,
     sync_millis_p99: f64,
 }
 
-impl Machine {
-    /// Looks at this machine, and at the disk under `directory`.
-    pub(super) fn look(directory: &Path) -> Result<Self> {
-        let mut syncs = syncs(directory).context("measuring fdatasync")?;
-        syncs.sort_unstable();
-        let processors = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+impl MachineInfo {
+    /// Reads the machine's properties from `/proc` and measures the sync latency of the disk that
+    /// holds `directory`.
+    pub(super) fn inspect(directory: &Path) -> Result<Self> {
+        let mut sync_times = measure_syncs(directory).context("cannot measure fdatasync")?;
+        sync_times.sort_unstable();
+        let cpu_info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         Ok(Self {
             cores: std::thread::available_parallelism()?.get(),
-            processor: field(&processors, "model name").unwrap_or_else(|| "unknown".to_owned()),
-            memory_bytes: field(&memory, "MemTotal")
+            processor: proc_field(&cpu_info, "model name").unwrap_or_else(|| "unknown".to_owned()),
+            memory_bytes: proc_field(&memory, "MemTotal")
                 .and_then(|text| text.split(' ').next()?.parse::<u64>().ok())
                 .unwrap_or_default()
                 * 1024,
             kernel: kernel.trim().to_owned(),
             file_system: file_system(directory).unwrap_or_else(|| "unknown".to_owned()),
-            sync_millis_p50: millis(percentile(&syncs, 0.50)),
-            sync_millis_p99: millis(percentile(&syncs, 0.99)),
+            sync_millis_p50: millis(percentile(&sync_times, 0.50)),
+            sync_millis_p99: millis(percentile(&sync_times, 0.99)),
         })
     }
 }
 
-/// The value of a `name : value` line.
-fn field(text: &str, name: &str) -> Option<String> {
+/// Returns the value of the `name : value` line in the text of a `/proc` file.
+fn proc_field(text: &str, name: &str) -> Option<String> {
     text.lines()
         .filter_map(|line| line.split_once(':'))
         .find(|(key, _)| key.trim() == name)
         .map(|(_, value)| value.trim().to_owned())
 }
 
-/// The type of the file system with the longest mount point above `directory`.
+/// Returns the type of the file system that holds `directory`, found by the longest matching mount
+/// point.
 fn file_system(directory: &Path) -> Option<String> {
     let mounts = fs::read_to_string("/proc/mounts").ok()?;
     mounts
         .lines()
         .filter_map(|line| {
             let mut words = line.split(' ');
-            let (_, point, kind) = (words.next()?, words.next()?, words.next()?);
+            let (_, mount_point, kind) = (words.next()?, words.next()?, words.next()?);
             directory
-                .starts_with(point)
-                .then(|| (point.len(), kind.to_owned()))
+                .starts_with(mount_point)
+                .then(|| (mount_point.len(), kind.to_owned()))
         })
         .max()
         .map(|(_, kind)| kind)
 }
 
-fn syncs(directory: &Path) -> Result<Vec<Duration>> {
+fn measure_syncs(directory: &Path) -> Result<Vec<Duration>> {
     let path = directory.join("sync-measurement");
     let mut file = File::create(&path)?;
-    let mut times = Vec::with_capacity(SYNCS);
-    for _ in 0..SYNCS {
-        let began = Instant::now();
+    let mut times = Vec::with_capacity(SYNC_SAMPLES);
+    for _ in 0..SYNC_SAMPLES {
+        let started_at = Instant::now();
         file.write_all(&PAGE)?;
         file.sync_data()?;
-        times.push(began.elapsed());
+        times.push(started_at.elapsed());
     }
     fs::remove_file(path)?;
     Ok(times)
 }
 
-impl fmt::Display for Machine {
+impl fmt::Display for MachineInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,

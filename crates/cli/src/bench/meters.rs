@@ -1,31 +1,32 @@
-//! What `/metrics` say about the commits of a node, and about the log of an orderer.
+//! Extracts a node's commit statistics and an orderer's WAL sync count from the `/metrics` page.
 
 use std::collections::BTreeMap;
 
-/// The metrics of one process at one moment, those without labels.
+/// The values of all unlabelled metrics of one process at one point in time.
 #[derive(Debug, Default)]
-pub(super) struct Meters(BTreeMap<String, f64>);
+pub(super) struct MetricsSnapshot(BTreeMap<String, f64>);
 
-/// The histograms of `storage`: units of work per database transaction, and its duration.
+/// Names of the storage histograms for the units of work per database transaction and for the
+/// transaction's duration.
 const COMMIT_UNITS: &str = "quorate_database_commit_units";
 const COMMIT_SECONDS: &str = "quorate_database_commit_seconds";
 
-/// How often an orderer has made its consensus log durable.
-const LOG_FSYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
+/// Name of the metric that counts an orderer's WAL fsyncs.
+const WAL_FSYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 
-/// Database transactions between two looks.
+/// Totals for the database transactions committed between two metrics snapshots.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Commits {
+pub(super) struct CommitStats {
     pub(super) count: f64,
-    /// Units of work in all of them.
+    /// Total units of work in the transactions.
     pub(super) units: f64,
-    /// Their durations together.
+    /// Total duration of the transactions, in seconds.
     pub(super) seconds: f64,
 }
 
-impl Meters {
-    /// Reads Prometheus's text. A line that is something else is left out.
-    pub(super) fn read(text: &str) -> Self {
+impl MetricsSnapshot {
+    /// Parses the Prometheus text format, skipping comments, labelled metrics and malformed lines.
+    pub(super) fn parse(text: &str) -> Self {
         let values = text
             .lines()
             .filter(|line| !line.starts_with('#') && !line.contains('{'))
@@ -40,18 +41,18 @@ impl Meters {
         self.0.get(name).copied().unwrap_or_default()
     }
 
-    /// How often an orderer has made its consensus log durable since it was started.
-    pub(super) fn log_fsyncs(&self) -> f64 {
-        self.value(LOG_FSYNCS)
+    /// Returns the number of WAL fsyncs since the orderer started.
+    pub(super) fn wal_fsyncs(&self) -> f64 {
+        self.value(WAL_FSYNCS)
     }
 
-    /// What happened since an earlier look.
-    pub(super) fn commits_since(&self, before: &Self) -> Commits {
-        let since = |name: &str| self.value(name) - before.value(name);
-        Commits {
-            count: since(&format!("{COMMIT_UNITS}_count")),
-            units: since(&format!("{COMMIT_UNITS}_sum")),
-            seconds: since(&format!("{COMMIT_SECONDS}_sum")),
+    /// Returns the totals for the database transactions committed since the snapshot `before`.
+    pub(super) fn commits_since(&self, before: &Self) -> CommitStats {
+        let delta = |name: &str| self.value(name) - before.value(name);
+        CommitStats {
+            count: delta(&format!("{COMMIT_UNITS}_count")),
+            units: delta(&format!("{COMMIT_UNITS}_sum")),
+            seconds: delta(&format!("{COMMIT_SECONDS}_sum")),
         }
     }
 }
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commits_are_the_difference_of_two_looks() {
+    fn commit_stats_are_difference_of_snapshots() {
         let text = |count, units, seconds| {
             format!(
                 "# HELP quorate_database_commit_units Units\n\
@@ -72,12 +73,12 @@ mod tests {
                  not a metric\n"
             )
         };
-        let before = Meters::read(&text(10, 40, 0.5));
-        let after = Meters::read(&text(15, 100, 1.25));
+        let before = MetricsSnapshot::parse(&text(10, 40, 0.5));
+        let after = MetricsSnapshot::parse(&text(15, 100, 1.25));
         let commits = after.commits_since(&before);
         assert_eq!(commits.count, 5.0);
         assert_eq!(commits.units, 60.0);
         assert_eq!(commits.seconds, 0.75);
-        assert_eq!(after.commits_since(&Meters::read("")).count, 15.0);
+        assert_eq!(after.commits_since(&MetricsSnapshot::parse("")).count, 15.0);
     }
 }

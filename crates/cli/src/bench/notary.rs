@@ -1,8 +1,8 @@
-//! `quorate bench notary`: a notary's decisions alone, within this process.
+//! `quorate bench notary`: measures an in-process notary, excluding networking and flows.
 //!
-//! Requests are made and signed beforehand. What is measured begins with a request at the notary's
-//! desk and ends with the signed answer: checking the tear-off and the requester's signature, the
-//! batch, the durable commit, the signature over the batch. Network and flows are not in it.
+//! Requests are built and signed in advance. Latency runs from submitting a request to receiving
+//! the signed response. It covers verifying the tear-off and the requester's signature, batching,
+//! the durable commit and signing the batch.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,40 +13,42 @@ use clap::Args;
 use quorate_flow::Owner;
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme};
 use quorate_ledger::{
-    Command, ContractRef, NotarisationAnswer, NotarisationMessage, NotarisationPayload, StateRef,
+    Command, ContractRef, NotarisationMessage, NotarisationPayload, NotarisationResponse, StateRef,
     TransactionBuilder, TransactionState, TxId,
 };
-use quorate_notary::{Database, Handle, Identity, NotaryMetrics, Options, Service};
+use quorate_notary::{
+    Identity, LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Options, Service,
+};
 use quorate_runtime::{Clock, Metrics, Tasks};
-use quorate_storage::lease::{Attempt, Candidate, Holder, Policy};
+use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{DatabaseUrl, Relevance, Store, migrate};
 use quorate_testkit::postgres::{Postgres, PostgresOptions};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use super::machine::Machine;
-use super::meters::Meters;
+use super::machine::MachineInfo;
+use super::meters::MetricsSnapshot;
 use super::report::{millis, percentile};
 use crate::local_network::Engine;
 
-/// How long the notary may take to stop.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for stopping the notary's tasks.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// Where the notary keeps spent states
+    /// Database engine in which the notary records spent states
     #[arg(long, default_value = "sqlite")]
     database: Engine,
-    /// How many requests are made
+    /// Number of notarisation requests
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     requests: u32,
-    /// How many states each request consumes
+    /// Number of input states per request
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     inputs: u32,
-    /// How many requests are under way at a time
+    /// Number of concurrent requests
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u16).range(1..=8192))]
     clients: u16,
-    /// Print one JSON object
+    /// Print the report as one JSON object
     #[arg(long)]
     json: bool,
 }
@@ -54,7 +56,7 @@ pub(crate) struct Arguments {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
-    machine: Machine,
+    machine: MachineInfo,
     optimised: bool,
     database: &'static str,
     inputs_per_request: u32,
@@ -74,7 +76,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<std::process::ExitCode> 
     let directory = tempfile::Builder::new()
         .prefix("quorate-notary-")
         .tempdir()?;
-    let machine = Machine::look(directory.path())?;
+    let machine = MachineInfo::inspect(directory.path())?;
     let server = match arguments.database {
         Engine::Sqlite => None,
         Engine::Postgres => Some(Postgres::start(&PostgresOptions::default())?),
@@ -96,25 +98,25 @@ pub(super) async fn run(arguments: Arguments) -> Result<std::process::ExitCode> 
         requester_key.public().clone(),
     );
     let requests = (0..arguments.requests)
-        .map(|number| request(number, arguments.inputs, &notary, &requester_key))
+        .map(|number| signed_request(number, arguments.inputs, &notary, &requester_key))
         .collect::<Result<VecDeque<_>>>()?;
 
-    let place = directory.path().display().to_string();
-    let holder = Holder::this_process("bench", place);
+    let location = directory.path().display().to_string();
+    let holder = Holder::this_process("bench", location);
     let owner = Owner {
         instance: holder.instance(),
         generation: 1,
     };
     let mut candidate = Candidate::new(&store, "node", holder, Policy::Always);
-    let Attempt::Acquired(fence) = candidate.attempt().await? else {
-        bail!("the lease of a new database is held by somebody");
+    let AcquireOutcome::Acquired(fence) = candidate.try_acquire().await? else {
+        bail!("the lease of the new database is unexpectedly held by another instance");
     };
     let metrics = Metrics::new();
     let tasks = Tasks::new("bench");
-    let (writer, writing) = store.writer(fence, Relevance::of_keys([]));
-    let writing = writing.with_metrics(&metrics);
+    let (writer, writer_task) = store.writer(fence, Relevance::from_keys([]));
+    let writer_task = writer_task.with_metrics(&metrics);
     tasks.spawn("writer", async move {
-        writing.run().await;
+        writer_task.run().await;
     });
     let (service, handle) = Service::new(
         Identity {
@@ -123,29 +125,30 @@ pub(super) async fn run(arguments: Arguments) -> Result<std::process::ExitCode> 
             owner,
         },
         Options::default(),
-        Arc::new(Database::new(writer)),
+        Arc::new(LocalDatabaseProvider::new(writer)),
         Arc::new(|_| None),
         Clock::system(),
         NotaryMetrics::new(&metrics),
     );
     service.start(&tasks, Arc::new(|_| {}));
 
-    let began = Instant::now();
+    let started_at = Instant::now();
     let count = requests.len();
-    let mut latencies = drive(&handle, &requester, requests, arguments.clients).await?;
-    let seconds = began.elapsed().as_secs_f64();
+    let mut latencies = notarise_all(&handle, &requester, requests, arguments.clients).await?;
+    let seconds = started_at.elapsed().as_secs_f64();
     ensure!(
         latencies.len() == count,
-        "only {} of {count} requests were answered",
+        "only {} of {count} requests received a response",
         latencies.len()
     );
     latencies.sort_unstable();
-    let commits = Meters::read(&metrics.render()).commits_since(&Meters::default());
+    let commits =
+        MetricsSnapshot::parse(&metrics.render()).commits_since(&MetricsSnapshot::default());
     drop(handle);
-    tasks.stop(PATIENCE).await;
+    tasks.stop(STOP_TIMEOUT).await;
     store.close().await;
 
-    let at = |part| millis(percentile(&latencies, part));
+    let latency_at = |quantile| millis(percentile(&latencies, quantile));
     let report = Report {
         machine,
         optimised: !cfg!(debug_assertions),
@@ -156,21 +159,21 @@ pub(super) async fn run(arguments: Arguments) -> Result<std::process::ExitCode> 
         seconds,
         requests_per_second: count as f64 / seconds,
         states_per_second: count as f64 * f64::from(arguments.inputs) / seconds,
-        latency_millis_p50: at(0.50),
-        latency_millis_p99: at(0.99),
-        latency_millis_max: at(1.0),
+        latency_millis_p50: latency_at(0.50),
+        latency_millis_p99: latency_at(0.99),
+        latency_millis_max: latency_at(1.0),
         commits_per_second: commits.count / seconds,
         mean_commit_millis: 1000.0 * commits.seconds / commits.count.max(1.0),
     };
     if arguments.json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
-        print(&report);
+        print_report(&report);
     }
     Ok(std::process::ExitCode::SUCCESS)
 }
 
-fn print(report: &Report) {
+fn print_report(report: &Report) {
     println!("{}", report.machine);
     println!(
         "Settings    {}{} with durable commits, {} requests of {} state(s), {} in flight",
@@ -199,9 +202,9 @@ fn print(report: &Report) {
     );
 }
 
-/// Has all requests decided, so many at a time; how long each took.
-async fn drive(
-    handle: &Handle,
+/// Notarises all `requests`, `in_flight` at a time, and returns the latency of each.
+async fn notarise_all(
+    handle: &NotaryHandle,
     requester: &Party,
     requests: VecDeque<NotarisationMessage>,
     in_flight: u16,
@@ -218,11 +221,13 @@ async fn drive(
         workers.spawn(async move {
             let mut latencies = Vec::new();
             while let Some(message) = next() {
-                let began = Instant::now();
-                let answer = handle.notarise(requester.clone(), message).await;
-                match answer.context("the notary gave no answer")? {
-                    NotarisationAnswer::Signed(_) => latencies.push(began.elapsed()),
-                    NotarisationAnswer::Refused(error) => bail!("the notary refused: {error}"),
+                let started_at = Instant::now();
+                let response = handle.notarise(requester.clone(), message).await;
+                match response.context("the notary did not respond")? {
+                    NotarisationResponse::Signed(_) => latencies.push(started_at.elapsed()),
+                    NotarisationResponse::Refused(error) => {
+                        bail!("the notary rejected a request: {error}")
+                    }
                 }
             }
             anyhow::Ok(latencies)
@@ -235,8 +240,9 @@ async fn drive(
     Ok(latencies)
 }
 
-/// A signed request that consumes states which nobody else does.
-fn request(
+/// Builds a signed notarisation request whose input states are unique to `number`, so that requests
+/// never conflict.
+fn signed_request(
     number: u32,
     inputs: u32,
     notary: &Party,
@@ -247,10 +253,10 @@ fn request(
         bytes[..4].copy_from_slice(&number.to_be_bytes());
         bytes
     };
-    let earlier = TxId::from(SecureHash::from_bytes(salt(1)));
+    let input_tx = TxId::from(SecureHash::from_bytes(salt(1)));
     let mut builder = TransactionBuilder::new(notary.clone());
     for index in 0..inputs {
-        builder = builder.add_input(StateRef::new(earlier, index));
+        builder = builder.add_input(StateRef::new(input_tx, index));
     }
     let output = TransactionState {
         contract: ContractRef {

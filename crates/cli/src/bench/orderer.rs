@@ -1,11 +1,11 @@
-//! `quorate bench orderer`: signed messages per second through a cluster of orderers on this machine, until they are in
-//! committed blocks that a reader has received.
+//! `quorate bench orderer`: measures the throughput of a local orderer cluster. A message counts
+//! once a Deliver client has received it in a committed block.
 //!
-//! The messages are signed before the measurement: what is measured is the ordering service and the connections to it,
-//! with whoever sends and reads on the same cores.
+//! Messages are signed in advance, so the result covers only the ordering service and the
+//! connections to it. The senders and the reader share the CPU cores with the orderers.
 //!
-//! Three other measurements are in chapters of their own: [`channels`] is about many channels that nobody uses, [`stored`]
-//! about orderers that start with many messages stored, or fetch them, [`killed`] about the death of a leader.
+//! Options select three other measurements: the cost of many idle channels (`--channels`), catch-up
+//! and restart with a large ledger (`--stored`), and leader failover (`--kill-leader`).
 
 mod channels;
 mod killed;
@@ -24,7 +24,7 @@ use clap::Args;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::Status;
 use quorate_orderer::cluster::Link;
-use quorate_orderer::grpc::{AtomicBroadcastClient, DeliverResponse, Position, SeekRequest};
+use quorate_orderer::grpc::{AtomicBroadcastClient, DeliverResponse, SeekRequest, SeekTarget};
 use quorate_orderer::store::StoredBlock;
 use quorate_runtime::{Clock, Entropy};
 use serde::Serialize;
@@ -33,80 +33,82 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::limits::Limits;
-use super::machine::Machine;
-use super::meters::Meters;
-use super::processes::{Memory, OTHERS, Processes};
-use super::report::{memory, millis, percentile};
-use crate::local_orderers::{CHANNEL, LocalOrderers, OrderersPlan, message};
+use super::limits::HardwareLimits;
+use super::machine::MachineInfo;
+use super::meters::MetricsSnapshot;
+use super::processes::{MemoryUsage, OTHERS, ProcessMonitor};
+use super::report::{format_memory, millis, percentile};
+use crate::local_orderers::{CHANNEL, ClusterSpec, LocalOrderers, signed_message};
 
-/// Different messages; they are sent again and again.
-const POOL: usize = 20_000;
-/// How long an answer or a block may take.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// How long the orderers are left alone before their idle memory is read.
-const IDLE: Duration = Duration::from_secs(2);
+/// Number of distinct pre-signed messages. The senders cycle through them.
+const POOL_SIZE: usize = 20_000;
+/// Timeout for a Broadcast response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the orderers stay idle before their idle memory usage is read.
+const IDLE_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// How many orderers
+    /// Number of orderers
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     orderers: u8,
-    /// Messages in a block at the most
+    /// Maximum number of messages per block
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     block: u32,
-    /// How long a message waits for others to fill its block, in milliseconds
+    /// How long to wait for more messages before cutting a partial block, in milliseconds
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=60_000))]
     batch_timeout: u64,
-    /// Bytes of data in a message
+    /// Payload size of each message, in bytes
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(16..=1_000_000))]
     bytes: u32,
-    /// How long is measured, in seconds
+    /// Measurement time, in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// How long the load runs before that, in seconds
+    /// Warm-up time before the measurement, in seconds
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=3600))]
     warmup: u64,
-    /// Messages without an answer at a time, over all connections
+    /// Maximum number of unacknowledged messages, across all connections
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     in_flight: u32,
-    /// Connections, taken from the orderers in turn
+    /// Number of connections, assigned to the orderers round-robin
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=64))]
     connections: u8,
-    /// Identities that sign the messages in turn (--channels and --kill-leader always use one)
+    /// Number of identities that sign the messages round-robin (--channels and --kill-leader always
+    /// use one)
     #[arg(long, default_value_t = 1000, conflicts_with_all = ["channels", "kill_leader"], value_parser = clap::value_parser!(u16).range(1..=10_000))]
     signers: u16,
-    /// Messages per second, over all connections; as many as go unless given
+    /// Messages per second, across all connections [default: unlimited]
     #[arg(long)]
     rate: Option<u32>,
-    /// SUCCESS means that a majority has the message
+    /// Make the orderers return SUCCESS only after a majority has stored the message
     #[arg(long)]
     committed: bool,
-    /// Measure an idle cluster with so many channels instead: joining, processor time, memory, starting again
+    /// Instead of throughput, measure an idle cluster with this many channels: join time, CPU,
+    /// memory and restart time
     #[arg(long, value_name = "COUNT", conflicts_with = "stored", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     channels: Option<u32>,
-    /// Have so many messages ordered, and measure instead how fast a new orderer fetches them, and how soon one that is
-    /// started again serves
+    /// Instead of throughput, store this many messages, then measure how fast a new orderer fetches
+    /// them and how long a restart takes
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     stored: Option<u32>,
-    /// Kill the leader under a steady load (200 messages per second unless --rate says otherwise), and measure how long clients
-    /// are without answers and what is lost
+    /// Kill the leader under a steady load (--rate, or 200 messages per second), then report the
+    /// longest gap between acknowledgements and the number of lost messages
     #[arg(long, conflicts_with_all = ["channels", "stored"])]
     kill_leader: bool,
-    /// Make the cluster in this new or empty directory, and leave it there
+    /// Create the cluster in this new or empty directory and keep it afterwards
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Print one JSON object
+    /// Print the report as one JSON object
     #[arg(long)]
     json: bool,
 }
 
-/// How it was measured.
+/// The hardware and the settings of an orderer benchmark.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Settings {
-    machine: Machine,
-    limits: Limits,
+    machine: MachineInfo,
+    limits: HardwareLimits,
     release: &'static str,
     optimised: bool,
     orderers: u8,
@@ -116,52 +118,53 @@ struct Settings {
     committed_acks: bool,
 }
 
-/// What was found.
+/// The result of the throughput benchmark.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
     #[serde(flatten)]
     settings: Settings,
     seconds: f64,
-    /// Messages in blocks that were read in that time.
+    /// Number of messages that the reader received in blocks during the measurement.
     ordered: usize,
     per_second: f64,
-    /// From sending to having read the block.
+    /// Median time from sending a message to receiving its block, in milliseconds.
     latency_millis_p50: f64,
     latency_millis_p99: f64,
-    /// CPU seconds of all orderers for 1,000 messages.
+    /// CPU seconds used by all orderers together per 1,000 messages.
     cpu_per_thousand: f64,
-    /// What the signature checks alone would take at the most that this machine can do with all cores.
+    /// Throughput as a fraction of the signature verification rate of all cores together.
     share_of_verification_limit: f64,
-    /// How often the orderers made their consensus logs durable, all together. Their ledgers, which are made durable
-    /// far less often, are not counted.
+    /// WAL fsyncs per second, summed over all orderers. The much rarer ledger fsyncs are not
+    /// counted.
     log_fsyncs_per_second: f64,
-    /// That, of the fsyncs that the disk can do one after the other.
+    /// The WAL fsync rate as a fraction of the disk's sequential fsync rate.
     share_of_sync_limit: f64,
-    /// How often a message went over TLS, see [`tls_copies`].
+    /// Average number of TLS hops per message. See [`tls_copies`].
     tls_copies: f64,
-    /// Bytes of messages in all these copies; what the protocols add is not counted.
+    /// Message bytes per second, summed over all TLS hops and excluding protocol overhead.
     tls_bytes_per_second: f64,
-    /// That, of what one connection can carry on this machine.
+    /// `tls_bytes_per_second` as a fraction of the throughput of one loopback TLS connection.
     share_of_tls_limit: f64,
     cpu: Vec<(String, f64)>,
-    idle: Vec<Memory>,
-    loaded: Vec<Memory>,
+    idle: Vec<MemoryUsage>,
+    loaded: Vec<MemoryUsage>,
 }
 
-/// When each message of the pool was sent, the oldest first.
-type Sent = Arc<Vec<Mutex<VecDeque<Instant>>>>;
+/// For each message in the pool, the times at which its undelivered copies were sent, oldest first.
+type SendTimes = Arc<Vec<Mutex<VecDeque<Instant>>>>;
 
 pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     match (arguments.channels, arguments.stored) {
         (Some(count), _) => channels::run(&arguments, count).await,
         (None, Some(count)) => stored::run(&arguments, count).await,
         (None, None) if arguments.kill_leader => killed::run(&arguments).await,
-        (None, None) => ordered(&arguments).await,
+        (None, None) => measure_throughput(&arguments).await,
     }
 }
 
-/// Makes a cluster that does not run yet, with `spares` orderers that are in no channel, and looks at the machine.
+/// Creates a cluster without starting it, and measures the hardware. `spares` is the number of
+/// additional orderers that belong to no channel.
 async fn prepare(
     arguments: &Arguments,
     spares: usize,
@@ -172,7 +175,7 @@ async fn prepare(
     } else {
         arguments.signers
     };
-    let plan = OrderersPlan {
+    let plan = ClusterSpec {
         directory: arguments.dir.clone(),
         keep: false,
         count: arguments.orderers.into(),
@@ -183,8 +186,8 @@ async fn prepare(
     };
     let cluster = LocalOrderers::prepare(&plan)?;
     let settings = Settings {
-        machine: Machine::look(cluster.path())?,
-        limits: Limits::measure(cluster.path()).await?,
+        machine: MachineInfo::inspect(cluster.path())?,
+        limits: HardwareLimits::measure(cluster.path()).await?,
         release: crate::RELEASE,
         optimised: !cfg!(debug_assertions),
         orderers: arguments.orderers,
@@ -199,7 +202,7 @@ async fn prepare(
     Ok((cluster, settings))
 }
 
-fn print(report: &(impl Serialize + fmt::Display), json: bool) -> Result<()> {
+fn print_report(report: &(impl Serialize + fmt::Display), json: bool) -> Result<()> {
     if json {
         println!("{}", serde_json::to_string_pretty(report)?);
     } else {
@@ -208,15 +211,15 @@ fn print(report: &(impl Serialize + fmt::Display), json: bool) -> Result<()> {
     Ok(())
 }
 
-/// The orderers that run now.
-fn processes(cluster: &LocalOrderers) -> Processes {
+/// Returns the processes of the running orderers.
+fn running_processes(cluster: &LocalOrderers) -> ProcessMonitor {
     let named = cluster.orderers.iter();
-    let named = named.filter_map(|one| Some((one.label.clone(), one.process()?)));
-    Processes::named(named.collect())
+    let named = named.filter_map(|orderer| Some((orderer.label.clone(), orderer.pid()?)));
+    ProcessMonitor::from_pids(named.collect())
 }
 
-/// Signed messages, each beginning with its number.
-fn pool(
+/// Builds `count` signed messages. Each payload starts with the message's index in the pool.
+fn build_pool(
     cluster: &LocalOrderers,
     count: usize,
     arguments: &Arguments,
@@ -224,61 +227,63 @@ fn pool(
     let signers = cluster.issue_signers(arguments.signers.into())?;
     let bytes = arguments.bytes as usize;
     let entropy = Entropy::system();
-    let one = |number: usize| {
+    let sign_message = |number: usize| {
         let signer = &signers[number % signers.len()];
-        message(signer, &entropy, &format!("{number};"), bytes)
+        signed_message(signer, &entropy, &format!("{number};"), bytes)
     };
-    Ok(Arc::new((0..count).map(one).collect::<Result<_>>()?))
+    Ok(Arc::new(
+        (0..count).map(sign_message).collect::<Result<_>>()?,
+    ))
 }
 
-async fn ordered(arguments: &Arguments) -> Result<ExitCode> {
+async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
     let (mut cluster, settings) = prepare(arguments, 0, arguments.committed).await?;
     let (identity, entropy) = (cluster.identity(), Entropy::system());
-    let pool = pool(&cluster, POOL, arguments)?;
+    let pool = build_pool(&cluster, POOL_SIZE, arguments)?;
     cluster.start().await?;
-    sleep(IDLE).await;
-    let processes = processes(&cluster);
+    sleep(IDLE_DELAY).await;
+    let processes = running_processes(&cluster);
     let idle = processes.memory()?;
 
-    let sent: Sent = Arc::new((0..POOL).map(|_| Mutex::default()).collect());
+    let send_times: SendTimes = Arc::new((0..POOL_SIZE).map(|_| Mutex::default()).collect());
     let stop = Arc::new(AtomicBool::new(false));
     let mut senders = JoinSet::new();
     let connections = usize::from(arguments.connections);
     for index in 0..connections {
         let client = cluster.connect(index % cluster.orderers.len()).await?;
-        let sender = Sender {
+        let sender = BroadcastSender {
             pool: pool.clone(),
-            sent: sent.clone(),
+            send_times: send_times.clone(),
             stop: stop.clone(),
             limit: usize::MAX,
             first: index,
             step: connections,
             in_flight: (arguments.in_flight as usize / connections).max(1),
-            pause: arguments
+            interval: arguments
                 .rate
                 .map(|rate| Duration::from_secs_f64(connections as f64 / f64::from(rate.max(1)))),
         };
         senders.spawn(sender.run(client));
     }
     let reader = cluster.connect(cluster.orderers.len() - 1).await?;
-    let seek = SeekRequest::new(CHANNEL, Position::Number(1), Position::Number(u64::MAX));
+    let seek = SeekRequest::new(CHANNEL, SeekTarget::Number(1), SeekTarget::Number(u64::MAX));
     let seek = seek.sign(
         identity.as_ref(),
         &entropy.bytes::<24>(),
         Clock::system().now_micros(),
     )?;
     let mut readers = JoinSet::new();
-    readers.spawn(read(reader, seek, sent.clone(), stop.clone()));
+    readers.spawn(read_blocks(reader, seek, send_times.clone(), stop.clone()));
 
     sleep(Duration::from_secs(arguments.warmup)).await;
     let leader = cluster.leader().await?;
-    let fsyncs_before = log_fsyncs(&cluster).await?;
+    let fsyncs_before = total_wal_fsyncs(&cluster).await?;
     let before = processes.cpu()?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     sleep(Duration::from_secs(arguments.seconds)).await;
-    let ended = Instant::now();
+    let ended_at = Instant::now();
     let after = processes.cpu()?;
-    let fsyncs = log_fsyncs(&cluster).await? - fsyncs_before;
+    let fsyncs = total_wal_fsyncs(&cluster).await? - fsyncs_before;
     let loaded = processes.memory()?;
     stop.store(true, Ordering::Relaxed);
     while let Some(sender) = senders.join_next().await {
@@ -287,17 +292,20 @@ async fn ordered(arguments: &Arguments) -> Result<ExitCode> {
     let arrivals = readers
         .join_next()
         .await
-        .context("nobody has read the blocks")???;
+        .context("the block reader task is missing")???;
     cluster.stop().await?;
 
     let mut latencies: Vec<Duration> = arrivals
         .iter()
-        .filter(|(at, _)| (began..ended).contains(at))
-        .map(|(_, took)| *took)
+        .filter(|(at, _)| (started_at..ended_at).contains(at))
+        .map(|(_, latency)| *latency)
         .collect();
-    ensure!(!latencies.is_empty(), "no block was read in the time");
+    ensure!(
+        !latencies.is_empty(),
+        "no block was received during the measurement"
+    );
     latencies.sort_unstable();
-    let seconds = (ended - began).as_secs_f64();
+    let seconds = (ended_at - started_at).as_secs_f64();
     let cpu: Vec<(String, f64)> = after
         .into_iter()
         .zip(before)
@@ -333,108 +341,115 @@ async fn ordered(arguments: &Arguments) -> Result<ExitCode> {
         idle,
         loaded,
     };
-    print(&report, arguments.json)?;
+    print_report(&report, arguments.json)?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// How often all orderers together have made their consensus logs durable.
-async fn log_fsyncs(cluster: &LocalOrderers) -> Result<f64> {
+/// Returns the number of WAL fsyncs so far, summed over all orderers.
+async fn total_wal_fsyncs(cluster: &LocalOrderers) -> Result<f64> {
     let mut sum = 0.0;
     for orderer in &cluster.orderers {
         let (_, text) = orderer.get("/metrics").await?;
-        sum += Meters::read(&text).log_fsyncs();
+        sum += MetricsSnapshot::parse(&text).wal_fsyncs();
     }
     Ok(sum)
 }
 
-/// How often a message goes over TLS, on average: from its client to an orderer, on to the leader if that is another
-/// one, from the leader to each of the others, and in its block to the reader.
+/// Returns the average number of TLS hops per message. The hops are from the client to an orderer,
+/// from there to the leader (if the orderer is a follower), from the leader to each follower, and
+/// from an orderer to the reader.
 fn tls_copies(orderers: usize, connections: usize, leader: usize) -> f64 {
-    let elsewhere = (0..connections).filter(|index| index % orderers != leader);
-    let forwarded = elsewhere.count() as f64 / connections as f64;
+    let to_followers = (0..connections).filter(|index| index % orderers != leader);
+    let forwarded = to_followers.count() as f64 / connections as f64;
     1.0 + forwarded + (orderers - 1) as f64 + 1.0
 }
 
-/// Sends a part of the pool over one connection, again and again.
-struct Sender {
+/// Repeatedly broadcasts a share of the message pool over one connection.
+struct BroadcastSender {
     pool: Arc<Vec<RawEnvelope>>,
-    sent: Sent,
+    send_times: SendTimes,
     stop: Arc<AtomicBool>,
-    /// How many messages, if it is not stopped before.
+    /// Maximum number of messages to send.
     limit: usize,
     first: usize,
     step: usize,
     in_flight: usize,
-    pause: Option<Duration>,
+    interval: Option<Duration>,
 }
 
-impl Sender {
+impl BroadcastSender {
     async fn run(self, mut client: AtomicBroadcastClient<Link>) -> Result<()> {
         let (sender, receiver) = mpsc::channel(self.in_flight);
-        let mut answers = client.broadcast(ReceiverStream::new(receiver)).await?;
+        let mut responses = client.broadcast(ReceiverStream::new(receiver)).await?;
         let mut numbers = (self.first..self.pool.len()).step_by(self.step).cycle();
-        let mut under_way = 0_usize;
-        let began = Instant::now();
+        let mut pending = 0_usize;
+        let started_at = Instant::now();
         let (mut count, mut total) = (0_u32, 0);
         loop {
             let stopping = self.stop.load(Ordering::Relaxed) || total == self.limit;
-            let due = self
-                .pause
-                .is_none_or(|pause| began.elapsed() >= pause * count);
-            if !stopping && due && under_way < self.in_flight {
-                let number = numbers.next().context("the pool is empty")?;
-                self.sent[number]
+            let is_due = self
+                .interval
+                .is_none_or(|interval| started_at.elapsed() >= interval * count);
+            if !stopping && is_due && pending < self.in_flight {
+                let number = numbers.next().context("the message pool is empty")?;
+                self.send_times[number]
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .push_back(Instant::now());
                 sender.send(self.pool[number].clone()).await?;
-                under_way += 1;
+                pending += 1;
                 count = count.wrapping_add(1);
                 total += 1;
                 continue;
             }
-            if under_way == 0 {
+            if pending == 0 {
                 if stopping {
                     return Ok(());
                 }
                 sleep(Duration::from_micros(200)).await;
                 continue;
             }
-            // With a given rate the next message may be due before an answer comes.
-            let wait = if self.pause.is_some() && !stopping && under_way < self.in_flight {
+            // With a fixed send rate, the next message may be due before a response arrives.
+            let wait = if self.interval.is_some() && !stopping && pending < self.in_flight {
                 Duration::from_micros(200)
             } else {
-                PATIENCE
+                RESPONSE_TIMEOUT
             };
-            match timeout(wait, answers.message()).await {
-                Ok(answer) => match answer? {
-                    Some(answer) if answer.status() == Status::Success => under_way -= 1,
-                    Some(answer) => bail!("refused: {:?} {}", answer.status(), answer.info),
-                    None => bail!("the orderer has ended the stream"),
+            match timeout(wait, responses.message()).await {
+                Ok(response) => match response? {
+                    Some(response) if response.status() == Status::Success => pending -= 1,
+                    Some(response) => bail!(
+                        "the orderer rejected a message: {:?} {}",
+                        response.status(),
+                        response.info
+                    ),
+                    None => bail!("the orderer closed the Broadcast stream"),
                 },
-                Err(_) if wait == PATIENCE => bail!("an orderer does not answer"),
+                Err(_) if wait == RESPONSE_TIMEOUT => {
+                    bail!("timed out waiting for a Broadcast response")
+                }
                 Err(_) => {}
             }
         }
     }
 }
 
-/// Reads blocks until the load has stopped; when each message came, and how long that took.
-async fn read(
+/// Reads blocks until `stop` is set. Returns the arrival time and the latency of each message.
+async fn read_blocks(
     mut client: AtomicBroadcastClient<Link>,
     seek: RawEnvelope,
-    sent: Sent,
+    send_times: SendTimes,
     stop: Arc<AtomicBool>,
 ) -> Result<Vec<(Instant, Duration)>> {
-    let mut answers = client.deliver(tokio_stream::iter([seek])).await?;
+    let mut responses = client.deliver(tokio_stream::iter([seek])).await?;
     let mut arrivals = Vec::new();
     while !stop.load(Ordering::Relaxed) {
-        let answer = match timeout(Duration::from_millis(500), answers.message()).await {
-            Ok(answer) => answer?,
+        let response = match timeout(Duration::from_millis(500), responses.message()).await {
+            Ok(response) => response?,
             Err(_) => continue,
         };
-        let Some(DeliverResponse::Block(bytes)) = answer else {
-            bail!("the orderer gives no more blocks");
+        let Some(DeliverResponse::Block(bytes)) = response else {
+            bail!("the orderer stopped delivering blocks");
         };
         let now = Instant::now();
         let block = StoredBlock::decode(bytes)?.block();
@@ -443,14 +458,14 @@ async fn read(
             let parts = EnvelopeParts::parse(&envelope)?;
             let digits = parts.data.split(|byte| *byte == b';').next();
             let number: usize = std::str::from_utf8(digits.unwrap_or_default())?.parse()?;
-            let began = sent
+            let started_at = send_times
                 .get(number)
-                .context("a message that nobody has sent")?
+                .context("a block contains a message that the benchmark did not send")?
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .pop_front();
-            if let Some(began) = began {
-                arrivals.push((now, now - began));
+            if let Some(started_at) = started_at {
+                arrivals.push((now, now - started_at));
             }
         }
     }
@@ -483,10 +498,11 @@ impl fmt::Display for Settings {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", memory("Idle", &self.idle))?;
+        writeln!(f, "{}", format_memory("Idle", &self.idle))?;
         writeln!(
             f,
-            "Ordered     {:.0}/s ({} in {:.1} s), p50 {:.1} ms, p99 {:.1} ms; {:.0} % of the signatures that all cores could verify",
+            "Ordered     {:.0}/s ({} in {:.1} s), p50 {:.1} ms, p99 {:.1} ms; {:.0} % of the \
+             signature verification limit of all cores",
             self.per_second,
             self.ordered,
             self.seconds,
@@ -496,14 +512,15 @@ impl fmt::Display for Report {
         )?;
         writeln!(
             f,
-            "Disk        {:.0} fsyncs/s of the consensus logs, {:.0} % of what the disk does one after the other; those of ledgers are not counted",
+            "Disk        {:.0} WAL fsyncs/s, {:.0} % of the disk's sequential fsync rate \
+             (ledger fsyncs are not counted)",
             self.log_fsyncs_per_second,
             self.share_of_sync_limit * 100.0
         )?;
         writeln!(
             f,
-            "TLS         {:.1} MB/s of messages, {:.1} % of what one connection carries; each goes over TLS {:.1} times: to an orderer, \
-             to the leader, to the other orderers, to the reader",
+            "TLS         {:.1} MB/s of messages, {:.1} % of one connection's capacity; {:.1} \
+             hops per message (to an orderer, the leader, the followers and the reader)",
             self.tls_bytes_per_second / 1e6,
             self.share_of_tls_limit * 100.0,
             self.tls_copies
@@ -515,11 +532,11 @@ impl fmt::Display for Report {
             .collect();
         writeln!(
             f,
-            "CPU         {:.3} s for 1,000 messages in the orderers; cores: {}",
+            "CPU         {:.3} s of orderer CPU time per 1,000 messages; cores used: {}",
             self.cpu_per_thousand,
             parts.join(", ")
         )?;
-        write!(f, "{}", memory("Loaded", &self.loaded))
+        write!(f, "{}", format_memory("Loaded", &self.loaded))
     }
 }
 
@@ -528,7 +545,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_goes_on_to_the_leader_where_it_did_not_come_first() {
+    fn tls_copies_include_forwarding_to_leader() {
         assert_eq!(tls_copies(1, 4, 0), 2.0);
         assert_eq!(tls_copies(3, 1, 0), 4.0);
         assert_eq!(tls_copies(3, 1, 2), 5.0);

@@ -1,4 +1,4 @@
-//! What processes use, from `/proc`.
+//! Reads the CPU and memory usage of processes from `/proc`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,135 +8,140 @@ use serde::Serialize;
 
 use crate::local_network::LocalNetwork;
 
-/// The name under which this process is reported.
+/// The report label for the benchmark process itself.
 const LOAD_GENERATOR: &str = "load generator";
-/// The name of all of PostgreSQL's processes.
+/// The report label for all PostgreSQL processes together.
 const POSTGRESQL: &str = "PostgreSQL";
-/// The name of everything else on the machine: figures are good if it has done nothing.
+/// The report label for all unrelated processes. Results are reliable only if these used little
+/// CPU.
 pub(super) const OTHERS: &str = "others";
 
-/// The processes of a network, and this one.
-pub(super) struct Processes {
+/// Reports the resource usage of a local network's processes and of the benchmark process.
+pub(super) struct ProcessMonitor {
     nodes: Vec<(String, u32)>,
     postgres: Option<u32>,
 }
 
-/// Memory of one process.
+/// The memory usage of one process.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Memory {
+pub(super) struct MemoryUsage {
     pub(super) process: String,
-    /// Resident now. PostgreSQL's processes share memory, which is counted once.
+    /// The current resident set size. Memory shared between PostgreSQL's processes is counted once.
     pub(super) resident_bytes: u64,
-    /// What of it belongs to this process alone: without the program's own text, which all processes share.
+    /// The anonymous part of the resident set. It excludes the binary's code, which all processes
+    /// share.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) private_bytes: Option<u64>,
-    /// The most that was resident at any time.
+    /// The peak resident set size.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) peak_bytes: Option<u64>,
 }
 
-impl Processes {
-    /// The processes as they run now; whoever restarts one asks again.
-    pub(super) fn of(network: &LocalNetwork) -> Self {
+impl ProcessMonitor {
+    /// Monitors the currently running processes of `network`. Create a new monitor after restarting
+    /// a process.
+    pub(super) fn from_network(network: &LocalNetwork) -> Self {
         let nodes = network
             .nodes
             .iter()
-            .filter_map(|node| Some((node.label.to_owned(), node.process()?)));
+            .filter_map(|node| Some((node.label.to_owned(), node.pid()?)));
         Self {
             nodes: nodes.collect(),
-            postgres: network.postgres().and_then(|server| server.process()),
+            postgres: network.postgres().and_then(|server| server.pid()),
         }
     }
 
-    /// These processes, by name, as they run now.
-    pub(super) fn named(nodes: Vec<(String, u32)>) -> Self {
+    /// Monitors the given processes, each a pair of report label and process id.
+    pub(super) fn from_pids(nodes: Vec<(String, u32)>) -> Self {
         Self {
             nodes,
             postgres: None,
         }
     }
 
-    /// Seconds of CPU that each has used so far.
+    /// Returns the CPU seconds that each process has used so far.
     pub(super) fn cpu(&self) -> Result<Vec<(String, f64)>> {
-        let mut all = Vec::new();
-        for (name, process) in &self.nodes {
-            all.push((name.clone(), Stat::read(*process)?.own));
+        let mut usage = Vec::new();
+        for (name, pid) in &self.nodes {
+            usage.push((name.clone(), ProcessStat::read(*pid)?.cpu_seconds));
         }
         if let Some(postmaster) = self.postgres {
-            let first = Stat::read(postmaster)?;
-            // Children that have ended are in the sum of the postmaster.
-            let living: f64 = children(postmaster)
+            let postmaster_stat = ProcessStat::read(postmaster)?;
+            // The CPU time of exited children is included in the postmaster's statistics.
+            let running_children: f64 = child_pids(postmaster)
                 .iter()
-                .filter_map(|child| Stat::read(*child).ok())
-                .map(|stat| stat.own)
+                .filter_map(|child| ProcessStat::read(*child).ok())
+                .map(|stat| stat.cpu_seconds)
                 .sum();
-            all.push((
+            usage.push((
                 POSTGRESQL.to_owned(),
-                first.own + first.ended_children + living,
+                postmaster_stat.cpu_seconds
+                    + postmaster_stat.children_cpu_seconds
+                    + running_children,
             ));
         }
-        all.push((
+        usage.push((
             LOAD_GENERATOR.to_owned(),
-            Stat::read(std::process::id())?.own,
+            ProcessStat::read(std::process::id())?.cpu_seconds,
         ));
-        let ours: f64 = all.iter().map(|(_, seconds)| seconds).sum();
-        all.push((OTHERS.to_owned(), machine_busy()? - ours));
-        Ok(all)
+        let accounted: f64 = usage.iter().map(|(_, seconds)| seconds).sum();
+        usage.push((OTHERS.to_owned(), total_busy_seconds()? - accounted));
+        Ok(usage)
     }
 
-    /// The memory of the network's processes.
-    pub(super) fn memory(&self) -> Result<Vec<Memory>> {
-        let mut all = Vec::new();
-        for (name, process) in &self.nodes {
-            let status = fs::read_to_string(format!("/proc/{process}/status"))
-                .with_context(|| format!("looking at the process of {name}"))?;
-            all.push(Memory {
+    /// Returns the memory usage of the nodes and of PostgreSQL.
+    pub(super) fn memory(&self) -> Result<Vec<MemoryUsage>> {
+        let mut usage = Vec::new();
+        for (name, pid) in &self.nodes {
+            let status = fs::read_to_string(format!("/proc/{pid}/status"))
+                .with_context(|| format!("cannot read the process status of {name}"))?;
+            usage.push(MemoryUsage {
                 process: name.clone(),
-                resident_bytes: kibibytes(&status, "VmRSS:").unwrap_or_default(),
-                private_bytes: kibibytes(&status, "RssAnon:"),
-                peak_bytes: kibibytes(&status, "VmHWM:"),
+                resident_bytes: parse_kib_field(&status, "VmRSS:").unwrap_or_default(),
+                private_bytes: parse_kib_field(&status, "RssAnon:"),
+                peak_bytes: parse_kib_field(&status, "VmHWM:"),
             });
         }
         if let Some(postmaster) = self.postgres {
-            let shares = children(postmaster)
+            let shares = child_pids(postmaster)
                 .into_iter()
                 .chain([postmaster])
-                .filter_map(|process| {
-                    let rollup = fs::read_to_string(format!("/proc/{process}/smaps_rollup"));
-                    kibibytes(&rollup.ok()?, "Pss:")
+                .filter_map(|pid| {
+                    let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"));
+                    parse_kib_field(&rollup.ok()?, "Pss:")
                 });
-            all.push(Memory {
+            usage.push(MemoryUsage {
                 process: POSTGRESQL.to_owned(),
                 resident_bytes: shares.sum(),
                 private_bytes: None,
                 peak_bytes: None,
             });
         }
-        Ok(all)
+        Ok(usage)
     }
 }
 
-/// The value of a `Name:  123 kB` line, in bytes.
-fn kibibytes(text: &str, name: &str) -> Option<u64> {
+/// Returns the value of a `Name:  123 kB` line, in bytes.
+fn parse_kib_field(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     let number: u64 = line.trim().strip_suffix(" kB")?.trim().parse().ok()?;
     Some(number * 1024)
 }
 
-struct Stat {
+struct ProcessStat {
     parent: u32,
-    /// Seconds in user and kernel mode.
-    own: f64,
-    /// The same of children that have ended and were waited for.
-    ended_children: f64,
+    /// CPU seconds that the process has spent in user and kernel mode.
+    cpu_seconds: f64,
+    /// CPU seconds of the child processes that have exited and been reaped.
+    children_cpu_seconds: f64,
 }
 
-impl Stat {
-    fn read(process: u32) -> Result<Self> {
-        let text = fs::read_to_string(format!("/proc/{process}/stat"))
-            .with_context(|| format!("looking at process {process}"))?;
-        // The name of the program, in parentheses, may contain anything.
+impl ProcessStat {
+    fn read(pid: u32) -> Result<Self> {
+        let text = fs::read_to_string(format!("/proc/{pid}/stat"))
+            .with_context(|| format!("cannot read the statistics of process {pid}"))?;
+        // Skip the command name in parentheses, which may contain any character.
         let fields = text.rsplit_once(')').map(|(_, rest)| rest);
         let fields: Vec<&str> = fields.unwrap_or_default().split_whitespace().collect();
         let number = |index: usize| fields.get(index).and_then(|text| text.parse::<u64>().ok());
@@ -147,24 +152,25 @@ impl Stat {
         let read = || {
             Some(Self {
                 parent: u32::try_from(number(1)?).ok()?,
-                own: seconds(11)?,
-                ended_children: seconds(13)?,
+                cpu_seconds: seconds(11)?,
+                children_cpu_seconds: seconds(13)?,
             })
         };
-        read().with_context(|| format!("/proc/{process}/stat cannot be understood"))
+        read().with_context(|| format!("cannot parse /proc/{pid}/stat"))
     }
 }
 
-/// Seconds in which the machine's cores were not idle, together.
-fn machine_busy() -> Result<f64> {
-    let text = fs::read_to_string("/proc/stat").context("looking at the machine's cores")?;
+/// Returns the non-idle CPU seconds of the machine, summed over all cores.
+fn total_busy_seconds() -> Result<f64> {
+    let text = fs::read_to_string("/proc/stat").context("cannot read /proc/stat")?;
     let line = text.lines().find_map(|line| line.strip_prefix("cpu "));
     let ticks: Vec<u64> = line
         .unwrap_or_default()
         .split_whitespace()
         .filter_map(|number| number.parse().ok())
         .collect();
-    // user nice system [idle iowait] irq softirq steal; the times of guests are in the first two.
+    // The columns are user, nice, system, idle, iowait, irq, softirq and steal. Skip idle and
+    // iowait. Guest time is included in user and nice.
     let busy: u64 = [0, 1, 2, 5, 6, 7]
         .iter()
         .filter_map(|index| ticks.get(*index))
@@ -172,11 +178,11 @@ fn machine_busy() -> Result<f64> {
     Ok(busy as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
-fn children(parent: u32) -> BTreeSet<u32> {
+fn child_pids(parent: u32) -> BTreeSet<u32> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter(|process| Stat::read(*process).is_ok_and(|stat| stat.parent == parent))
+        .filter(|pid| ProcessStat::read(*pid).is_ok_and(|stat| stat.parent == parent))
         .collect()
 }
 
@@ -185,26 +191,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_this_process_and_its_children_use_is_known() {
+    fn reports_own_usage_and_finds_children() {
         let mut child = std::process::Command::new("sleep")
             .arg("60")
             .spawn()
-            .expect("a process");
-        let this = Processes {
+            .expect("sleep can be started");
+        let monitor = ProcessMonitor {
             nodes: vec![("this".to_owned(), std::process::id())],
             postgres: None,
         };
-        let living = children(std::process::id());
-        let memory = this.memory().expect("memory");
-        child.kill().expect("it runs");
-        child.wait().expect("it ends");
-        assert!(living.contains(&child.id()));
-        assert!(!children(std::process::id()).contains(&child.id()));
+        let running = child_pids(std::process::id());
+        let memory = monitor.memory().expect("memory usage is readable");
+        child.kill().expect("the child is running");
+        child.wait().expect("the child exits");
+        assert!(running.contains(&child.id()));
+        assert!(!child_pids(std::process::id()).contains(&child.id()));
         assert!(memory[0].resident_bytes > 1 << 20);
         assert!(memory[0].peak_bytes >= Some(memory[0].resident_bytes));
-        let names: Vec<String> = this.cpu().expect("cpu").into_iter().map(|c| c.0).collect();
+        let names: Vec<String> = monitor
+            .cpu()
+            .expect("CPU usage is readable")
+            .into_iter()
+            .map(|entry| entry.0)
+            .collect();
         assert_eq!(names, ["this", LOAD_GENERATOR, OTHERS]);
-        assert_eq!(kibibytes("VmRSS:\t  12 kB\n", "VmRSS:"), Some(12_288));
-        assert_eq!(kibibytes("VmRSS:\t  12 MB\n", "VmRSS:"), None);
+        assert_eq!(parse_kib_field("VmRSS:\t  12 kB\n", "VmRSS:"), Some(12_288));
+        assert_eq!(parse_kib_field("VmRSS:\t  12 MB\n", "VmRSS:"), None);
     }
 }

@@ -1,33 +1,33 @@
-//! What a benchmark has found, for people and for machines.
+//! Benchmark reports, formatted as text or serialised as JSON.
 
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
 use serde::Serialize;
 
-use super::Look;
-use super::load::Run;
-use super::machine::Machine;
-use super::processes::{Memory, OTHERS};
+use super::Sample;
+use super::load::LoadResult;
+use super::machine::MachineInfo;
+use super::processes::{MemoryUsage, OTHERS};
 
-/// Everything about one run of `quorate bench node`.
+/// The complete result of `quorate bench node`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct NodeReport {
-    pub(super) machine: Machine,
+    pub(super) machine: MachineInfo,
     pub(super) settings: Settings,
-    pub(super) idle: Vec<Memory>,
+    pub(super) idle: Vec<MemoryUsage>,
     pub(super) scenarios: Vec<ScenarioReport>,
-    pub(super) loaded: Vec<Memory>,
+    pub(super) loaded: Vec<MemoryUsage>,
     pub(super) balances: Balances,
 }
 
-/// How it was measured.
+/// The settings of a node benchmark.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Settings {
     pub(super) release: &'static str,
-    /// False for a build without optimisation, whose figures mean nothing.
+    /// False for a debug build, whose results are not meaningful.
     pub(super) optimised: bool,
     pub(super) database: &'static str,
     pub(super) in_flight: u16,
@@ -57,20 +57,20 @@ impl fmt::Display for Settings {
     }
 }
 
-/// One scenario.
+/// The result of one benchmark scenario.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ScenarioReport {
     pub(super) flow: &'static str,
     pub(super) seconds: f64,
-    /// Flows that ended in that time.
+    /// Number of flows that finished within the measurement window.
     pub(super) completed: usize,
     pub(super) failed: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) first_failure: Option<String>,
     pub(super) per_second: f64,
     pub(super) latency_millis: Latency,
-    pub(super) cpu: Vec<Cpu>,
+    pub(super) cpu: Vec<CpuUsage>,
     pub(super) commits: Vec<NodeCommits>,
 }
 
@@ -81,30 +81,30 @@ pub(super) struct Latency {
     max: f64,
 }
 
-/// CPU of one process in the time.
+/// The CPU time that one process used during the measurement window.
 #[derive(Serialize)]
-pub(super) struct Cpu {
+pub(super) struct CpuUsage {
     process: String,
     seconds: f64,
 }
 
-/// Database transactions of one node in the time.
+/// Statistics on one node's database transactions during the measurement window.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct NodeCommits {
     node: String,
     per_second: f64,
-    /// Units of work that shared one.
+    /// Mean number of units of work per database transaction (group commit).
     mean_units: f64,
     mean_millis: f64,
 }
 
 impl ScenarioReport {
-    pub(super) fn new(flow: &'static str, run: Run<Look>) -> Self {
+    pub(super) fn new(flow: &'static str, run: LoadResult<Sample>) -> Self {
         let seconds = run.window.as_secs_f64();
         let cpu = run.after.cpu.iter().zip(&run.before.cpu);
-        let meters = run.after.meters.iter().zip(&run.before.meters);
-        let at = |part| millis(percentile(&run.latencies, part));
+        let metrics = run.after.metrics.iter().zip(&run.before.metrics);
+        let latency_at = |quantile| millis(percentile(&run.latencies, quantile));
         Self {
             flow,
             seconds,
@@ -113,17 +113,17 @@ impl ScenarioReport {
             first_failure: run.first_failure,
             per_second: run.latencies.len() as f64 / seconds,
             latency_millis: Latency {
-                p50: at(0.50),
-                p99: at(0.99),
-                max: at(1.0),
+                p50: latency_at(0.50),
+                p99: latency_at(0.99),
+                max: latency_at(1.0),
             },
             cpu: cpu
-                .map(|((process, after), (_, before))| Cpu {
+                .map(|((process, after), (_, before))| CpuUsage {
                     process: process.clone(),
                     seconds: after - before,
                 })
                 .collect(),
-            commits: meters
+            commits: metrics
                 .map(|((node, after), (_, before))| {
                     let commits = after.commits_since(before);
                     NodeCommits {
@@ -153,20 +153,20 @@ impl fmt::Display for ScenarioReport {
             self.completed, self.failed
         )?;
         if let Some(failure) = &self.first_failure {
-            writeln!(f, "              the first: {failure}")?;
+            writeln!(f, "              first failure: {failure}")?;
         }
-        let (others, ours): (Vec<&Cpu>, Vec<&Cpu>) =
+        let (others, benchmark): (Vec<&CpuUsage>, Vec<&CpuUsage>) =
             self.cpu.iter().partition(|cpu| cpu.process == OTHERS);
-        let sum = |all: &[&Cpu]| all.iter().map(|cpu| cpu.seconds).sum::<f64>();
-        let (used, elsewhere) = (sum(&ours), sum(&others).max(0.0));
+        let sum = |usages: &[&CpuUsage]| usages.iter().map(|cpu| cpu.seconds).sum::<f64>();
+        let (used, used_by_others) = (sum(&benchmark), sum(&others).max(0.0));
         let mut line = String::new();
-        for Cpu { process, seconds } in ours {
+        for CpuUsage { process, seconds } in benchmark {
             // Writing to a String cannot fail.
             let _ = write!(line, "{process} {seconds:.1}, ");
         }
         write!(
             f,
-            "  CPU s       {line}together {used:.1} in {:.1} s; others {elsewhere:.1}",
+            "  CPU s       {line}total {used:.1} in {:.1} s; others {used_by_others:.1}",
             self.seconds
         )?;
         for (index, commits) in self.commits.iter().enumerate() {
@@ -181,15 +181,15 @@ impl fmt::Display for ScenarioReport {
     }
 }
 
-/// The money, in minor units.
+/// Expected and actual cash balances after a benchmark, in minor currency units.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Balances {
     pub(super) correct: bool,
-    /// By flows that have completed.
+    /// The total issued by completed flows.
     pub(super) issued: i64,
     pub(super) paid: i64,
-    /// In the vaults.
+    /// The balance in PartyA's vault.
     pub(super) party_a: i64,
     pub(super) party_b: i64,
 }
@@ -198,8 +198,9 @@ impl fmt::Display for Balances {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "Balances    {}: {} issued and {} of them paid to PartyB; PartyA has {}, PartyB has {}",
-            if self.correct { "right" } else { "WRONG" },
+            "Balances    {}: {} issued, of which {} paid to PartyB; PartyA has {}, PartyB \
+             has {}",
+            if self.correct { "correct" } else { "WRONG" },
             self.issued,
             self.paid,
             self.party_a,
@@ -208,20 +209,17 @@ impl fmt::Display for Balances {
     }
 }
 
-/// Memory as a line of text.
-pub(super) fn memory(when: &str, all: &[Memory]) -> String {
+/// Formats the memory usage of several processes as one report line.
+pub(super) fn format_memory(label: &str, usages: &[MemoryUsage]) -> String {
     let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-    let parts: Vec<String> = all
+    let parts: Vec<String> = usages
         .iter()
-        .map(|memory| {
-            let mut text = format!("{} {:.1}", memory.process, mebibytes(memory.resident_bytes));
-            let parts = [
-                ("private", memory.private_bytes),
-                ("peak", memory.peak_bytes),
-            ];
+        .map(|usage| {
+            let mut text = format!("{} {:.1}", usage.process, mebibytes(usage.resident_bytes));
+            let parts = [("private", usage.private_bytes), ("peak", usage.peak_bytes)];
             let parts: Vec<String> = parts
                 .into_iter()
-                .filter_map(|(what, bytes)| Some(format!("{what} {:.1}", mebibytes(bytes?))))
+                .filter_map(|(kind, bytes)| Some(format!("{kind} {:.1}", mebibytes(bytes?))))
                 .collect();
             if !parts.is_empty() {
                 // Writing to a String cannot fail.
@@ -230,18 +228,18 @@ pub(super) fn memory(when: &str, all: &[Memory]) -> String {
             text
         })
         .collect();
-    format!("{when:<8}RSS {} MiB", parts.join(", "))
+    format!("{label:<8}RSS {} MiB", parts.join(", "))
 }
 
-/// In milliseconds.
+/// Converts a duration to milliseconds.
 pub(super) fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
 }
 
-/// The duration that this part (0 to 1) of the sorted durations does not exceed; zero if there
-/// are none.
-pub(super) fn percentile(sorted: &[Duration], part: f64) -> Duration {
-    let rank = (part * sorted.len() as f64).ceil() as usize;
+/// Returns the nearest-rank `quantile` (0 to 1) of the sorted durations, or zero if the slice is
+/// empty.
+pub(super) fn percentile(sorted: &[Duration], quantile: f64) -> Duration {
+    let rank = (quantile * sorted.len() as f64).ceil() as usize;
     sorted
         .get(rank.saturating_sub(1))
         .copied()
@@ -253,10 +251,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_percentile_is_a_duration_that_was_measured() {
+    fn percentile_uses_nearest_rank() {
         let sorted: Vec<Duration> = (1..=200).map(Duration::from_millis).collect();
-        for (part, expected) in [(0.0, 1), (0.5, 100), (0.99, 198), (1.0, 200)] {
-            assert_eq!(percentile(&sorted, part), Duration::from_millis(expected));
+        for (quantile, expected) in [(0.0, 1), (0.5, 100), (0.99, 198), (1.0, 200)] {
+            assert_eq!(
+                percentile(&sorted, quantile),
+                Duration::from_millis(expected)
+            );
         }
         assert_eq!(percentile(&sorted[..1], 0.99), Duration::from_millis(1));
         assert_eq!(percentile(&[], 0.5), Duration::ZERO);

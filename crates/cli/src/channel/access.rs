@@ -1,4 +1,5 @@
-//! A way to a channel: which orderers to ask, whom to believe and who asks.
+//! Connects to a channel's orderers: the command-line options for addresses, TLS and the signing
+//! identity, and the session built from them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,30 +14,31 @@ use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::ClientTls;
 use quorate_identity::x509::Pool;
 use quorate_orderer::deliver_client::{
-    DeliverClient, DeliverContext, DeliverError, Refusal, Which,
+    BlockSelector, DeliverClient, DeliverContext, DeliverError, RejectionStatus,
 };
 use quorate_orderer::store::StoredBlock;
 use quorate_runtime::{Clock, Entropy, Tasks};
 
-use super::tls;
+use super::load_client_tls;
 
-/// What newer gRPC servers insist on being told in the TLS handshake.
-const HTTP2: &[u8] = b"h2";
-/// How Go, and we, say that a certificate is not valid now.
+/// The ALPN protocol id of HTTP/2, which newer gRPC servers require.
+const ALPN_HTTP2: &[u8] = b"h2";
+/// The error text that Go and Quorate use for a certificate outside its validity period.
 pub(super) const EXPIRED: &str = "certificate has expired or is not yet valid";
-/// How Go, and we, say that nobody whom we trust has issued a certificate.
-pub(super) const UNKNOWN_AUTHORITY: &str = "certificate signed by unknown authority";
-/// The longest `--timeout`: a month.
+/// The error text that Go and Quorate use for a certificate from an untrusted CA.
+pub(super) const UNKNOWN_CA: &str = "certificate signed by unknown authority";
+/// The maximum value of `--timeout` (30 days).
 const MAX_TIMEOUT_SECONDS: u64 = 30 * 24 * 3600;
-/// How long connections may take to end.
-const GOODBYE: Duration = Duration::from_secs(1);
+/// Timeout for closing the session's connections.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Args, Clone)]
-pub(super) struct Access {
-    /// An orderer's client endpoint, host:port. Given several times, the first that answers is asked
+pub(super) struct ChannelAccess {
+    /// Client endpoint of an orderer. If repeated, the orderers are tried in order until one
+    /// responds
     #[arg(short = 'o', long, required = true, value_name = "HOST:PORT")]
     pub(super) orderer: Vec<String>,
-    /// The channel; `consenter` takes several, with commas between them
+    /// Channel name. The `consenter` commands accept a comma-separated list
     #[arg(
         short = 'c',
         long = "channelID",
@@ -44,11 +46,11 @@ pub(super) struct Access {
         value_name = "NAME"
     )]
     pub(super) channel: String,
-    /// CA certificates (PEM) that the orderers' TLS certificates are checked with; without it connections are not
-    /// encrypted
+    /// CA certificates (PEM) for verifying the orderers' TLS certificates. Without this option,
+    /// connections are not encrypted
     #[arg(long, visible_alias = "cafile", value_name = "FILE")]
     pub(super) tls_ca: Option<PathBuf>,
-    /// Our TLS certificate (PEM), for orderers that ask for one
+    /// Client TLS certificate (PEM), for orderers that require mutual TLS
     #[arg(
         long,
         visible_alias = "certfile",
@@ -56,7 +58,7 @@ pub(super) struct Access {
         value_name = "FILE"
     )]
     pub(super) client_cert: Option<PathBuf>,
-    /// Its private key (PEM)
+    /// Private key (PEM) of the client TLS certificate
     #[arg(
         long,
         visible_alias = "keyfile",
@@ -65,116 +67,129 @@ pub(super) struct Access {
     )]
     client_key: Option<PathBuf>,
     #[command(flatten)]
-    identity: Identity,
-    /// Check the orderers' certificates as of this many seconds ago, for those that have expired
+    identity: SignerArgs,
+    /// Verify the orderers' TLS certificates as of this many seconds ago, to accept expired
+    /// certificates
     #[arg(long, visible_alias = "tlsHandshakeTimeShift", default_value_t = 0)]
     tls_handshake_time_shift: u64,
-    /// Seconds that an orderer may take to answer, and that --wait waits
+    /// Timeout in seconds for an orderer's response, and for --wait
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=MAX_TIMEOUT_SECONDS))]
     timeout: u64,
 }
 
-/// Who signs.
+/// The MSP identity that signs requests and configuration updates.
 #[derive(Args, Clone)]
-pub(super) struct Identity {
-    /// The MSP folder of who asks: signcerts, keystore, cacerts …
+pub(super) struct SignerArgs {
+    /// MSP directory of the signing identity (contains signcerts, keystore, cacerts and so on)
     #[arg(long, env = "CORE_PEER_MSPCONFIGPATH", value_name = "DIR")]
     pub(super) msp_dir: PathBuf,
-    /// The name of that MSP in the channel
+    /// MSP ID of the signing identity
     #[arg(long, env = "CORE_PEER_LOCALMSPID", value_name = "ID")]
     pub(super) msp_id: String,
 }
 
-impl Identity {
+impl SignerArgs {
     pub(super) fn load(&self) -> Result<LocalMsp> {
         LocalMsp::load(&self.msp_dir, &self.msp_id)
-            .with_context(|| format!("MSP folder {}", self.msp_dir.display()))
+            .with_context(|| format!("cannot load the MSP directory {}", self.msp_dir.display()))
     }
 
-    /// Why whoever signs so may not do what it wants with a channel.
-    fn forbidden(&self, msp: &LocalMsp, channel: &str) -> String {
-        let UnixTime(end) = msp.expires_at();
-        let until = time::OffsetDateTime::from_unix_timestamp(end)
-            .map_or_else(|_| end.to_string(), |until| until.to_string());
-        let who = format!("{} of {}", self.msp_dir.display(), self.msp_id);
-        if end < Clock::system().now_seconds() {
+    /// Returns the likely reason why an orderer responded FORBIDDEN to a request signed by `msp`.
+    fn explain_forbidden(&self, msp: &LocalMsp, channel: &str) -> String {
+        let UnixTime(expires_at) = msp.expires_at();
+        let expiry = time::OffsetDateTime::from_unix_timestamp(expires_at)
+            .map_or_else(|_| expires_at.to_string(), |expiry| expiry.to_string());
+        let signer = format!("{} of {}", self.msp_dir.display(), self.msp_id);
+        if expires_at < Clock::system().now_seconds() {
             return format!(
-                "the certificate of {who} expired at {until}; renew it, or let somebody else ask: under an update its \
-                 signature still counts (`quorate channel sign`)"
+                "the certificate of {signer} expired at {expiry}; renew it, or send the \
+                 request with another identity. The expired certificate can still sign a \
+                 configuration update (`quorate channel sign`)"
             );
         }
         format!(
-            "{who}, valid until {until}, may not read channel {channel} (policy /Channel/Readers), or is revoked"
+            "{signer} (valid until {expiry}) is not allowed to read channel {channel} \
+             (policy /Channel/Readers), or has been revoked"
         )
     }
 }
 
-impl Access {
-    pub(super) fn patience(&self) -> Duration {
+impl ChannelAccess {
+    pub(super) fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
 
-    /// As of how long ago certificates are checked.
+    /// Returns how far back in time TLS certificates are verified.
     pub(super) fn time_shift(&self) -> Duration {
         Duration::from_secs(self.tls_handshake_time_shift)
     }
 
-    /// The way to each of the channels that are named.
-    pub(super) fn each(&self) -> Vec<Self> {
-        let named = self.channel.split(',').map(|channel| Self {
+    /// Returns one copy of these options for each channel in the comma-separated channel list.
+    pub(super) fn per_channel(&self) -> Vec<Self> {
+        let accesses = self.channel.split(',').map(|channel| Self {
             channel: channel.to_owned(),
             ..self.clone()
         });
-        named.collect()
+        accesses.collect()
     }
 
-    /// An orderer's refusal of what `msp` asked for, with what to look at first.
+    /// Formats the error of a request signed by `msp`, adding troubleshooting advice for known
+    /// causes.
     pub(super) fn explain(&self, error: &DeliverError, msp: &LocalMsp) -> String {
-        let told = quorate_runtime::tasks::chain(error);
+        let message = quorate_runtime::tasks::error_chain(error);
         let advice = match error {
-            DeliverError::Refused { refusal, .. } => match refusal {
-                Refusal::NotFound => format!(
-                    "it does not have channel {}, or does not order it: `quorate channel list` asks its admin endpoint which it \
-                     has",
+            DeliverError::Rejected {
+                status: refusal, ..
+            } => match refusal {
+                RejectionStatus::NotFound => format!(
+                    "the orderer does not have channel {}, or is not one of its consenters; \
+                     list its channels with `quorate channel list`",
                     self.channel
                 ),
-                Refusal::ServiceUnavailable => {
-                    format!("it knows no leader of channel {}, or is starting", self.channel)
+                RejectionStatus::ServiceUnavailable => {
+                    format!(
+                        "the orderer knows no leader for channel {}, or is still starting",
+                        self.channel
+                    )
                 }
-                Refusal::Forbidden => self.identity.forbidden(msp, &self.channel),
-                Refusal::BadRequest => {
-                    "it takes no request that is more than some minutes old, so look at the clocks of both machines; and if \
-                     it asks for client certificates, --client-cert is needed"
+                RejectionStatus::Forbidden => self.identity.explain_forbidden(msp, &self.channel),
+                RejectionStatus::BadRequest => {
+                    "the orderer rejects requests that are more than a few minutes old, so \
+                     check the clocks of both machines; if it requires mutual TLS, pass \
+                     --client-cert"
                         .to_owned()
                 }
-                _ => return told,
+                _ => return message,
             },
             DeliverError::Unreachable { reason, .. } if reason.contains(EXPIRED) => {
-                "renew it, or reach the orderer as of then, with --tls-handshake-time-shift SECONDS"
+                "renew the certificate, or accept the expired one with \
+                 --tls-handshake-time-shift SECONDS"
                     .to_owned()
             }
-            DeliverError::Unreachable { reason, .. } if reason.contains(UNKNOWN_AUTHORITY) => {
-                "--tls-ca is to name the authority of the orderers' TLS certificates".to_owned()
+            DeliverError::Unreachable { reason, .. } if reason.contains(UNKNOWN_CA) => {
+                "--tls-ca must contain the CA that issued the orderers' TLS certificates".to_owned()
             }
-            DeliverError::Unreachable { .. } | DeliverError::Broken { .. }
+            DeliverError::Unreachable { .. } | DeliverError::CallFailed { .. }
                 if self.tls_ca.is_none() =>
             {
-                "the connection was not encrypted; for an orderer with TLS give --tls-ca".to_owned()
-            }
-            DeliverError::Broken { .. } if self.client_cert.is_none() => {
-                "-o is to name the endpoint for clients, not for administrators; and if it asks for client certificates, \
-                 --client-cert and --client-key are needed"
+                "the connection was not encrypted; if the orderer uses TLS, pass --tls-ca"
                     .to_owned()
             }
-            _ => return told,
+            DeliverError::CallFailed { .. } if self.client_cert.is_none() => {
+                "-o must be the client endpoint, not the admin endpoint; if the orderer \
+                 requires mutual TLS, pass --client-cert and --client-key"
+                    .to_owned()
+            }
+            _ => return message,
         };
-        format!("{told}: {advice}")
+        format!("{message}: {advice}")
     }
 
-    /// These options, as they are typed. Who asks may have come by the environment.
-    fn typed(&self) -> String {
-        let mut all = vec![format!("-c {}", self.channel)];
-        all.extend(self.orderer.iter().map(|orderer| format!("-o {orderer}")));
+    /// Formats these options as command-line flags. The MSP flags are included even if they came
+    /// from environment variables.
+    fn to_command_line(&self) -> String {
+        let mut flags = vec![format!("-c {}", self.channel)];
+        flags.extend(self.orderer.iter().map(|orderer| format!("-o {orderer}")));
         let files = [
             ("--tls-ca", &self.tls_ca),
             ("--client-cert", &self.client_cert),
@@ -182,71 +197,71 @@ impl Access {
         ];
         for (option, file) in files {
             if let Some(file) = file {
-                all.push(format!("{option} {}", file.display()));
+                flags.push(format!("{option} {}", file.display()));
             }
         }
-        let Identity { msp_dir, msp_id } = &self.identity;
-        all.push(format!("--msp-id {msp_id} --msp-dir {}", msp_dir.display()));
+        let SignerArgs { msp_dir, msp_id } = &self.identity;
+        flags.push(format!("--msp-id {msp_id} --msp-dir {}", msp_dir.display()));
         if self.tls_handshake_time_shift > 0 {
-            all.push(format!(
+            flags.push(format!(
                 "--tls-handshake-time-shift {}",
                 self.tls_handshake_time_shift
             ));
         }
-        all.join(" ")
+        flags.join(" ")
     }
 
-    /// Reads the files.
-    pub(super) fn open(&self) -> Result<Session> {
+    /// Loads the MSP and TLS files and creates a session. Does not connect yet.
+    pub(super) fn open(&self) -> Result<ChannelSession> {
         let msp = Arc::new(self.identity.load()?);
         let tls = match &self.tls_ca {
             None => None,
             Some(roots) => {
-                let own = self.client_cert.as_deref().zip(self.client_key.as_deref());
-                Some(self.tls(roots, own)?)
+                let client_files = self.client_cert.as_deref().zip(self.client_key.as_deref());
+                Some(self.tls(roots, client_files)?)
             }
         };
-        Ok(Session {
+        Ok(ChannelSession {
             channel: self.channel.clone(),
-            options: self.typed(),
+            access_flags: self.to_command_line(),
             msp,
             tls,
-            patience: self.patience(),
+            timeout: self.timeout(),
             clock: Clock::system(),
             entropy: Entropy::system(),
             tasks: Tasks::new("channel"),
         })
     }
 
-    fn tls(&self, roots: &Path, own: Option<(&Path, &Path)>) -> Result<ClientTls> {
-        tls(roots, own, self.time_shift(), Some(HTTP2))
+    fn tls(&self, roots: &Path, client_files: Option<(&Path, &Path)>) -> Result<ClientTls> {
+        load_client_tls(roots, client_files, self.time_shift(), Some(ALPN_HTTP2))
     }
 }
 
-/// Somebody's connections to the orderers of a channel.
-pub(super) struct Session {
+/// A client session with the orderers of one channel, using one signing identity.
+pub(super) struct ChannelSession {
     pub(super) channel: String,
-    /// The options that lead another command to the same channel.
-    pub(super) options: String,
+    /// The command-line flags with which a follow-up command reaches the same channel.
+    pub(super) access_flags: String,
     pub(super) msp: Arc<LocalMsp>,
     pub(super) clock: Clock,
     pub(super) entropy: Entropy,
     tls: Option<ClientTls>,
-    pub(super) patience: Duration,
+    pub(super) timeout: Duration,
     tasks: Tasks,
 }
 
-impl Session {
-    /// Connects to an orderer, which may take so long for that and for each answer.
+impl ChannelSession {
+    /// Connects to an orderer. `timeout` applies to connecting and to each response.
     async fn connect(
         &self,
         address: &str,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<DeliverClient, DeliverError> {
         let context = DeliverContext {
             tls: self.tls.clone(),
             signer: self.msp.clone(),
-            patience,
+            timeout,
             clock: self.clock.clone(),
             entropy: self.entropy.clone(),
             tasks: self.tasks.clone(),
@@ -254,91 +269,98 @@ impl Session {
         DeliverClient::connect(address, context).await
     }
 
-    /// One block, as that orderer has it.
-    pub(super) async fn block(
+    /// Fetches one block from the orderer at `address`.
+    pub(super) async fn fetch_block(
         &self,
         address: &str,
-        wanted: Wanted,
-        patience: Duration,
+        request: BlockRequest,
+        timeout: Duration,
     ) -> Result<StoredBlock, DeliverError> {
-        let client = self.connect(address, patience).await?;
+        let client = self.connect(address, timeout).await?;
         client
-            .block(&self.channel, wanted.which, wanted.wait, wanted.best_effort)
+            .fetch_block(
+                &self.channel,
+                request.which,
+                request.wait,
+                request.best_effort,
+            )
             .await
     }
 
-    /// One block, of the first orderer that gives it; with what the others said if none does.
-    pub(super) async fn first_block(
+    /// Tries the orderers in order and returns the first block obtained, with the address of its
+    /// source. If all orderers fail, returns all their errors.
+    pub(super) async fn fetch_from_any(
         &self,
         addresses: &[String],
-        wanted: Wanted,
+        request: BlockRequest,
     ) -> Result<(String, StoredBlock), Vec<DeliverError>> {
-        let mut refusals = Vec::new();
+        let mut errors = Vec::new();
         for address in addresses {
-            match self.block(address, wanted, self.patience).await {
+            match self.fetch_block(address, request, self.timeout).await {
                 Ok(block) => return Ok((address.clone(), block)),
-                Err(error) => refusals.push(error),
+                Err(error) => errors.push(error),
             }
         }
-        Err(refusals)
+        Err(errors)
     }
 
-    /// The public key of the TLS certificate that an orderer shows; none if connections are not encrypted.
+    /// Returns the public key of the TLS certificate that an orderer presents, or `None` if the
+    /// session does not use TLS.
     pub(super) async fn server_key(
         &self,
         address: &str,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<Vec<u8>>, DeliverError> {
-        let client = self.connect(address, patience).await?;
+        let client = self.connect(address, timeout).await?;
         Ok(client.server_key().map(<[u8]>::to_vec))
     }
 
-    /// Has an envelope ordered.
+    /// Submits an envelope to the orderer at `address` for ordering.
     pub(super) async fn submit(
         &self,
         address: &str,
         envelope: RawEnvelope,
     ) -> Result<(), DeliverError> {
-        let client = self.connect(address, self.patience).await?;
+        let client = self.connect(address, self.timeout).await?;
         client.submit(envelope).await
     }
 
-    /// From now on also believes the TLS authorities of the channel's orderer organisations: an orderer of another
-    /// organisation than the one that was asked is no stranger.
-    pub(super) fn trust(&self, config: &ChannelConfig) {
+    /// Adds the TLS CAs of the channel's orderer organisations to the trusted roots, so that the
+    /// session can connect to the orderers of every organisation.
+    pub(super) fn trust_orderer_cas(&self, config: &ChannelConfig) {
         let Some(tls) = &self.tls else {
             return;
         };
         let mut pool = Pool::default();
-        for own in tls.roots.certificates() {
-            pool.add(own);
+        for root in tls.roots.certificates() {
+            pool.add(root);
         }
         for endpoint in config.orderer_endpoints() {
-            for authority in endpoint.authorities.iter() {
-                pool.add(authority.clone());
+            for ca in endpoint.tls_cas.iter() {
+                pool.add(ca.clone());
             }
         }
         tls.roots.set(pool);
     }
 
-    /// Ends all connections.
+    /// Closes all connections.
     pub(super) async fn close(self) {
-        self.tasks.stop(GOODBYE).await;
+        self.tasks.stop(CLOSE_TIMEOUT).await;
     }
 }
 
-/// Which block, and how to ask for it.
+/// Selects the block to fetch and the Deliver behaviour.
 #[derive(Clone, Copy)]
-pub(super) struct Wanted {
-    pub(super) which: Which,
-    /// It may come later.
+pub(super) struct BlockRequest {
+    pub(super) which: BlockSelector,
+    /// Whether to wait for a block that does not exist yet.
     pub(super) wait: bool,
-    /// Also from an orderer that knows no leader.
+    /// Whether to accept a block from an orderer that knows no leader.
     pub(super) best_effort: bool,
 }
 
-impl Wanted {
-    pub(super) fn now(which: Which) -> Self {
+impl BlockRequest {
+    pub(super) fn immediate(which: BlockSelector) -> Self {
         Self {
             which,
             wait: false,
@@ -346,11 +368,11 @@ impl Wanted {
         }
     }
 
-    /// Whatever the orderer has.
-    pub(super) fn at_best(which: Which) -> Self {
+    /// Creates a request that does not wait and that an orderer serves even if it knows no leader.
+    pub(super) fn best_effort(which: BlockSelector) -> Self {
         Self {
             best_effort: true,
-            ..Self::now(which)
+            ..Self::immediate(which)
         }
     }
 }

@@ -1,7 +1,9 @@
-//! What Fabric allows a channel to begin with, and what may leave it without a leader.
+//! Warns about channel configurations that Fabric accepts but that may leave the channel without a
+//! leader.
 //!
-//! A channel without a leader cannot be repaired by a configuration update, because that takes a leader. So whoever makes
-//! a genesis block is told before the first orderer joins. Nothing here is refused: test networks live with all of it.
+//! A configuration update requires a leader, so it cannot repair a leaderless channel. The operator
+//! is therefore warned when creating the genesis block, before any orderer joins. This module
+//! rejects nothing, because such settings are acceptable in test networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,51 +12,54 @@ use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::check_server_name;
 use quorate_identity::x509::Certificate;
 
-/// Of larger messages Fabric warns: a block with them may be longer than what gRPC carries (`General.MaxRecvMsgSize`,
-/// 100 MiB if nobody changes it).
-const LARGEST_MESSAGE_BYTES: u32 = 49 * 1024 * 1024;
-/// A certificate that ends sooner should have been renewed.
-const RENEWAL_SECONDS: i64 = 30 * 24 * 3600;
+/// The message size above which Fabric warns. A block of larger messages may exceed the gRPC limit
+/// (`General.MaxRecvMsgSize`, 100 MiB by default).
+const MAX_SAFE_MESSAGE_BYTES: u32 = 49 * 1024 * 1024;
+/// A certificate that expires within this many seconds causes a warning.
+const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 3600;
 
-/// The warnings about a channel that is about to begin, the most dangerous first.
+/// Returns the warnings for a channel configuration, most serious first.
 pub(super) fn warnings(config: &ChannelConfig, now: UnixTime) -> Vec<String> {
     let mut out = Vec::new();
-    consenters(config, now, &mut out);
-    out.extend(dangers(config));
+    add_consenter_warnings(config, now, &mut out);
+    out.extend(raft_option_risks(config));
     let size = config.batch_size();
-    if size.absolute_max_bytes > LARGEST_MESSAGE_BYTES {
+    if size.absolute_max_bytes > MAX_SAFE_MESSAGE_BYTES {
         out.push(format!(
-            "AbsoluteMaxBytes is {} MiB: a block of such messages may be too long to be sent to the other orderers (\
-             General.MaxRecvMsgSize, 100 MiB by default), and then nothing after it is ordered either; stay below {} MiB",
+            "AbsoluteMaxBytes is {} MiB: a block of such messages may be too large to send \
+             to the other orderers (General.MaxRecvMsgSize, 100 MiB by default), which would \
+             stop the channel; use less than {} MiB",
             size.absolute_max_bytes >> 20,
-            LARGEST_MESSAGE_BYTES >> 20
+            MAX_SAFE_MESSAGE_BYTES >> 20
         ));
     }
     out
 }
 
-/// What may leave the channel without a leader for good.
-pub(super) fn dangers(config: &ChannelConfig) -> Vec<String> {
+/// Returns warnings about Raft options that may leave the channel permanently without a leader.
+pub(super) fn raft_option_risks(config: &ChannelConfig) -> Vec<String> {
     let options = raft_config::options(config.raft_metadata());
-    options.map_or_else(|_| Vec::new(), |options| options.dangers())
+    options.map_or_else(|_| Vec::new(), |options| options.warnings())
 }
 
-fn consenters(config: &ChannelConfig, now: UnixTime, out: &mut Vec<String>) {
+fn add_consenter_warnings(config: &ChannelConfig, now: UnixTime, out: &mut Vec<String>) {
     let consenters = &config.raft_metadata().consenters;
     let mut addresses = BTreeSet::new();
-    let mut broken: BTreeMap<String, ()> = BTreeMap::new();
+    let mut reported: BTreeMap<String, ()> = BTreeMap::new();
     for consenter in consenters {
         let address = format!("{}:{}", consenter.host, consenter.port);
         if !addresses.insert(address.clone()) {
             out.push(format!(
-                "two consenters have the address {address}: only one can answer there, and the other one counts as dead"
+                "two consenters have the address {address}: only one can listen there, so \
+                 the other will count as down"
             ));
         }
         if let Ok(certificate) = Certificate::from_pem(&consenter.server_tls_cert)
             && let Err(reason) = check_server_name(&certificate, &consenter.host)
         {
             out.push(format!(
-                "the other orderers will not connect to consenter {address}: its server certificate is for other names ({reason})"
+                "the other orderers will not connect to consenter {address}: its server \
+                 certificate does not match the host name ({reason})"
             ));
         }
         for (role, pem) in [
@@ -64,34 +69,40 @@ fn consenters(config: &ChannelConfig, now: UnixTime, out: &mut Vec<String>) {
             let Ok(certificate) = Certificate::from_pem(pem) else {
                 continue;
             };
-            let end = certificate.not_after();
-            let text = if end < now {
+            let expires_at = certificate.not_after();
+            let text = if expires_at < now {
                 format!(
-                    "consenter {address}: the {role} certificate has expired, nobody connects with it"
+                    "consenter {address}: the {role} certificate has expired, so TLS \
+                     connections will fail"
                 )
-            } else if end.0.saturating_sub(now.0) < RENEWAL_SECONDS {
-                let days = (end.0 - now.0) / (24 * 3600);
+            } else if expires_at.0.saturating_sub(now.0) < EXPIRY_WARNING_SECONDS {
+                let days = (expires_at.0 - now.0) / (24 * 3600);
                 format!(
                     "consenter {address}: the {role} certificate expires in {days} days; renew it first"
                 )
             } else {
                 continue;
             };
-            // Mostly it is the same certificate for both.
-            if broken.insert(text.replace(role, ""), ()).is_none() {
+            // The client and server certificates are usually the same. Warn only once in that case.
+            if reported.insert(text.replace(role, ""), ()).is_none() {
                 out.push(text);
             }
         }
     }
     match consenters.len() {
         1 => out.push(
-            "there is one consenter: while it is down, nothing is ordered; use three, or five".to_owned(),
+            "the channel has one consenter, so ordering stops whenever it is down; use three \
+             or five"
+                .to_owned(),
         ),
         2 => out.push(
-            "there are two consenters: when either of them is down, there is no leader; use three, or five".to_owned(),
+            "the channel has two consenters, so it has no leader whenever either is down; \
+             use three or five"
+                .to_owned(),
         ),
         even if even % 2 == 0 => out.push(format!(
-            "there are {even} consenters: they survive no more failures than {} would; use an odd number",
+            "the channel has {even} consenters, which tolerate no more failures than {}; use \
+             an odd number",
             even - 1
         )),
         _ => {}

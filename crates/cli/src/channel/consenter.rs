@@ -1,5 +1,5 @@
-//! `quorate channel consenter add | remove | rotate`: who orders a channel, one change at a time. In several channels it is
-//! the same change in each of them.
+//! `quorate channel consenter add | remove | rotate`: changes a channel's consenter set, one
+//! consenter at a time. If several channels are given, the same change is applied to each.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,124 +8,133 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use quorate_fabric::config::wanted::{ListChange, WantedConsenter, WantedOrganization, WantedRaft};
-use quorate_fabric::config::{ChannelConfig, Wanted, is_system_channel};
-use quorate_fabric::genesis::BesideConfigtx;
+use quorate_fabric::config::desired::{
+    DesiredConsenter, DesiredOrganization, DesiredRaft, ListChange,
+};
+use quorate_fabric::config::{ChannelConfig, DesiredConfig, is_system_channel};
+use quorate_fabric::genesis::DiskFiles;
 use quorate_fabric::proto::etcdraft::Consenter;
-use quorate_orderer::admin_client::{AdminClient, AdminError, Described};
-use quorate_orderer::deliver_client::{DeliverError, Refusal, Which};
+use quorate_orderer::admin_client::{AdminClient, AdminError, ChannelInfoResponse};
+use quorate_orderer::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
 use quorate_orderer::replication::Progress;
 use quorate_orderer::store::StoredBlock;
 use tokio::time::{Instant, sleep};
 
-use super::access::{self, Access, Session};
+use super::access::{self, ChannelAccess, ChannelSession};
 use super::health;
-use super::proposal::{Current, Handling, Proposal};
-use super::tls;
+use super::load_client_tls;
+use super::proposal::{CurrentConfig, Proposal, UpdateOptions};
 
-/// How the participation API's refusal ends if the orderer has the channel.
+/// The suffix of the channel participation API's error when the orderer already has the channel.
 const CHANNEL_EXISTS: &str = "channel already exists";
-/// The same if it has a system channel, which brings it all others.
+/// The suffix of the channel participation API's error when the orderer has a system channel,
+/// through which it receives all other channels.
 const SYSTEM_CHANNEL_EXISTS: &str = "system channel exists";
-/// Pause between two questions to a newcomer.
-const POLL: Duration = Duration::from_millis(200);
+/// Poll interval while waiting for a new consenter to catch up.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Add a consenter, and its endpoint for clients
+    /// Add a consenter and its client endpoint
     ///
-    /// With --join the whole procedure: the newcomer joins the channel and copies its blocks, is added, and when it orders its
-    /// endpoint is made known. Without, the endpoint is added at once, and the newcomer is left to
-    /// `quorate channel join`.
+    /// With --join, the command runs the whole procedure. The new orderer joins the channel and
+    /// copies the blocks, then becomes a consenter. Once it is active, its endpoint is published to
+    /// clients. Without --join, the consenter and its endpoint are added immediately, and you must
+    /// then run `quorate channel join`.
     ///
-    /// Where others must sign as well, --join refuses before anything is done, unless there is --output: then the newcomer
-    /// joins and copies the blocks, and the update that adds it is written for their signatures. When that is in force, the same
-    /// command without --output does the rest.
+    /// If the update needs other signatures, --join fails without changing anything unless you also
+    /// pass --output. In that case the new orderer joins and copies the blocks, and the update is
+    /// written to a file for signing. After the update has taken effect, run the same command
+    /// without --output to finish.
     Add {
-        /// Where the other orderers reach it, host:port
+        /// Cluster address of the new consenter, to which other orderers connect
         #[arg(value_name = "HOST:PORT")]
         address: String,
         #[command(flatten)]
-        certificates: Certificates,
-        /// Where clients reach it, if that is another address
+        certificates: CertificateArgs,
+        /// Client endpoint of the new consenter, if it differs from the cluster address
         #[arg(long, value_name = "HOST:PORT")]
         endpoint: Option<String>,
-        /// The orderer organisation that it belongs to; may be left out if there is one
+        /// Orderer organisation of the new consenter. Optional if the channel has only one
         #[arg(long, value_name = "NAME")]
         org: Option<String>,
-        /// Leave the endpoints as they are
+        /// Do not change the channel's client endpoints
         #[arg(long, conflicts_with_all = ["endpoint", "org"])]
         no_endpoint: bool,
         #[command(flatten)]
         join: Join,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
-    /// Remove a consenter, and its endpoint for clients
+    /// Remove a consenter and its client endpoint
     ///
-    /// One that works notices, and follows or leaves the channel by itself; one that is gone is not missed any more.
+    /// A running orderer detects its removal and then follows or leaves the channel automatically.
+    /// An orderer that is down no longer counts towards the quorum.
     Remove {
-        /// Where the other orderers reach it, host:port
+        /// Cluster address of the consenter, to which other orderers connect
         #[arg(value_name = "HOST:PORT")]
         address: String,
-        /// Where clients reach it, if that can be told neither by its address nor by the certificates that endpoints on its
-        /// host show
+        /// Client endpoint of the consenter. Required only if it cannot be derived from the cluster
+        /// address or from the TLS certificates of the endpoints on the same host
         #[arg(long, value_name = "HOST:PORT")]
         endpoint: Option<String>,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
-    /// Give a consenter other TLS certificates
+    /// Replace the TLS certificates of a consenter
     ///
-    /// Afterwards it is started again with the new ones. For certificates over the same key that alone is enough.
+    /// Afterwards, restart the consenter with the new certificates. If the new certificates use the
+    /// same key, the restart alone is enough and this command is not needed.
     Rotate {
-        /// Where the other orderers reach it, host:port
+        /// Cluster address of the consenter, to which other orderers connect
         #[arg(value_name = "HOST:PORT")]
         address: String,
         #[command(flatten)]
-        certificates: Certificates,
+        certificates: CertificateArgs,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
 }
 
 #[derive(Args, Clone)]
-pub(super) struct Common {
+pub(super) struct CommonArgs {
     #[command(flatten)]
-    access: Access,
+    access: ChannelAccess,
     #[command(flatten)]
-    handling: Handling,
+    options: UpdateOptions,
 }
 
 #[derive(Args)]
-pub(super) struct Certificates {
-    /// Its TLS certificate (PEM), as server and, if there is no other, as client
+pub(super) struct CertificateArgs {
+    /// Server TLS certificate (PEM) of the consenter. Also its client certificate unless
+    /// --client-tls-cert is given
     #[arg(long, value_name = "FILE")]
     tls_cert: PathBuf,
-    /// Its TLS certificate as client (PEM)
+    /// Client TLS certificate (PEM) of the consenter
     #[arg(long, value_name = "FILE")]
     client_tls_cert: Option<PathBuf>,
 }
 
-/// A newcomer's admin endpoint.
+/// Options for connecting to the admin endpoint of a new consenter.
 #[derive(Args)]
 pub(super) struct Join {
-    /// Make it join at its admin endpoint, and wait until it orders; with --output, until it has the blocks
+    /// Join the new orderer to the channel through this admin endpoint, and wait until it is an
+    /// active consenter (with --output, until it has copied the blocks)
     #[arg(long, conflicts_with = "dry_run", value_name = "HOST:PORT")]
     join: Option<String>,
-    /// CA certificates (PEM) that the admin endpoint's TLS certificate is checked with
+    /// CA certificates (PEM) for verifying the admin endpoint's TLS certificate
     #[arg(long, requires_all = ["join", "admin_client_cert"], value_name = "FILE")]
     admin_ca_file: Option<PathBuf>,
-    /// Our TLS certificate (PEM) for the admin endpoint
+    /// Client TLS certificate (PEM) for the admin endpoint
     #[arg(long, requires = "admin_client_key", value_name = "FILE")]
     admin_client_cert: Option<PathBuf>,
-    /// Its private key (PEM)
+    /// Private key (PEM) of the client TLS certificate for the admin endpoint
     #[arg(long, requires = "admin_ca_file", value_name = "FILE")]
     admin_client_key: Option<PathBuf>,
 }
 
 impl Join {
-    fn client(&self, access: &Access) -> Result<Option<AdminClient>> {
+    fn admin_client(&self, access: &ChannelAccess) -> Result<Option<AdminClient>> {
         let Some(address) = &self.join else {
             return Ok(None);
         };
@@ -135,7 +144,7 @@ impl Join {
             &self.admin_client_key,
         );
         let tls = match files {
-            (Some(roots), Some(certificate), Some(key)) => Some(tls(
+            (Some(roots), Some(certificate), Some(key)) => Some(load_client_tls(
                 roots,
                 Some((certificate, key)),
                 access.time_shift(),
@@ -143,15 +152,15 @@ impl Join {
             )?),
             _ => None,
         };
-        Ok(Some(AdminClient::new(address, tls, access.patience())?))
+        Ok(Some(AdminClient::new(address, tls, access.timeout())?))
     }
 }
 
-impl Certificates {
-    fn wanted(&self) -> WantedConsenter {
+impl CertificateArgs {
+    fn to_desired(&self) -> DesiredConsenter {
         let text = |path: &Path| path.display().to_string();
         let client = self.client_tls_cert.as_deref().unwrap_or(&self.tls_cert);
-        WantedConsenter {
+        DesiredConsenter {
             client_tls_cert: text(client),
             server_tls_cert: text(&self.tls_cert),
         }
@@ -159,7 +168,7 @@ impl Certificates {
 }
 
 impl Command {
-    fn common(&self) -> &Common {
+    fn common(&self) -> &CommonArgs {
         match self {
             Self::Add { common, .. }
             | Self::Remove { common, .. }
@@ -167,14 +176,14 @@ impl Command {
         }
     }
 
-    async fn carry_out(&self, common: &Common) -> Result<ExitCode> {
+    async fn run_on_channel(&self, common: &CommonArgs) -> Result<ExitCode> {
         let session = common.access.open()?;
-        let ended = self.change(&session, common).await;
+        let result = self.apply(&session, common).await;
         session.close().await;
-        ended
+        result
     }
 
-    async fn change(&self, session: &Session, common: &Common) -> Result<ExitCode> {
+    async fn apply(&self, session: &ChannelSession, common: &CommonArgs) -> Result<ExitCode> {
         match self {
             Self::Add {
                 address,
@@ -186,14 +195,14 @@ impl Command {
                 ..
             } => {
                 let endpoint = endpoint.as_ref().unwrap_or(address);
-                let adding = Adding {
-                    consenter: (address.clone(), certificates.wanted()),
+                let addition = AddConsenter {
+                    consenter: (address.clone(), certificates.to_desired()),
                     endpoint: (!no_endpoint).then(|| endpoint.clone()),
                     org: org.clone(),
                 };
-                match join.client(&common.access)? {
-                    None => adding.without_joining(session, common).await,
-                    Some(admin) => adding.with_joining(session, common, &admin).await,
+                match join.admin_client(&common.access)? {
+                    None => addition.add_without_join(session, common).await,
+                    Some(admin) => addition.join_and_add(session, common, &admin).await,
                 }
             }
             Self::Remove {
@@ -201,13 +210,13 @@ impl Command {
             } => {
                 let endpoint = match endpoint {
                     Some(endpoint) => endpoint.clone(),
-                    None => endpoint_of(session, common, address).await?,
+                    None => find_client_endpoint(session, common, address).await?,
                 };
-                step(session, common, |config| {
-                    known(config, address)?;
-                    let mut wanted = consenter(address, None);
-                    forget(config, &endpoint, &mut wanted);
-                    Ok(wanted)
+                update_channel(session, common, |config| {
+                    find_consenter(config, address)?;
+                    let mut desired = consenter_change(address, None);
+                    remove_endpoint(config, &endpoint, &mut desired);
+                    Ok(desired)
                 })
                 .await
             }
@@ -216,19 +225,20 @@ impl Command {
                 certificates,
                 ..
             } => {
-                step(session, common, |config| {
-                    let present = known(config, address)?;
+                update_channel(session, common, |config| {
+                    let current = find_consenter(config, address)?;
                     if certificates.client_tls_cert.is_none()
-                        && present.client_tls_cert != present.server_tls_cert
+                        && current.client_tls_cert != current.server_tls_cert
                     {
                         bail!(
-                            "{address} has another certificate as client than as server: name the one that it will have with \
-                             --client-tls-cert, also if it stays the same"
+                            "{address} has different client and server certificates; pass \
+                             its client certificate with --client-tls-cert, even if that \
+                             certificate does not change"
                         );
                     }
-                    let certificates = certificates.wanted();
-                    unused(config, address, &certificates)?;
-                    Ok(consenter(address, Some(certificates)))
+                    let certificates = certificates.to_desired();
+                    check_certificates_unused(config, address, &certificates)?;
+                    Ok(consenter_change(address, Some(certificates)))
                 })
                 .await
             }
@@ -238,22 +248,23 @@ impl Command {
 
 pub(super) async fn run(command: Command) -> Result<ExitCode> {
     let common = command.common();
-    let channels = common.access.each();
-    if channels.len() > 1 && common.handling.writes() {
-        bail!("--output writes the update of one channel; call the command for each");
+    let channels = common.access.per_channel();
+    if channels.len() > 1 && common.options.writes_file() {
+        bail!("--output supports only one channel; run the command once per channel");
     }
     let mut failed = Vec::new();
-    let mut ended = ExitCode::SUCCESS;
+    let mut exit_code = ExitCode::SUCCESS;
     for access in &channels {
-        let common = Common {
+        let common = CommonArgs {
             access: access.clone(),
-            handling: common.handling.clone(),
+            options: common.options.clone(),
         };
-        match command.carry_out(&common).await {
+        match command.run_on_channel(&common).await {
             Ok(code) if code == ExitCode::SUCCESS => {}
-            Ok(code) => ended = code,
+            Ok(code) => exit_code = code,
             Err(error) if channels.len() == 1 => return Err(error),
-            // One channel without a leader is no reason to leave the others as they are.
+            // A failure in one channel, such as a missing leader, must not prevent the change in
+            // the others.
             Err(error) => {
                 eprintln!("channel {}: {error:#}", access.channel);
                 failed.push(&*access.channel);
@@ -262,60 +273,68 @@ pub(super) async fn run(command: Command) -> Result<ExitCode> {
     }
     if !failed.is_empty() {
         bail!(
-            "done in {} of {} channels, and not in {}",
+            "succeeded in {} of {} channels; failed in {}",
             channels.len() - failed.len(),
             channels.len(),
             failed.join(",")
         );
     }
     if let Command::Rotate { address, .. } = &command
-        && common.handling.submits()
+        && common.options.submits()
     {
         show!(
-            "next: give {address} the new certificate and key (General.TLS, General.Cluster) and start it again. Rotate the next \
-             one when it works: `quorate channel consenter` refuses before"
+            "next: install the new certificate and key on {address} (General.TLS, \
+             General.Cluster) and restart it. `quorate channel consenter` rejects further \
+             rotations until that consenter is healthy"
         );
     }
-    Ok(ended)
+    Ok(exit_code)
 }
 
-/// A change of one consenter and nothing else.
-fn consenter(address: &str, to: Option<WantedConsenter>) -> Wanted {
-    let mut wanted = Wanted::default();
-    wanted.orderer.etcd_raft = WantedRaft {
+/// Returns a configuration change that adds or replaces the consenter at `address`, or removes it
+/// if `to` is `None`.
+fn consenter_change(address: &str, to: Option<DesiredConsenter>) -> DesiredConfig {
+    let mut desired = DesiredConfig::default();
+    desired.orderer.etcd_raft = DesiredRaft {
         consenters: BTreeMap::from([(address.to_owned(), to)]),
-        ..WantedRaft::default()
+        ..DesiredRaft::default()
     };
-    wanted
+    desired
 }
 
-fn addresses(config: &ChannelConfig) -> Vec<String> {
+fn consenter_addresses(config: &ChannelConfig) -> Vec<String> {
     let consenters = config.raft_metadata().consenters.iter();
-    consenters.map(health::address).collect()
+    consenters.map(health::cluster_address).collect()
 }
 
-fn known<'a>(config: &'a ChannelConfig, address: &str) -> Result<&'a Consenter> {
+fn find_consenter<'a>(config: &'a ChannelConfig, address: &str) -> Result<&'a Consenter> {
     let mut consenters = config.raft_metadata().consenters.iter();
-    let found = consenters.find(|one| health::address(one) == address);
+    let found = consenters.find(|member| health::cluster_address(member) == address);
     found.with_context(|| {
         format!(
-            "{address} is no consenter of channel {}; they are {}",
+            "{address} is not a consenter of channel {}; its consenters are {}",
             config.channel_id(),
-            addresses(config).join(", ")
+            consenter_addresses(config).join(", ")
         )
     })
 }
 
-/// Consenters are told apart by their certificates.
-fn unused(config: &ChannelConfig, address: &str, wanted: &WantedConsenter) -> Result<()> {
-    for file in [&wanted.client_tls_cert, &wanted.server_tls_cert] {
-        let pem = super::read(Path::new(file))?;
+/// Fails if another consenter already uses one of the certificates. Consenters are identified by
+/// their certificates, so these must be unique.
+fn check_certificates_unused(
+    config: &ChannelConfig,
+    address: &str,
+    desired: &DesiredConsenter,
+) -> Result<()> {
+    for file in [&desired.client_tls_cert, &desired.server_tls_cert] {
+        let pem = super::read_file(Path::new(file))?;
         let consenters = config.raft_metadata().consenters.iter();
-        for other in consenters.filter(|one| health::address(one) != address) {
+        for other in consenters.filter(|member| health::cluster_address(member) != address) {
             if other.client_tls_cert == pem || other.server_tls_cert == pem {
                 bail!(
-                    "{file} is the certificate of consenter {}: each has its own",
-                    health::address(other)
+                    "{file} is already the certificate of consenter {}; each consenter needs \
+                     its own",
+                    health::cluster_address(other)
                 );
             }
         }
@@ -323,244 +342,288 @@ fn unused(config: &ChannelConfig, address: &str, wanted: &WantedConsenter) -> Re
     Ok(())
 }
 
-/// Takes an endpoint from wherever it is listed.
-fn forget(config: &ChannelConfig, endpoint: &str, wanted: &mut Wanted) {
-    let gone = || Some(ListChange::without(endpoint.to_owned()));
+/// Extends `desired` to remove `endpoint` from every endpoint list that contains it.
+fn remove_endpoint(config: &ChannelConfig, endpoint: &str, desired: &mut DesiredConfig) {
+    let removal = || Some(ListChange::removing(endpoint.to_owned()));
     for (name, org) in &config.orderer().organisations {
-        if org.endpoints.iter().any(|one| one == endpoint) {
-            let org = WantedOrganization {
-                orderer_endpoints: gone(),
-                ..WantedOrganization::default()
+        if org.endpoints.iter().any(|listed| listed == endpoint) {
+            let org = DesiredOrganization {
+                orderer_endpoints: removal(),
+                ..DesiredOrganization::default()
             };
-            wanted.orderer.organizations.insert(name.clone(), Some(org));
+            desired
+                .orderer
+                .organizations
+                .insert(name.clone(), Some(org));
         }
     }
-    if config.orderer_addresses().iter().any(|one| one == endpoint) {
-        wanted.orderer.addresses = gone();
+    if config
+        .orderer_addresses()
+        .iter()
+        .any(|listed| listed == endpoint)
+    {
+        desired.orderer.addresses = removal();
     }
 }
 
-/// Where clients reach a consenter.
-async fn endpoint_of(session: &Session, common: &Common, address: &str) -> Result<String> {
-    let config = Current::fetch(session, &common.access).await?.config;
-    let endpoints = health::endpoints(session, &config).await;
-    let mut each = addresses(&config).into_iter().zip(endpoints);
-    let found = each.find(|(one, _)| one == address);
-    // Who is no consenter is refused when the change is made.
+/// Returns the client endpoint of the consenter with the cluster address `address`.
+async fn find_client_endpoint(
+    session: &ChannelSession,
+    common: &CommonArgs,
+    address: &str,
+) -> Result<String> {
+    let config = CurrentConfig::fetch(session, &common.access).await?.config;
+    let endpoints = health::client_endpoints(session, &config).await;
+    let mut pairs = consenter_addresses(&config).into_iter().zip(endpoints);
+    let found = pairs.find(|(candidate, _)| candidate == address);
+    // An address that is not a consenter is rejected later, when the update is built.
     Ok(found.map_or_else(|| address.to_owned(), |(_, endpoint)| endpoint))
 }
 
-/// Changes the channel as wanted.
-async fn step(
-    session: &Session,
-    common: &Common,
-    wanted: impl FnOnce(&ChannelConfig) -> Result<Wanted>,
+/// Builds the desired change from the current configuration, then submits, writes or shows the
+/// update as the options specify.
+async fn update_channel(
+    session: &ChannelSession,
+    common: &CommonArgs,
+    build_desired: impl FnOnce(&ChannelConfig) -> Result<DesiredConfig>,
 ) -> Result<ExitCode> {
-    let (current, proposal) = propose(session, common, wanted).await?;
+    let (current, proposal) = propose(session, common, build_desired).await?;
     match proposal {
         None => {
-            show!("the channel is so already");
+            show!("the channel already has this configuration");
             Ok(ExitCode::SUCCESS)
         }
-        Some(proposal) => {
-            proposal
-                .carry_out(session, &current, &common.handling)
-                .await
-        }
+        Some(proposal) => proposal.execute(session, &current, &common.options).await,
     }
 }
 
-/// The channel as it is, and the change that makes it as wanted; none if it is so already.
+/// Fetches the current configuration and builds the update that applies the desired change. The
+/// update is `None` if nothing would change.
 async fn propose(
-    session: &Session,
-    common: &Common,
-    wanted: impl FnOnce(&ChannelConfig) -> Result<Wanted>,
-) -> Result<(Current, Option<Proposal>)> {
-    let current = Current::fetch(session, &common.access).await?;
-    let wanted = wanted(&current.config)?;
-    let config = wanted.apply(&current.config, &BesideConfigtx(PathBuf::new()))?;
-    let proposal = Proposal::of(session, &current, &config, &common.handling)?;
+    session: &ChannelSession,
+    common: &CommonArgs,
+    desired: impl FnOnce(&ChannelConfig) -> Result<DesiredConfig>,
+) -> Result<(CurrentConfig, Option<Proposal>)> {
+    let current = CurrentConfig::fetch(session, &common.access).await?;
+    let desired = desired(&current.config)?;
+    let config = desired.apply(&current.config, &DiskFiles(PathBuf::new()))?;
+    let proposal = Proposal::new(session, &current, &config, &common.options)?;
     Ok((current, proposal))
 }
 
-struct Adding {
-    consenter: (String, WantedConsenter),
+struct AddConsenter {
+    consenter: (String, DesiredConsenter),
     endpoint: Option<String>,
     org: Option<String>,
 }
 
-impl Adding {
-    async fn without_joining(&self, session: &Session, common: &Common) -> Result<ExitCode> {
-        self.look(session, common, false).await?;
-        let ended = step(session, common, |config| {
-            let mut wanted = self.as_consenter(config)?;
-            self.make_known(config, &mut wanted)?;
-            Ok(wanted)
+impl AddConsenter {
+    async fn add_without_join(
+        &self,
+        session: &ChannelSession,
+        common: &CommonArgs,
+    ) -> Result<ExitCode> {
+        self.check_reachable(session, common, false).await?;
+        let result = update_channel(session, common, |config| {
+            let mut desired = self.desired_config(config)?;
+            self.add_endpoint(config, &mut desired)?;
+            Ok(desired)
         })
         .await?;
-        if common.handling.submits() {
+        if common.options.submits() {
             show!(
-                "next: let it join with the new configuration block, `quorate channel fetch config` and `quorate channel \
-                 join`; until then it counts and does not work"
+                "next: join the new orderer with the new configuration block (`quorate \
+                 channel fetch config`, then `quorate channel join`); until then it counts \
+                 towards the quorum but cannot vote"
             );
         }
-        Ok(ended)
+        Ok(result)
     }
 
-    async fn with_joining(
+    async fn join_and_add(
         &self,
-        session: &Session,
-        common: &Common,
+        session: &ChannelSession,
+        common: &CommonArgs,
         admin: &AdminClient,
     ) -> Result<ExitCode> {
-        // Whoever cannot join is not to be counted: better known before.
+        // Check the admin endpoint first: an orderer that cannot join must not count towards the
+        // quorum.
         admin.list().await?;
-        self.look(session, common, true).await?;
-        let wanted = |config: &ChannelConfig| self.as_consenter(config);
-        let newcomer = Newcomer {
-            adding: self,
+        self.check_reachable(session, common, true).await?;
+        let desired = |config: &ChannelConfig| self.desired_config(config);
+        let new_consenter = NewConsenter {
+            addition: self,
             session,
             common,
             admin,
         };
-        let comes = self.may_come(session, common).await?;
-        // From the moment in which it is a consenter it counts, so it copies the blocks before that, if it gets them.
-        let follows = comes && newcomer.join(false).await?;
-        if follows {
-            newcomer.catches_up(false).await?;
+        let is_new = self.check_addition(session, common).await?;
+        // A consenter counts towards the quorum as soon as it is added, so copy the blocks first if
+        // possible.
+        let is_following = is_new && new_consenter.join(false).await?;
+        if is_following {
+            new_consenter.wait_for_catch_up(false).await?;
         }
-        step(session, common, wanted).await?;
-        if comes && common.handling.writes() {
+        update_channel(session, common, desired).await?;
+        if is_new && common.options.writes_file() {
             show!(
-                "when that is in force: the same command as now without --output, which waits until {} orders",
-                newcomer.address()
+                "once the update has taken effect, run the same command without --output; it \
+                 waits until {} is an active consenter",
+                new_consenter.address()
             );
             return Ok(ExitCode::SUCCESS);
         }
-        if !follows {
-            newcomer.join(true).await?;
+        if !is_following {
+            new_consenter.join(true).await?;
         }
-        newcomer.catches_up(true).await?;
+        new_consenter.wait_for_catch_up(true).await?;
         if self.endpoint.is_some() {
-            step(session, common, |config| {
-                let mut wanted = Wanted::default();
-                self.make_known(config, &mut wanted)?;
-                Ok(wanted)
+            update_channel(session, common, |config| {
+                let mut desired = DesiredConfig::default();
+                self.add_endpoint(config, &mut desired)?;
+                Ok(desired)
             })
             .await?;
         }
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Whether it is no consenter yet. What would be refused is refused here, before anything is copied.
-    async fn may_come(&self, session: &Session, common: &Common) -> Result<bool> {
-        let wanted = |config: &ChannelConfig| {
-            self.make_known(config, &mut Wanted::default())?;
-            self.as_consenter(config)
+    /// Validates the addition before any blocks are copied. Returns `false` if the orderer is
+    /// already a consenter.
+    async fn check_addition(&self, session: &ChannelSession, common: &CommonArgs) -> Result<bool> {
+        let desired = |config: &ChannelConfig| {
+            self.add_endpoint(config, &mut DesiredConfig::default())?;
+            self.desired_config(config)
         };
-        let (current, Some(proposal)) = propose(session, common, wanted).await? else {
+        let (current, Some(proposal)) = propose(session, common, desired).await? else {
             return Ok(false);
         };
-        proposal.judge(session, &current, &common.handling).await?;
-        if !proposal.review.is_authorised() && !common.handling.writes() {
-            proposal.show(&current);
+        proposal
+            .validate(session, &current, &common.options)
+            .await?;
+        if !proposal.review.is_authorised() && !common.options.writes_file() {
+            proposal.print_summary(&current);
             bail!(
-                "signatures are missing, and nothing was done: with --output FILE as well the newcomer joins and copies the \
-                 blocks, and then the update that adds it is written for those who are named above"
+                "signatures are missing, so nothing was changed; add --output FILE to let \
+                 the new orderer join and copy the blocks, and to write the update for the \
+                 signers listed above"
             );
         }
         Ok(true)
     }
 
-    /// Looks whether the newcomer is where the others will look for it, with the certificate by which they will recognise
-    /// it. Once it counts, a mistake in either costs the channel the failure that it could have borne.
-    async fn look(&self, session: &Session, common: &Common, runs: bool) -> Result<()> {
-        // It also makes the session trust the TLS authorities of the channel.
-        let current = Current::fetch(session, &common.access).await?;
-        // Of two consenters both are needed: without the second one the channel stands still, and cannot be changed back.
-        let must_be_there = runs || current.config.raft_metadata().consenters.len() == 1;
+    /// Checks that the new consenter is reachable at its cluster address and presents the given TLS
+    /// certificate. Adding a consenter with a wrong address or certificate reduces the channel's
+    /// fault tolerance.
+    async fn check_reachable(
+        &self,
+        session: &ChannelSession,
+        common: &CommonArgs,
+        must_be_running: bool,
+    ) -> Result<()> {
+        // Fetching the configuration also makes the session trust the channel's TLS CAs.
+        let current = CurrentConfig::fetch(session, &common.access).await?;
+        // A channel with two consenters needs both for a quorum. If the second is unreachable,
+        // ordering stops and the change cannot be undone.
+        let must_be_reachable =
+            must_be_running || current.config.raft_metadata().consenters.len() == 1;
         let (
             address,
-            WantedConsenter {
+            DesiredConsenter {
                 server_tls_cert, ..
             },
         ) = &self.consenter;
-        let certificate = super::read(Path::new(server_tls_cert))?;
-        match session.server_key(address, health::PATIENCE).await {
-            Ok(Some(key)) if !health::owns(&certificate, &key) => {
+        let certificate = super::read_file(Path::new(server_tls_cert))?;
+        match session.server_key(address, health::PROBE_TIMEOUT).await {
+            Ok(Some(key)) if !health::has_public_key(&certificate, &key) => {
                 bail!(
-                    "refused: the orderer at {address} shows another TLS certificate than {server_tls_cert}, so the others would \
-                     not connect to it; give the one that its orderer.yaml names (General.TLS.Certificate, or \
+                    "rejected: the TLS certificate of the orderer at {address} differs from \
+                     {server_tls_cert}, so the other orderers would not connect to it; pass \
+                     the certificate from its orderer.yaml (General.TLS.Certificate or \
                      General.Cluster.ServerCertificate)"
                 )
             }
-            Ok(_) if runs => self.serves_clients(session, common).await,
+            Ok(_) if must_be_running => self.check_client_endpoint(session, common).await,
             Ok(_) => Ok(()),
             Err(reason) => {
-                let reason = super::proposal::told(&reason);
-                if must_be_there && !common.handling.force {
+                let reason = super::proposal::error_chain(&reason);
+                if must_be_reachable && !common.options.force {
                     bail!(
-                        "refused: the other orderers are to reach the new one at {address}, and from here it is not there: \
-                         {reason}. If only they can reach that address, --force adds it all the same"
+                        "rejected: cannot reach the new orderer at its cluster address \
+                         {address}: {reason}. If only the other orderers can reach that \
+                         address, use --force"
                     );
                 }
                 eprintln!(
-                    "warning: {reason}; the new consenter counts from now on, and does not work before it is there"
+                    "warning: {reason}; the new consenter counts towards the quorum from now \
+                     on, but cannot vote until it is reachable"
                 );
                 Ok(())
             }
         }
     }
 
-    /// Clients would find nobody at an address that is there for orderers only. One who does not know the channel yet says so.
-    async fn serves_clients(&self, session: &Session, common: &Common) -> Result<()> {
+    /// Checks that the endpoint to be published serves clients and is not a cluster-only listener.
+    /// A rejection passes the check, because the orderer may not have the channel yet.
+    async fn check_client_endpoint(
+        &self,
+        session: &ChannelSession,
+        common: &CommonArgs,
+    ) -> Result<()> {
         let Some(endpoint) = &self.endpoint else {
             return Ok(());
         };
-        let newest = access::Wanted::now(Which::Newest);
-        match session.block(endpoint, newest, health::PATIENCE).await {
-            Ok(_) | Err(DeliverError::Refused { .. }) => Ok(()),
-            Err(_) if common.handling.force => Ok(()),
+        let request = access::BlockRequest::immediate(BlockSelector::Newest);
+        match session
+            .fetch_block(endpoint, request, health::PROBE_TIMEOUT)
+            .await
+        {
+            Ok(_) | Err(DeliverError::Rejected { .. }) => Ok(()),
+            Err(_) if common.options.force => Ok(()),
             Err(reason) => bail!(
-                "refused: clients are to reach the new orderer at {endpoint}, and it does not serve them there: {}. If it has a \
-                 listener of its own for other orderers (General.Cluster.ListenPort), say with --endpoint where clients call it; \
-                 if only they can reach that address, --force adds it all the same",
-                super::proposal::told(&reason)
+                "rejected: the new orderer does not serve clients at {endpoint}: {}. If it \
+                 has a separate cluster listener (General.Cluster.ListenPort), pass its \
+                 client address with --endpoint. If only clients can reach that address, use \
+                 --force",
+                super::proposal::error_chain(&reason)
             ),
         }
     }
 
-    fn as_consenter(&self, config: &ChannelConfig) -> Result<Wanted> {
+    fn desired_config(&self, config: &ChannelConfig) -> Result<DesiredConfig> {
         let (address, certificates) = &self.consenter;
-        unused(config, address, certificates)?;
-        if addresses(config).contains(address) {
-            // The same certificates again are no change; others are a rotation, which has its own command.
-            let same = config.raft_metadata().consenters.iter().any(|one| {
+        check_certificates_unused(config, address, certificates)?;
+        if consenter_addresses(config).contains(address) {
+            // Adding the same certificates again is a no-op. Different certificates require the
+            // `rotate` command.
+            let same = config.raft_metadata().consenters.iter().any(|member| {
                 let read = |file: &String| std::fs::read(file).ok();
-                health::address(one) == *address
-                    && read(&certificates.client_tls_cert).as_ref() == Some(&one.client_tls_cert)
-                    && read(&certificates.server_tls_cert).as_ref() == Some(&one.server_tls_cert)
+                health::cluster_address(member) == *address
+                    && read(&certificates.client_tls_cert).as_ref() == Some(&member.client_tls_cert)
+                    && read(&certificates.server_tls_cert).as_ref() == Some(&member.server_tls_cert)
             });
             if !same {
                 bail!(
-                    "{address} is a consenter already, with other certificates: `quorate channel consenter rotate` changes them"
+                    "{address} is already a consenter with different certificates; use \
+                     `quorate channel consenter rotate` to change them"
                 );
             }
         }
-        Ok(consenter(address, Some(certificates.clone())))
+        Ok(consenter_change(address, Some(certificates.clone())))
     }
 
-    /// Adds the endpoint where the channel has its endpoints.
-    fn make_known(&self, config: &ChannelConfig, wanted: &mut Wanted) -> Result<()> {
+    /// Extends `desired` to add the client endpoint, either to the channel-wide address list or to
+    /// an organisation's list, depending on which the channel uses.
+    fn add_endpoint(&self, config: &ChannelConfig, desired: &mut DesiredConfig) -> Result<()> {
         let Some(endpoint) = &self.endpoint else {
             return Ok(());
         };
         let organisations = &config.orderer().organisations;
-        let none_has_any = organisations.values().all(|org| org.endpoints.is_empty());
-        let come = Some(ListChange::with(endpoint.clone()));
-        // The first endpoint of an organisation would make clients forget the channel-wide addresses.
-        if none_has_any && !config.orderer_addresses().is_empty() && self.org.is_none() {
-            wanted.orderer.addresses = come;
+        let no_org_endpoints = organisations.values().all(|org| org.endpoints.is_empty());
+        let addition = Some(ListChange::adding(endpoint.clone()));
+        // Clients ignore the channel-wide addresses as soon as any organisation has an endpoint.
+        if no_org_endpoints && !config.orderer_addresses().is_empty() && self.org.is_none() {
+            desired.orderer.addresses = addition;
             return Ok(());
         }
         let names: Vec<&str> = organisations.keys().map(String::as_str).collect();
@@ -568,19 +631,19 @@ impl Adding {
             (Some(name), _) if organisations.contains_key(name) => name,
             (None, [only]) => *only,
             (Some(name), _) => bail!(
-                "there is no orderer organisation {name}; there are {}",
+                "unknown orderer organisation {name}; the channel has {}",
                 names.join(", ")
             ),
             (None, _) => bail!(
-                "say with --org which organisation it belongs to: {}",
+                "specify the consenter's organisation with --org: {}",
                 names.join(", ")
             ),
         };
-        let org = WantedOrganization {
-            orderer_endpoints: come,
-            ..WantedOrganization::default()
+        let org = DesiredOrganization {
+            orderer_endpoints: addition,
+            ..DesiredOrganization::default()
         };
-        wanted
+        desired
             .orderer
             .organizations
             .insert(name.to_owned(), Some(org));
@@ -588,164 +651,187 @@ impl Adding {
     }
 }
 
-/// An orderer that runs and is to order the channel.
-struct Newcomer<'a> {
-    adding: &'a Adding,
-    session: &'a Session,
-    common: &'a Common,
+/// A running orderer that is being added to the channel as a consenter.
+struct NewConsenter<'a> {
+    addition: &'a AddConsenter,
+    session: &'a ChannelSession,
+    common: &'a CommonArgs,
     admin: &'a AdminClient,
 }
 
-impl Newcomer<'_> {
+impl NewConsenter<'_> {
     fn address(&self) -> &str {
-        &self.adding.consenter.0
+        &self.addition.consenter.0
     }
 
-    async fn newest(&self, which: Which) -> Result<StoredBlock> {
-        let wanted = access::Wanted::now(which);
+    async fn fetch_block(&self, which: BlockSelector) -> Result<StoredBlock> {
+        let request = access::BlockRequest::immediate(which);
         let found = self
             .session
-            .first_block(&self.common.access.orderer, wanted)
+            .fetch_from_any(&self.common.access.orderer, request)
             .await;
-        let (_, block) = found.map_err(|refusals| {
-            let refusals: Vec<String> = refusals.iter().map(super::proposal::told).collect();
-            anyhow::anyhow!("no orderer gives a block:\n{}", refusals.join("\n"))
+        let (_, block) = found.map_err(|errors| {
+            let errors: Vec<String> = errors.iter().map(super::proposal::error_chain).collect();
+            anyhow::anyhow!(
+                "cannot fetch a block from any orderer:\n{}",
+                errors.join("\n")
+            )
         })?;
         Ok(block)
     }
 
-    /// Lets it join with the newest configuration block. `false` if it gets the channel when it is a consenter and not before: in
-    /// networks with a system channel it is so.
+    /// Joins the orderer to the channel with the latest configuration block. Returns `false` if the
+    /// network has a system channel, in which case the orderer receives the channel only after it
+    /// has become a consenter.
     async fn join(&self, is_consenter: bool) -> Result<bool> {
         let address = self.address();
-        let block = self.newest(Which::Config).await?;
+        let block = self.fetch_block(BlockSelector::Config).await?;
         let is_system = is_system_channel(&block.block());
         if is_system && !is_consenter {
             return Ok(false);
         }
         match self.admin.join(block.encoded()).await {
             Ok(_) => show!("{address} joined with block {}", block.number()),
-            Err(AdminError::Refused {
+            Err(AdminError::Rejected {
                 status: 405,
                 reason,
             }) if reason.ends_with(CHANNEL_EXISTS)
                 || is_system && reason.ends_with(SYSTEM_CHANNEL_EXISTS) =>
             {
-                show!("{address} was in the channel already");
+                show!("{address} has already joined the channel");
             }
-            Err(AdminError::Refused {
+            Err(AdminError::Rejected {
                 status: 405,
                 reason,
             }) if reason.ends_with(SYSTEM_CHANNEL_EXISTS) => {
                 if is_consenter {
-                    show!("{address} has a system channel, and gets this one by itself");
+                    show!(
+                        "{address} has a system channel and will join this channel \
+                         automatically"
+                    );
                 }
                 return Ok(false);
             }
             Err(error) if is_consenter => {
                 return Err(error).with_context(|| {
                     format!(
-                        "{address} is a consenter now and has not joined; bring it in with `quorate channel join`, or take it \
-                         back with `quorate channel consenter remove {address}`"
+                        "{address} is now a consenter but failed to join; run `quorate \
+                         channel join`, or undo the change with `quorate channel consenter \
+                         remove {address}`"
                     )
                 });
             }
             Err(error) => {
-                return Err(error)
-                    .with_context(|| format!("{address} has not joined, and is no consenter"));
+                return Err(error).with_context(|| {
+                    format!("{address} failed to join and was not added as a consenter")
+                });
             }
         }
         if is_system {
-            let described = self.admin.info(&self.session.channel).await?;
-            // One that was removed and comes back is a `config-tracker`, and finds out by itself.
-            if described.consensus_relation == "consenter" && described.status == "inactive" {
+            let info = self.admin.info(&self.session.channel).await?;
+            // A consenter that was removed and is added again is a `config-tracker`, which detects
+            // the change without a restart.
+            if info.consensus_relation == "consenter" && info.status == "inactive" {
                 bail!(
-                    "{address} is a consenter of the system channel now, and serves it when it has been started again; after that \
-                     the same command goes on from here"
+                    "{address} is now a consenter of the system channel, but must be \
+                     restarted to serve it; restart it, then run the same command to \
+                     continue"
                 );
             }
         }
         Ok(true)
     }
 
-    /// Waits until it has what the others have, and, once it is a consenter, orders.
-    async fn catches_up(&self, is_consenter: bool) -> Result<()> {
+    /// Waits until the orderer has all current blocks. If `is_consenter` is set, also waits until
+    /// it is active and knows the leader.
+    async fn wait_for_catch_up(&self, is_consenter: bool) -> Result<()> {
         let address = self.address();
-        let goal = self.newest(Which::Newest).await?.number();
-        let patience = self.common.access.patience();
-        let deadline = Instant::now() + patience;
+        let target = self.fetch_block(BlockSelector::Newest).await?.number();
+        let timeout = self.common.access.timeout();
+        let deadline = Instant::now() + timeout;
         let mut height = None;
         loop {
-            let described = self.admin.info(&self.session.channel).await?;
-            let has_all = described.height > goal;
-            if has_all && !is_consenter {
-                show!("{address} has {} blocks", described.height);
+            let info = self.admin.info(&self.session.channel).await?;
+            let caught_up = info.height > target;
+            if caught_up && !is_consenter {
+                show!("{address} has {} blocks", info.height);
                 return Ok(());
             }
-            let orders = has_all
-                && described.consensus_relation == "consenter"
-                && described.status == "active";
-            if orders && self.hears_a_leader().await {
-                show!("{address} orders, with {} blocks", described.height);
+            let is_active =
+                caught_up && info.consensus_relation == "consenter" && info.status == "active";
+            if is_active && self.knows_leader().await {
+                show!(
+                    "{address} is an active consenter with {} blocks",
+                    info.height
+                );
                 return Ok(());
             }
-            if height != Some(described.height) {
+            if height != Some(info.height) {
                 show!(
                     "{address}: {}, {}, {}",
-                    described.consensus_relation,
-                    described.status,
-                    how_far(&described, goal)
+                    info.consensus_relation,
+                    info.status,
+                    format_progress(&info, target)
                 );
-                height = Some(described.height);
+                height = Some(info.height);
             }
-            if Instant::now() > deadline && orders {
+            if Instant::now() > deadline && is_active {
                 bail!(
-                    "{address} has all blocks and hears of no leader: the other orderers do not reach it at that address, and their \
-                     logs say why. Mend that, or take it back with `quorate channel consenter remove {address}`"
+                    "{address} has all blocks but knows no leader, because the other \
+                     orderers cannot reach it at that address. Check their logs and fix the \
+                     cause, or undo the change with `quorate channel consenter remove \
+                     {address}`"
                 );
             }
             if Instant::now() > deadline {
-                let part = if is_consenter {
+                let membership = if is_consenter {
                     "is a consenter"
                 } else {
-                    "is no consenter yet"
+                    "is not a consenter yet"
                 };
                 bail!(
-                    "{address} {part} and still catching up after {patience:?} (--timeout): {} of {} blocks. Its endpoint is not \
-                     known to clients yet; the same command goes on from here",
-                    described.height,
-                    goal + 1
+                    "{address} {membership} and is still catching up after {timeout:?} \
+                     (--timeout): {} of {} blocks. Its client endpoint has not been published \
+                     yet; run the same command to continue",
+                    info.height,
+                    target + 1
                 );
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Whether the other orderers reach it: if not, it knows no leader, and tells clients so. One that clients do not reach from
-    /// here is believed.
-    async fn hears_a_leader(&self) -> bool {
-        let endpoint = self.adding.endpoint.as_deref().unwrap_or(self.address());
-        let newest = access::Wanted::now(Which::Newest);
-        let answer = self.session.block(endpoint, newest, health::PATIENCE).await;
+    /// Returns whether the new consenter knows the leader, which shows that the other orderers can
+    /// reach it. A leaderless orderer responds SERVICE_UNAVAILABLE. Returns `true` if its client
+    /// endpoint is unreachable from here.
+    async fn knows_leader(&self) -> bool {
+        let endpoint = self.addition.endpoint.as_deref().unwrap_or(self.address());
+        let request = access::BlockRequest::immediate(BlockSelector::Newest);
+        let response = self
+            .session
+            .fetch_block(endpoint, request, health::PROBE_TIMEOUT)
+            .await;
         !matches!(
-            answer,
-            Err(DeliverError::Refused {
-                refusal: Refusal::ServiceUnavailable,
+            response,
+            Err(DeliverError::Rejected {
+                status: RejectionStatus::ServiceUnavailable,
                 ..
             })
         )
     }
 }
 
-/// How many blocks a newcomer has, and how long the others will take if it can tell.
-fn how_far(described: &Described, goal: u64) -> String {
-    let height = described.height;
-    match described.replication {
+/// Formats the catch-up progress of a new consenter, with the estimated remaining time if the
+/// orderer reports one.
+fn format_progress(info: &ChannelInfoResponse, target: u64) -> String {
+    let height = info.height;
+    match info.replication {
         Some(progress) if progress.seconds_left.is_some() => {
-            // It looks at its pace less often than we ask.
+            // The orderer updates its progress less often than it is polled, so use the current
+            // height.
             Progress { height, ..progress }.to_string()
         }
-        _ => format!("{height} of {} blocks", goal + 1),
+        _ => format!("{height} of {} blocks", target + 1),
     }
 }
 
@@ -754,8 +840,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newcomer_says_how_long_it_will_take_when_it_knows() {
-        let mut described = Described {
+    fn progress_shows_time_estimate_when_known() {
+        let mut info = ChannelInfoResponse {
             name: "books".to_owned(),
             url: String::new(),
             consensus_relation: "follower".to_owned(),
@@ -763,20 +849,20 @@ mod tests {
             height: 120,
             replication: None,
         };
-        assert_eq!(how_far(&described, 999), "120 of 1000 blocks");
+        assert_eq!(format_progress(&info, 999), "120 of 1000 blocks");
         let mut progress = Progress {
             height: 100,
             target: 1000,
             blocks_per_second: 0,
             seconds_left: None,
         };
-        described.replication = Some(progress);
-        assert_eq!(how_far(&described, 999), "120 of 1000 blocks");
+        info.replication = Some(progress);
+        assert_eq!(format_progress(&info, 999), "120 of 1000 blocks");
         progress.blocks_per_second = 10;
         progress.seconds_left = Some(90);
-        described.replication = Some(progress);
+        info.replication = Some(progress);
         assert_eq!(
-            how_far(&described, 999),
+            format_progress(&info, 999),
             "120 of 1000 blocks, 10 blocks/s, about 1 min 30 s left"
         );
     }

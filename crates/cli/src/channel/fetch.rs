@@ -1,4 +1,4 @@
-//! `quorate channel fetch`: one block of a channel, from an orderer's Deliver service.
+//! `quorate channel fetch`: fetches one block of a channel from an orderer's Deliver service.
 
 use std::fmt;
 use std::io::{self, Write as _};
@@ -9,83 +9,85 @@ use std::str::FromStr;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use quorate_fabric::msp::LocalMsp;
-use quorate_orderer::deliver_client::{DeliverError, Refusal, Which};
+use quorate_orderer::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
 
-use super::access::{self, Access};
-use super::{Existing, write};
+use super::access::{self, ChannelAccess};
+use super::{IfExists, write_atomically};
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// Which block: newest, oldest, config (whose configuration is in force), or a number
+    /// Block to fetch: newest, oldest, config (the current configuration block) or a block number
     #[arg(value_name = "newest|oldest|config|NUMBER")]
-    block: Wanted,
-    /// Where to write it, or - for standard output; NAME_BLOCK.block in this folder if left out. A file that is there is
-    /// replaced
+    block: BlockArgument,
+    /// Output file, or - for standard output. An existing file is overwritten [default:
+    /// NAME_BLOCK.block in the current directory]
     file: Option<PathBuf>,
     #[command(flatten)]
-    access: Access,
-    /// Wait for the block if it is the next one
+    access: ChannelAccess,
+    /// Wait for the block if it is the next one to be created
     #[arg(long)]
     wait: bool,
-    /// Take a block even from an orderer that knows no leader
+    /// Fetch the block even from an orderer that knows no leader
     #[arg(long, visible_alias = "bestEffort")]
     best_effort: bool,
 }
 
-/// As it is written on the command line.
+/// The command-line argument that selects a block: `newest`, `oldest`, `config` or a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Wanted(Which);
+struct BlockArgument(BlockSelector);
 
-impl FromStr for Wanted {
+impl FromStr for BlockArgument {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         Ok(Self(match text {
-            "newest" => Which::Newest,
-            "oldest" => Which::Oldest,
-            "config" => Which::Config,
-            number => Which::Number(
+            "newest" => BlockSelector::Newest,
+            "oldest" => BlockSelector::Oldest,
+            "config" => BlockSelector::Config,
+            number => BlockSelector::Number(
                 number
                     .parse()
-                    .map_err(|_| "a block is newest, oldest, config or a number".to_owned())?,
+                    .map_err(|_| "expected newest, oldest, config or a block number".to_owned())?,
             ),
         }))
     }
 }
 
-impl fmt::Display for Wanted {
+impl fmt::Display for BlockArgument {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Which::Newest => f.write_str("newest"),
-            Which::Oldest => f.write_str("oldest"),
-            Which::Config => f.write_str("config"),
-            Which::Number(number) => number.fmt(f),
+            BlockSelector::Newest => f.write_str("newest"),
+            BlockSelector::Oldest => f.write_str("oldest"),
+            BlockSelector::Config => f.write_str("config"),
+            BlockSelector::Number(number) => number.fmt(f),
         }
     }
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     let session = arguments.access.open()?;
-    let wanted = access::Wanted {
+    let request = access::BlockRequest {
         which: arguments.block.0,
         wait: arguments.wait,
         best_effort: arguments.best_effort,
     };
-    let fetched = session.first_block(&arguments.access.orderer, wanted).await;
+    let fetched = session
+        .fetch_from_any(&arguments.access.orderer, request)
+        .await;
     let msp = session.msp.clone();
     session.close().await;
     let block = match fetched {
         Ok((_, block)) => block,
-        Err(refusals) => {
-            let refusals: Vec<String> = refusals
+        Err(errors) => {
+            let errors: Vec<String> = errors
                 .iter()
-                .map(|refusal| explained(refusal, arguments, &msp))
+                .map(|error| explain_error(error, arguments, &msp))
                 .collect();
-            bail!("{}", refusals.join("\n"));
+            bail!("{}", errors.join("\n"));
         }
     };
 
-    // To the console's other half, as Fabric's `peer channel fetch` does: scripts look for it.
+    // Fabric's `peer channel fetch` prints this line to standard error, and scripts depend on it.
     eprintln!("Received block: {}", block.number());
     let default = || {
         PathBuf::from(format!(
@@ -99,8 +101,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
         out.write_all(block.encoded())?;
         out.flush()?;
     } else {
-        write(&path, block.encoded(), Existing::Replaced)
-            .with_context(|| format!("writing {}", path.display()))?;
+        write_atomically(&path, block.encoded(), IfExists::Replace)
+            .with_context(|| format!("cannot write {}", path.display()))?;
         show!(
             "block {} of channel {} written to {}",
             block.number(),
@@ -111,31 +113,35 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The error with what to look at first.
-fn explained(error: &DeliverError, arguments: &Arguments, msp: &LocalMsp) -> String {
+/// Formats a fetch error, adding troubleshooting advice for known causes.
+fn explain_error(error: &DeliverError, arguments: &Arguments, msp: &LocalMsp) -> String {
     let access = &arguments.access;
     let channel = &access.channel;
     let advice = match error {
-        DeliverError::Refused { refusal, .. } => match refusal {
-            Refusal::NotFound => match arguments.block.0 {
-                Which::Number(number) => format!(
-                    "it does not have channel {channel}, or not yet block {number} (--wait waits for the one after its newest), or \
-                     not any more: what was pruned there, another orderer has or the archive"
+        DeliverError::Rejected {
+            status: refusal, ..
+        } => match refusal {
+            RejectionStatus::NotFound => match arguments.block.0 {
+                BlockSelector::Number(number) => format!(
+                    "the orderer does not have channel {channel}, does not have block \
+                     {number} yet (--wait waits for the next block), or has pruned it (try \
+                     another orderer or the archive)"
                 ),
                 _ => return access.explain(error, msp),
             },
-            Refusal::ServiceUnavailable => format!(
-                "it knows no leader of channel {channel}, or is starting; ask another orderer, or take what it has with \
-                 --best-effort"
+            RejectionStatus::ServiceUnavailable => format!(
+                "the orderer knows no leader for channel {channel}, or is still starting; \
+                 try another orderer, or use --best-effort to read the blocks that this one \
+                 has"
             ),
             _ => return access.explain(error, msp),
         },
         DeliverError::Timeout { .. } if arguments.wait => {
-            "the block has not come in that time (--timeout)".to_owned()
+            "the block did not arrive within --timeout".to_owned()
         }
         _ => return access.explain(error, msp),
     };
-    format!("{}: {advice}", quorate_runtime::tasks::chain(error))
+    format!("{}: {advice}", quorate_runtime::tasks::error_chain(error))
 }
 
 #[cfg(test)]
@@ -143,20 +149,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_are_asked_for_as_peers_ask() {
+    fn block_selector_matches_fabric_peer_syntax() {
         for (text, which) in [
-            ("newest", Which::Newest),
-            ("oldest", Which::Oldest),
-            ("config", Which::Config),
-            ("0", Which::Number(0)),
-            ("18446744073709551615", Which::Number(u64::MAX)),
+            ("newest", BlockSelector::Newest),
+            ("oldest", BlockSelector::Oldest),
+            ("config", BlockSelector::Config),
+            ("0", BlockSelector::Number(0)),
+            ("18446744073709551615", BlockSelector::Number(u64::MAX)),
         ] {
-            let wanted: Wanted = text.parse().expect(text);
-            assert_eq!(wanted.0, which);
-            assert_eq!(wanted.to_string(), text);
+            let selector: BlockArgument = text.parse().expect(text);
+            assert_eq!(selector.0, which);
+            assert_eq!(selector.to_string(), text);
         }
-        for wrong in ["", "latest", "-1", "18446744073709551616", "1.0"] {
-            assert!(wrong.parse::<Wanted>().is_err(), "{wrong}");
+        for invalid in ["", "latest", "-1", "18446744073709551616", "1.0"] {
+            assert!(invalid.parse::<BlockArgument>().is_err(), "{invalid}");
         }
     }
 }

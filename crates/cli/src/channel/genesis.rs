@@ -1,4 +1,4 @@
-//! `quorate channel genesis`: a profile of a `configtx.yaml` becomes a channel's first block.
+//! `quorate channel genesis`: creates a channel's genesis block from a profile in `configtx.yaml`.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -9,24 +9,23 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_fabric::envelope::ChannelId;
-use quorate_fabric::genesis::{BesideConfigtx, Profile};
+use quorate_fabric::genesis::{DiskFiles, Profile};
 use quorate_identity::UnixTime;
 use quorate_orderer::store::StoredBlock;
 use quorate_runtime::{Clock, Entropy};
 
-use super::{Existing, advice, write};
+use super::{IfExists, advice, write_atomically};
 
-/// The file's name, which is fixed.
-const CONFIGTX: &str = "configtx.yaml";
-/// Bytes of a nonce in a signature header, as Fabric's.
+const CONFIGTX_FILE: &str = "configtx.yaml";
+/// Length of the nonce in a signature header, as in Fabric.
 const NONCE_BYTES: usize = 24;
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// The profile
+    /// Name of the profile in configtx.yaml
     #[arg(long)]
     profile: String,
-    /// The channel
+    /// Channel name
     #[arg(
         short = 'c',
         long = "channelID",
@@ -34,10 +33,10 @@ pub(super) struct Arguments {
         value_name = "NAME"
     )]
     channel: String,
-    /// Where to write the block
+    /// Output file for the genesis block
     #[arg(long, visible_alias = "outputBlock", value_name = "FILE")]
     output_block: PathBuf,
-    /// The folder with configtx.yaml; files that it names are looked for from there
+    /// Directory that contains configtx.yaml. Relative paths in that file are resolved against it
     #[arg(
         long,
         visible_alias = "configPath",
@@ -46,46 +45,51 @@ pub(super) struct Arguments {
         default_value = "."
     )]
     config_path: PathBuf,
-    /// Replace a block that is there
+    /// Overwrite an existing output file
     #[arg(long)]
     force: bool,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let channel = ChannelId::new(&arguments.channel).context(
-        "a channel's name is a lower-case letter, then lower-case letters, digits, dots and dashes",
+        "a channel name must start with a lower-case letter and contain only lower-case \
+         letters, digits, dots and dashes",
     )?;
     let now = UnixTime(Clock::system().now_seconds());
-    let (profile, folder) = profile(arguments)?;
+    let (profile, dir) = load_profile(arguments)?;
     let name = &arguments.profile;
     let nonce: [u8; NONCE_BYTES] = Entropy::system().bytes();
     let block = profile
-        .genesis_block(&channel, &BesideConfigtx(folder), now.0, &nonce)
-        .with_context(|| format!("profile {name} makes no genesis block"))?;
+        .genesis_block(&channel, &DiskFiles(dir), now.0, &nonce)
+        .with_context(|| format!("cannot create a genesis block from profile {name}"))?;
 
-    // What the tool writes without complaint, an orderer may refuse. Better here than at the join.
-    let refused = || format!("no orderer would accept the block of profile {name}");
-    let config = ChannelConfig::from_block(&block).with_context(refused)?;
-    raft_config::check(&config, now).with_context(refused)?;
-    let block = StoredBlock::new(&block).with_context(refused)?;
+    // Run the orderer's validation now, so that an invalid block is detected before an orderer
+    // tries to join with it.
+    let invalid_block = || format!("orderers would reject the genesis block of profile {name}");
+    let config = ChannelConfig::from_block(&block).with_context(invalid_block)?;
+    raft_config::check(&config, now).with_context(invalid_block)?;
+    let block = StoredBlock::new(&block).with_context(invalid_block)?;
     for warning in advice::warnings(&config, now) {
         eprintln!("warning: {warning}");
     }
 
     let path = &arguments.output_block;
-    let existing = if arguments.force {
-        Existing::Replaced
+    let if_exists = if arguments.force {
+        IfExists::Replace
     } else {
-        Existing::Kept
+        IfExists::Fail
     };
-    match write(path, block.encoded(), existing) {
+    match write_atomically(path, block.encoded(), if_exists) {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!(
-            "{} is there already; orderers that join with one block never meet those that join with another. If nobody has \
-             joined with it, replace it with --force",
+            "{} already exists, and orderers that join with different genesis blocks cannot \
+             form one channel; if no orderer has joined with the existing block, overwrite it \
+             with --force",
             path.display()
         ),
-        Err(error) => return Err(error).with_context(|| format!("writing {}", path.display())),
+        Err(error) => {
+            return Err(error).with_context(|| format!("cannot write {}", path.display()));
+        }
     }
     show!(
         "genesis block of channel {channel} written to {}",
@@ -97,22 +101,23 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The profile, and the folder from which its files are looked for.
-fn profile(arguments: &Arguments) -> Result<(Profile, PathBuf)> {
-    let given = &arguments.config_path;
-    let file = if given.is_file() {
-        given.clone()
+/// Loads the profile. Also returns the directory against which the profile's relative paths are
+/// resolved.
+fn load_profile(arguments: &Arguments) -> Result<(Profile, PathBuf)> {
+    let config_path = &arguments.config_path;
+    let file = if config_path.is_file() {
+        config_path.clone()
     } else {
-        given.join(CONFIGTX)
+        config_path.join(CONFIGTX_FILE)
     };
     let text = fs::read_to_string(&file).with_context(|| {
         format!(
-            "reading {}; say where it is with --config-path or FABRIC_CFG_PATH",
+            "cannot read {} (set its directory with --config-path or FABRIC_CFG_PATH)",
             file.display()
         )
     })?;
-    let profile =
-        Profile::read(&text, &arguments.profile).with_context(|| file.display().to_string())?;
-    let folder = file.parent().unwrap_or(Path::new("."));
-    Ok((profile, folder.to_owned()))
+    let profile = Profile::from_yaml(&text, &arguments.profile)
+        .with_context(|| file.display().to_string())?;
+    let dir = file.parent().unwrap_or(Path::new("."));
+    Ok((profile, dir.to_owned()))
 }

@@ -1,9 +1,13 @@
-//! How the consenters of a channel are, as a client can see it, and whether a change of the consenter set is safe now.
+//! Probes the health of a channel's consenters as a client, and checks whether changing the
+//! consenter set is safe.
 //!
-//! A consenter that does not work is not noticed while the others are enough; but a change counts it. Raft has no way back
-//! from a change that takes the majority away, so it is looked at before: each consenter must answer, know a leader, have
-//! the blocks that the others have, and show the TLS certificate that the channel has for it: with another one it works
-//! until it is started again, and no longer. Against Fabric's orderers the same can be seen, for all of it is Deliver.
+//! A failed consenter goes unnoticed while the others form a quorum, but it still counts when the
+//! set changes. Raft cannot recover from a change that loses the quorum, so health is checked
+//! first. A healthy consenter responds, knows the leader, is up to date and presents the TLS
+//! certificate in the channel configuration. A consenter with a different certificate works only
+//! until its next restart.
+//!
+//! The probes use only the Deliver service, so they also work with Fabric orderers.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,220 +17,250 @@ use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::config::raft_config::{MembershipChange, loses_quorum};
 use quorate_fabric::proto::etcdraft::Consenter;
 use quorate_identity::mutual_tls::public_key;
-use quorate_orderer::deliver_client::{DeliverError, Refusal, Which};
+use quorate_orderer::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
 
-use super::access::{Session, Wanted};
+use super::access::{BlockRequest, ChannelSession};
 
-/// How long a consenter may take to answer before it counts as gone.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-/// A consenter may lack so many blocks and still be said to have what the others have: they were not asked at the same
-/// moment.
+/// Timeout after which a probed consenter is considered unreachable.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of blocks by which a healthy consenter may lag. Some lag is expected, because the
+/// consenters are not probed at the same instant.
 const MAX_LAG_BLOCKS: u64 = 1000;
 
-/// One consenter, and what it answered.
+/// The result of probing one consenter.
 #[derive(Debug)]
-pub(super) struct Member {
-    /// Where other orderers reach it.
+pub(super) struct ConsenterHealth {
+    /// The consenter's cluster address.
     name: String,
-    /// Where clients reach it, as far as that is known.
+    /// The consenter's client endpoint, or its cluster address if the endpoint is unknown.
     endpoint: String,
-    state: State,
+    state: HealthState,
 }
 
-impl fmt::Display for Member {
+impl fmt::Display for ConsenterHealth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;
         if self.endpoint != self.name {
-            write!(f, " (asked at {})", self.endpoint)?;
+            write!(f, " (probed at {})", self.endpoint)?;
         }
         write!(f, ": {}", self.state)
     }
 }
 
 #[derive(Debug)]
-pub(super) enum State {
-    /// It works; this is the number of its newest block.
-    Well(u64),
-    /// It works, and lacks so many blocks.
+pub(super) enum HealthState {
+    /// The consenter is healthy. Holds the number of its newest block.
+    Healthy(u64),
+    /// The consenter is running but lags by this many blocks.
     Behind(u64),
-    /// It answers, and knows no leader.
+    /// The consenter responds but knows no leader.
     Leaderless,
-    /// It shows another TLS certificate than the channel has for it: it was rotated, and has not been started again.
-    Rotated,
-    /// It does not answer, or not in a way that helps.
-    Silent(String),
+    /// The consenter's TLS public key does not match its certificate in the channel configuration,
+    /// typically because it has not been restarted since a rotation.
+    CertificateMismatch,
+    /// The consenter did not respond, or returned an unexpected error.
+    Unreachable(String),
 }
 
-impl State {
-    pub(super) fn is_well(&self) -> bool {
-        matches!(self, Self::Well(_))
+impl HealthState {
+    pub(super) fn is_healthy(&self) -> bool {
+        matches!(self, Self::Healthy(_))
     }
 }
 
-impl fmt::Display for State {
+impl fmt::Display for HealthState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Well(_) => f.write_str("works"),
-            Self::Behind(missing) => write!(f, "lacks {missing} blocks"),
+            Self::Healthy(_) => f.write_str("healthy"),
+            Self::Behind(missing) => write!(f, "{missing} blocks behind"),
             Self::Leaderless => f.write_str("knows no leader"),
-            Self::Rotated => f.write_str(
-                "shows another TLS certificate than the channel has for it: give it that one, and start it again",
+            Self::CertificateMismatch => f.write_str(
+                "its TLS certificate differs from the one in the channel configuration; \
+                 install that certificate and restart it",
             ),
-            Self::Silent(reason) => f.write_str(reason),
+            Self::Unreachable(reason) => f.write_str(reason),
         }
     }
 }
 
-/// `host:port`.
-pub(super) fn address(consenter: &Consenter) -> String {
+/// Returns the `host:port` at which other orderers reach a consenter.
+pub(super) fn cluster_address(consenter: &Consenter) -> String {
     format!("{}:{}", consenter.host, consenter.port)
 }
 
-/// Where clients reach each consenter, in the order of the configuration; where nothing tells, the address that other orderers
-/// call, which mostly is the same.
+/// Returns the client endpoint of each consenter, in configuration order. Falls back to the cluster
+/// address, which is usually the same.
 ///
-/// Of orderers that share a host and have listeners of their own for the cluster, the configuration does not say whose endpoint
-/// is whose. These endpoints are asked for their certificates.
-pub(super) async fn endpoints(session: &Session, config: &ChannelConfig) -> Vec<String> {
+/// If several orderers share a host and use separate cluster listeners, the configuration does not
+/// show which endpoint belongs to which consenter. Those endpoints are identified by their TLS
+/// certificates.
+pub(super) async fn client_endpoints(
+    session: &ChannelSession,
+    config: &ChannelConfig,
+) -> Vec<String> {
     let consenters = &config.raft_metadata().consenters;
     let known = config.orderer_endpoints().into_iter();
     let known: Vec<String> = known.map(|endpoint| endpoint.address).collect();
-    let unclear: Vec<&Consenter> = consenters
+    let ambiguous: Vec<&Consenter> = consenters
         .iter()
-        .filter(|one| endpoint_among(&known, consenters, |_, _| false, one).is_none())
+        .filter(|member| match_endpoint(&known, consenters, |_, _| false, member).is_none())
         .collect();
-    let asked = known
+    let probes = known
         .iter()
         .filter(|endpoint| {
-            unclear
+            ambiguous
                 .iter()
-                .any(|one| may_be_of(endpoint, one, consenters))
+                .any(|member| is_candidate_endpoint(endpoint, member, consenters))
         })
         .map(async |endpoint| {
-            let key = session.server_key(endpoint, PATIENCE).await;
+            let key = session.server_key(endpoint, PROBE_TIMEOUT).await;
             (endpoint, key.ok().flatten())
         });
-    let shown = join_all(asked).await;
-    let shows = |endpoint: &str, one: &Consenter| {
-        let found = shown.iter().find(|(asked, _)| *asked == endpoint);
+    let presented = join_all(probes).await;
+    let presents = |endpoint: &str, member: &Consenter| {
+        let found = presented.iter().find(|(probes, _)| *probes == endpoint);
         let key = found.and_then(|(_, key)| key.as_ref());
-        // To clients it may show what it has as a client itself.
-        key.is_some_and(|key| owns(&one.server_tls_cert, key) || owns(&one.client_tls_cert, key))
+        // The client endpoint may present the consenter's client certificate instead of its server
+        // certificate.
+        key.is_some_and(|key| {
+            has_public_key(&member.server_tls_cert, key)
+                || has_public_key(&member.client_tls_cert, key)
+        })
     };
     consenters
         .iter()
-        .map(|one| {
-            let found = endpoint_among(&known, consenters, shows, one);
-            found.cloned().unwrap_or_else(|| address(one))
+        .map(|member| {
+            let found = match_endpoint(&known, consenters, presents, member);
+            found.cloned().unwrap_or_else(|| cluster_address(member))
         })
         .collect()
 }
 
-/// The endpoint with the consenter's address; else the one on its host that shows its certificate; else the one that is left
-/// there, if the consenter is the only one left as well.
-fn endpoint_among<'a>(
+/// Finds a consenter's client endpoint. The rules, in order of preference, are:
+///
+/// 1. The endpoint that equals the consenter's cluster address.
+/// 2. The endpoint on the same host that presents the consenter's certificate.
+/// 3. The only unmatched endpoint on that host, if the consenter is the only unmatched one there.
+fn match_endpoint<'a>(
     endpoints: &'a [String],
     consenters: &[Consenter],
-    shows: impl Fn(&str, &Consenter) -> bool,
+    presents: impl Fn(&str, &Consenter) -> bool,
     consenter: &Consenter,
 ) -> Option<&'a String> {
-    let at_own_address = |one: &Consenter| {
-        let own = address(one);
-        endpoints.iter().find(|endpoint| **endpoint == own)
+    let at_own_address = |member: &Consenter| {
+        let own_address = cluster_address(member);
+        endpoints.iter().find(|endpoint| **endpoint == own_address)
     };
-    if let Some(own) = at_own_address(consenter) {
-        return Some(own);
+    if let Some(own_address) = at_own_address(consenter) {
+        return Some(own_address);
     }
-    let free: Vec<&String> = endpoints
+    let candidates: Vec<&String> = endpoints
         .iter()
-        .filter(|endpoint| may_be_of(endpoint, consenter, consenters))
+        .filter(|endpoint| is_candidate_endpoint(endpoint, consenter, consenters))
         .collect();
-    let mut each = free.iter().copied();
-    if let Some(shown) = each.find(|endpoint| shows(endpoint, consenter)) {
-        return Some(shown);
+    let mut iter = candidates.iter().copied();
+    if let Some(presented) = iter.find(|endpoint| presents(endpoint, consenter)) {
+        return Some(presented);
     }
-    let mut without = consenters.iter().filter(|one| {
-        one.host == consenter.host
-            && at_own_address(one).is_none()
-            && !free.iter().any(|endpoint| shows(endpoint, one))
+    let mut unmatched_consenters = consenters.iter().filter(|member| {
+        member.host == consenter.host
+            && at_own_address(member).is_none()
+            && !candidates.iter().any(|endpoint| presents(endpoint, member))
     });
-    let mut left = free
+    let mut unmatched_endpoints = candidates
         .iter()
         .copied()
-        .filter(|endpoint| !consenters.iter().any(|one| shows(endpoint, one)));
-    match (without.nth(1), left.next(), left.next()) {
+        .filter(|endpoint| !consenters.iter().any(|member| presents(endpoint, member)));
+    match (
+        unmatched_consenters.nth(1),
+        unmatched_endpoints.next(),
+        unmatched_endpoints.next(),
+    ) {
         (None, Some(only), None) => Some(only),
         _ => None,
     }
 }
 
-/// Whether an endpoint is on the consenter's host, and at no consenter's address.
-fn may_be_of(endpoint: &str, consenter: &Consenter, consenters: &[Consenter]) -> bool {
+/// Returns whether `endpoint` is on the consenter's host and is not the cluster address of any
+/// consenter.
+fn is_candidate_endpoint(endpoint: &str, consenter: &Consenter, consenters: &[Consenter]) -> bool {
     let host = endpoint.rsplit_once(':').map(|(host, _)| host);
-    host == Some(consenter.host.as_str()) && !consenters.iter().any(|one| address(one) == endpoint)
+    host == Some(consenter.host.as_str())
+        && !consenters
+            .iter()
+            .any(|member| cluster_address(member) == endpoint)
 }
 
-/// Whether a certificate, as PEM or DER, is one for this public key.
-pub(super) fn owns(certificate: &[u8], key: &[u8]) -> bool {
-    public_key(certificate).is_ok_and(|own| own == key)
+/// Returns whether a PEM or DER certificate contains the public key `key`.
+pub(super) fn has_public_key(certificate: &[u8], key: &[u8]) -> bool {
+    public_key(certificate).is_ok_and(|own_key| own_key == key)
 }
 
-/// Asks every consenter.
-pub(super) async fn ask(session: &Session, config: &ChannelConfig) -> Vec<Member> {
+/// Probes all consenters concurrently and returns their health in configuration order.
+pub(super) async fn probe_consenters(
+    session: &ChannelSession,
+    config: &ChannelConfig,
+) -> Vec<ConsenterHealth> {
     let consenters = config.raft_metadata().consenters.iter();
-    let endpoints = endpoints(session, config).await;
-    let asked = consenters.zip(endpoints).map(async |(one, endpoint)| {
-        let newest = Wanted::now(Which::Newest);
-        let own = address(one);
-        let (block, shown) = tokio::join!(
-            session.block(&endpoint, newest, PATIENCE),
-            // From here it may be out of reach: then its word for it has to do.
-            session.server_key(&own, PATIENCE),
+    let endpoints = client_endpoints(session, config).await;
+    let probes = consenters.zip(endpoints).map(async |(consenter, endpoint)| {
+        let newest = BlockRequest::immediate(BlockSelector::Newest);
+        let own_address = cluster_address(consenter);
+        let (block, presented) = tokio::join!(
+            session.fetch_block(&endpoint, newest, PROBE_TIMEOUT),
+            // The cluster address may be unreachable from here. In that case, rely on the Deliver
+            // response alone.
+            session.server_key(&own_address, PROBE_TIMEOUT),
         );
         let state = match block {
-            _ if matches!(&shown, Ok(Some(key)) if !owns(&one.server_tls_cert, key)) => {
-                State::Rotated
+            _ if matches!(&presented, Ok(Some(key)) if !has_public_key(&consenter.server_tls_cert, key)) => {
+                HealthState::CertificateMismatch
             }
-            Ok(block) => State::Well(block.number()),
-            Err(DeliverError::Refused {
-                refusal: Refusal::ServiceUnavailable,
+            Ok(block) => HealthState::Healthy(block.number()),
+            Err(DeliverError::Rejected {
+                status: RejectionStatus::ServiceUnavailable,
                 ..
-            }) => State::Leaderless,
-            Err(error) => State::Silent(quorate_runtime::tasks::chain(&error)),
+            }) => HealthState::Leaderless,
+            Err(error) => HealthState::Unreachable(quorate_runtime::tasks::error_chain(&error)),
         };
-        Member {
-            name: own,
+        ConsenterHealth {
+            name: own_address,
             endpoint,
             state,
         }
     });
-    let mut members = join_all(asked).await;
+    let mut members = join_all(probes).await;
     let newest = members.iter().filter_map(|member| match member.state {
-        State::Well(number) => Some(number),
+        HealthState::Healthy(number) => Some(number),
         _ => None,
     });
     let newest = newest.max().unwrap_or_default();
     for member in &mut members {
-        if let State::Well(number) = member.state
+        if let HealthState::Healthy(number) = member.state
             && newest - number > MAX_LAG_BLOCKS
         {
-            member.state = State::Behind(newest - number);
+            member.state = HealthState::Behind(newest - number);
         }
     }
     members
 }
 
-/// Why a change of the consenter set is not to be made now.
+/// The reason why changing the consenter set is currently unsafe.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Unsafe {
-    /// The channel would have no leader until somebody comes back.
-    Quorum(String),
-    /// It would work, with less to spare than it seems.
-    Members(String),
+pub(super) enum UnsafeChange {
+    /// The channel would have no leader until an unhealthy consenter recovers.
+    QuorumLoss(String),
+    /// The channel would keep its quorum, but unhealthy consenters reduce its fault tolerance.
+    UnhealthyConsenters(String),
 }
 
-/// Judges a change while the members are as they are. `ids` are their Raft ids, in the same order.
-pub(super) fn judge(members: &[Member], ids: &[u64], change: &MembershipChange) -> Option<Unsafe> {
+/// Returns why `change` is unsafe given the health of `members`, or `None` if it is safe. `ids` are
+/// the members' Raft ids, in the same order.
+pub(super) fn check_change(
+    members: &[ConsenterHealth],
+    ids: &[u64],
+    change: &MembershipChange,
+) -> Option<UnsafeChange> {
     use quorate_fabric::config::raft_config::ConsenterChange::{
         Added, None as Same, Removed, Rotated,
     };
@@ -235,39 +269,44 @@ pub(super) fn judge(members: &[Member], ids: &[u64], change: &MembershipChange) 
         Added(_) => None,
         Removed(id) | Rotated(id) => Some(id),
     };
-    let each = || members.iter().zip(ids);
-    let active: Vec<u64> = each()
-        .filter(|(member, _)| member.state.is_well())
+    let members_with_ids = || members.iter().zip(ids);
+    let active: Vec<u64> = members_with_ids()
+        .filter(|(member, _)| member.state.is_healthy())
         .map(|(_, id)| *id)
         .collect();
-    let list = |which: Vec<&Member>| -> String {
-        let named: Vec<String> = which.iter().map(|member| format!("  {member}")).collect();
-        named.join("\n")
+    let list = |selected: Vec<&ConsenterHealth>| -> String {
+        let lines: Vec<String> = selected
+            .iter()
+            .map(|member| format!("  {member}"))
+            .collect();
+        lines.join("\n")
     };
-    let not_well = each().filter(|(member, _)| !member.state.is_well());
+    let unhealthy = members_with_ids().filter(|(member, _)| !member.state.is_healthy());
     let total = change.consenter_ids.len();
     if loses_quorum(change.change, total, &active) {
-        let missing = list(not_well.map(|(member, _)| member).collect());
-        let what = match change.change {
+        let missing = list(unhealthy.map(|(member, _)| member).collect());
+        let summary = match change.change {
             Added(_) => format!(
-                "{} of then {total} consenters would work until the new one has joined and caught up",
+                "only {} of {total} consenters would be healthy until the new one has joined \
+                 and caught up",
                 active.len()
             ),
-            _ => format!("of then {total} consenters too few would work"),
+            _ => format!("too few of the resulting {total} consenters would be healthy"),
         };
-        return Some(Unsafe::Quorum(format!(
-            "{what}, {} are needed; bring these back first:\n{missing}",
+        return Some(UnsafeChange::QuorumLoss(format!(
+            "{summary}, and a quorum needs {}; recover these consenters first:\n{missing}",
             total / 2 + 1
         )));
     }
-    // Whoever leaves may be dead: that is what removing is for.
-    let others: Vec<&Member> = not_well
+    // The consenter being removed or rotated may be unhealthy, since that is often the reason for
+    // the change.
+    let others: Vec<&ConsenterHealth> = unhealthy
         .filter(|(_, id)| Some(**id) != leaving)
         .map(|(member, _)| member)
         .collect();
     (!others.is_empty()).then(|| {
-        Unsafe::Members(format!(
-            "consenters are changed when all of them work, and these do not:\n{}",
+        UnsafeChange::UnhealthyConsenters(format!(
+            "all consenters must be healthy before the set is changed, and these are not:\n{}",
             list(others)
         ))
     })
@@ -281,19 +320,21 @@ mod tests {
 
     use super::*;
 
-    /// Members 1, 2, … as the letters say: w(ell), s(ilent), l(eaderless), b(ehind), r(otated).
-    fn judged(states: &str, change: ConsenterChange, total: u64) -> Option<Unsafe> {
-        let members: Vec<Member> = (1..)
+    /// Checks `change` against consenters 1, 2, and so on. Each letter of `states` describes one
+    /// consenter: `w` healthy, `s` unreachable, `l` leaderless, `b` behind, `r` certificate
+    /// mismatch.
+    fn check_states(states: &str, change: ConsenterChange, total: u64) -> Option<UnsafeChange> {
+        let members: Vec<ConsenterHealth> = (1..)
             .zip(states.chars())
-            .map(|(number, state)| Member {
+            .map(|(number, state)| ConsenterHealth {
                 name: format!("o{number}:1"),
                 endpoint: format!("o{number}:1"),
                 state: match state {
-                    'w' => State::Well(9),
-                    'b' => State::Behind(5000),
-                    'l' => State::Leaderless,
-                    'r' => State::Rotated,
-                    _ => State::Silent("away".to_owned()),
+                    'w' => HealthState::Healthy(9),
+                    'b' => HealthState::Behind(5000),
+                    'l' => HealthState::Leaderless,
+                    'r' => HealthState::CertificateMismatch,
+                    _ => HealthState::Unreachable("away".to_owned()),
                 },
             })
             .collect();
@@ -302,62 +343,74 @@ mod tests {
             change,
             consenter_ids: (0..total).collect(),
             next_consenter_id: 9,
-            newcomer: None,
+            new_consenter_index: None,
         };
-        judge(&members, &ids, &change)
+        check_change(&members, &ids, &change)
     }
 
     #[test]
-    fn a_consenter_is_asked_at_its_own_endpoint_and_never_at_that_of_another() {
+    fn consenter_is_matched_only_to_its_own_endpoint() {
         let consenter = |port| Consenter {
             host: "here".to_owned(),
             port,
             ..Consenter::default()
         };
-        // Those that are asked show the certificates of the consenters with these ports.
-        let asked_at = |endpoints: &[(&str, u32)], ports: &[u32]| {
-            let shows = |endpoint: &str, one: &Consenter| endpoints.contains(&(endpoint, one.port));
-            let known: Vec<String> = endpoints.iter().map(|(one, _)| (*one).to_owned()).collect();
+        // Each endpoint is paired with the cluster port of the consenter whose certificate it
+        // presents.
+        let endpoint_for = |endpoints: &[(&str, u32)], ports: &[u32]| {
+            let presents =
+                |endpoint: &str, entry: &Consenter| endpoints.contains(&(endpoint, entry.port));
+            let known: Vec<String> = endpoints
+                .iter()
+                .map(|(entry, _)| (*entry).to_owned())
+                .collect();
             let consenters: Vec<Consenter> = ports.iter().copied().map(consenter).collect();
-            endpoint_among(&known, &consenters, shows, &consenters[0]).cloned()
+            match_endpoint(&known, &consenters, presents, &consenters[0]).cloned()
         };
         let found = |endpoint: &str| Some(endpoint.to_owned());
         assert_eq!(
-            asked_at(&[("here:1", 0), ("here:2", 0)], &[1, 2]),
+            endpoint_for(&[("here:1", 0), ("here:2", 0)], &[1, 2]),
             found("here:1")
         );
-        // The cluster has a listener of its own.
+        // The consenter has a separate cluster listener.
         assert_eq!(
-            asked_at(&[("here:7050", 0), ("there:1", 0)], &[1]),
+            endpoint_for(&[("here:7050", 0), ("there:1", 0)], &[1]),
             found("here:7050")
         );
         assert_eq!(
-            asked_at(&[("here:7050", 0), ("here:2", 0)], &[1, 2]),
+            endpoint_for(&[("here:7050", 0), ("here:2", 0)], &[1, 2]),
             found("here:7050")
         );
-        // The only endpoint on the host belongs to somebody else, or may.
-        assert_eq!(asked_at(&[("here:2", 0)], &[1, 2]), None);
-        assert_eq!(asked_at(&[("here:7050", 0)], &[1, 2]), None);
-        assert_eq!(asked_at(&[("here:7050", 0), ("here:8050", 0)], &[1]), None);
+        // The endpoints on the host belong, or may belong, to another consenter.
+        assert_eq!(endpoint_for(&[("here:2", 0)], &[1, 2]), None);
+        assert_eq!(endpoint_for(&[("here:7050", 0)], &[1, 2]), None);
         assert_eq!(
-            asked_at(&[("here:7050", 0), ("here:8050", 0)], &[1, 2]),
+            endpoint_for(&[("here:7050", 0), ("here:8050", 0)], &[1]),
             None
         );
-        // Certificates tell; one that shows none, or its former one, is whoever is left.
         assert_eq!(
-            asked_at(&[("here:7050", 2), ("here:8050", 1)], &[1, 2]),
+            endpoint_for(&[("here:7050", 0), ("here:8050", 0)], &[1, 2]),
+            None
+        );
+        // Certificates identify endpoints. An endpoint with no matching certificate is assigned by
+        // elimination.
+        assert_eq!(
+            endpoint_for(&[("here:7050", 2), ("here:8050", 1)], &[1, 2]),
             found("here:8050")
         );
         assert_eq!(
-            asked_at(&[("here:7050", 0), ("here:8050", 2)], &[1, 2]),
+            endpoint_for(&[("here:7050", 0), ("here:8050", 2)], &[1, 2]),
             found("here:7050")
         );
-        assert_eq!(asked_at(&[("here:7050", 2)], &[1, 2]), None);
-        assert_eq!(asked_at(&[("here:2", 1), ("there:1", 1)], &[1, 2]), None);
+        assert_eq!(endpoint_for(&[("here:7050", 2)], &[1, 2]), None);
+        assert_eq!(
+            endpoint_for(&[("here:2", 1), ("there:1", 1)], &[1, 2]),
+            None
+        );
     }
 
     #[test]
-    fn a_change_that_would_take_the_majority_away_names_who_is_missing() {
+    fn quorum_loss_lists_unhealthy_consenters() {
         use ConsenterChange::{Added, Removed, Rotated};
         for (states, change, total) in [
             ("wws", Added(4), 4),
@@ -369,15 +422,17 @@ mod tests {
             ("wwr", Added(4), 4),
             ("wss", Removed(2), 2),
         ] {
-            match judged(states, change, total) {
-                Some(Unsafe::Quorum(reason)) => assert!(reason.contains("o3:1: "), "{reason}"),
+            match check_states(states, change, total) {
+                Some(UnsafeChange::QuorumLoss(reason)) => {
+                    assert!(reason.contains("o3:1: "), "{reason}")
+                }
                 other => panic!("{states} {change:?}: {other:?}"),
             }
         }
     }
 
     #[test]
-    fn the_dead_may_be_removed_and_rotated_while_the_others_work() {
+    fn unhealthy_consenter_can_be_removed_or_rotated() {
         use ConsenterChange::{Added, None, Removed, Rotated};
         for (states, change, total) in [
             ("wws", Removed(3), 2),
@@ -387,22 +442,23 @@ mod tests {
             ("sss", None, 3),
             ("w", Added(2), 2),
             ("w", Rotated(1), 1),
-            // To take it back.
+            // Rotating again undoes an unfinished rotation.
             ("wwr", Rotated(3), 3),
             ("r", Rotated(1), 1),
         ] {
             assert_eq!(
-                judged(states, change, total),
+                check_states(states, change, total),
                 Option::None,
                 "{states} {change:?}"
             );
         }
-        // Five can spare one, and yet it should be mended first.
+        // Five consenters tolerate one failure, but the failed consenter should still be repaired
+        // first.
         for change in [Added(6), Removed(1)] {
             let total = if change == Added(6) { 6 } else { 4 };
-            let found = judged("wwwws", change, total);
+            let found = check_states("wwwws", change, total);
             assert!(
-                matches!(&found, Some(Unsafe::Members(reason)) if reason.contains("o5:1: away")),
+                matches!(&found, Some(UnsafeChange::UnhealthyConsenters(reason)) if reason.contains("o5:1: away")),
                 "{found:?}"
             );
         }

@@ -1,4 +1,5 @@
-//! `quorate channel inspect`: what is in a file of the ordering service.
+//! `quorate channel inspect`: shows the contents of a block, envelope, configuration or
+//! configuration update file.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -12,41 +13,42 @@ use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::inspect::Document;
 
-/// The largest file that is looked at, in bytes. Orderers' messages have 100 MiB at most.
+/// Maximum size of the input file, in bytes. Orderer messages are at most 100 MiB.
 const MAX_FILE_BYTES: u64 = 256 * 1024 * 1024;
-/// Who must have signed a block.
+/// The policy that a block's signatures must satisfy.
 const BLOCK_VALIDATION: &str = "/Channel/Orderer/BlockValidation";
-/// The exit code for a block that is not what its channel's orderers made.
+/// The exit code for a block that fails verification.
 const NOT_VERIFIED: u8 = 2;
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// The file, or - for standard input; what kind it is, is found out
+    /// Input file, or - for standard input. The type of its content is detected automatically
     file: PathBuf,
     /// Print JSON, as configtxlator proto_decode does
     #[arg(long)]
     json: bool,
-    /// Check the block's hash and signatures by this configuration block's rule; exit code 2 if they do not satisfy it
+    /// Verify the block's hash and signatures against the policy in this configuration block. Exits
+    /// with code 2 if verification fails
     #[arg(long, value_name = "CONFIG_BLOCK")]
     verify_with: Option<PathBuf>,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let document = open(&arguments.file)?;
+    let document = load_document(&arguments.file)?;
     let verdict = match &arguments.verify_with {
         Some(config_block) => Some(verify(&document, config_block)?),
         None => None,
     };
-    let shown = if arguments.json {
+    let output = if arguments.json {
         serde_json::to_string_pretty(&document.json())? + "\n"
     } else {
         document.text()
     };
-    crate::print(&shown)?;
+    crate::print(&output)?;
     Ok(match verdict {
         None => ExitCode::SUCCESS,
         Some(Ok(())) => {
-            eprintln!("verified: the orderers of that configuration made it");
+            eprintln!("verified: the block was created by the orderers of that configuration");
             ExitCode::SUCCESS
         }
         Some(Err(reason)) => {
@@ -56,26 +58,26 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     })
 }
 
-fn open(path: &Path) -> Result<Document> {
+fn load_document(path: &Path) -> Result<Document> {
     let name = if path == Path::new("-") {
         "standard input".to_owned()
     } else {
         path.display().to_string()
     };
-    let bytes = read(path).with_context(|| format!("reading {name}"))?;
-    if let Some(document) = Document::recognise(&bytes) {
+    let bytes = read_input(path).with_context(|| format!("cannot read {name}"))?;
+    if let Some(document) = Document::detect(&bytes) {
         return Ok(document);
     }
     let hint = match bytes.iter().find(|byte| !byte.is_ascii_whitespace()) {
         None => "it is empty",
-        Some(b'{' | b'[') => "it looks like JSON; what is read here is the binary form",
+        Some(b'{' | b'[') => "it appears to be JSON, but the binary protobuf encoding is required",
         Some(b'-') if bytes.starts_with(b"-----BEGIN ") => "it is a PEM file",
-        Some(_) => "its bytes are another message, or damaged",
+        Some(_) => "it contains another message type or is corrupt",
     };
-    bail!("{name} is no block, envelope, configuration or configuration update: {hint}")
+    bail!("{name} is not a block, envelope, configuration or configuration update: {hint}")
 }
 
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+fn read_input(path: &Path) -> io::Result<Vec<u8>> {
     let source: &mut dyn Read = if path == Path::new("-") {
         &mut io::stdin().lock()
     } else {
@@ -85,33 +87,34 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     source.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(io::Error::other(format!(
-            "it has more than {} MiB",
+            "the input is larger than {} MiB",
             MAX_FILE_BYTES >> 20
         )));
     }
     Ok(bytes)
 }
 
-/// Whether the block is one that the orderers of the configuration block's channel made: the verdict and its reason.
+/// Verifies that the block was created by the orderers of the channel in `config_block`. The inner
+/// result is the verdict. The outer error means that verification could not be performed.
 fn verify(document: &Document, config_block: &Path) -> Result<Result<(), String>> {
-    let Document::Block(examined) = document else {
+    let Document::Block(block_to_verify) = document else {
         bail!(
-            "only blocks can be verified; this file holds: {}",
+            "only blocks can be verified; this file contains: {}",
             document.kind()
         );
     };
     let name = || config_block.display().to_string();
-    let Document::Block(rule) = open(config_block)? else {
-        bail!("{} is no block", name());
+    let Document::Block(config_source) = load_document(config_block)? else {
+        bail!("{} is not a block", name());
     };
-    let config = ChannelConfig::from_block(&rule)
-        .with_context(|| format!("{} is no configuration block that can be used", name()))?;
+    let config = ChannelConfig::from_block(&config_source)
+        .with_context(|| format!("{} is not a valid configuration block", name()))?;
     let policy = config
         .policies()
         .get(BLOCK_VALIDATION)
         .with_context(|| format!("{} has no policy {BLOCK_VALIDATION}", name()))?;
-    // Neither hash nor signatures say of which channel a block is; its envelopes do.
-    for encoded in examined.data.iter().flat_map(|data| &data.data) {
+    // Only the envelopes identify a block's channel. The hash and the signatures do not.
+    for encoded in block_to_verify.data.iter().flat_map(|data| &data.data) {
         let parts = RawEnvelope::decode(encoded.clone())
             .map_err(|error| error.to_string())
             .and_then(|envelope| {
@@ -121,28 +124,37 @@ fn verify(document: &Document, config_block: &Path) -> Result<Result<(), String>
             Ok(parts) if parts.channel_header.channel_id == config.channel_id() => {}
             Ok(parts) => {
                 return Ok(Err(format!(
-                    "it is a block of channel {}, {} is one of channel {}",
+                    "the block belongs to channel {}, but {} belongs to channel {}",
                     parts.channel_header.channel_id,
                     name(),
                     config.channel_id()
                 )));
             }
-            Err(error) => return Ok(Err(format!("an envelope in it is damaged: {error}"))),
+            Err(error) => {
+                return Ok(Err(format!(
+                    "the block contains a corrupt envelope: {error}"
+                )));
+            }
         }
     }
-    if let (Some(header), Some(first)) = (&examined.header, &rule.header)
+    if let (Some(header), Some(config_header)) = (&block_to_verify.header, &config_source.header)
         && header.number == 0
     {
-        // Nobody signs a genesis block: it is the right one if it is the very same.
-        let same = block::check_data_hash(examined).is_ok()
-            && block::header_hash(header) == block::header_hash(first);
+        // A genesis block is unsigned, so it is valid only if it is identical to the given
+        // configuration block.
+        let same = block::check_data_hash(block_to_verify).is_ok()
+            && block::header_hash(header) == block::header_hash(config_header);
         return Ok(if same {
             Ok(())
         } else {
-            Err("a genesis block is signed by nobody, so it can only be compared with the one that the channel was made with".to_owned())
+            Err(
+                "a genesis block is unsigned, so it can only be verified against the block \
+                 that the channel was created with"
+                    .to_owned(),
+            )
         });
     }
-    Ok(block::check_data_hash(examined)
-        .and_then(|()| block::verify_signatures(examined, &policy))
-        .map_err(|error| quorate_runtime::tasks::chain(&error)))
+    Ok(block::check_data_hash(block_to_verify)
+        .and_then(|()| block::verify_signatures(block_to_verify, &policy))
+        .map_err(|error| quorate_runtime::tasks::error_chain(&error)))
 }

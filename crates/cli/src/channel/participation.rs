@@ -1,4 +1,5 @@
-//! `quorate channel join | list | info | remove`: an orderer's part in channels, by its admin endpoint.
+//! `quorate channel join | list | info | remove`: manages an orderer's channels through the channel
+//! participation API on its admin endpoint.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,86 +7,97 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
-use quorate_orderer::admin_client::{AdminClient, Described, Listed};
+use quorate_orderer::admin_client::{AdminClient, ChannelInfoResponse, ChannelListResponse};
 use serde::Serialize;
 
-use super::{read, tls};
+use super::{load_client_tls, read_file};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Make an orderer join the channel of a configuration block
+    /// Join an orderer to the channel of a configuration block
     Join {
         #[command(flatten)]
-        orderer: Orderer,
-        /// The block: a channel's genesis block, or its latest configuration block
+        orderer: AdminArgs,
+        /// The channel's genesis block or its latest configuration block
         #[arg(short = 'b', long)]
         config_block: PathBuf,
     },
     /// List the channels of an orderer
     List {
         #[command(flatten)]
-        orderer: Orderer,
+        orderer: AdminArgs,
     },
-    /// Show an orderer's part in a channel
+    /// Show an orderer's role and status in a channel
     Info {
         #[command(flatten)]
-        orderer: Orderer,
-        /// The channel
+        orderer: AdminArgs,
+        /// Channel name
         #[arg(short = 'c', long = "channelID", visible_alias = "channel-id")]
         channel: String,
     },
-    /// Make an orderer leave a channel, and delete what it has of it
+    /// Remove an orderer from a channel and delete its copy of the channel's data
     Remove {
         #[command(flatten)]
-        orderer: Orderer,
-        /// The channel
+        orderer: AdminArgs,
+        /// Channel name
         #[arg(short = 'c', long = "channelID", visible_alias = "channel-id")]
         channel: String,
     },
 }
 
-/// Which orderer, and how to prove who asks. The options are those of `osnadmin`.
+/// Options for connecting and authenticating to an orderer's admin endpoint. They match those of
+/// Fabric's `osnadmin`.
 #[derive(Args)]
-pub(super) struct Orderer {
-    /// The admin endpoint, host:port
+pub(super) struct AdminArgs {
+    /// Admin endpoint of the orderer, as host:port
     #[arg(short = 'o', long)]
     orderer_address: String,
-    /// CA certificates (PEM) that the orderer's TLS certificate is checked with
+    /// CA certificates (PEM) for verifying the orderer's TLS certificate
     #[arg(long, requires = "client_cert")]
     ca_file: Option<PathBuf>,
-    /// Our TLS certificate (PEM)
+    /// Client TLS certificate (PEM)
     #[arg(long, requires = "client_key")]
     client_cert: Option<PathBuf>,
-    /// Its private key (PEM)
+    /// Private key (PEM) of the client TLS certificate
     #[arg(long, requires = "ca_file")]
     client_key: Option<PathBuf>,
-    /// Check the orderer's certificate as of this many seconds ago, for one that has expired
+    /// Verify the orderer's TLS certificate as of this many seconds ago, to accept an expired
+    /// certificate
     #[arg(long, default_value_t = 0)]
     tls_handshake_time_shift: u64,
-    /// Seconds that the orderer may take to answer
+    /// Timeout in seconds for the orderer's response
     #[arg(long, default_value_t = 30)]
     timeout: u64,
-    /// Print the orderer's answer as JSON
+    /// Print the orderer's response as JSON
     #[arg(long)]
     json: bool,
 }
 
-impl Orderer {
+impl AdminArgs {
     fn client(&self) -> Result<AdminClient> {
         let tls = match (&self.ca_file, &self.client_cert, &self.client_key) {
             (Some(roots), Some(certificate), Some(key)) => {
                 let shift = Duration::from_secs(self.tls_handshake_time_shift);
-                Some(tls(roots, Some((certificate, key)), shift, None)?)
+                Some(load_client_tls(
+                    roots,
+                    Some((certificate, key)),
+                    shift,
+                    None,
+                )?)
             }
             _ => None,
         };
-        let patience = Duration::from_secs(self.timeout);
-        Ok(AdminClient::new(&self.orderer_address, tls, patience)?)
+        let timeout = Duration::from_secs(self.timeout);
+        Ok(AdminClient::new(&self.orderer_address, tls, timeout)?)
     }
 
-    fn show<T: Serialize>(&self, answer: &T, text: impl FnOnce() -> String) -> Result<ExitCode> {
+    fn print_response<T: Serialize>(
+        &self,
+        response: &T,
+        text: impl FnOnce() -> String,
+    ) -> Result<ExitCode> {
         if self.json {
-            crate::print(&(serde_json::to_string_pretty(answer)? + "\n"))?;
+            crate::print(&(serde_json::to_string_pretty(response)? + "\n"))?;
         } else {
             show!("{}", text());
         }
@@ -99,32 +111,32 @@ pub(super) async fn run(command: Command) -> Result<ExitCode> {
             orderer,
             config_block,
         } => {
-            let block = read(&config_block)?;
+            let block = read_file(&config_block)?;
             if block.is_empty() {
                 bail!("{} is empty", config_block.display());
             }
             let joined = orderer.client()?.join(&block).await?;
-            orderer.show(&joined, || format!("joined {}", described(&joined)))
+            orderer.print_response(&joined, || format!("joined {}", format_channel(&joined)))
         }
         Command::List { orderer } => {
             let channels = orderer.client()?.list().await?;
-            orderer.show(&channels, || listed(&channels))
+            orderer.print_response(&channels, || format_channel_list(&channels))
         }
         Command::Info { orderer, channel } => {
             let info = orderer.client()?.info(&channel).await?;
-            orderer.show(&info, || described(&info))
+            orderer.print_response(&info, || format_channel(&info))
         }
         Command::Remove { orderer, channel } => {
             orderer.client()?.remove(&channel).await?;
-            orderer.show(&serde_json::json!({ "removed": channel }), || {
+            orderer.print_response(&serde_json::json!({ "removed": channel }), || {
                 format!("left channel {channel}")
             })
         }
     }
 }
 
-fn described(channel: &Described) -> String {
-    let Described {
+fn format_channel(channel: &ChannelInfoResponse) -> String {
+    let ChannelInfoResponse {
         name,
         consensus_relation,
         status,
@@ -132,14 +144,14 @@ fn described(channel: &Described) -> String {
         replication,
         ..
     } = channel;
-    let told = format!("channel {name}: {consensus_relation}, {status}, height {height}");
+    let summary = format!("channel {name}: {consensus_relation}, {status}, height {height}");
     match replication {
-        Some(progress) => format!("{told}; replicating: {progress}"),
-        None => told,
+        Some(progress) => format!("{summary}; replicating: {progress}"),
+        None => summary,
     }
 }
 
-fn listed(channels: &Listed) -> String {
+fn format_channel_list(channels: &ChannelListResponse) -> String {
     let system = channels
         .system_channel
         .iter()

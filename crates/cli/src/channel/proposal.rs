@@ -1,7 +1,8 @@
-//! From a wanted configuration to one that is in force: compute the update, show what it does and who must agree, sign,
-//! submit, and wait.
+//! Applies a channel configuration update: computes it, shows the changes and the required
+//! signatures, signs it, submits it and waits for it to take effect.
 //!
-//! Every command that changes a channel ends here. Start at [`Proposal::of`]; [`Handling`] is what an operator may ask for.
+//! Every command that changes a channel uses this module. Start reading at [`Proposal::new`].
+//! [`UpdateOptions`] holds the operator's choices.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -15,7 +16,7 @@ use prost::Message as _;
 use quorate_fabric::block;
 use quorate_fabric::config::raft_config::{self, ConsenterChange, MembershipChange};
 use quorate_fabric::config::{
-    ChannelConfig, Review, compute_update, config_update_message, sign_update,
+    ChannelConfig, UpdateReview, compute_update, config_update_message, sign_update,
 };
 use quorate_fabric::inspect::config_difference;
 use quorate_fabric::msp::LocalMsp;
@@ -23,119 +24,126 @@ use quorate_fabric::policy::Requirement;
 use quorate_fabric::proto::common::{Config, ConfigUpdateEnvelope};
 use quorate_fabric::proto::etcdraft::{BlockMetadata, Consenter};
 use quorate_identity::UnixTime;
-use quorate_orderer::deliver_client::{DeliverError, Refusal, Which};
+use quorate_orderer::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
 use quorate_orderer::store::StoredBlock;
 use tokio::time::{Instant, sleep};
 
-use super::access::{Access, EXPIRED, Session, UNKNOWN_AUTHORITY, Wanted};
-use super::health::{self, Unsafe};
-use super::{Existing, advice, write};
+use super::access::{BlockRequest, ChannelAccess, ChannelSession, EXPIRED, UNKNOWN_CA};
+use super::health::{self, UnsafeChange};
+use super::{IfExists, advice, write_atomically};
 
-/// Bytes of a nonce in a signature header, as Fabric's.
+/// Length of the nonce in a signature header, as in Fabric.
 pub(super) const NONCE_BYTES: usize = 24;
-/// Pause between two looks whether the configuration is in force.
-const POLL: Duration = Duration::from_millis(100);
-/// How long an orderer may take to say which configuration it has, while we wait.
-const LOOK: Duration = Duration::from_secs(2);
-/// An update whose fate is not known is submitted again after so long. It cannot take effect twice.
-const AGAIN: Duration = Duration::from_secs(5);
-/// How long orderers may take to hear of consenters that work: an election's time, by default.
-const HEARING: Duration = Duration::from_secs(20);
-/// How an orderer refuses a change for which too few consenters are alive.
+/// Poll interval while waiting for an update to take effect.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout for fetching an orderer's configuration block while polling.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which an update with an unknown outcome is resubmitted. This is safe, because an
+/// update cannot be applied twice.
+const RESUBMIT_INTERVAL: Duration = Duration::from_secs(5);
+/// How long an update is retried while the orderers reject it for quorum loss. It allows for an
+/// election with default settings, after which they know which consenters are active.
+const QUORUM_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Part of the error text with which an orderer rejects a change because too few consenters are
+/// active.
 const QUORUM_LOSS: &str = "configuration will result in quorum loss";
 
-/// What becomes of an update.
+/// Options that control how a configuration update is signed and whether it is submitted.
 #[derive(Args, Clone)]
-pub(super) struct Handling {
-    /// Show what would change, which policies judge it and who must sign, and do nothing
+pub(super) struct UpdateOptions {
+    /// Show the changes, the applicable policies and the required signatures without changing
+    /// anything
     #[arg(long)]
     dry_run: bool,
-    /// Write the update, signed by us, to this file instead of submitting it: others sign it with `quorate channel sign`
-    /// or `peer channel signconfigtx`, and somebody submits it with `quorate channel update`
+    /// Sign the update and write it to this file instead of submitting it. Others can then sign it
+    /// with `quorate channel sign` or `peer channel signconfigtx`. Submit it with
+    /// `quorate channel update`
     #[arg(long, conflicts_with = "dry_run", value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Also sign as this one; may be given several times
+    /// Also sign with this identity. Can be repeated
     #[arg(long, value_name = "MSPID=DIR")]
     sign_as: Vec<String>,
-    /// Wait until the new configuration is in force on all consenters that stay
+    /// Wait until the new configuration is in effect on all remaining consenters
     #[arg(long)]
     wait: bool,
-    /// Do it although members do not work, or although options are dangerous. What would lose the quorum is refused all
-    /// the same
+    /// Proceed even if consenters are unhealthy or the Raft options are dangerous. A change that
+    /// would lose the quorum is still rejected
     #[arg(long)]
     pub(super) force: bool,
 }
 
-impl Handling {
-    /// Whether the update is to be written to a file.
-    pub(super) fn writes(&self) -> bool {
+impl UpdateOptions {
+    /// Returns whether the update is written to a file (`--output`).
+    pub(super) fn writes_file(&self) -> bool {
         self.output.is_some()
     }
 
-    /// Whether the channel is changed, and not only an update shown or written.
+    /// Returns whether the update is submitted to the channel, rather than only shown or written to
+    /// a file.
     pub(super) fn submits(&self) -> bool {
         !self.dry_run && self.output.is_none()
     }
 }
 
-/// The configuration in force, as an orderer gave it.
-pub(super) struct Current {
+/// A channel's current configuration, as fetched from an orderer.
+pub(super) struct CurrentConfig {
     pub(super) config: ChannelConfig,
     raft: BlockMetadata,
-    /// Who was asked, the one that answered first.
+    /// The orderer addresses from the command line, starting with the one that returned the
+    /// configuration.
     orderers: Vec<String>,
 }
 
-impl Current {
-    /// Asks the orderers, in their order. Also makes the session trust the channel's other orderers.
-    pub(super) async fn fetch(session: &Session, access: &Access) -> Result<Self> {
-        let wanted = Wanted::now(Which::Config);
-        let (first, block) =
-            session
-                .first_block(&access.orderer, wanted)
-                .await
-                .map_err(|refusals| {
-                    let leaderless = refusals.iter().any(|refusal| {
-                        matches!(
-                            refusal,
-                            DeliverError::Refused {
-                                refusal: Refusal::ServiceUnavailable,
-                                ..
-                            }
-                        )
-                    });
-                    let why = if leaderless {
-                        "; a channel without a leader cannot be changed"
-                    } else {
-                        ""
-                    };
-                    let refusals: Vec<String> = refusals
-                        .iter()
-                        .map(|refusal| access.explain(refusal, &session.msp))
-                        .collect();
-                    anyhow!(
-                        "no orderer gives the configuration in force{why}:\n{}",
-                        refusals.join("\n")
+impl CurrentConfig {
+    /// Fetches the configuration from the first orderer that responds. Also makes the session trust
+    /// the TLS CAs of the channel's orderers.
+    pub(super) async fn fetch(session: &ChannelSession, access: &ChannelAccess) -> Result<Self> {
+        let request = BlockRequest::immediate(BlockSelector::Config);
+        let (first, block) = session
+            .fetch_from_any(&access.orderer, request)
+            .await
+            .map_err(|errors| {
+                let leaderless = errors.iter().any(|failure| {
+                    matches!(
+                        failure,
+                        DeliverError::Rejected {
+                            status: RejectionStatus::ServiceUnavailable,
+                            ..
+                        }
                     )
-                })?;
+                });
+                let hint = if leaderless {
+                    "; a channel without a leader cannot be changed"
+                } else {
+                    ""
+                };
+                let errors: Vec<String> = errors
+                    .iter()
+                    .map(|failure| access.explain(failure, &session.msp))
+                    .collect();
+                anyhow!(
+                    "cannot fetch the current configuration from any orderer{hint}:\n{}",
+                    errors.join("\n")
+                )
+            })?;
         let mut orderers = vec![first];
         for other in &access.orderer {
             if !orderers.contains(other) {
                 orderers.push(other.clone());
             }
         }
-        let current = Self::read(&block, orderers)?;
-        session.trust(&current.config);
+        let current = Self::from_block(&block, orderers)?;
+        session.trust_orderer_cas(&current.config);
         Ok(current)
     }
 
-    fn read(block: &StoredBlock, orderers: Vec<String>) -> Result<Self> {
+    fn from_block(block: &StoredBlock, orderers: Vec<String>) -> Result<Self> {
         let number = block.number();
         let block = block.block();
         let config = ChannelConfig::from_block(&block)
-            .with_context(|| format!("block {number} holds no configuration that can be used"))?;
+            .with_context(|| format!("block {number} does not contain a valid configuration"))?;
         let consenters = config.raft_metadata().consenters.len() as u64;
-        // A first block says nothing of ids: they are 1, 2, and so on.
+        // A genesis block contains no Raft ids. Its consenters are numbered from 1.
         let raft = block::consenter_metadata(&block)?
             .filter(|metadata| !metadata.consenter_ids.is_empty())
             .unwrap_or_else(|| BlockMetadata {
@@ -150,9 +158,11 @@ impl Current {
         })
     }
 
-    /// What another configuration means for the consenters. One that the others are to call elsewhere, or that is to show them
-    /// another certificate there, is lost to them until it does, like one that is rotated; to Raft it is the same as before.
-    fn change_to(&self, next: &ChannelConfig, force: bool) -> Result<MembershipChange> {
+    /// Determines how `next` changes the consenter set.
+    ///
+    /// A new address or server certificate is treated as a rotation. Raft sees no membership
+    /// change, but the other orderers cannot reach the consenter until it uses the new values.
+    fn membership_change(&self, next: &ChannelConfig, force: bool) -> Result<MembershipChange> {
         let (old, new) = (self.config.raft_metadata(), next.raft_metadata());
         let mut change =
             raft_config::membership_change(&self.raft, &old.consenters, &new.consenters)?;
@@ -173,11 +183,14 @@ impl Current {
             (ConsenterChange::None, [(_, id)]) => change.change = ConsenterChange::Rotated(*id),
             _ if force => {}
             _ => {
-                let moved: Vec<String> =
-                    moved.iter().map(|(one, _)| health::address(one)).collect();
+                let moved: Vec<String> = moved
+                    .iter()
+                    .map(|(member, _)| health::cluster_address(member))
+                    .collect();
                 bail!(
-                    "refused: several consenters would change at once, among them the address or server certificate of {}; change one \
-                     at a time, each when the one before it works (--force changes all of them)",
+                    "rejected: the update changes several consenters at once, including the \
+                     address or server certificate of {}; change one at a time and wait until \
+                     it is healthy, or use --force",
                     moved.join(", ")
                 );
             }
@@ -186,50 +199,52 @@ impl Current {
     }
 }
 
-pub(super) fn told(error: &DeliverError) -> String {
-    quorate_runtime::tasks::chain(error)
+pub(super) fn error_chain(error: &DeliverError) -> String {
+    quorate_runtime::tasks::error_chain(error)
 }
 
-/// An update with the signatures that it has.
+/// A configuration update with the signatures collected so far.
 pub(super) struct Proposal {
     pub(super) signed: ConfigUpdateEnvelope,
-    pub(super) review: Review,
+    pub(super) review: UpdateReview,
 }
 
 impl Proposal {
-    /// The update that leads to `wanted`; none if that is in force already.
-    pub(super) fn of(
-        session: &Session,
-        current: &Current,
-        wanted: &Config,
-        handling: &Handling,
+    /// Computes and signs the update from the current configuration to `desired`. Returns `None` if
+    /// the two are equal.
+    pub(super) fn new(
+        session: &ChannelSession,
+        current: &CurrentConfig,
+        desired: &Config,
+        options: &UpdateOptions,
     ) -> Result<Option<Self>> {
-        if wanted.channel_group == current.config.proto().channel_group {
+        if desired.channel_group == current.config.proto().channel_group {
             return Ok(None);
         }
-        let update = compute_update(&session.channel, current.config.proto(), wanted)?;
+        let update = compute_update(&session.channel, current.config.proto(), desired)?;
         let unsigned = ConfigUpdateEnvelope {
             config_update: update.encode_to_vec(),
             signatures: Vec::new(),
         };
-        Self::signed_by_us(session, current, unsigned, handling).map(Some)
+        Self::from_envelope(session, current, unsigned, options).map(Some)
     }
 
-    /// An update that somebody made, with our signatures, unless nothing is to be signed.
-    pub(super) fn signed_by_us(
-        session: &Session,
-        current: &Current,
+    /// Validates an existing update and, except in a dry run, signs it with the session's identity
+    /// and the `--sign-as` identities.
+    pub(super) fn from_envelope(
+        session: &ChannelSession,
+        current: &CurrentConfig,
         mut signed: ConfigUpdateEnvelope,
-        handling: &Handling,
+        options: &UpdateOptions,
     ) -> Result<Self> {
-        // What does not fit is refused before anybody signs.
+        // Reject an invalid update before signing it.
         let mut review = current.config.review(&signed)?;
         raft_config::check(&review.next, UnixTime(session.clock.now_seconds()))
-            .map_err(|error| with_way_out(error.into()))?;
-        if !handling.dry_run {
+            .map_err(|error| with_remedy(error.into()))?;
+        if !options.dry_run {
             let mut signers = vec![session.msp.clone()];
-            for other in &handling.sign_as {
-                signers.push(load(other)?.into());
+            for other in &options.sign_as {
+                signers.push(load_signer(other)?.into());
             }
             for signer in signers {
                 add_signature(
@@ -243,56 +258,59 @@ impl Proposal {
         Ok(Self { signed, review })
     }
 
-    /// Shows it, and does with it what is asked for.
-    pub(super) async fn carry_out(
+    /// Prints and validates the update, then submits it, writes it to a file or stops (dry run), as
+    /// `options` specify.
+    pub(super) async fn execute(
         self,
-        session: &Session,
-        current: &Current,
-        handling: &Handling,
+        session: &ChannelSession,
+        current: &CurrentConfig,
+        options: &UpdateOptions,
     ) -> Result<ExitCode> {
-        self.show(current);
-        let change = self.judge(session, current, handling).await?;
-        if handling.dry_run {
+        self.print_summary(current);
+        let change = self.validate(session, current, options).await?;
+        if options.dry_run {
             show!("nothing was changed (--dry-run)");
             return Ok(ExitCode::SUCCESS);
         }
-        if let Some(path) = &handling.output {
+        if let Some(path) = &options.output {
             self.write_to(session, path)?;
-            self.say_next(session, path);
+            self.print_next_steps(session, path);
             return Ok(ExitCode::SUCCESS);
         }
         self.check_signatures()?;
-        self.submit(session, current, handling, &change).await?;
+        self.submit(session, current, options, &change).await?;
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Whether it could be made now, signatures aside; and what it does to the consenters.
-    pub(super) async fn judge(
+    /// Checks that the update is safe to apply now, ignoring signatures. Returns its effect on the
+    /// consenter set.
+    pub(super) async fn validate(
         &self,
-        session: &Session,
-        current: &Current,
-        handling: &Handling,
+        session: &ChannelSession,
+        current: &CurrentConfig,
+        options: &UpdateOptions,
     ) -> Result<MembershipChange> {
-        self.check_options(current, session, handling.force)?;
-        let change = current.change_to(&self.review.next, handling.force)?;
-        self.check_members(session, current, &change, handling)
+        self.check_options(current, session, options.force)?;
+        let change = current.membership_change(&self.review.next, options.force)?;
+        self.check_members(session, current, &change, options)
             .await?;
         Ok(change)
     }
 
-    /// Whether all have signed who must.
+    /// Fails unless the collected signatures satisfy all applicable policies.
     fn check_signatures(&self) -> Result<()> {
         if !self.review.is_authorised() {
             bail!(
-                "signatures are missing: write the update to a file with --output, let those who are named above sign it \
-                 with `quorate channel sign`, and submit it with `quorate channel update`"
+                "signatures are missing: write the update to a file with --output, have the \
+                 signers listed above sign it with `quorate channel sign`, then submit it \
+                 with `quorate channel update`"
             );
         }
         Ok(())
     }
 
-    /// Shows what it changes, which policies judge it, and who has signed.
-    pub(super) fn show(&self, current: &Current) {
+    /// Prints the changes, the applicable policies and the signers so far.
+    pub(super) fn print_summary(&self, current: &CurrentConfig) {
         let (before, after) = (current.config.proto(), self.review.next.proto());
         show!(
             "channel {}, config sequence {} -> {}",
@@ -300,46 +318,52 @@ impl Proposal {
             before.sequence,
             after.sequence
         );
-        show!("{}", indented(&config_difference(before, after)).trim_end());
-        show!("judged by (+ satisfied, - not yet)");
-        for judged in &self.review.judgements {
-            show!("{}", indented(&judged.requirement.to_string()).trim_end());
+        show!("{}", indent(&config_difference(before, after)).trim_end());
+        show!("required policies (+ satisfied, - not yet)");
+        for evaluation in &self.review.policy_checks {
+            show!("{}", indent(&evaluation.requirement.to_string()).trim_end());
         }
         if self.review.signers.is_empty() {
-            show!("signed by nobody yet");
+            show!("no signatures yet");
             return;
         }
         show!("signed by");
         for signer in &self.review.signers {
-            let flaw = match &signer.flaw {
+            let problem = match &signer.rejection_reason {
                 None => String::new(),
-                Some(flaw) => format!(" (DOES NOT COUNT: {flaw})"),
+                Some(problem) => format!(" (DOES NOT COUNT: {problem})"),
             };
-            show!("  {}: {}{flaw}", signer.msp_id, signer.subject);
+            show!("  {}: {}{problem}", signer.msp_id, signer.subject);
         }
     }
 
-    /// Warnings that the present configuration does not deserve; those that may cost the channel its leader for good are
-    /// refusals.
-    fn check_options(&self, current: &Current, session: &Session, force: bool) -> Result<()> {
+    /// Prints the warnings that the update introduces. Unless `force` is set, rejects new Raft
+    /// options that may leave the channel permanently without a leader.
+    fn check_options(
+        &self,
+        current: &CurrentConfig,
+        session: &ChannelSession,
+        force: bool,
+    ) -> Result<()> {
         let now = UnixTime(session.clock.now_seconds());
-        let present = advice::warnings(&current.config, now);
+        let existing = advice::warnings(&current.config, now);
         let warnings = advice::warnings(&self.review.next, now);
-        for warning in warnings.iter().filter(|one| !present.contains(one)) {
+        for warning in warnings.iter().filter(|text| !existing.contains(text)) {
             eprintln!("warning: {warning}");
         }
-        let present = advice::dangers(&current.config);
-        let dangers = advice::dangers(&self.review.next);
+        let existing = advice::raft_option_risks(&current.config);
+        let dangers = advice::raft_option_risks(&self.review.next);
         let new: Vec<&String> = dangers
             .iter()
-            .filter(|one| !present.contains(one))
+            .filter(|text| !existing.contains(text))
             .collect();
         if let Some(first) = new.first()
             && !force
         {
             bail!(
-                "refused: {first}. Without a leader no update can mend that, but only Consensus.TickIntervalOverride on all \
-                 orderers; --force does it all the same"
+                "rejected: {first}. A channel without a leader cannot be repaired by an \
+                 update, only by setting Consensus.TickIntervalOverride on all orderers; use \
+                 --force to proceed anyway"
             );
         }
         let (before, after) = (
@@ -355,8 +379,8 @@ impl Proposal {
         };
         if timing(&before) != timing(&after) {
             eprintln!(
-                "warning: ticks take effect at an orderer when it is started again: restart one after the other, each when the \
-                 one before it works"
+                "warning: an orderer applies new tick settings only when it restarts; \
+                 restart the orderers one at a time, waiting for each to become healthy"
             );
         }
         Ok(())
@@ -364,47 +388,51 @@ impl Proposal {
 
     async fn check_members(
         &self,
-        session: &Session,
-        current: &Current,
+        session: &ChannelSession,
+        current: &CurrentConfig,
         change: &MembershipChange,
-        handling: &Handling,
+        options: &UpdateOptions,
     ) -> Result<()> {
         if change.change == ConsenterChange::None {
             return Ok(());
         }
-        let members = health::ask(session, &current.config).await;
-        show!("consenters now");
+        let members = health::probe_consenters(session, &current.config).await;
+        show!("current consenters");
         for member in &members {
             show!("  {member}");
         }
-        match health::judge(&members, &current.raft.consenter_ids, change) {
+        match health::check_change(&members, &current.raft.consenter_ids, change) {
             None => Ok(()),
-            Some(Unsafe::Quorum(reason)) => {
-                bail!("refused: the channel would lose its quorum: {reason}")
+            Some(UnsafeChange::QuorumLoss(reason)) => {
+                bail!("rejected: the channel would lose its quorum: {reason}")
             }
-            Some(Unsafe::Members(reason)) if handling.force => {
+            Some(UnsafeChange::UnhealthyConsenters(reason)) if options.force => {
                 eprintln!("warning: {reason}");
                 Ok(())
             }
-            Some(Unsafe::Members(reason)) => bail!(
-                "refused: {reason}\nwhat does not come back is removed first; --force changes the set all the same"
+            Some(UnsafeChange::UnhealthyConsenters(reason)) => bail!(
+                "rejected: {reason}\nfirst remove the consenters that cannot be recovered, \
+                 or use --force to proceed anyway"
             ),
         }
     }
 
-    /// Writes a CONFIG_UPDATE message, as Fabric's tools read and write them.
-    fn write_to(&self, session: &Session, path: &Path) -> Result<()> {
-        let message = message(session, &self.signed)?;
-        match write(path, message.encoded(), Existing::Kept) {
+    /// Writes the update to a file as a CONFIG_UPDATE envelope, the format that Fabric's tools use.
+    fn write_to(&self, session: &ChannelSession, path: &Path) -> Result<()> {
+        let envelope = build_envelope(session, &self.signed)?;
+        match write_atomically(path, envelope.encoded(), IfExists::Fail) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!(
-                "{} is there already, perhaps with signatures of others: go on with that, or choose another name",
+                "{} already exists and may contain other signatures; continue with that \
+                 file, or choose another name",
                 path.display()
             ),
-            Err(error) => return Err(error).with_context(|| format!("writing {}", path.display())),
+            Err(error) => {
+                return Err(error).with_context(|| format!("cannot write {}", path.display()));
+            }
         }
         let state = if self.review.is_authorised() {
-            "it has all signatures that it needs"
+            "it has all required signatures"
         } else {
             "signatures are missing"
         };
@@ -412,171 +440,188 @@ impl Proposal {
         Ok(())
     }
 
-    /// Who signs the file, and how it is submitted.
-    fn say_next(&self, session: &Session, path: &Path) {
-        let (file, options) = (path.display(), &session.options);
+    /// Prints the commands for signing and submitting the update file.
+    fn print_next_steps(&self, session: &ChannelSession, path: &Path) {
+        let (file, access_flags) = (path.display(), &session.access_flags);
         if self.review.is_authorised() {
-            show!("next: quorate channel update {file} {options} --wait");
+            show!("next: quorate channel update {file} {access_flags} --wait");
             return;
         }
         let mut signers = BTreeSet::new();
-        for judged in &self.review.judgements {
-            missing(&judged.requirement, &mut signers);
+        for evaluation in &self.review.policy_checks {
+            collect_missing_signers(&evaluation.requirement, &mut signers);
         }
         let signers: Vec<&str> = signers.into_iter().collect();
         show!(
-            "next, signatures of {} (as many as the lines above that begin with - ask for):",
+            "next, collect signatures from {} (as required by the policies marked - above):",
             signers.join(", ")
         );
         show!("  quorate channel sign {file} --msp-id ID --msp-dir DIR --output SIGNED");
-        show!("then, with all copies that were signed:");
-        show!("  quorate channel update {file} SIGNED {options} --wait");
+        show!("then submit all signed copies:");
+        show!("  quorate channel update {file} SIGNED {access_flags} --wait");
     }
 
     async fn submit(
         &self,
-        session: &Session,
-        current: &Current,
-        handling: &Handling,
+        session: &ChannelSession,
+        current: &CurrentConfig,
+        options: &UpdateOptions,
         change: &MembershipChange,
     ) -> Result<()> {
-        let goal = self.review.next.sequence();
-        let staying = staying(session, current, &self.review.next, change).await;
-        let orderers = reachable_through(current, &staying);
-        self.send_when_heard_of(session, &orderers).await?;
+        let target_sequence = self.review.next.sequence();
+        let retained = retained_consenters(session, current, &self.review.next, change).await;
+        let orderers = submission_order(current, &retained);
+        self.send_with_quorum_retry(session, &orderers).await?;
         let mut submitted = Instant::now();
-        let deadline = submitted + session.patience;
-        // Fabric's orderers acknowledge an update before it is ordered, and may lose it when the leader changes.
+        let deadline = submitted + session.timeout;
+        // Fabric orderers acknowledge an update before ordering it, and may lose it when the leader
+        // changes.
         let (block, found) = loop {
-            if let Some((block, found)) = in_force(session, &orderers, goal).await {
-                if found.holds(&self.signed)? {
+            if let Some((block, found)) =
+                find_committed_config(session, &orderers, target_sequence).await
+            {
+                if found.is_update_applied(&self.signed)? {
                     break (block, found);
                 }
-                // Where another one has changed something else, ours comes after it.
+                // A concurrent update was committed. This update can still follow if the two do not
+                // conflict.
                 if found.review(&self.signed).is_err() {
-                    bail!("another update came first, in block {block}: look at it, and ask again");
+                    bail!(
+                        "a conflicting update was committed first, in block {block}; review \
+                         it and run the command again"
+                    );
                 }
             }
             if Instant::now() > deadline {
                 bail!(
-                    "the update was submitted, and is not in force after {:?}; it may still come, and `quorate channel fetch \
-                     config` shows when it is",
-                    session.patience
+                    "the update was submitted but has not taken effect after {:?}; it may \
+                     still be committed, so check with `quorate channel fetch config`",
+                    session.timeout
                 );
             }
-            if submitted.elapsed() > AGAIN {
+            if submitted.elapsed() > RESUBMIT_INTERVAL {
                 submitted = Instant::now();
-                // It may be ordered by now, and then it is refused.
+                // A rejection is not fatal here, because the earlier submission may have been
+                // ordered in the meantime.
                 if let Err(error) = self.send(session, &orderers).await {
-                    eprintln!("submitted again: {error:#}");
+                    eprintln!("resubmitting the update failed: {error:#}");
                 }
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         };
-        show!("in force since block {block}");
-        if handling.wait {
-            everywhere(session, &staying, found.sequence(), deadline).await?;
-            show!("in force on all consenters that stay: {}", names(&staying));
+        show!("in effect since block {block}");
+        if options.wait {
+            wait_for_consenters(session, &retained, found.sequence(), deadline).await?;
+            show!(
+                "in effect on all remaining consenters: {}",
+                join_names(&retained)
+            );
         }
         Ok(())
     }
 
-    /// Submits it, and again while the orderers have not heard of one another. They count who is alive by what they have
-    /// heard, which after an election or a start is less than what is there; we have asked the members themselves.
-    async fn send_when_heard_of(&self, session: &Session, orderers: &[String]) -> Result<()> {
-        let deadline = Instant::now() + session.patience.min(HEARING);
-        let mut said = false;
+    /// Submits the update, retrying while the orderers reject it for quorum loss.
+    ///
+    /// Shortly after an election or a restart, the orderers underestimate the number of active
+    /// consenters. Retrying is safe, because this command has probed the consenters directly.
+    async fn send_with_quorum_retry(
+        &self,
+        session: &ChannelSession,
+        orderers: &[String],
+    ) -> Result<()> {
+        let deadline = Instant::now() + session.timeout.min(QUORUM_RETRY_TIMEOUT);
+        let mut warned = false;
         loop {
             let Err(error) = self.send(session, orderers).await else {
                 return Ok(());
             };
-            let unheard = matches!(
+            let is_quorum_rejection = matches!(
                 error.downcast_ref(),
-                Some(DeliverError::NotTaken { info, .. }) if info.contains(QUORUM_LOSS)
+                Some(DeliverError::BroadcastRejected { info, .. }) if info.contains(QUORUM_LOSS)
             );
-            if !unheard || Instant::now() > deadline {
+            if !is_quorum_rejection || Instant::now() > deadline {
                 return Err(error);
             }
-            if !said {
-                eprintln!("the orderers have not heard of all consenters yet: trying again");
-                said = true;
+            if !warned {
+                eprintln!("the orderers do not see all consenters as active yet; retrying");
+                warned = true;
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Submits it through the first orderer that takes it. It is no error if one may have taken it that did not say so: whether
-    /// it comes into force is seen in the chain.
-    async fn send(&self, session: &Session, orderers: &[String]) -> Result<()> {
-        let mut refusals = Vec::new();
+    /// Submits the update to each orderer in turn until one accepts it. Also succeeds if an orderer
+    /// may have accepted it without confirming. The caller learns the outcome from the chain.
+    async fn send(&self, session: &ChannelSession, orderers: &[String]) -> Result<()> {
+        let mut errors = Vec::new();
         let mut is_in_doubt = false;
         for address in orderers {
             match session
-                .submit(address, message(session, &self.signed)?)
+                .submit(address, build_envelope(session, &self.signed)?)
                 .await
             {
                 Ok(()) => return Ok(()),
-                // Whoever refuses it for what it says speaks for all; but an update that is in force is refused, too.
+                // All orderers would reject an invalid update, so stop here. The exception is when
+                // an earlier attempt may have succeeded, because an update that is already applied
+                // is rejected too.
                 Err(
-                    error @ DeliverError::NotTaken {
+                    error @ DeliverError::BroadcastRejected {
                         status: "BAD_REQUEST" | "FORBIDDEN",
                         ..
                     },
                 ) if !is_in_doubt => {
-                    return Err(with_way_out(error.into()));
+                    return Err(with_remedy(error.into()));
                 }
                 Err(error) => {
                     is_in_doubt |= matches!(
                         error,
-                        DeliverError::NotTaken { .. }
-                            | DeliverError::Broken { .. }
+                        DeliverError::BroadcastRejected { .. }
+                            | DeliverError::CallFailed { .. }
                             | DeliverError::Timeout { .. }
                     );
-                    refusals.push(told(&error));
+                    errors.push(error_chain(&error));
                 }
             }
         }
-        let refusals = refusals.join("\n");
+        let errors = errors.join("\n");
         if is_in_doubt {
-            eprintln!(
-                "no orderer says that it has taken the update, and one may have:\n{refusals}"
-            );
+            eprintln!("no orderer confirmed the update, but one may have accepted it:\n{errors}");
             return Ok(());
         }
-        bail!("no orderer takes the update:\n{refusals}")
+        bail!("no orderer accepted the update:\n{errors}")
     }
 }
 
-/// Whose signatures are asked for and not there.
-fn missing<'a>(requirement: &'a Requirement, signers: &mut BTreeSet<&'a str>) {
-    if requirement.met {
+/// Adds the principals whose signatures `requirement` still lacks to `signers`.
+fn collect_missing_signers<'a>(requirement: &'a Requirement, signers: &mut BTreeSet<&'a str>) {
+    if requirement.satisfied {
         return;
     }
     if requirement.parts.is_empty() {
         signers.insert(&requirement.name);
     }
     for part in &requirement.parts {
-        missing(part, signers);
+        collect_missing_signers(part, signers);
     }
 }
 
-/// What to do first when a consenter's certificate is refused for its authority.
-fn with_way_out(error: anyhow::Error) -> anyhow::Error {
-    let said = format!("{error:#}");
-    if ![EXPIRED, UNKNOWN_AUTHORITY]
+/// Appends a remedy to `error` if it reports an expired certificate or an unknown CA.
+fn with_remedy(error: anyhow::Error) -> anyhow::Error {
+    let text = format!("{error:#}");
+    if ![EXPIRED, UNKNOWN_CA]
         .iter()
-        .any(|flaw| said.contains(flaw))
+        .any(|problem| text.contains(problem))
     {
         return error;
     }
     anyhow!(
-        "{said}\nif it is the TLS authority that has expired, or that the channel does not know, its organisation is given the new one \
-         first: `quorate channel set --org orderer/NAME --org-msp-dir DIR`"
+        "{text}\nif the TLS CA has expired or is unknown to the channel, first add the new \
+         CA to its organisation: `quorate channel set --org orderer/NAME --org-msp-dir DIR`"
     )
 }
 
-fn message(
-    session: &Session,
+fn build_envelope(
+    session: &ChannelSession,
     signed: &ConfigUpdateEnvelope,
 ) -> Result<quorate_fabric::envelope::RawEnvelope> {
     let nonce = session.entropy.bytes::<NONCE_BYTES>();
@@ -590,7 +635,8 @@ fn message(
     )?)
 }
 
-/// Adds a signature of `signer`, unless it has signed already.
+/// Signs the update with `signer`. Returns `false` and adds nothing if the update already has a
+/// valid signature from that identity.
 pub(super) fn add_signature(
     signed: &mut ConfigUpdateEnvelope,
     signer: &LocalMsp,
@@ -598,18 +644,19 @@ pub(super) fn add_signature(
 ) -> Result<bool> {
     use quorate_fabric::envelope::SignatureHeader;
     use quorate_fabric::msp::Signer as _;
-    let own = signer.creator();
-    // One in our name that is not over this update is nobody's: files come from others.
-    let there = signed.signatures.iter().any(|signature| {
-        let made = [&signature.signature_header[..], &signed.config_update].concat();
+    let creator = signer.creator();
+    // The file may come from another party, so an existing signature in the signer's name counts
+    // only if it is valid for this update.
+    let already_signed = signed.signatures.iter().any(|signature| {
+        let signed_bytes = [&signature.signature_header[..], &signed.config_update].concat();
         SignatureHeader::decode(&signature.signature_header.clone().into())
-            .is_ok_and(|header| header.creator == own)
+            .is_ok_and(|header| header.creator == creator)
             && signer
                 .identity()
-                .verify(&made, &signature.signature)
+                .verify(&signed_bytes, &signature.signature)
                 .is_ok()
     });
-    if there {
+    if already_signed {
         return Ok(false);
     }
     let signature = sign_update(&signed.config_update, nonce, signer)?;
@@ -617,80 +664,88 @@ pub(super) fn add_signature(
     Ok(true)
 }
 
-/// `MSPID=DIR`.
-fn load(text: &str) -> Result<LocalMsp> {
-    let (msp_id, folder) = text
+/// Loads a signing identity from a `--sign-as` value of the form `MSPID=DIR`.
+fn load_signer(text: &str) -> Result<LocalMsp> {
+    let (msp_id, dir) = text
         .split_once('=')
-        .with_context(|| format!("{text:?} is not MSPID=DIR"))?;
-    LocalMsp::load(Path::new(folder), msp_id).with_context(|| format!("MSP folder {folder}"))
+        .with_context(|| format!("invalid value {text:?}: expected MSPID=DIR"))?;
+    LocalMsp::load(Path::new(dir), msp_id)
+        .with_context(|| format!("cannot load the MSP directory {dir}"))
 }
 
-/// A consenter that is there before and after.
-pub(super) struct Staying {
+/// A consenter that is in the channel both before and after an update.
+pub(super) struct RetainedConsenter {
     name: String,
     endpoint: String,
 }
 
-/// The consenters that stay as they are. One whose certificate changes may have to be started again first.
-async fn staying(
-    session: &Session,
-    current: &Current,
+/// Returns the consenters that the update neither removes nor rotates. A rotated consenter is
+/// excluded because it may need a restart first.
+async fn retained_consenters(
+    session: &ChannelSession,
+    current: &CurrentConfig,
     next: &ChannelConfig,
     change: &MembershipChange,
-) -> Vec<Staying> {
+) -> Vec<RetainedConsenter> {
     let ids = current.raft.consenter_ids.iter();
     let leaving = match change.change {
         ConsenterChange::Removed(id) | ConsenterChange::Rotated(id) => Some(id),
         ConsenterChange::None | ConsenterChange::Added(_) => None,
     };
-    let endpoints = health::endpoints(session, next).await;
+    let endpoints = health::client_endpoints(session, next).await;
     let before = current.config.raft_metadata().consenters.iter().zip(ids);
     before
         .filter(|(_, id)| Some(**id) != leaving)
         .filter_map(|(consenter, _)| {
             let client = &consenter.client_tls_cert;
-            // Its address may change with it.
+            // Match by client certificate, because the update may change the address.
             let mut after = next.raft_metadata().consenters.iter().zip(&endpoints);
-            let (after, endpoint) = after.find(|(one, _)| one.client_tls_cert == *client)?;
-            Some(Staying {
-                name: health::address(after),
+            let (after, endpoint) = after.find(|(member, _)| member.client_tls_cert == *client)?;
+            Some(RetainedConsenter {
+                name: health::cluster_address(after),
                 endpoint: endpoint.clone(),
             })
         })
         .collect()
 }
 
-fn names(staying: &[Staying]) -> String {
-    let names: Vec<&str> = staying.iter().map(|one| one.name.as_str()).collect();
+fn join_names(retained: &[RetainedConsenter]) -> String {
+    let names: Vec<&str> = retained.iter().map(|member| member.name.as_str()).collect();
     names.join(", ")
 }
 
-/// Whom to submit to: first those that stay, of whom the operator named some.
-fn reachable_through(current: &Current, staying: &[Staying]) -> Vec<String> {
-    let stays = |address: &String| staying.iter().any(|one| one.endpoint == *address);
+/// Returns the endpoints to submit to, in order: retained consenters given on the command line,
+/// other orderers given there, then all other retained consenters.
+fn submission_order(current: &CurrentConfig, retained: &[RetainedConsenter]) -> Vec<String> {
+    let stays = |address: &String| retained.iter().any(|member| member.endpoint == *address);
     let mut orderers: Vec<String> = current.orderers.clone();
     orderers.sort_by_key(|address| !stays(address));
-    for one in staying {
-        if !orderers.contains(&one.endpoint) {
-            orderers.push(one.endpoint.clone());
+    for member in retained {
+        if !orderers.contains(&member.endpoint) {
+            orderers.push(member.endpoint.clone());
         }
     }
     orderers
 }
 
-/// The configuration of this sequence, or a later one, and the number of its block, if one of the orderers has it.
-async fn in_force(
-    session: &Session,
+/// Returns the block number and configuration from the first orderer whose configuration sequence
+/// has reached `target_sequence`, if any.
+async fn find_committed_config(
+    session: &ChannelSession,
     orderers: &[String],
-    goal: u64,
+    target_sequence: u64,
 ) -> Option<(u64, ChannelConfig)> {
     for address in orderers {
-        let asked = session
-            .block(address, Wanted::at_best(Which::Config), LOOK)
+        let response = session
+            .fetch_block(
+                address,
+                BlockRequest::best_effort(BlockSelector::Config),
+                POLL_TIMEOUT,
+            )
             .await;
-        if let Ok(block) = asked
+        if let Ok(block) = response
             && let Ok(config) = ChannelConfig::from_block(&block.block())
-            && config.sequence() >= goal
+            && config.sequence() >= target_sequence
         {
             return Some((block.number(), config));
         }
@@ -698,45 +753,51 @@ async fn in_force(
     None
 }
 
-fn sequence(block: &StoredBlock) -> Option<u64> {
+fn config_sequence(block: &StoredBlock) -> Option<u64> {
     ChannelConfig::from_block(&block.block())
         .ok()
         .map(|config| config.sequence())
 }
 
-/// Waits until all of them have a configuration of this sequence, or a later one.
-async fn everywhere(
-    session: &Session,
-    staying: &[Staying],
-    goal: u64,
+/// Waits until the configuration sequence of every retained consenter has reached
+/// `target_sequence`.
+async fn wait_for_consenters(
+    session: &ChannelSession,
+    retained: &[RetainedConsenter],
+    target_sequence: u64,
     deadline: Instant,
 ) -> Result<()> {
-    for one in staying {
+    for member in retained {
         loop {
-            let asked = session
-                .block(&one.endpoint, Wanted::at_best(Which::Config), LOOK)
+            let response = session
+                .fetch_block(
+                    &member.endpoint,
+                    BlockRequest::best_effort(BlockSelector::Config),
+                    POLL_TIMEOUT,
+                )
                 .await;
-            let reason = match asked {
-                Ok(block) if sequence(&block).is_some_and(|found| found >= goal) => break,
-                Ok(block) => format!(
-                    "its newest configuration is that of block {}",
-                    block.number()
-                ),
-                Err(error) => told(&error),
+            let reason = match response {
+                Ok(block)
+                    if config_sequence(&block).is_some_and(|found| found >= target_sequence) =>
+                {
+                    break;
+                }
+                Ok(block) => format!("its newest configuration block is {}", block.number()),
+                Err(error) => error_chain(&error),
             };
             if Instant::now() > deadline {
                 bail!(
-                    "the update is in force, but after {:?} not yet on {}: {reason}",
-                    session.patience,
-                    one.name
+                    "the update is in effect, but after {:?} it has not reached {}: {reason}",
+                    session.timeout,
+                    member.name
                 );
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
 }
 
-fn indented(text: &str) -> String {
+fn indent(text: &str) -> String {
     text.lines().map(|line| format!("  {line}\n")).collect()
 }

@@ -1,4 +1,4 @@
-//! `quorate channel set`: settings of a channel, one option each.
+//! `quorate channel set`: changes channel settings, with one command-line option per setting.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,15 +6,15 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args, ValueEnum};
-use quorate_fabric::config::Wanted;
-use quorate_fabric::config::wanted::{
-    ListChange, ListEdit, Scalar, WantedApplication, WantedBatchSize, WantedOptions, WantedOrderer,
-    WantedOrganization, WantedRaft, WantedState,
+use quorate_fabric::config::DesiredConfig;
+use quorate_fabric::config::desired::{
+    DesiredApplication, DesiredBatchSize, DesiredOrderer, DesiredOrganization, DesiredRaft,
+    DesiredRaftOptions, DesiredState, ListChange, ListEdit, Scalar,
 };
-use quorate_fabric::genesis::BesideConfigtx;
+use quorate_fabric::genesis::DiskFiles;
 
-use super::access::Access;
-use super::proposal::{Current, Handling, Proposal};
+use super::access::ChannelAccess;
+use super::proposal::{CurrentConfig, Proposal, UpdateOptions};
 
 #[derive(Args)]
 #[command(group = ArgGroup::new("settings").required(true).multiple(true))]
@@ -22,64 +22,65 @@ pub(super) struct Arguments {
     #[command(flatten)]
     settings: Settings,
     #[command(flatten)]
-    access: Access,
+    access: ChannelAccess,
     #[command(flatten)]
-    handling: Handling,
+    options: UpdateOptions,
 }
 
 #[derive(Args)]
 struct Settings {
-    /// How long a message waits for others to fill its block, such as 200ms or 2s
+    /// How long to wait for more messages before cutting a partial block, such as 200ms or 2s
     #[arg(long, group = "settings", value_name = "DURATION")]
     batch_timeout: Option<Scalar>,
-    /// Messages in a block, at most
+    /// Maximum number of messages per block
     #[arg(long, group = "settings", value_name = "NUMBER")]
     max_message_count: Option<Scalar>,
-    /// The longest message that is taken, such as 10 MB
+    /// Maximum size of a message, such as 10 MB
     #[arg(long, group = "settings", value_name = "SIZE")]
     absolute_max_bytes: Option<Scalar>,
-    /// A block of several messages is not longer, such as 2 MB
+    /// Maximum size of a block that contains more than one message, such as 2 MB
     #[arg(long, group = "settings", value_name = "SIZE")]
     preferred_max_bytes: Option<Scalar>,
-    /// Blocks of so many bytes are followed by a snapshot, such as 16 MB
+    /// Amount of block data between two Raft snapshots, such as 16 MB
     #[arg(long, group = "settings", value_name = "SIZE")]
     snapshot_interval_size: Option<Scalar>,
-    /// The length of a tick, such as 500ms
+    /// Duration of a Raft tick, such as 500ms
     #[arg(long, group = "settings", value_name = "DURATION")]
     tick_interval: Option<Scalar>,
-    /// Ticks without a leader before an election
+    /// Number of ticks without contact from the leader before a follower starts an election
     #[arg(long, group = "settings", value_name = "NUMBER")]
     election_tick: Option<Scalar>,
-    /// Ticks between heartbeats
+    /// Number of ticks between heartbeats
     #[arg(long, group = "settings", value_name = "NUMBER")]
     heartbeat_tick: Option<Scalar>,
-    /// Blocks that are proposed and not yet decided, at most
+    /// Maximum number of blocks that are proposed but not yet committed
     #[arg(long, group = "settings", value_name = "NUMBER")]
     max_inflight_blocks: Option<Scalar>,
-    /// Whether the channel does its work
+    /// Put the channel into normal or maintenance mode
     #[arg(long, group = "settings", value_enum)]
     state: Option<State>,
-    /// A policy for a resource, such as qscc/GetChainInfo=/Channel/Application/Readers
+    /// Set the ACL policy of a resource, such as qscc/GetChainInfo=/Channel/Application/Readers
     #[arg(long, group = "settings", value_name = "RESOURCE=POLICY")]
     acl: Vec<String>,
-    /// The resource has its default policy again
+    /// Remove the ACL entry of a resource, which restores its default policy
     #[arg(long, group = "settings", value_name = "RESOURCE")]
     remove_acl: Vec<String>,
-    /// Require a capability, such as application=V2_5
+    /// Enable a capability, such as application=V2_5
     #[arg(
         long,
         group = "settings",
         value_name = "channel|orderer|application=NAME"
     )]
     capability: Vec<String>,
-    /// No longer require a capability
+    /// Disable a capability
     #[arg(
         long,
         group = "settings",
         value_name = "channel|orderer|application=NAME"
     )]
     remove_capability: Vec<String>,
-    /// Add an organisation, such as application/Org3, or give it another MSP definition; with --org-msp-dir
+    /// Add an organisation, such as application/Org3, or replace its MSP definition. Requires
+    /// --org-msp-dir
     #[arg(
         long,
         group = "settings",
@@ -87,25 +88,25 @@ struct Settings {
         value_name = "orderer|application/NAME"
     )]
     org: Option<String>,
-    /// The MSP folder of --org
+    /// MSP directory of the organisation given by --org
     #[arg(long, requires = "org", value_name = "DIR")]
     org_msp_dir: Option<PathBuf>,
-    /// The name of its MSP; needed for one that is to come
+    /// MSP ID of the organisation given by --org. Required for a new organisation
     #[arg(long, requires = "org", value_name = "ID")]
     org_msp_id: Option<String>,
     /// Remove an organisation
     #[arg(long, group = "settings", value_name = "orderer|application/NAME")]
     remove_org: Vec<String>,
-    /// An address where an organisation's orderers are reached
+    /// Add a client endpoint to an orderer organisation
     #[arg(long, group = "settings", value_name = "ORG=HOST:PORT")]
     endpoint: Vec<String>,
-    /// An address where they no longer are
+    /// Remove a client endpoint from an orderer organisation
     #[arg(long, group = "settings", value_name = "ORG=HOST:PORT")]
     remove_endpoint: Vec<String>,
-    /// A peer of an organisation that others ask first
+    /// Add an anchor peer to an application organisation
     #[arg(long, group = "settings", value_name = "ORG=HOST:PORT")]
     anchor_peer: Vec<String>,
-    /// A peer that is no longer asked first
+    /// Remove an anchor peer from an application organisation
     #[arg(long, group = "settings", value_name = "ORG=HOST:PORT")]
     remove_anchor_peer: Vec<String>,
 }
@@ -117,42 +118,42 @@ enum State {
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let wanted = arguments.settings.wanted()?;
+    let desired = arguments.settings.desired()?;
     let session = arguments.access.open()?;
-    let current = Current::fetch(&session, &arguments.access).await?;
-    let config = wanted.apply(&current.config, &BesideConfigtx(PathBuf::new()))?;
-    let ended = match Proposal::of(&session, &current, &config, &arguments.handling)? {
+    let current = CurrentConfig::fetch(&session, &arguments.access).await?;
+    let config = desired.apply(&current.config, &DiskFiles(PathBuf::new()))?;
+    let result = match Proposal::new(&session, &current, &config, &arguments.options)? {
         None => {
-            show!("the channel is so already");
+            show!("the channel already has this configuration");
             Ok(ExitCode::SUCCESS)
         }
         Some(proposal) => {
             proposal
-                .carry_out(&session, &current, &arguments.handling)
+                .execute(&session, &current, &arguments.options)
                 .await
         }
     };
     session.close().await;
-    ended
+    result
 }
 
 impl Settings {
-    fn wanted(&self) -> Result<Wanted> {
-        let mut wanted = Wanted {
-            orderer: WantedOrderer {
+    fn desired(&self) -> Result<DesiredConfig> {
+        let mut desired = DesiredConfig {
+            orderer: DesiredOrderer {
                 state: self.state.map(|state| match state {
-                    State::Normal => WantedState::Normal,
-                    State::Maintenance => WantedState::Maintenance,
+                    State::Normal => DesiredState::Normal,
+                    State::Maintenance => DesiredState::Maintenance,
                 }),
                 batch_timeout: self.batch_timeout.clone(),
-                batch_size: WantedBatchSize {
+                batch_size: DesiredBatchSize {
                     max_message_count: self.max_message_count.clone(),
                     absolute_max_bytes: self.absolute_max_bytes.clone(),
                     preferred_max_bytes: self.preferred_max_bytes.clone(),
                 },
-                etcd_raft: WantedRaft {
+                etcd_raft: DesiredRaft {
                     consenters: BTreeMap::new(),
-                    options: WantedOptions {
+                    options: DesiredRaftOptions {
                         tick_interval: self.tick_interval.clone(),
                         election_tick: self.election_tick.clone(),
                         heartbeat_tick: self.heartbeat_tick.clone(),
@@ -160,46 +161,50 @@ impl Settings {
                         snapshot_interval_size: self.snapshot_interval_size.clone(),
                     },
                 },
-                ..WantedOrderer::default()
+                ..DesiredOrderer::default()
             },
-            ..Wanted::default()
+            ..DesiredConfig::default()
         };
-        for (texts, required) in [(&self.capability, true), (&self.remove_capability, false)] {
-            for text in texts {
-                let (group, name) = split(text, '=', "channel|orderer|application=NAME")?;
+        for (values, required) in [(&self.capability, true), (&self.remove_capability, false)] {
+            for text in values {
+                let (group, name) = split_pair(text, '=', "channel|orderer|application=NAME")?;
                 let capabilities = match group {
-                    "channel" => &mut wanted.capabilities,
-                    "orderer" => &mut wanted.orderer.capabilities,
-                    "application" => &mut wanted.application.capabilities,
+                    "channel" => &mut desired.capabilities,
+                    "orderer" => &mut desired.orderer.capabilities,
+                    "application" => &mut desired.application.capabilities,
                     _ => {
-                        bail!("{text:?}: capabilities are those of channel, orderer or application")
+                        bail!(
+                            "invalid capability {text:?}: the group must be channel, orderer \
+                             or application"
+                        )
                     }
                 };
                 capabilities.insert(name.to_owned(), required);
             }
         }
-        self.acls(&mut wanted.application)?;
-        self.organizations(&mut wanted)?;
-        for (texts, adds) in [(&self.endpoint, true), (&self.remove_endpoint, false)] {
-            for text in texts {
-                let (org, address) = split(text, '=', "ORG=HOST:PORT")?;
-                let org = organization(&mut wanted.orderer.organizations, org)?;
-                edit(&mut org.orderer_endpoints, address, adds);
+        self.apply_acls(&mut desired.application)?;
+        self.apply_organizations(&mut desired)?;
+        for (values, is_addition) in [(&self.endpoint, true), (&self.remove_endpoint, false)] {
+            for text in values {
+                let (org, address) = split_pair(text, '=', "ORG=HOST:PORT")?;
+                let org = organization_entry(&mut desired.orderer.organizations, org)?;
+                edit_list(&mut org.orderer_endpoints, address, is_addition);
             }
         }
-        for (texts, adds) in [(&self.anchor_peer, true), (&self.remove_anchor_peer, false)] {
-            for text in texts {
-                let (org, address) = split(text, '=', "ORG=HOST:PORT")?;
-                let org = organization(&mut wanted.application.organizations, org)?;
-                edit(&mut org.anchor_peers, address, adds);
+        for (values, is_addition) in [(&self.anchor_peer, true), (&self.remove_anchor_peer, false)]
+        {
+            for text in values {
+                let (org, address) = split_pair(text, '=', "ORG=HOST:PORT")?;
+                let org = organization_entry(&mut desired.application.organizations, org)?;
+                edit_list(&mut org.anchor_peers, address, is_addition);
             }
         }
-        Ok(wanted)
+        Ok(desired)
     }
 
-    fn acls(&self, application: &mut WantedApplication) -> Result<()> {
+    fn apply_acls(&self, application: &mut DesiredApplication) -> Result<()> {
         for text in &self.acl {
-            let (resource, policy) = split(text, '=', "RESOURCE=POLICY")?;
+            let (resource, policy) = split_pair(text, '=', "RESOURCE=POLICY")?;
             application
                 .acls
                 .insert(resource.to_owned(), Some(policy.to_owned()));
@@ -210,59 +215,62 @@ impl Settings {
         Ok(())
     }
 
-    fn organizations(&self, wanted: &mut Wanted) -> Result<()> {
-        fn place<'a, 'b>(
-            wanted: &'a mut Wanted,
+    fn apply_organizations(&self, desired: &mut DesiredConfig) -> Result<()> {
+        fn select_section<'a, 'b>(
+            desired: &'a mut DesiredConfig,
             text: &'b str,
         ) -> Result<(
-            &'a mut BTreeMap<String, Option<WantedOrganization>>,
+            &'a mut BTreeMap<String, Option<DesiredOrganization>>,
             &'b str,
         )> {
-            let (section, name) = split(text, '/', "orderer|application/NAME")?;
+            let (section, name) = split_pair(text, '/', "orderer|application/NAME")?;
             match section {
-                "orderer" => Ok((&mut wanted.orderer.organizations, name)),
-                "application" => Ok((&mut wanted.application.organizations, name)),
-                _ => bail!("{text:?}: organisations are those of orderer or application"),
+                "orderer" => Ok((&mut desired.orderer.organizations, name)),
+                "application" => Ok((&mut desired.application.organizations, name)),
+                _ => bail!(
+                    "invalid organisation {text:?}: the section must be orderer or \
+                     application"
+                ),
             }
         }
-        if let (Some(text), Some(folder)) = (&self.org, &self.org_msp_dir) {
-            let (organizations, name) = place(wanted, text)?;
-            let org = organization(organizations, name)?;
+        if let (Some(text), Some(dir)) = (&self.org, &self.org_msp_dir) {
+            let (organizations, name) = select_section(desired, text)?;
+            let org = organization_entry(organizations, name)?;
             org.id.clone_from(&self.org_msp_id);
-            // Relative to where the command is run.
-            org.msp_dir = Some(folder.display().to_string());
+            // A relative path is resolved against the current directory.
+            org.msp_dir = Some(dir.display().to_string());
         }
         for text in &self.remove_org {
-            let (organizations, name) = place(wanted, text)?;
+            let (organizations, name) = select_section(desired, text)?;
             organizations.insert(name.to_owned(), None);
         }
         Ok(())
     }
 }
 
-fn split<'a>(text: &'a str, at: char, form: &str) -> Result<(&'a str, &'a str)> {
-    text.split_once(at)
+fn split_pair<'a>(text: &'a str, separator: char, form: &str) -> Result<(&'a str, &'a str)> {
+    text.split_once(separator)
         .filter(|(before, after)| !before.is_empty() && !after.is_empty())
-        .with_context(|| format!("{text:?} is not {form}"))
+        .with_context(|| format!("invalid value {text:?}: expected {form}"))
 }
 
-fn organization<'a>(
-    organizations: &'a mut BTreeMap<String, Option<WantedOrganization>>,
+fn organization_entry<'a>(
+    organizations: &'a mut BTreeMap<String, Option<DesiredOrganization>>,
     name: &str,
-) -> Result<&'a mut WantedOrganization> {
+) -> Result<&'a mut DesiredOrganization> {
     let entry = organizations.entry(name.to_owned());
     entry
-        .or_insert_with(|| Some(WantedOrganization::default()))
+        .or_insert_with(|| Some(DesiredOrganization::default()))
         .as_mut()
         .with_context(|| format!("organisation {name} cannot be both removed and changed"))
 }
 
-fn edit(list: &mut Option<ListChange>, element: &str, adds: bool) {
+fn edit_list(list: &mut Option<ListChange>, element: &str, is_addition: bool) {
     let ListChange::Edit(edit) = list.get_or_insert_with(|| ListChange::Edit(ListEdit::default()))
     else {
         return;
     };
-    let elements = if adds {
+    let elements = if is_addition {
         &mut edit.add
     } else {
         &mut edit.remove

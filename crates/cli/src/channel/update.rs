@@ -1,5 +1,5 @@
-//! `quorate channel update` and `quorate channel sign`: changes that are written down, and updates that travel by file from
-//! one organisation to the next.
+//! `quorate channel update` and `quorate channel sign`: apply changes described in YAML, and sign
+//! or submit update files that organisations pass to each other.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -8,9 +8,10 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use prost::Message as _;
 use quorate_fabric::config::{
-    ChannelConfig, Review, Wanted, config_update_message, merge_signatures, open_config_update,
+    ChannelConfig, DesiredConfig, UpdateReview, config_update_message, merge_signatures,
+    parse_config_update,
 };
-use quorate_fabric::genesis::BesideConfigtx;
+use quorate_fabric::genesis::DiskFiles;
 use quorate_fabric::inspect::{Document, config_difference};
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::msp_principal::Classification;
@@ -18,113 +19,124 @@ use quorate_fabric::proto::common::msp_role::MspRoleType;
 use quorate_fabric::proto::common::{ConfigUpdate, ConfigUpdateEnvelope, MspPrincipal, MspRole};
 use quorate_runtime::{Clock, Entropy};
 
-use super::access::{Access, Identity};
-use super::proposal::{Current, Handling, NONCE_BYTES, Proposal, add_signature};
-use super::{Existing, read, write};
+use super::access::{ChannelAccess, SignerArgs};
+use super::proposal::{CurrentConfig, NONCE_BYTES, Proposal, UpdateOptions, add_signature};
+use super::{IfExists, read_file, write_atomically};
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// A file that says in YAML what shall be, in the words of configtx.yaml; or a file with an update, and copies of it
-    /// that others have signed
+    /// Either one YAML file that describes the desired changes with the keys of configtx.yaml, or a
+    /// configuration update file and any copies that others have signed
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
     #[command(flatten)]
-    access: Access,
+    access: ChannelAccess,
     #[command(flatten)]
-    handling: Handling,
+    options: UpdateOptions,
 }
 
 #[derive(Args)]
-pub(super) struct Sign {
-    /// The update: what `--output` of the other commands writes, or peer channel signconfigtx, or configtxlator
+pub(super) struct SignArguments {
+    /// Configuration update file, as written by `--output`, `peer channel signconfigtx` or
+    /// configtxlator
     file: PathBuf,
     #[command(flatten)]
-    identity: Identity,
-    /// Write the signed copy to this file instead of replacing the update
+    identity: SignerArgs,
+    /// Write the signed copy to this file instead of overwriting the input file
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// The channel's newest configuration block, to show what changes and whose signatures are missing
+    /// The channel's latest configuration block, used to show the changes and the missing
+    /// signatures
     #[arg(long, value_name = "FILE")]
     config_block: Option<PathBuf>,
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let change = Change::read(&arguments.files)?;
+    let input = UpdateInput::read(&arguments.files)?;
     let session = arguments.access.open()?;
-    let current = Current::fetch(&session, &arguments.access).await?;
-    let handling = &arguments.handling;
-    let proposal = match change {
-        Change::Wanted { wanted, folder } => {
-            let config = wanted.apply(&current.config, &BesideConfigtx(folder))?;
-            Proposal::of(&session, &current, &config, handling)?
+    let current = CurrentConfig::fetch(&session, &arguments.access).await?;
+    let options = &arguments.options;
+    let proposal = match input {
+        UpdateInput::Desired { desired, dir } => {
+            let config = desired.apply(&current.config, &DiskFiles(dir))?;
+            Proposal::new(&session, &current, &config, options)?
         }
-        Change::Update(update) => Some(
-            Proposal::signed_by_us(&session, &current, update, handling).context(
-                "the update does not fit the configuration in force; if the channel was changed since, make it anew",
+        UpdateInput::Update(update) => Some(
+            Proposal::from_envelope(&session, &current, update, options).context(
+                "the update does not apply to the current configuration; if the channel has \
+                 changed since, create the update again",
             )?,
         ),
     };
-    let ended = match proposal {
+    let result = match proposal {
         None => {
-            show!("the channel is so already");
+            show!("the channel already has this configuration");
             Ok(ExitCode::SUCCESS)
         }
-        Some(proposal) => proposal.carry_out(&session, &current, handling).await,
+        Some(proposal) => proposal.execute(&session, &current, options).await,
     };
     session.close().await;
-    ended
+    result
 }
 
-/// What is in the files.
-enum Change {
-    Wanted {
-        wanted: Box<Wanted>,
-        folder: PathBuf,
+/// The input of `quorate channel update`: desired changes from a YAML file, or a configuration
+/// update with the merged signatures of all its copies.
+enum UpdateInput {
+    Desired {
+        desired: Box<DesiredConfig>,
+        dir: PathBuf,
     },
     Update(ConfigUpdateEnvelope),
 }
 
-impl Change {
+impl UpdateInput {
     fn read(files: &[PathBuf]) -> Result<Self> {
         let mut copies = Vec::new();
         for path in files {
-            let bytes = read(path)?;
-            if let Some((_, update)) = update_in(&bytes) {
+            let bytes = read_file(path)?;
+            if let Some((_, update)) = decode_update(&bytes) {
                 copies.push(update);
                 continue;
             }
             let name = path.display();
-            if let Some(other) = Document::recognise(&bytes) {
-                bail!("{name} holds no update but a {}", other.kind());
+            if let Some(other) = Document::detect(&bytes) {
+                bail!(
+                    "{name} contains a {}, not a configuration update",
+                    other.kind()
+                );
             }
             let Ok(text) = String::from_utf8(bytes) else {
-                bail!("{name} is neither YAML nor an update");
+                bail!("{name} is neither YAML nor a configuration update");
             };
             if files.len() > 1 {
-                bail!("{name} holds no update; one YAML file is taken at a time");
+                bail!(
+                    "{name} is not a configuration update; a YAML file must be the only file \
+                     given"
+                );
             }
-            let wanted = Wanted::read(&text).with_context(|| name.to_string())?;
-            let folder = path.parent().unwrap_or(Path::new("")).to_owned();
-            let wanted = Box::new(wanted);
-            return Ok(Self::Wanted { wanted, folder });
+            let desired = DesiredConfig::from_yaml(&text).with_context(|| name.to_string())?;
+            let dir = path.parent().unwrap_or(Path::new("")).to_owned();
+            let desired = Box::new(desired);
+            return Ok(Self::Desired { desired, dir });
         }
         Ok(Self::Update(merge_signatures(copies)?))
     }
 }
 
-/// The channel and the update, with its signatures if it has any, in whatever form tools leave it.
-fn update_in(bytes: &[u8]) -> Option<(String, ConfigUpdateEnvelope)> {
+/// Decodes an `Envelope`, `ConfigUpdateEnvelope` or bare `ConfigUpdate`. Returns the channel name
+/// and the update with any signatures.
+fn decode_update(bytes: &[u8]) -> Option<(String, ConfigUpdateEnvelope)> {
     let channel = |update: &ConfigUpdateEnvelope| {
         let update = ConfigUpdate::decode(&update.config_update[..]);
         update.map(|update| update.channel_id).unwrap_or_default()
     };
-    match Document::recognise(bytes)? {
-        Document::Envelope(envelope) => open_config_update(&envelope).ok(),
+    match Document::detect(bytes)? {
+        Document::Envelope(envelope) => parse_config_update(&envelope).ok(),
         Document::ConfigUpdateEnvelope(update) => Some((channel(&update), *update)),
         Document::ConfigUpdate(update) => {
             let channel = update.channel_id.clone();
             let signed = ConfigUpdateEnvelope {
-                // The bytes as they are: to encode them anew could change them.
+                // Keep the original bytes, because re-encoding could change them.
                 config_update: bytes.to_vec(),
                 signatures: Vec::new(),
             };
@@ -134,27 +146,27 @@ fn update_in(bytes: &[u8]) -> Option<(String, ConfigUpdateEnvelope)> {
     }
 }
 
-pub(super) fn sign(arguments: &Sign) -> Result<ExitCode> {
+pub(super) fn sign(arguments: &SignArguments) -> Result<ExitCode> {
     let path = &arguments.file;
-    let Some((channel, mut update)) = update_in(&read(path)?) else {
-        bail!("{} holds no configuration update", path.display());
+    let Some((channel, mut update)) = decode_update(&read_file(path)?) else {
+        bail!("{} does not contain a configuration update", path.display());
     };
     let msp = arguments.identity.load()?;
     let entropy = Entropy::system();
     let config = arguments
         .config_block
         .as_deref()
-        .map(config_in)
+        .map(load_config_block)
         .transpose()?;
-    let before = show(arguments, &channel, &update, config.as_ref())?;
+    let before = print_update(arguments, &channel, &update, config.as_ref())?;
     if add_signature(&mut update, &msp, &entropy.bytes::<NONCE_BYTES>())? {
-        check_weight(&msp, &update, config.as_ref().zip(before.as_ref()))?;
+        check_signature_counts(&msp, &update, config.as_ref().zip(before.as_ref()))?;
     } else {
         show!(
-            "{} has signed already",
+            "{} has already signed the update",
             msp.identity().certificate().subject()
         );
-        // Whoever wants a copy gets it.
+        // With `--output`, write the copy even though no signature was added.
         if arguments.output.is_none() {
             return Ok(ExitCode::SUCCESS);
         }
@@ -162,12 +174,12 @@ pub(super) fn sign(arguments: &Sign) -> Result<ExitCode> {
     let now = Clock::system().now_seconds();
     let nonce = entropy.bytes::<NONCE_BYTES>();
     let message = config_update_message(&channel, &update, now, &nonce, &msp)?;
-    let (target, existing) = match &arguments.output {
-        Some(output) => (output, Existing::Kept),
-        None => (path, Existing::Replaced),
+    let (target, if_exists) = match &arguments.output {
+        Some(output) => (output, IfExists::Fail),
+        None => (path, IfExists::Replace),
     };
-    write(target, message.encoded(), existing)
-        .with_context(|| format!("writing {}", target.display()))?;
+    write_atomically(target, message.encoded(), if_exists)
+        .with_context(|| format!("cannot write {}", target.display()))?;
     show!(
         "signed by {}: {}, written to {}",
         arguments.identity.msp_id,
@@ -177,41 +189,48 @@ pub(super) fn sign(arguments: &Sign) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The configuration in a file with a block.
-fn config_in(path: &Path) -> Result<ChannelConfig> {
+/// Reads the channel configuration from a configuration block file.
+fn load_config_block(path: &Path) -> Result<ChannelConfig> {
     let name = || path.display().to_string();
-    let Some(Document::Block(block)) = Document::recognise(&read(path)?) else {
-        bail!("{} is no block", name());
+    let Some(Document::Block(block)) = Document::detect(&read_file(path)?) else {
+        bail!("{} is not a block", name());
     };
     ChannelConfig::from_block(&block).with_context(name)
 }
 
-/// A signature that moves no policy helps nobody, and whoever waits for it would look elsewhere for the reason. Without the
-/// configuration the policies are not known, and mostly ask for administrators.
-fn check_weight(
+/// Rejects a new signature that contributes to no policy, so that the signer learns of the problem
+/// immediately. If the channel configuration is unknown, only warns when the signer is not an
+/// administrator, which most policies require.
+fn check_signature_counts(
     msp: &LocalMsp,
     signed: &ConfigUpdateEnvelope,
-    known: Option<(&ChannelConfig, &Review)>,
+    context: Option<(&ChannelConfig, &UpdateReview)>,
 ) -> Result<()> {
-    let who = msp.identity().certificate().subject();
-    let Some((config, before)) = known else {
+    let subject = msp.identity().certificate().subject();
+    let Some((config, before)) = context else {
         if !is_admin(msp) {
             eprintln!(
-                "warning: {who} is no administrator of {}, and most policies ask for one; --config-block shows whether the \
-                 signature counts",
+                "warning: {subject} is not an administrator of {}, which most policies \
+                 require; use --config-block to check whether the signature counts",
                 msp.identity().msp_id()
             );
         }
         return Ok(());
     };
     let after = config.review(signed)?;
-    if before.is_authorised() || after.judgements != before.judgements {
+    if before.is_authorised() || after.policy_checks != before.policy_checks {
         return Ok(());
     }
-    let flaw = after.signers.last().and_then(|signer| signer.flaw.as_ref());
-    let flaw = flaw.map(|flaw| format!(" ({flaw})")).unwrap_or_default();
+    let problem = after
+        .signers
+        .last()
+        .and_then(|signer| signer.rejection_reason.as_ref());
+    let problem = problem
+        .map(|problem| format!(" ({problem})"))
+        .unwrap_or_default();
     bail!(
-        "refused: the signature of {who} would not count{flaw}; the lines above that begin with - say whose are missing"
+        "rejected: the signature of {subject} would not count{problem}; the lines marked - \
+         above show which signatures are missing"
     )
 }
 
@@ -227,16 +246,17 @@ fn is_admin(msp: &LocalMsp) -> bool {
     msp.identity().satisfies(&principal).is_ok()
 }
 
-/// Shows what is signed: what changes if the present configuration is known, and what the update writes otherwise.
-fn show(
-    arguments: &Sign,
+/// Prints the update before it is signed. If `config` is given, prints the differences and the
+/// policy evaluation and returns that evaluation. Otherwise prints the raw update.
+fn print_update(
+    arguments: &SignArguments,
     channel: &str,
     update: &ConfigUpdateEnvelope,
     config: Option<&ChannelConfig>,
-) -> Result<Option<Review>> {
+) -> Result<Option<UpdateReview>> {
     let (text, review) = match config {
         None => {
-            let document = Document::recognise(&update.config_update);
+            let document = Document::detect(&update.config_update);
             let text = document.map(|document| document.text()).unwrap_or_default();
             (text, None)
         }
@@ -244,19 +264,19 @@ fn show(
             let review = current.review(update).with_context(|| {
                 let path = arguments.config_block.as_deref().unwrap_or(Path::new(""));
                 format!(
-                    "the update does not fit the configuration in {}",
+                    "the update does not apply to the configuration in {}",
                     path.display()
                 )
             })?;
             let mut text = config_difference(current.proto(), review.next.proto());
-            text.push_str("judged by (+ satisfied, - not yet)\n");
-            for judged in &review.judgements {
-                text.push_str(&judged.requirement.to_string());
+            text.push_str("required policies (+ satisfied, - not yet)\n");
+            for evaluation in &review.policy_checks {
+                text.push_str(&evaluation.requirement.to_string());
             }
             (text, Some(review))
         }
     };
-    show!("an update of channel {channel}");
+    show!("configuration update for channel {channel}");
     crate::print(&text)?;
     Ok(review)
 }

@@ -1,7 +1,7 @@
-//! The first chapter: three processes issue and pay cash to each other, are killed, and go on.
+//! The cash demo: three nodes issue and pay cash, are killed and recover.
 //!
-//! Each step says what happened, which transactions did it and what both parties then own. At the
-//! end the vaults are compared with what was reported on the way; a wrong balance is a failure.
+//! Each step prints its transactions and the resulting balances of both parties. At the end, the
+//! vaults are compared with the reported results. A wrong balance fails the demo.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use quorate_cash::{
-    Amount, Currency, IouIssued, IouSettled, Issue, IssueAndPay, IssueIou, Issued, IssuedAndPaid,
-    Paid, Payment, SettleIou,
+    Amount, Currency, Issue, IssueAndPay, IssueAndPayResult, IssueIou, IssueIouResult, IssueResult,
+    Payment, PaymentResult, SettleIou, SettleIouResult,
 };
 use quorate_flow::Flow;
 use quorate_ledger::TxId;
@@ -20,75 +20,78 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::{
-    NOTARY, PARTY_A, PARTY_B, PATIENCE, POLL, SETTLING, Took, farewell, flow, mistake, thief,
-    unfinished, verdict,
+    FLOW_TIMEOUT, HumanDuration, NOTARY, PARTY_A, PARTY_B, POLL_INTERVAL, SETTLE_TIMEOUT,
+    balance_mismatch, count_unfinished_flows, print_verdict, run_flow, shut_down, thief,
 };
 use crate::holdings;
-use crate::local_network::{LocalNetwork, Plan};
+use crate::local_network::{LocalNetwork, NetworkSpec};
 
-/// Payments that are under way when a node is killed.
+/// Number of concurrent payments during which a node is killed.
 const PAYMENTS: usize = 20;
-/// How many of them have arrived by then.
-const BEFORE_THE_KILL: usize = 5;
+/// Number of those payments that complete before the node is killed.
+const PAYMENTS_BEFORE_KILL: usize = 5;
 
-pub(super) async fn show(plan: &Plan) -> Result<ExitCode> {
-    let began = Instant::now();
-    println!("Two parties and a notary: three processes on this machine, each with its own");
+pub(super) async fn run(plan: &NetworkSpec) -> Result<ExitCode> {
+    let started_at = Instant::now();
+    println!("Two parties and a notary run as three local processes, each with its own");
     println!("{} database, keys and ports.", plan.engine.name());
     println!();
-    let mut demo = Demo::start(plan).await?;
+    let mut demo = CashDemo::start(plan).await?;
     demo.issue().await?;
     demo.pay().await?;
     demo.pay_back().await?;
     demo.settle().await?;
-    demo.spend_again().await?;
+    demo.double_spend().await?;
     for victim in [PARTY_B, PARTY_A, NOTARY] {
         demo.kill_during_payments(victim).await?;
     }
-    let correct = demo.compare().await?;
-    let shell = format!("127.0.0.1:{}", demo.network.node(PARTY_A).ports.rpc);
-    farewell(&mut demo.network, &[shell]).await?;
-    Ok(verdict(correct, "All balances", began))
+    let correct = demo.compare_vaults().await?;
+    let rpc_address = format!("127.0.0.1:{}", demo.network.node(PARTY_A).ports.rpc);
+    shut_down(&mut demo.network, &[rpc_address]).await?;
+    Ok(print_verdict(correct, "All balances", started_at))
 }
 
-/// The network, clients of both parties, and what the two must own.
-struct Demo {
+/// The state of the cash demo: the network, an RPC client for each party and the expected balances.
+struct CashDemo {
     network: LocalNetwork,
-    a: Client,
-    b: Client,
+    client_a: Client,
+    client_b: Client,
     currency: Currency,
     expected_a: Amount,
     expected_b: Amount,
     steps: u32,
     correct: bool,
-    /// The first payment: the one that is spent again.
+    /// The transaction of the first payment, whose inputs the double-spend step reuses.
     payment: Option<TxId>,
 }
 
-impl Demo {
-    async fn start(plan: &Plan) -> Result<Self> {
+impl CashDemo {
+    async fn start(plan: &NetworkSpec) -> Result<Self> {
         let mut network = LocalNetwork::prepare(plan)?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         network.start().await?;
-        let took = began.elapsed();
+        let elapsed = started_at.elapsed();
         println!("  node     process  P2P    RPC    web    operations");
         for node in &network.nodes {
-            let process = node.process().unwrap_or_default();
+            let process = node.pid().unwrap_or_default();
             let ports = &node.ports;
             println!(
                 "  {:<8} {process:<8} {:<6} {:<6} {:<6} {}",
                 node.label, ports.p2p, ports.rpc, ports.web, ports.operations
             );
         }
-        let a = network.node(PARTY_A).client().await?;
-        let b = network.node(PARTY_B).client().await?;
+        let client_a = network.node(PARTY_A).client().await?;
+        let client_b = network.node(PARTY_B).client().await?;
         println!();
-        println!("  all three serve after {}", Took(took));
+        println!(
+            "  all three nodes are ready after {}",
+            HumanDuration(elapsed)
+        );
         let currency: Currency = "GBP".parse()?;
         Ok(Self {
             network,
-            a,
-            b,
+            client_a,
+            client_b,
             currency,
             expected_a: Amount::new(0, currency),
             expected_b: Amount::new(0, currency),
@@ -98,125 +101,136 @@ impl Demo {
         })
     }
 
-    fn title(&mut self, title: impl fmt::Display) {
+    fn start_step(&mut self, title: impl fmt::Display) {
         self.steps += 1;
         println!();
         println!("{:>2}. {title}", self.steps);
     }
 
     async fn issue(&mut self) -> Result<()> {
-        self.title("PartyA issues 100.00 GBP to itself");
+        self.start_step("PartyA issues 100.00 GBP to itself");
         let arguments = json!({ "amount": "100.00", "currency": self.currency });
-        let (issued, took) = flow::<Issue, Issued>(&self.a, arguments).await?;
-        self.transaction(issued.tx, took).await?;
-        self.expect(10_000, 0).await
+        let (issued, elapsed) = run_flow::<Issue, IssueResult>(&self.client_a, arguments).await?;
+        self.print_transaction(issued.tx, elapsed).await?;
+        self.expect_change(10_000, 0).await
     }
 
     async fn pay(&mut self) -> Result<()> {
-        self.title("PartyA pays 40.25 GBP to PartyB");
+        self.start_step("PartyA pays 40.25 GBP to PartyB");
         let paid = self.payment(PARTY_A, PARTY_B, "40.25").await?;
         self.payment = Some(paid);
-        self.expect(-4_025, 4_025).await
+        self.expect_change(-4_025, 4_025).await
     }
 
     async fn pay_back(&mut self) -> Result<()> {
-        self.title("PartyB pays 10.00 GBP back");
+        self.start_step("PartyB pays 10.00 GBP back");
         self.payment(PARTY_B, PARTY_A, "10.00").await?;
-        self.expect(1_000, -1_000).await
+        self.expect_change(1_000, -1_000).await
     }
 
     async fn payment(&mut self, from: &str, to: &str, amount: &str) -> Result<TxId> {
         let recipient = self.network.node(to).name.clone();
         let arguments =
             json!({ "amount": amount, "currency": self.currency, "recipient": recipient });
-        let payer = if from == PARTY_A { &self.a } else { &self.b };
-        let (paid, took) = flow::<Payment, Paid>(payer, arguments).await?;
-        self.transaction(paid.tx, took).await?;
+        let payer = if from == PARTY_A {
+            &self.client_a
+        } else {
+            &self.client_b
+        };
+        let (paid, elapsed) = run_flow::<Payment, PaymentResult>(payer, arguments).await?;
+        self.print_transaction(paid.tx, elapsed).await?;
         Ok(paid.tx)
     }
 
     async fn settle(&mut self) -> Result<()> {
-        self.title("PartyB owes PartyA 20.00 GBP, and swaps 12.50 in cash for a part of the debt");
+        self.start_step("PartyB owes PartyA 20.00 GBP and settles 12.50 of the debt in cash");
         let lender = self.network.node(PARTY_A).name.clone();
         let arguments = json!({ "amount": "20.00", "currency": self.currency, "lender": lender });
-        let (owed, took) = flow::<IssueIou, IouIssued>(&self.b, arguments).await?;
-        self.transaction(owed.tx, took).await?;
+        let (owed, elapsed) =
+            run_flow::<IssueIou, IssueIouResult>(&self.client_b, arguments).await?;
+        self.print_transaction(owed.tx, elapsed).await?;
         let arguments = json!({ "iou": owed.iou, "amount": "12.50" });
-        let (settled, took) = flow::<SettleIou, IouSettled>(&self.b, arguments).await?;
-        self.transaction(settled.tx, took).await?;
+        let (settled, elapsed) =
+            run_flow::<SettleIou, SettleIouResult>(&self.client_b, arguments).await?;
+        self.print_transaction(settled.tx, elapsed).await?;
         println!("    still owed   {}", settled.outstanding);
         self.correct &= settled.outstanding == Amount::new(750, self.currency);
-        self.expect(1_250, -1_250).await
+        self.expect_change(1_250, -1_250).await
     }
 
-    /// A node that ignores its own vault still cannot spend twice.
-    async fn spend_again(&mut self) -> Result<()> {
-        self.title("PartyA cheats: it spends what it paid in step 2 once more");
-        let spent = self.payment.context("there was a payment before")?;
-        let attempt = flow::<thief::SpendAgain, TxId>(&self.a, json!({ "tx": spent })).await;
-        let refusal = match attempt {
+    /// Shows that a node cannot spend cash twice even if it bypasses its own vault.
+    async fn double_spend(&mut self) -> Result<()> {
+        self.start_step("PartyA attempts a double spend of the cash that it paid in step 2");
+        let spent = self
+            .payment
+            .context("the payment step must run before the double spend")?;
+        let attempt =
+            run_flow::<thief::SpendAgain, TxId>(&self.client_a, json!({ "tx": spent })).await;
+        let rejection = match attempt {
             Ok((tx, _)) => bail!("transaction {tx} spends the same cash a second time"),
             Err(error) => error,
         };
-        let Some(ClientError::FlowEnded { reason, .. }) = refusal.downcast_ref() else {
-            return Err(refusal);
+        let Some(ClientError::FlowFailed { reason, .. }) = rejection.downcast_ref() else {
+            return Err(rejection);
         };
-        // It is long: what the notary says stands on lines of its own.
+        // The notary's error is long, so print each cause on its own line.
         println!(
-            "    refused      {}",
+            "    rejected     {}",
             reason.replace(": ", ":\n                 ")
         );
         ensure!(
             reason.contains(&spent.to_string()),
-            "the refusal does not name transaction {spent}, which has consumed the cash"
+            "the rejection does not mention transaction {spent}, which consumed the cash"
         );
-        self.expect(0, 0).await
+        self.expect_change(0, 0).await
     }
 
-    /// PartyA makes many payments at once, and a node dies in the midst of them.
+    /// Starts many concurrent payments from PartyA, then kills and restarts `victim` while they are
+    /// running.
     async fn kill_during_payments(&mut self, victim: &str) -> Result<()> {
-        self.title(format_args!(
-            "PartyA issues and pays {PAYMENTS} times 0.50 GBP at once; kill -9 of {victim}"
+        self.start_step(format_args!(
+            "PartyA issues and pays 0.50 GBP {PAYMENTS} times concurrently; kill -9 of \
+             {victim}"
         ));
         let recipient = self.network.node(PARTY_B).name.clone();
         let arguments =
             json!({ "amount": "0.50", "currency": self.currency, "recipient": recipient });
         let mut payments = tokio::task::JoinSet::new();
         for number in 1..=PAYMENTS {
-            let client = self.a.clone();
+            let client = self.client_a.clone();
             let id = ClientId::new(format!("demo {}: payment {number}", self.steps))?;
             let arguments = arguments.clone();
             payments.spawn(async move {
                 let flow = client
                     .start_flow_with_client_id(id, IssueAndPay::NAME, arguments)
                     .await?;
-                let result = flow.result(PATIENCE).await?;
+                let result = flow.result(FLOW_TIMEOUT).await?;
                 let at = Instant::now();
-                flow.forget().await?;
-                let payment = serde_json::from_value::<IssuedAndPaid>(result)?;
+                flow.remove_client_id().await?;
+                let payment = serde_json::from_value::<IssueAndPayResult>(result)?;
                 anyhow::Ok((payment.paid.tx, at))
             });
         }
         let mut done = Vec::new();
-        while done.len() < BEFORE_THE_KILL {
+        while done.len() < PAYMENTS_BEFORE_KILL {
             done.extend(payments.join_next().await.transpose()?.transpose()?);
         }
         let node = self.network.node(victim);
-        let process = node.process().unwrap_or_default();
+        let process = node.pid().unwrap_or_default();
         node.kill()?;
         let killed = Instant::now();
         while let Some(payment) = payments.try_join_next() {
             done.push(payment??);
         }
         println!(
-            "    killed       process {process}, when {} payments had been reported done",
+            "    killed       process {process}, after {} payments had completed",
             done.len()
         );
         let started = node.start().await?;
         println!(
-            "    restarted    process {}, serving after {}",
-            node.process().unwrap_or_default(),
-            Took(started)
+            "    restarted    process {}, ready after {}",
+            node.pid().unwrap_or_default(),
+            HumanDuration(started)
         );
         while let Some(payment) = payments.join_next().await {
             done.push(payment??);
@@ -224,7 +238,7 @@ impl Demo {
         println!(
             "    completed    {} payments, the last one {} after the kill",
             done.len(),
-            Took(
+            HumanDuration(
                 done.iter()
                     .map(|(_, at)| at.saturating_duration_since(killed))
                     .max()
@@ -235,73 +249,85 @@ impl Demo {
         transactions.sort_unstable();
         transactions.dedup();
         self.correct &= transactions.len() == PAYMENTS;
-        self.expect(0, 50 * PAYMENTS as i64).await
+        self.expect_change(0, 50 * PAYMENTS as i64).await
     }
 
-    /// Shows a transaction as the parties have it.
-    async fn transaction(&self, id: TxId, took: Duration) -> Result<()> {
-        let transaction = self.a.transaction(id).await?;
+    /// Prints the id, the encoded size and the flow duration of a transaction.
+    async fn print_transaction(&self, id: TxId, elapsed: Duration) -> Result<()> {
+        let transaction = self.client_a.transaction(id).await?;
         let size = transaction.signed.encode().len();
-        println!("    transaction  {id}  {size:>5} bytes  {:>8}", Took(took));
+        println!(
+            "    transaction  {id}  {size:>5} bytes  {:>8}",
+            HumanDuration(elapsed)
+        );
         Ok(())
     }
 
-    /// Changes what the parties must own by so many minor units, and looks whether they do.
-    async fn expect(&mut self, a: i64, b: i64) -> Result<()> {
-        self.expected_a.quantity += a;
-        self.expected_b.quantity += b;
-        let (owned_a, owned_b) = self.balances().await?;
-        println!("    balances     PartyA {owned_a:<12}  PartyB {owned_b}");
+    /// Adds the deltas (in minor currency units) to the expected balances, then prints and checks
+    /// the actual balances.
+    async fn expect_change(&mut self, delta_a: i64, delta_b: i64) -> Result<()> {
+        self.expected_a.quantity += delta_a;
+        self.expected_b.quantity += delta_b;
+        let (actual_a, actual_b) = self.settled_balances().await?;
+        println!("    balances     PartyA {actual_a:<12}  PartyB {actual_b}");
         let expected = [self.expected_a, self.expected_b];
-        if let Some(mistake) = mistake([owned_a, owned_b], expected) {
+        if let Some(mistake) = balance_mismatch([actual_a, actual_b], expected) {
             println!("    WRONG        {mistake}");
             self.correct = false;
         }
         Ok(())
     }
 
-    /// What both parties own. A recipient records a payment shortly after the payer's flow has
-    /// ended, so that for a while a wrong balance only means that it is early.
-    async fn balances(&self) -> Result<(Amount, Amount)> {
-        let began = Instant::now();
+    /// Returns the balances of both parties once they match the expected ones or the timeout
+    /// expires. A recipient records a payment shortly after the payer's flow finishes, so an early
+    /// mismatch is not an error.
+    async fn settled_balances(&self) -> Result<(Amount, Amount)> {
+        let started_at = Instant::now();
         loop {
-            let a = holdings::of(&self.a, self.currency).await?.quantity;
-            let b = holdings::of(&self.b, self.currency).await?.quantity;
+            let a = holdings::query_cash(&self.client_a, self.currency)
+                .await?
+                .quantity;
+            let b = holdings::query_cash(&self.client_b, self.currency)
+                .await?
+                .quantity;
             let (a, b) = (Amount::new(a, self.currency), Amount::new(b, self.currency));
-            let right = (a, b) == (self.expected_a, self.expected_b);
-            if right || began.elapsed() > SETTLING {
+            let is_settled = (a, b) == (self.expected_a, self.expected_b);
+            if is_settled || started_at.elapsed() > SETTLE_TIMEOUT {
                 return Ok((a, b));
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Whether everything was right, and the two vaults agree with each other.
-    async fn compare(&mut self) -> Result<bool> {
-        self.title("Both vaults compared");
-        let a = holdings::of(&self.a, self.currency).await?;
-        let b = holdings::of(&self.b, self.currency).await?;
-        let shared = a.states.intersection(&b.states).count();
-        let total = Amount::new(a.quantity + b.quantity, self.currency);
+    /// Checks that the two vaults are consistent and that all flows have finished. Returns whether
+    /// every check of the demo passed.
+    async fn compare_vaults(&mut self) -> Result<bool> {
+        self.start_step("Comparing both vaults");
+        let holdings_a = holdings::query_cash(&self.client_a, self.currency).await?;
+        let holdings_b = holdings::query_cash(&self.client_b, self.currency).await?;
+        let shared = holdings_a.states.intersection(&holdings_b.states).count();
+        let total = Amount::new(holdings_a.quantity + holdings_b.quantity, self.currency);
         let issued = Amount::new(
             self.expected_a.quantity + self.expected_b.quantity,
             self.currency,
         );
         println!(
             "    states       PartyA {}, PartyB {}, claimed by both {shared}",
-            a.states.len(),
-            b.states.len()
+            holdings_a.states.len(),
+            holdings_b.states.len()
         );
-        println!("    in all       {total} of {issued} issued");
-        let began = Instant::now();
-        let mut left = unfinished(&self.a).await? + unfinished(&self.b).await?;
-        while left > 0 && began.elapsed() < SETTLING {
-            sleep(POLL).await;
-            left = unfinished(&self.a).await? + unfinished(&self.b).await?;
+        println!("    total        {total} of {issued} issued");
+        let started_at = Instant::now();
+        let mut remaining = count_unfinished_flows(&self.client_a).await?
+            + count_unfinished_flows(&self.client_b).await?;
+        while remaining > 0 && started_at.elapsed() < SETTLE_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
+            remaining = count_unfinished_flows(&self.client_a).await?
+                + count_unfinished_flows(&self.client_b).await?;
         }
-        println!("    flows        {left} unfinished");
-        self.correct &= shared == 0 && total == issued && left == 0;
-        self.expect(0, 0).await?;
+        println!("    flows        {remaining} unfinished");
+        self.correct &= shared == 0 && total == issued && remaining == 0;
+        self.expect_change(0, 0).await?;
         Ok(self.correct)
     }
 }

@@ -1,6 +1,7 @@
-//! HAProxy in front of the two instances of a node, as a process of the demonstration.
+//! Runs HAProxy in front of a node's two instances for the failover demo.
 //!
-//! It knows nothing of leases: whoever has its ports open is the one that serves.
+//! HAProxy does not read the lease. It routes to the instance whose ports are open, which is the
+//! active one.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,52 +13,57 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use tokio::time::sleep;
 
-use super::POLL;
+use super::POLL_INTERVAL;
 use crate::local_network::Ports;
 
-/// Where Debian installs it; not everybody has that on the path.
-const PROGRAMS: [&str; 2] = ["haproxy", "/usr/sbin/haproxy"];
-/// The recipe that operators use.
+/// Locations to try for the HAProxy binary. Debian installs it in `/usr/sbin`, which is not on
+/// every user's `PATH`.
+const BINARY_PATHS: [&str; 2] = ["haproxy", "/usr/sbin/haproxy"];
+/// The HAProxy configuration that is shipped for production deployments.
 const CONFIGURATION: &str = include_str!("../../../../deploy/haproxy/quorate.cfg");
-/// Ten times as often as the recipe has it.
+/// The health check interval, one tenth of the production default.
 const PROBE_INTERVAL: &str = "100ms";
-/// What its files are called in the network's directory.
-const RECIPE: &str = "haproxy.cfg";
-const ENVIRONMENT: &str = "haproxy.env";
-/// How long it may take until it listens.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The name of HAProxy's configuration file in the network's directory.
+const CONFIG_FILE: &str = "haproxy.cfg";
+const ENV_FILE: &str = "haproxy.env";
+/// Timeout for HAProxy to start listening.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The running process; ends when this is dropped.
+/// A running HAProxy process, which is killed when this value is dropped.
 #[derive(Debug)]
 pub(super) struct HaProxy(Child);
 
 impl HaProxy {
-    /// Whether and in which version it is installed.
+    /// Returns the installed HAProxy version, or an error if HAProxy is not installed.
     pub(super) fn version() -> Result<String> {
-        let printed = try_each(|program| Command::new(program).arg("-v").output())?.stdout;
-        let printed = String::from_utf8_lossy(&printed);
+        let output_text = run_haproxy(|program| Command::new(program).arg("-v").output())?.stdout;
+        let output_text = String::from_utf8_lossy(&output_text);
         // "HAProxy version 2.6.12-1+deb12u1 2023/12/16 - https://haproxy.org/"
-        let version = printed.split_ascii_whitespace().nth(2);
-        Ok(version.unwrap_or("of unknown version").to_owned())
+        let version = output_text.split_ascii_whitespace().nth(2);
+        Ok(version.unwrap_or("(unknown version)").to_owned())
     }
 
-    /// Starts it with a configuration in `directory`, listening at `front`.
+    /// Writes the configuration to `directory`, starts HAProxy and waits until it listens on the
+    /// `frontend` ports.
     pub(super) async fn start(
         directory: &Path,
-        front: &Ports,
+        frontend: &Ports,
         instances: [&Ports; 2],
     ) -> Result<Self> {
-        let file = directory.join(RECIPE);
-        fs::write(&file, CONFIGURATION).with_context(|| format!("writing {}", file.display()))?;
-        let variables = environment(front, instances);
+        let file = directory.join(CONFIG_FILE);
+        fs::write(&file, CONFIGURATION)
+            .with_context(|| format!("cannot write {}", file.display()))?;
+        let variables = environment(frontend, instances);
         let lines: String = (variables.iter())
             .map(|(name, value)| format!("{name}={value}\n"))
             .collect();
-        let kept = directory.join(ENVIRONMENT);
-        fs::write(&kept, lines).with_context(|| format!("writing {}", kept.display()))?;
+        let env_file = directory.join(ENV_FILE);
+        fs::write(&env_file, lines)
+            .with_context(|| format!("cannot write {}", env_file.display()))?;
         let log = directory.join("haproxy.log");
-        let output = File::create(&log).with_context(|| format!("writing {}", log.display()))?;
-        let child = try_each(|program| {
+        let output =
+            File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
+        let child = run_haproxy(|program| {
             Command::new(program)
                 .arg("-db")
                 .arg("-f")
@@ -69,58 +75,59 @@ impl HaProxy {
                 .spawn()
         })?;
         let mut proxy = Self(child);
-        let began = Instant::now();
-        while TcpStream::connect((Ipv4Addr::LOCALHOST, front.p2p)).is_err() {
-            let ended = proxy.0.try_wait()?;
-            if ended.is_some() || began.elapsed() > PATIENCE {
-                let printed = fs::read_to_string(&log).unwrap_or_default();
-                bail!("HAProxy does not listen:\n{printed}");
+        let started_at = Instant::now();
+        while TcpStream::connect((Ipv4Addr::LOCALHOST, frontend.p2p)).is_err() {
+            let exit_status = proxy.0.try_wait()?;
+            if exit_status.is_some() || started_at.elapsed() > START_TIMEOUT {
+                let output_text = fs::read_to_string(&log).unwrap_or_default();
+                bail!("HAProxy did not start listening:\n{output_text}");
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(proxy)
     }
 
-    /// How a person starts it again in `directory`.
-    pub(super) fn command(directory: &Path) -> String {
+    /// Returns the shell command that restarts HAProxy with the files in `directory`.
+    pub(super) fn restart_command(directory: &Path) -> String {
         format!(
             "env $(cat {}) haproxy -f {}",
-            directory.join(ENVIRONMENT).display(),
-            directory.join(RECIPE).display()
+            directory.join(ENV_FILE).display(),
+            directory.join(CONFIG_FILE).display()
         )
     }
 
-    /// The process's id.
-    pub(super) fn process(&self) -> u32 {
+    /// Returns HAProxy's process id.
+    pub(super) fn pid(&self) -> u32 {
         self.0.id()
     }
 }
 
 impl Drop for HaProxy {
     fn drop(&mut self) {
-        // Nobody is left who could be told.
+        // Errors cannot be reported from `drop`.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn try_each<T>(mut run: impl FnMut(&str) -> io::Result<T>) -> Result<T> {
-    for program in PROGRAMS {
+fn run_haproxy<T>(mut run: impl FnMut(&str) -> io::Result<T>) -> Result<T> {
+    for program in BINARY_PATHS {
         match run(program) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            result => return result.with_context(|| format!("running {program}")),
+            result => return result.with_context(|| format!("cannot run {program}")),
         }
     }
-    bail!(
-        "HAProxy is not installed; it is in the Debian package of that name: \
-         apt-get install haproxy"
-    )
+    bail!("HAProxy is not installed; on Debian, run: apt-get install haproxy")
 }
 
-/// What the configuration takes from the environment.
-fn environment(front: &Ports, instances: [&Ports; 2]) -> Vec<(String, String)> {
+/// Returns the environment variables that the HAProxy configuration refers to.
+fn environment(frontend: &Ports, instances: [&Ports; 2]) -> Vec<(String, String)> {
     let mut variables = vec![("PROBE_INTERVAL".to_owned(), PROBE_INTERVAL.to_owned())];
-    for (service, port) in [("P2P", front.p2p), ("RPC", front.rpc), ("WEB", front.web)] {
+    for (service, port) in [
+        ("P2P", frontend.p2p),
+        ("RPC", frontend.rpc),
+        ("WEB", frontend.web),
+    ] {
         variables.push((format!("{service}_BIND"), format!("127.0.0.1:{port}")));
     }
     for (node, ports) in ["NODE1", "NODE2"].into_iter().zip(instances) {

@@ -1,4 +1,4 @@
-//! The ordering service: three orderers, ten thousand signed messages, and the leader dies on the way.
+//! The orderer demo: three orderers order 10,000 signed messages while their leader is killed.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,24 +6,24 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::local_orderers::takeover::{Chain, Takeover};
-use crate::local_orderers::{CHANNEL, LocalOrderers, OrderersPlan};
+use crate::local_orderers::takeover::{ChainSummary, FailoverLoad};
+use crate::local_orderers::{CHANNEL, ClusterSpec, LocalOrderers};
 
-/// What is sent: the leader dies after two fifths of it.
-const LOAD: Takeover = Takeover {
+/// The demo's load. The leader is killed after 40 % of the messages.
+const LOAD: FailoverLoad = FailoverLoad {
     messages: 10_000,
     bytes: 256,
     in_flight: 256,
-    pause: None,
+    interval: None,
     kill_after: 4_000,
 };
-/// How long the orderers may take to have the same blocks.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Pause between two looks at them.
-const POLL: Duration = Duration::from_millis(50);
+/// Timeout for all orderers to reach the same height.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Poll interval while waiting for the orderers to reach the same height.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) async fn show(directory: Option<PathBuf>, keep: bool) -> Result<ExitCode> {
-    let plan = OrderersPlan {
+pub(super) async fn run(directory: Option<PathBuf>, keep: bool) -> Result<ExitCode> {
+    let plan = ClusterSpec {
         directory,
         keep,
         count: 3,
@@ -32,73 +32,76 @@ pub(super) async fn show(directory: Option<PathBuf>, keep: bool) -> Result<ExitC
         batch_timeout: Duration::from_millis(200),
         committed: true,
     };
-    let began = Instant::now();
-    let say = |text: String| println!("{:7.3} s  {text}", began.elapsed().as_secs_f64());
+    let started_at = Instant::now();
+    let print_event =
+        |text: String| println!("{:7.3} s  {text}", started_at.elapsed().as_secs_f64());
     let mut cluster = LocalOrderers::prepare(&plan)?;
-    say(format!(
-        "made certificates, a genesis block and three configurations in {}",
+    print_event(format!(
+        "generated certificates, a genesis block and three configurations in {}",
         cluster.path().display()
     ));
     cluster.start().await?;
     let leader = cluster.leader().await?;
-    say(format!(
-        "three orderers serve channel `{CHANNEL}`; {} leads",
+    print_event(format!(
+        "three orderers serve channel `{CHANNEL}`; {} is the leader",
         cluster.orderers[leader].label
     ));
 
     let mut killed = leader;
-    let seen = LOAD
+    let outcome = LOAD
         .run(&mut cluster, |cluster, leader, done| {
             killed = leader;
-            say(format!(
+            print_event(format!(
                 "{done} messages acknowledged; {} is killed with kill -9",
                 cluster.orderers[leader].label
             ));
         })
         .await?;
-    let successor = cluster.leader().await?;
-    say(format!(
-        "{} messages acknowledged, {} without an answer; {} leads now; the longest pause between two answers was {:.2} s",
-        seen.acknowledged(),
-        seen.unanswered,
-        cluster.orderers[successor].label,
-        seen.gap.as_secs_f64()
+    let new_leader = cluster.leader().await?;
+    print_event(format!(
+        "{} messages acknowledged, {} without a response; {} is the new leader; the longest \
+         gap between responses was {:.2} s",
+        outcome.acknowledged(),
+        outcome.unacknowledged,
+        cluster.orderers[new_leader].label,
+        outcome.longest_gap.as_secs_f64()
     ));
     cluster.orderers[killed].spawn()?;
-    cluster.orderers[killed].serving().await?;
-    cluster.orderers[killed].has_leader().await?;
-    let height = level(&cluster).await?;
-    say(format!(
-        "{} is back; all three have {height} blocks",
+    cluster.orderers[killed].wait_until_serving().await?;
+    cluster.orderers[killed].wait_for_leader().await?;
+    let height = wait_for_equal_heights(&cluster).await?;
+    print_event(format!(
+        "{} has restarted; all three have {height} blocks",
         cluster.orderers[killed].label
     ));
 
     let mut chains = Vec::new();
     for index in 0..cluster.orderers.len() {
-        chains.push(Chain::read(&cluster, index, height).await?);
-        say(format!(
+        chains.push(ChainSummary::read(&cluster, index, height).await?);
+        print_event(format!(
             "{}: {height} blocks read, hashes and signatures verified",
             cluster.orderers[index].label
         ));
     }
     let same = chains.iter().all(|chain| chain.hashes == chains[0].hashes);
-    let (lost, doubled) = (seen.lost(&chains[0]), chains[0].doubled());
-    say(format!(
-        "{} different messages in the chain; {lost} acknowledged ones lost, {doubled} doubled; the three chains are {}",
+    let (lost, duplicates) = (outcome.lost(&chains[0]), chains[0].duplicates());
+    print_event(format!(
+        "{} distinct messages in the chain; {lost} acknowledged messages lost, {duplicates} \
+         duplicated; the three chains are {}",
         chains[0].messages(),
         if same { "identical" } else { "DIFFERENT" }
     ));
     cluster.stop().await?;
-    Ok(if same && lost == 0 && doubled == 0 {
+    Ok(if same && lost == 0 && duplicates == 0 {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     })
 }
 
-/// Waits until all orderers have the same number of blocks; which.
-async fn level(cluster: &LocalOrderers) -> Result<u64> {
-    let began = Instant::now();
+/// Waits until all orderers have the same number of blocks, and returns that number.
+async fn wait_for_equal_heights(cluster: &LocalOrderers) -> Result<u64> {
+    let started_at = Instant::now();
     loop {
         let mut heights = Vec::new();
         for orderer in &cluster.orderers {
@@ -108,10 +111,10 @@ async fn level(cluster: &LocalOrderers) -> Result<u64> {
             return Ok(heights[0]);
         }
         ensure!(
-            began.elapsed() < PATIENCE,
-            "the orderers have {heights:?} blocks, after {} s",
-            PATIENCE.as_secs()
+            started_at.elapsed() < CATCH_UP_TIMEOUT,
+            "the orderers still have different heights {heights:?} after {} s",
+            CATCH_UP_TIMEOUT.as_secs()
         );
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

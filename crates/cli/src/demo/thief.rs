@@ -1,6 +1,5 @@
-//! An application that no honest node has installed: it spends cash a second time. The
-//! demonstration installs it to show that not the spender's good manners but the notary prevents
-//! that.
+//! A malicious application that attempts a double spend. The demo installs it to show that the
+//! notary prevents double spending even if a node is dishonest.
 
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use quorate_ledger::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The application.
+/// The demo application that provides the [`SpendAgain`] flow.
 pub(crate) struct Thief;
 
 impl App for Thief {
@@ -33,12 +32,12 @@ impl App for Thief {
     }
 }
 
-/// Spends what a transaction has consumed, this time in our own favour. The vault, which knows
-/// better, is not asked.
+/// A flow that spends the inputs of an earlier transaction again and pays them to the calling node.
+/// It bypasses the vault, which has marked those states as consumed.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SpendAgain {
-    /// The transaction.
+    /// The transaction whose inputs are spent again.
     pub(crate) tx: TxId,
 }
 
@@ -48,11 +47,14 @@ impl Flow for SpendAgain {
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
         let failed = |error: &dyn std::fmt::Display| FlowError::failed(error.to_string());
-        let known = ctx.transactions(vec![self.tx]).await?;
-        let inputs = known.iter().flat_map(|tx| tx.wire().inputs()).copied();
+        let transactions = ctx.transactions(vec![self.tx]).await?;
+        let inputs = transactions
+            .iter()
+            .flat_map(|tx| tx.wire().inputs())
+            .copied();
         let spent = ctx.states(inputs.collect()).await?;
         let Some(first) = spent.first() else {
-            return Err(FlowError::failed("the transaction consumes nothing"));
+            return Err(FlowError::failed("the transaction has no inputs"));
         };
         let me = ctx.me();
         let notary = first.state.notary.clone();
@@ -60,14 +62,14 @@ impl Flow for SpendAgain {
         let mut builder = TransactionBuilder::new(notary.clone());
         for state in &spent {
             let cash: Cash = state.read().map_err(|error| failed(&error))?;
-            let mine = cash.token().held_by(&me, cash.amount.quantity);
+            let output = cash.token().held_by(&me, cash.amount.quantity);
             builder = builder.add_input(state).add_output(TransactionState::new(
-                &mine,
+                &output,
                 code,
                 notary.clone(),
             ));
         }
-        builder = builder.add_command(cash::moved([me.owning_key.clone()]));
+        builder = builder.add_command(cash::move_command([me.owning_key.clone()]));
         if let Some(hash) = ctx.network_parameters().await? {
             builder = builder.parameters(hash);
         }

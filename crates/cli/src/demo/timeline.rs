@@ -1,4 +1,4 @@
-//! What the demonstration prints: numbered steps, events on one clock, and what is so after them.
+//! Formats the output of the failover demo: numbered steps, timestamped events and status lines.
 
 use std::time::Instant;
 
@@ -6,97 +6,100 @@ use quorate_cash::Amount;
 use quorate_ledger::Timestamp;
 use quorate_runtime::Clock;
 
-use super::{PARTY_A, PARTY_B, mistake};
+use super::{PARTY_A, PARTY_B, balance_mismatch};
 
-/// Where what is said about a step begins, behind the time.
+/// The column at which text starts, to the right of the timestamps.
 const INDENT: usize = 14;
 
-/// The clock of the demonstration, and whether everything was right so far.
+/// Prints the demo's events on a common clock and tracks whether all checks have passed.
 pub(super) struct Timeline {
-    zero: Instant,
-    /// The same moment by the clock of nodes and databases.
-    zero_time: Timestamp,
-    /// Events that are not shown yet.
+    origin: Instant,
+    /// The start of the timeline on the wall clock, which the nodes and databases use.
+    origin_timestamp: Timestamp,
+    /// Events that have not been printed yet.
     events: Vec<(Instant, String)>,
     steps: u32,
     correct: bool,
 }
 
 impl Timeline {
-    /// The clock starts.
+    /// Starts a timeline at the current time.
     pub(super) fn start() -> Self {
         Self {
-            zero: Instant::now(),
-            zero_time: Timestamp::from_micros(Clock::system().now_micros()),
+            origin: Instant::now(),
+            origin_timestamp: Timestamp::from_micros(Clock::system().now_micros()),
             events: Vec::new(),
             steps: 0,
             correct: true,
         }
     }
 
-    pub(super) fn title(&mut self, title: &str) {
+    pub(super) fn start_step(&mut self, title: &str) {
         self.flush();
         self.steps += 1;
         println!();
         println!("{:>2}. {title}", self.steps);
     }
 
-    /// The number of this step.
+    /// Returns the number of the current step.
     pub(super) fn step(&self) -> u32 {
         self.steps
     }
 
-    /// An event, to be shown in the order of time: before the next title or note. It may have several lines.
-    pub(super) fn tell(&mut self, at: Instant, text: impl Into<String>) {
+    /// Records an event, whose text may have several lines. Recorded events are printed in time
+    /// order before the next heading, note or row.
+    pub(super) fn record(&mut self, at: Instant, text: impl Into<String>) {
         self.events.push((at, text.into()));
     }
 
     fn flush(&mut self) {
         self.events.sort_by_key(|(at, _)| *at);
         for (at, text) in std::mem::take(&mut self.events) {
-            let before = self.zero.saturating_duration_since(at).as_secs_f64();
-            let after = at.saturating_duration_since(self.zero).as_secs_f64();
+            let before = self.origin.saturating_duration_since(at).as_secs_f64();
+            let after = at.saturating_duration_since(self.origin).as_secs_f64();
             let text = text.replace('\n', &format!("\n{:INDENT$}", ""));
             println!("  {:>8.3} s  {text}", after - before);
         }
     }
 
-    /// Something that is so now.
-    pub(super) fn note(&mut self, what: &str, text: &str) {
+    /// Prints a labelled status line without a timestamp.
+    pub(super) fn print_note(&mut self, label: &str, text: &str) {
         self.flush();
-        println!("{:INDENT$}{what:<12}{text}", "");
+        println!("{:INDENT$}{label:<12}{text}", "");
     }
 
-    /// A line of a table.
-    pub(super) fn row(&mut self, text: &str) {
+    /// Prints one row of a table.
+    pub(super) fn print_row(&mut self, text: &str) {
         self.flush();
         println!("{:INDENT$}{text}", "");
     }
 
-    /// Says what is wrong if something is not right.
-    pub(super) fn judge(&mut self, right: bool, otherwise: &str) {
-        if !right {
-            self.note("WRONG", otherwise);
+    /// If `condition` is false, prints `message` and marks the demo as failed.
+    pub(super) fn check(&mut self, condition: bool, message: &str) {
+        if !condition {
+            self.print_note("WRONG", message);
             self.correct = false;
         }
     }
 
-    /// What PartyA and PartyB own, and whether it is what they should.
-    pub(super) fn balances(&mut self, owned: [Amount; 2], expected: [Amount; 2]) {
-        let [a, b] = owned;
-        self.note("balances", &format!("{PARTY_A} {a}, {PARTY_B} {b}"));
-        if let Some(mistake) = mistake(owned, expected) {
-            self.judge(false, &mistake);
+    /// Prints the balances of PartyA and PartyB, and marks the demo as failed if they differ from
+    /// `expected`.
+    pub(super) fn check_balances(&mut self, actual: [Amount; 2], expected: [Amount; 2]) {
+        let [a, b] = actual;
+        self.print_note("balances", &format!("{PARTY_A} {a}, {PARTY_B} {b}"));
+        if let Some(mistake) = balance_mismatch(actual, expected) {
+            self.check(false, &mistake);
         }
     }
 
-    /// Whether everything was right.
+    /// Returns whether all checks have passed so far.
     pub(super) fn is_correct(&self) -> bool {
         self.correct
     }
 
-    /// A moment of the clock of nodes and databases, in seconds of this one.
-    pub(super) fn seconds(&self, at: Timestamp) -> f64 {
-        (at.as_micros() - self.zero_time.as_micros()) as f64 / 1e6
+    /// Converts a wall-clock timestamp from a node or database to seconds since the start of the
+    /// timeline.
+    pub(super) fn seconds_since_start(&self, at: Timestamp) -> f64 {
+        (at.as_micros() - self.origin_timestamp.as_micros()) as f64 / 1e6
     }
 }

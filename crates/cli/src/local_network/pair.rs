@@ -1,4 +1,4 @@
-//! A node of a local network that is served by two instances.
+//! Adds a node with an active instance and a standby to a local network.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -6,37 +6,39 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use quorate_identity::X500Name;
-use quorate_testkit::folder;
+use quorate_testkit::directory;
 
-use super::{LocalNetwork, Plan, Ports, configuration, data_source};
+use super::{LocalNetwork, NetworkSpec, Ports, base_config, data_source_config};
 
-/// A node of two instances with one database, of which one is hot.
+/// Describes a node that runs as two instances sharing one database. Only one instance is active at
+/// a time.
 #[derive(Debug, Clone)]
-pub(crate) struct Pair {
+pub(crate) struct InstancePair {
     pub(crate) organisation: &'static str,
     pub(crate) locality: &'static str,
     pub(crate) country: &'static str,
-    /// What the instances are called: their directories, and `machineName`.
+    /// The instance names, used as directory names and as `machineName`.
     pub(crate) instances: [&'static str; 2],
-    /// `updateInterval` and `waitInterval`.
+    /// The lease renewal interval (`updateInterval`).
     pub(crate) update_interval: Duration,
     pub(crate) wait_interval: Duration,
-    /// Whether peers and clients get the addresses of a load balancer instead of the instances'.
+    /// Whether peers and clients connect through a load balancer instead of directly to the
+    /// instances.
     pub(crate) balanced: bool,
 }
 
 impl LocalNetwork {
-    /// Adds both instances. They say the same to the network: at which of the addresses somebody
-    /// answers changes. Returns the configuration of the second one, which is none of the
-    /// bootstrapper's business: it takes every legal name once.
+    /// Adds both instances, which advertise the same addresses. Writes the first instance's
+    /// configuration and returns the second's, because the bootstrapper accepts each legal name
+    /// only once.
     pub(super) fn add_pair(
         &mut self,
-        plan: &Plan,
-        pair: &Pair,
-        own: [Ports; 2],
+        spec: &NetworkSpec,
+        pair: &InstancePair,
+        instance_ports: [Ports; 2],
         balancer: Ports,
     ) -> Result<String> {
-        let Pair {
+        let InstancePair {
             organisation,
             locality,
             country,
@@ -46,7 +48,7 @@ impl LocalNetwork {
         let advertised = if pair.balanced {
             vec![balancer.p2p]
         } else {
-            own.iter().map(|ports| ports.p2p).collect()
+            instance_ports.iter().map(|ports| ports.p2p).collect()
         };
         let url = match self.new_database(organisation)? {
             Some(url) => url,
@@ -55,11 +57,14 @@ impl LocalNetwork {
                 format!("jdbc:sqlite:{}", file.display())
             }
         };
-        let [mine, other] = own;
-        let instances = [(pair.instances[0], mine), (pair.instances[1], other)];
+        let [first_ports, second_ports] = instance_ports;
+        let instances = [
+            (pair.instances[0], first_ports),
+            (pair.instances[1], second_ports),
+        ];
         let [first, second] = instances.map(|(instance, ports)| {
-            let mut text = configuration(&name, &advertised, &ports);
-            text.push_str(&data_source(&url));
+            let mut text = base_config(&name, &advertised, &ports);
+            text.push_str(&data_source_config(&url));
             // Writing to a String cannot fail.
             let _ = write!(
                 text,
@@ -73,22 +78,29 @@ impl LocalNetwork {
                 pair.update_interval.as_millis(),
                 pair.wait_interval.as_millis()
             );
-            self.add(plan, instance, name.clone(), ports);
+            self.add_node(spec, instance, name.clone(), ports);
             text
         });
         self.balancer = pair.balanced.then_some(balancer);
-        self.write(&format!("{organisation}_node.conf"), &first)?;
+        self.write_file(&format!("{organisation}_node.conf"), &first)?;
         Ok(second)
     }
 
-    /// Makes two directories of the one that the bootstrapper has made for the pair. They hold the
-    /// same, keys included, but for their configurations.
-    pub(super) fn part(&self, pair: &Pair, configuration: &str) -> Result<()> {
-        let made = self.path().join(pair.organisation);
+    /// Turns the directory that the bootstrapper created for the pair into one directory per
+    /// instance. The two are identical, including the keys, except that the second gets
+    /// `configuration` as its `node.conf`.
+    pub(super) fn split_pair_dir(&self, pair: &InstancePair, configuration: &str) -> Result<()> {
+        let bootstrapped = self.path().join(pair.organisation);
         let [first, second] = pair.instances.map(|instance| self.path().join(instance));
-        fs::rename(&made, &first)
-            .and_then(|()| folder::copy(&first, &second))
-            .with_context(|| format!("copying {} to {}", made.display(), second.display()))?;
-        self.write(&format!("{}/node.conf", pair.instances[1]), configuration)
+        fs::rename(&bootstrapped, &first)
+            .and_then(|()| directory::copy(&first, &second))
+            .with_context(|| {
+                format!(
+                    "cannot copy {} to {}",
+                    bootstrapped.display(),
+                    second.display()
+                )
+            })?;
+        self.write_file(&format!("{}/node.conf", pair.instances[1]), configuration)
     }
 }

@@ -1,4 +1,5 @@
-//! A load during which the leader is killed, and the chain that comes of it: what demonstrations show and measurements measure.
+//! Generates load on a local orderer cluster, kills the leader part-way through and verifies the
+//! resulting chain. Used by demos and benchmarks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -8,7 +9,7 @@ use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::Status;
-use quorate_orderer::grpc::{DeliverResponse, Position, SeekRequest};
+use quorate_orderer::grpc::{DeliverResponse, SeekRequest, SeekTarget};
 use quorate_orderer::replication::ChainVerifier;
 use quorate_orderer::store::StoredBlock;
 use quorate_runtime::{Clock, Entropy};
@@ -16,142 +17,152 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{CHANNEL, LocalOrderers, message};
+use super::{CHANNEL, LocalOrderers, signed_message};
 
-/// How long the service may be without a leader, and a message without an answer.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Pause before an orderer that found no leader is asked again.
-const RETRY: Duration = Duration::from_millis(50);
+/// Timeout for a Broadcast or Deliver response. It allows for a leader election.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay before reconnecting after an orderer reported that it has no leader.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// What is sent, and when the leader dies.
-pub(crate) struct Takeover {
-    /// How many messages, each of them once.
+/// Describes a Broadcast load and the point at which the leader is killed.
+pub(crate) struct FailoverLoad {
+    /// Number of messages. Each is sent exactly once.
     pub(crate) messages: usize,
-    /// Bytes of each.
+    /// Payload size of each message, in bytes.
     pub(crate) bytes: usize,
-    /// Messages without an answer at a time.
+    /// Maximum number of unacknowledged messages.
     pub(crate) in_flight: usize,
-    /// Pause between two messages; none unless given.
-    pub(crate) pause: Option<Duration>,
-    /// After so many acknowledgements the leader is killed.
+    /// Interval between two messages, or `None` to send as fast as possible.
+    pub(crate) interval: Option<Duration>,
+    /// Number of acknowledgements after which the leader is killed.
     pub(crate) kill_after: usize,
 }
 
-/// What clients saw of it.
-pub(crate) struct Witnessed {
-    /// Of each message, whether SUCCESS was said of it.
+/// What the client observed during a [`FailoverLoad`].
+pub(crate) struct FailoverOutcome {
+    /// For each message, whether the orderer returned SUCCESS.
     acknowledged: Vec<bool>,
-    /// Messages that were on their way when a connection ended, or found no leader. They may be in the chain.
-    pub(crate) unanswered: usize,
-    /// The longest time between two acknowledgements.
-    pub(crate) gap: Duration,
+    /// Number of messages that were in flight when the stream ended or the orderer had no leader.
+    /// They may or may not be in the chain.
+    pub(crate) unacknowledged: usize,
+    /// The longest gap between two acknowledgements.
+    pub(crate) longest_gap: Duration,
 }
 
-impl Takeover {
-    /// Sends everything through an orderer that does not lead, so that the connection outlives the leader, and calls `killed`
-    /// with the leader's number and what was acknowledged until then.
+impl FailoverLoad {
+    /// Sends all messages through a follower, so that the connection survives the leader. After
+    /// killing the leader, calls `on_kill` with the leader's index and the number of
+    /// acknowledgements so far.
     pub(crate) async fn run(
         &self,
         cluster: &mut LocalOrderers,
-        killed: impl FnOnce(&LocalOrderers, usize, usize),
-    ) -> Result<Witnessed> {
+        on_kill: impl FnOnce(&LocalOrderers, usize, usize),
+    ) -> Result<FailoverOutcome> {
         let leader = cluster.leader().await?;
-        let through = (leader + 1) % cluster.orderers.len();
+        let follower = (leader + 1) % cluster.orderers.len();
         let (entropy, identity) = (Entropy::system(), cluster.identity());
-        let mut seen = Witnessed {
+        let mut outcome = FailoverOutcome {
             acknowledged: vec![false; self.messages],
-            unanswered: 0,
-            gap: Duration::ZERO,
+            unacknowledged: 0,
+            longest_gap: Duration::ZERO,
         };
-        let (mut next, mut done, mut killed) = (0, 0, Some(killed));
-        let began = Instant::now();
-        let mut last_answer = began;
-        // How long until the next message is due.
-        let due = |next: usize| match self.pause {
-            Some(pause) => {
-                (pause * u32::try_from(next).unwrap_or(u32::MAX)).saturating_sub(began.elapsed())
-            }
+        let (mut next, mut done, mut on_kill) = (0, 0, Some(on_kill));
+        let started_at = Instant::now();
+        let mut last_ack = started_at;
+        let time_until_due = |next: usize| match self.interval {
+            Some(interval) => (interval * u32::try_from(next).unwrap_or(u32::MAX))
+                .saturating_sub(started_at.elapsed()),
             None => Duration::ZERO,
         };
         while next < self.messages {
-            let mut client = cluster.connect(through).await?;
+            let mut client = cluster.connect(follower).await?;
             let (sender, receiver) = mpsc::channel(self.in_flight);
-            let mut answers = client.broadcast(ReceiverStream::new(receiver)).await?;
-            let mut under_way = VecDeque::new();
+            let mut responses = client.broadcast(ReceiverStream::new(receiver)).await?;
+            let mut pending = VecDeque::new();
             loop {
-                let may_send = |under_way: &VecDeque<_>, next| {
-                    under_way.len() < self.in_flight && next < self.messages
+                let may_send = |pending: &VecDeque<_>, next| {
+                    pending.len() < self.in_flight && next < self.messages
                 };
-                while may_send(&under_way, next) && due(next).is_zero() {
+                while may_send(&pending, next) && time_until_due(next).is_zero() {
                     let text = format!("message {next};");
-                    let envelope = message(&*identity, &entropy, &text, self.bytes)?;
+                    let envelope = signed_message(&*identity, &entropy, &text, self.bytes)?;
                     if sender.send(envelope).await.is_err() {
                         break;
                     }
-                    under_way.push_back(next);
+                    pending.push_back(next);
                     next += 1;
                 }
-                let sends = may_send(&under_way, next);
-                if under_way.is_empty() {
-                    // Whatever is left goes over the next connection if this one has ended.
-                    if !sends || sender.is_closed() {
+                let can_send = may_send(&pending, next);
+                if pending.is_empty() {
+                    // If the stream has closed, the remaining messages are sent over a new
+                    // connection.
+                    if !can_send || sender.is_closed() {
                         break;
                     }
-                    sleep(due(next)).await;
+                    sleep(time_until_due(next)).await;
                     continue;
                 }
-                let patience = if sends { due(next) } else { PATIENCE };
-                let answer = match timeout(patience, answers.message()).await {
-                    Ok(answer) => answer,
-                    Err(_) if sends => continue,
-                    Err(_) => bail!("an orderer has not answered in time"),
+                let wait = if can_send {
+                    time_until_due(next)
+                } else {
+                    RESPONSE_TIMEOUT
                 };
-                match answer {
-                    Ok(Some(answer)) if answer.status() == Status::Success => {
-                        let number = under_way.pop_front().context("an answer to nothing")?;
-                        seen.acknowledged[number] = true;
+                let response = match timeout(wait, responses.message()).await {
+                    Ok(response) => response,
+                    Err(_) if can_send => continue,
+                    Err(_) => bail!("timed out waiting for a Broadcast response"),
+                };
+                match response {
+                    Ok(Some(response)) if response.status() == Status::Success => {
+                        let number = pending
+                            .pop_front()
+                            .context("received a response although no message was pending")?;
+                        outcome.acknowledged[number] = true;
                         done += 1;
-                        seen.gap = seen.gap.max(last_answer.elapsed());
-                        last_answer = Instant::now();
+                        outcome.longest_gap = outcome.longest_gap.max(last_ack.elapsed());
+                        last_ack = Instant::now();
                     }
-                    Ok(Some(answer)) if answer.status() != Status::ServiceUnavailable => {
+                    Ok(Some(response)) if response.status() != Status::ServiceUnavailable => {
                         bail!(
-                            "a message was refused: {:?} {}",
-                            answer.status(),
-                            answer.info
+                            "the orderer rejected a message: {:?} {}",
+                            response.status(),
+                            response.info
                         );
                     }
-                    // Those behind it may or may not have been taken.
+                    // The stream has failed, so the outcome of all pending messages is unknown.
                     _ => {
-                        seen.unanswered += under_way.len();
-                        sleep(RETRY).await;
+                        outcome.unacknowledged += pending.len();
+                        sleep(RETRY_DELAY).await;
                         break;
                     }
                 }
                 if done == self.kill_after
-                    && let Some(killed) = killed.take()
+                    && let Some(on_kill) = on_kill.take()
                 {
                     cluster.orderers[leader].kill()?;
-                    killed(cluster, leader, done);
+                    on_kill(cluster, leader, done);
                 }
             }
         }
         ensure!(
-            killed.is_none(),
-            "the leader was not killed: {done} acknowledgements"
+            on_kill.is_none(),
+            "the leader was never killed, because only {done} messages were acknowledged"
         );
-        Ok(seen)
+        Ok(outcome)
     }
 }
 
-impl Witnessed {
-    /// How many messages were acknowledged.
+impl FailoverOutcome {
+    /// Returns the number of acknowledged messages.
     pub(crate) fn acknowledged(&self) -> usize {
-        self.acknowledged.iter().filter(|one| **one).count()
+        self.acknowledged
+            .iter()
+            .filter(|is_acknowledged| **is_acknowledged)
+            .count()
     }
 
-    /// How many of them are not in this chain.
-    pub(crate) fn lost(&self, chain: &Chain) -> usize {
+    /// Returns the number of acknowledged messages that are missing from `chain`.
+    pub(crate) fn lost(&self, chain: &ChainSummary) -> usize {
         let acknowledged = self.acknowledged.iter().enumerate();
         acknowledged
             .filter(|(number, acknowledged)| **acknowledged && !chain.messages.contains_key(number))
@@ -159,41 +170,41 @@ impl Witnessed {
     }
 }
 
-/// What one orderer has.
-pub(crate) struct Chain {
-    /// Of each block.
+/// The block hashes and messages in one orderer's chain.
+pub(crate) struct ChainSummary {
+    /// The header hash of each block.
     pub(crate) hashes: Vec<[u8; 32]>,
-    /// How often each message is there.
+    /// The number of occurrences of each message, by message number.
     messages: BTreeMap<usize, usize>,
 }
 
-impl Chain {
-    /// Reads and verifies the first blocks of one orderer.
+impl ChainSummary {
+    /// Reads and verifies the first `height` blocks of the orderer at `index`.
     pub(crate) async fn read(cluster: &LocalOrderers, index: usize, height: u64) -> Result<Self> {
         let mut client = cluster.connect(index).await?;
-        let seek = SeekRequest::new(CHANNEL, Position::Oldest, Position::Number(height - 1));
+        let seek = SeekRequest::new(CHANNEL, SeekTarget::Oldest, SeekTarget::Number(height - 1));
         let request = seek.sign(
             cluster.identity().as_ref(),
             &Entropy::system().bytes::<24>(),
             Clock::system().now_micros(),
         )?;
-        let mut answers = client.deliver(tokio_stream::iter([request])).await?;
+        let mut responses = client.deliver(tokio_stream::iter([request])).await?;
         let mut chain = Self {
             hashes: Vec::new(),
             messages: BTreeMap::new(),
         };
         let mut verifier: Option<ChainVerifier> = None;
         while chain.hashes.len() < height as usize {
-            let answer = timeout(PATIENCE, answers.message()).await??;
-            let Some(DeliverResponse::Block(bytes)) = answer else {
-                bail!("the orderer ended the stream early");
+            let response = timeout(RESPONSE_TIMEOUT, responses.message()).await??;
+            let Some(DeliverResponse::Block(bytes)) = response else {
+                bail!("the orderer closed the Deliver stream early");
             };
             let stored = StoredBlock::decode(bytes)?;
             let block = stored.block();
             match &mut verifier {
                 Some(verifier) => verifier.verify(std::slice::from_ref(&block))?,
                 None => {
-                    // The genesis block is what we have made ourselves.
+                    // The genesis block is unsigned. It is trusted because this process created it.
                     block::check_data_hash(&block)?;
                     let config = ChannelConfig::from_block(&block)?;
                     verifier = Some(ChainVerifier::new(
@@ -220,13 +231,13 @@ impl Chain {
         Ok(chain)
     }
 
-    /// How many different messages there are.
+    /// Returns the number of distinct messages in the chain.
     pub(crate) fn messages(&self) -> usize {
         self.messages.len()
     }
 
-    /// How many of them are there more than once.
-    pub(crate) fn doubled(&self) -> usize {
-        self.messages.values().filter(|times| **times > 1).count()
+    /// Returns the number of messages that occur more than once in the chain.
+    pub(crate) fn duplicates(&self) -> usize {
+        self.messages.values().filter(|count| **count > 1).count()
     }
 }

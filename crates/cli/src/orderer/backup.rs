@@ -1,4 +1,5 @@
-//! `quorate orderer backup` and `restore`: ledgers into another folder and back, without forks.
+//! `quorate orderer backup` and `quorate orderer restore`: copy ledgers to and from a backup
+//! directory, with checks that prevent forks.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,33 +9,33 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use quorate_orderer::backup::{
-    self, Candidate, Restored, against_chain, against_orderers, chain_folder,
+    self, ChainOnDisk, RestoreOutcome, chain_dir, compare_with_chain, compare_with_orderers,
 };
-use quorate_orderer::store::{Copied, CopyError};
+use quorate_orderer::store::{CopyError, CopySummary};
 use quorate_orderer::{options, service};
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Entropy, Tasks};
 
-use super::verify::{audited, shown};
+use super::verify::{audit_chain, format_report};
 
-/// How long connections may take to end.
-const GOODBYE: Duration = Duration::from_secs(1);
+/// Timeout for closing the connections to other orderers.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 pub(super) struct BackupArguments {
     #[command(flatten)]
-    ledgers: super::Ledgers,
-    /// The folder of the backup; what is there already is extended
+    ledgers: super::LedgerSelection,
+    /// Backup directory. An existing backup is extended incrementally
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
 }
 
 #[derive(Args)]
 pub(super) struct RestoreArguments {
-    /// The folder of the backup
+    /// Backup directory
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
-    /// The channel, or several; all that are in the backup unless given
+    /// Channel to restore. Can be repeated [default: all channels in the backup]
     #[arg(
         short = 'c',
         long = "channelID",
@@ -42,14 +43,16 @@ pub(super) struct RestoreArguments {
         value_name = "NAME"
     )]
     channels: Vec<String>,
-    /// Another backup, or the ledgers of a stopped orderer, to compare with; may be given more than once
+    /// Compare the backup with another backup or with the ledgers of a stopped orderer. Can be
+    /// repeated
     #[arg(long, value_name = "DIR")]
     compare: Vec<PathBuf>,
-    /// Do not ask the channel's orderers: none of them runs
+    /// Do not compare the backup with the channel's orderers. Use this if none of them is running
     #[arg(long)]
     offline: bool,
-    /// Every consenter of the channel has lost its consensus log, or too many for a majority are lost for good: the channel
-    /// goes on from the newest block of this backup, which has this hash. Do the same on all consenters
+    /// Restart the channel from the backup's newest block, which must have this hash. Use this only
+    /// if all consenters have lost their WAL or the quorum is permanently lost. Run it on every
+    /// consenter
     #[arg(long, value_name = "HASH")]
     begin_at: Option<String>,
 }
@@ -64,26 +67,26 @@ pub(super) fn back_up(
         match backup::backup(&location, &arguments.to, &channel) {
             Ok(copied) => show!(
                 "channel {channel}: {} are in the backup",
-                described(&copied)
+                format_copied(&copied)
             ),
-            // A damaged ledger is no reason to leave the others without a backup, night after night.
+            // One corrupt ledger must not prevent the other channels from being backed up.
             Err(error) => {
-                eprintln!("channel {channel}: {}", chain(&error));
+                eprintln!("channel {channel}: {}", error_chain(&error));
                 failed.push(channel);
             }
         }
     }
     if !failed.is_empty() {
         bail!(
-            "the backup lacks what is new in {}; that of every other channel is up to date",
+            "the backup failed for {}; all other channels are up to date",
             failed.join(", ")
         );
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn described(copied: &Copied) -> String {
-    let Copied {
+fn format_copied(copied: &CopySummary) -> String {
+    let CopySummary {
         first,
         height,
         head,
@@ -104,53 +107,54 @@ pub(super) async fn restore(
     environment: &BTreeMap<String, String>,
 ) -> Result<ExitCode> {
     let options = options::load(environment)?.options;
-    let wanted = super::Ledgers {
+    let selection = super::LedgerSelection {
         ledger: None,
         channels: arguments.channels.clone(),
     };
-    for channel in wanted.channels(&arguments.from)? {
-        restore_one(arguments, &options, &channel)
+    for channel in selection.channels(&arguments.from)? {
+        restore_channel(arguments, &options, &channel)
             .await
             .with_context(|| format!("channel {channel}"))?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn restore_one(
+async fn restore_channel(
     arguments: &RestoreArguments,
     options: &options::Options,
     channel: &str,
 ) -> Result<()> {
-    let report = audited(&arguments.from, channel)?;
+    let report = audit_chain(&arguments.from, channel)?;
     if !report.is_intact() {
         bail!(
-            "the backup is damaged, nothing was restored\n{}",
-            shown(&report)
+            "the backup is damaged, so nothing was restored\n{}",
+            format_report(&report)
         );
     }
-    let candidate = Candidate {
+    let candidate = ChainOnDisk {
         channel: channel.to_owned(),
-        folder: chain_folder(&arguments.from, channel),
+        dir: chain_dir(&arguments.from, channel),
         first: report.first,
         height: report.height,
     };
     for other in &arguments.compare {
-        let report = audited(other, channel)?;
-        let theirs = Candidate {
+        let report = audit_chain(other, channel)?;
+        let other_chain = ChainOnDisk {
             channel: channel.to_owned(),
-            folder: chain_folder(other, channel),
+            dir: chain_dir(other, channel),
             first: report.first,
             height: report.height,
         };
-        let common = against_chain(&candidate, &theirs)?;
+        let common = compare_with_chain(&candidate, &other_chain)?;
         show!(
-            "channel {channel}: {} has {} blocks; the {common} that both have are the same",
+            "channel {channel}: {} has {} blocks; the {common} common blocks are identical",
             other.display(),
-            theirs.height
+            other_chain.height
         );
-        if theirs.height > candidate.height {
+        if other_chain.height > candidate.height {
             show!(
-                "channel {channel}: that one reaches further; restore it instead, unless other orderers have its blocks"
+                "channel {channel}: that copy has more blocks; restore it instead, unless \
+                 other orderers have those blocks"
             );
         }
     }
@@ -158,31 +162,39 @@ async fn restore_one(
         && report.head.as_ref() != Some(hash)
     {
         bail!(
-            "the newest block of the backup has the hash {}, not {hash}; all consenters have to begin with the same block",
+            "the newest block of the backup has the hash {}, not {hash}; all consenters must \
+             restart from the same block",
             report.head.as_deref().unwrap_or("none")
         );
     }
     if !arguments.offline {
-        let highest = ask(&candidate, options).await?;
+        let highest = check_against_orderers(&candidate, options).await?;
         match (highest, &arguments.begin_at) {
             (Some(height), Some(_)) if height > candidate.height => bail!(
-                "the channel goes on already, and has {height} blocks; leave --begin-at out, and this orderer follows"
+                "the channel is already running and has {height} blocks; omit --begin-at, \
+                 and this orderer will catch up"
             ),
-            // An orderer does not look again at blocks that it has, so it would go on giving out what nobody else has.
+            // An orderer does not recheck blocks that it already has, so it would keep delivering
+            // blocks that no other orderer has.
             (Some(height), _) if height < candidate.height => bail!(
-                "the channel's orderers that answer have {height} blocks, and the backup has {}: either they are behind, or the \
-                 channel has begun again without the others, and there would be two chains. Nothing was restored; start an orderer \
-                 that has them, or, if you know that the channel still has them, say --offline",
+                "the reachable orderers have {height} blocks, but the backup has {}: either \
+                 they are behind, or the channel was restarted from an earlier block and \
+                 restoring would fork it. Nothing was restored. Start an orderer that has the \
+                 missing blocks, or use --offline if you are sure that they are still part of \
+                 the chain",
                 candidate.height
             ),
             (None, None) => bail!(
-                "none of the channel's orderers could be asked whether this is their chain, and nothing was restored; start \
-                 one that has the channel, or, if all are lost, say --offline"
+                "nothing was restored, because no orderer of the channel could be reached to \
+                 compare the backup with its chain; start an orderer that has the channel, or \
+                 use --offline if all are lost"
             ),
-            // Whoever cannot be reached may go on without us, and there would be two chains.
+            // Unreachable orderers may still be extending the chain, so restarting the channel here
+            // could fork it.
             (None, Some(_)) => bail!(
-                "none of the channel's orderers could be asked whether the channel goes on somewhere, and nothing was \
-                 restored; if you know that none of them runs, say --offline"
+                "nothing was restored, because no orderer could be reached to check whether \
+                 the channel is still running; use --offline if you are sure that none of its \
+                 orderers is running"
             ),
             _ => {}
         }
@@ -190,62 +202,75 @@ async fn restore_one(
     let location = &options.file_ledger.location;
     let restored = match backup::restore(&arguments.from, location, channel, &Entropy::system()) {
         Ok(restored) => restored,
-        Err(backup::BackupError::Copy(CopyError::Ahead { .. })) if arguments.begin_at.is_some() => {
+        Err(backup::BackupError::Copy(CopyError::DestinationAhead { .. }))
+            if arguments.begin_at.is_some() =>
+        {
             bail!(
-                "the ledger of channel {channel} is ahead of the backup: make a backup of it, and let all consenters begin \
-                 with that one"
+                "the ledger of channel {channel} is ahead of the backup; back up this ledger \
+                 and restart all consenters from the new backup"
             );
         }
-        Err(backup::BackupError::Copy(CopyError::Ahead { .. })) => {
+        Err(backup::BackupError::Copy(CopyError::DestinationAhead { .. })) => {
             show!(
-                "channel {channel}: the ledger has everything that the backup has, and more; nothing was changed"
+                "channel {channel}: the ledger is already ahead of the backup; nothing was \
+                 changed"
             );
             return Ok(());
         }
         Err(error) => return Err(error.into()),
     };
-    let Restored { copied, forgotten } = restored;
+    let RestoreOutcome {
+        copied,
+        recovering: lost_raft_state,
+    } = restored;
     show!(
         "channel {channel}: {} are in the ledger",
-        described(&copied)
+        format_copied(&copied)
     );
     if arguments.begin_at.is_some() {
-        backup::begin_anew(location, channel, copied.height, &Entropy::system())?;
+        backup::reset_raft_group(location, channel, copied.height, &Entropy::system())?;
         show!(
-            "channel {channel}: it goes on from here when more than half of its consenters run, restored in the same way"
+            "channel {channel}: the channel resumes from this block once a majority of its \
+             consenters have been restored in the same way and are running"
         );
-    } else if forgotten {
+    } else if lost_raft_state {
         show!(
-            "channel {channel}: what this orderer promised to the others is lost; when it runs it follows, and votes in no \
-             election before a leader has given that back"
+            "channel {channel}: this orderer has lost its Raft votes and acknowledgements; \
+             it will start as a follower and will not vote until a leader has brought it up \
+             to date"
         );
     }
     Ok(())
 }
 
-/// Asks the channel's orderers for the newest block that both have; the height of the highest that answers.
-async fn ask(candidate: &Candidate, options: &options::Options) -> Result<Option<u64>> {
+/// Compares the backup with each of the channel's orderers at the newest block that both have.
+/// Returns the greatest height among the orderers that responded.
+async fn check_against_orderers(
+    candidate: &ChainOnDisk,
+    options: &options::Options,
+) -> Result<Option<u64>> {
     let channel = &candidate.channel;
     let tasks = Tasks::new("restore");
-    let context = service::reader(options, &Clock::system(), &Entropy::system(), &tasks)
-        .context("the orderers cannot be asked (--offline leaves that out)")?;
-    let sources = candidate.configuration()?.orderer_endpoints();
-    let outcome = against_orderers(candidate, sources, &context).await;
-    tasks.stop(GOODBYE).await;
+    let context = service::puller_context(options, &Clock::system(), &Entropy::system(), &tasks)
+        .context("cannot query the channel's orderers (use --offline to skip this check)")?;
+    let sources = candidate.latest_config()?.orderer_endpoints();
+    let outcome = compare_with_orderers(candidate, sources, &context).await;
+    tasks.stop(CLOSE_TIMEOUT).await;
     let mut highest = None;
-    for asked in outcome? {
-        match asked.answer {
+    for comparison in outcome? {
+        match comparison.result {
             Ok((height, common)) => {
                 highest = highest.max(Some(height));
                 show!(
-                    "channel {channel}: {} has {height} blocks; the {common} that both have are the same",
-                    asked.endpoint
+                    "channel {channel}: {} has {height} blocks; the {common} common blocks \
+                     are identical",
+                    comparison.endpoint
                 );
             }
             Err(failure) => show!(
-                "channel {channel}: {} gave no answer: {}",
-                asked.endpoint,
-                chain(&failure)
+                "channel {channel}: cannot query {}: {}",
+                comparison.endpoint,
+                error_chain(&failure)
             ),
         }
     }

@@ -1,4 +1,5 @@
-//! `quorate orderer prune`: a channel's oldest blocks into an archive, and out of the ledger.
+//! `quorate orderer prune`: copies a channel's oldest blocks to an archive and removes them from
+//! the ledger.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,17 +8,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args};
-use quorate_orderer::backup::chain_folder;
+use quorate_orderer::backup::chain_dir;
 use quorate_orderer::options;
-use quorate_orderer::store::{Extent, Ledgers, Pruned, Step, StoreError, Walk, copy};
+use quorate_orderer::store::{
+    ChainReader, CopyExtent, Ledgers, PruneSummary, ScanItem, StoreError, copy,
+};
 
-/// How long removing the files may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for a running orderer to remove the block files.
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args)]
 #[command(group = ArgGroup::new("extent").required(true).args(["keep_blocks", "below"]))]
 pub(super) struct Arguments {
-    /// The channel
+    /// Channel name
     #[arg(
         short = 'c',
         long = "channelID",
@@ -25,19 +28,19 @@ pub(super) struct Arguments {
         value_name = "NAME"
     )]
     channel: String,
-    /// The folder of the archive; what is there already is extended
+    /// Archive directory. An existing archive is extended
     #[arg(long, value_name = "DIR")]
     archive: PathBuf,
     /// Keep at least this many of the newest blocks
     #[arg(long, value_name = "NUMBER")]
     keep_blocks: Option<u64>,
-    /// Keep at least all blocks from this one on
+    /// Keep at least this block and all later blocks
     #[arg(long, value_name = "NUMBER")]
     below: Option<u64>,
-    /// Only say what would be done
+    /// Show what would be pruned without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// The admin endpoint of the running orderer, host:port; without it the orderer must not run
+    /// Admin endpoint of the running orderer. Without this option, the orderer must be stopped
     #[arg(short = 'o', long, value_name = "HOST:PORT")]
     orderer_address: Option<String>,
     #[command(flatten)]
@@ -50,83 +53,84 @@ pub(super) async fn run(
 ) -> Result<ExitCode> {
     let location = options::load(environment)?.options.file_ledger.location;
     let channel = &arguments.channel;
-    let folder = chain_folder(&location, channel);
-    if !folder.is_dir() {
+    let dir = chain_dir(&location, channel);
+    if !dir.is_dir() {
         bail!(
-            "there is no ledger of channel {channel} in {}",
+            "there is no ledger for channel {channel} in {}",
             location.display()
         );
     }
-    let (first, height) = extent(&folder, channel)?;
+    let (first, height) = block_range(&dir, channel)?;
     let below = match (arguments.below, arguments.keep_blocks) {
         (Some(below), _) => below.min(height),
         (None, keep) => height.saturating_sub(keep.unwrap_or(height)),
     };
     if arguments.dry_run {
         show!(
-            "channel {channel}: blocks {first} to {} are here; of those below {below} the whole block files would be \
-             archived in {} and removed",
+            "channel {channel}: the ledger has blocks {first} to {}; block files that \
+             contain only blocks below {below} would be archived in {} and removed",
             height.saturating_sub(1),
             arguments.archive.display()
         );
         return Ok(ExitCode::SUCCESS);
     }
-    // First the copy, verified and durable. Only what it holds may go.
+    // Write a verified, durable copy first. Only blocks in that copy may be removed.
     let archived = copy(
-        &folder,
-        &chain_folder(&arguments.archive, channel),
+        &dir,
+        &chain_dir(&arguments.archive, channel),
         channel,
-        Extent::WholeFilesBelow(below),
+        CopyExtent::WholeFilesBelow(below),
     )
-    .context("nothing was removed, since the archive could not be written")?;
+    .context("cannot write the archive, so nothing was removed")?;
     let below = archived.height;
     let pruned = match &arguments.orderer_address {
         Some(address) => {
-            let client = arguments.tls.client(address, PATIENCE)?;
+            let client = arguments.tls.client(address, PRUNE_TIMEOUT)?;
             client.prune(channel, below).await?
         }
-        None => stopped(&location, channel, below)?,
+        None => prune_offline(&location, channel, below)?,
     };
-    let Pruned {
+    let PruneSummary {
         first,
         files,
         bytes,
     } = pruned;
     if files == 0 {
         show!(
-            "channel {channel}: nothing to be removed: only whole block files go, and never the one that is being \
-             written; the first block is {first}"
+            "channel {channel}: nothing to remove, because only whole block files are pruned \
+             and never the one being written; the first block is {first}"
         );
     } else {
         show!(
-            "channel {channel}: {files} block file(s), {bytes} bytes, are in {} and no longer in the ledger; the first \
-             block is {first}",
+            "channel {channel}: moved {files} block file(s) ({bytes} bytes) from the ledger \
+             to {}; the first block is {first}",
             arguments.archive.display()
         );
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// The first block and the height.
-fn extent(folder: &std::path::Path, channel: &str) -> Result<(u64, u64)> {
-    let mut walk = Walk::begin(folder, channel)?;
-    let first = walk.first();
+/// Returns the number of the first stored block and the height of the chain in `dir`.
+fn block_range(dir: &std::path::Path, channel: &str) -> Result<(u64, u64)> {
+    let mut walk = ChainReader::open(dir, channel)?;
+    let first = walk.first_block();
     let mut height = first;
-    while let Some(Step::Record(_)) = walk.step()? {
+    while let Some(ScanItem::Record(_)) = walk.next_item()? {
         height += 1;
     }
     Ok((first, height))
 }
 
-fn stopped(location: &std::path::Path, channel: &str, below: u64) -> Result<Pruned> {
+fn prune_offline(location: &std::path::Path, channel: &str, below: u64) -> Result<PruneSummary> {
     let ledgers = Ledgers::open(location).map_err(|error| match error {
         StoreError::InUse { .. } => anyhow::Error::new(error).context(
-            "the orderer runs: name its admin endpoint (-o, --ca-file, --client-cert, --client-key), or stop it",
+            "the orderer is running: pass its admin endpoint (-o, --ca-file, --client-cert, \
+             --client-key), or stop it",
         ),
         error => error.into(),
     })?;
     let store = ledgers
         .get(channel)?
-        .with_context(|| format!("there is no ledger of channel {channel}"))?;
+        .with_context(|| format!("there is no ledger for channel {channel}"))?;
     Ok(store.prune(below)?)
 }

@@ -1,4 +1,4 @@
-//! `quorate orderer status`: a running orderer and its channels, for people.
+//! `quorate orderer status`: prints a human-readable report on a running orderer and its channels.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,29 +10,29 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use quorate_orderer::options;
 use quorate_orderer::status::{
-    ChannelOverview, ConsenterOverview, Overview, RaftOverview, STARTING,
+    ChannelOverview, ConsenterOverview, OrdererOverview, RaftOverview, STARTING,
 };
 use time::OffsetDateTime;
 
-/// How long the orderer may take to answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for the orderer's response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// From so many seconds on, the end of a certificate is something to do.
-const SOON: i64 = 7 * 24 * 60 * 60;
+/// A certificate that expires within this many seconds is highlighted.
+const EXPIRY_WARNING_SECONDS: i64 = 7 * 24 * 60 * 60;
 
 const DAY: i64 = 24 * 60 * 60;
 
-/// Of more channels than these, only those are shown in full that need somebody.
-const MANY: usize = 20;
+/// With more channels than this, only those that need attention are shown in full.
+const SUMMARY_THRESHOLD: usize = 20;
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// The operations endpoint, host:port; Operations.ListenAddress of orderer.yaml unless given
+    /// Operations endpoint of the orderer [default: Operations.ListenAddress in orderer.yaml]
     #[arg(short = 'o', long, value_name = "HOST:PORT")]
     orderer_address: Option<String>,
     #[command(flatten)]
     tls: super::EndpointTls,
-    /// Only this channel, or these
+    /// Show only this channel. Can be repeated
     #[arg(
         short = 'c',
         long = "channelID",
@@ -40,38 +40,43 @@ pub(super) struct Arguments {
         value_name = "NAME"
     )]
     channels: Vec<String>,
-    /// Every channel in full; of more than 20 only those are shown that need somebody, unless they are named
+    /// Show every channel in full. By default, if there are more than 20, only those that need
+    /// attention are shown
     #[arg(long)]
     all: bool,
-    /// Print what the orderer says as JSON
+    /// Print the orderer's response as JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Exit code 0: healthy and ready; 1: not, or nobody answers.
+/// Prints the status. The exit code is 0 if the orderer is healthy and ready, and 1 if it is not or
+/// does not respond.
 pub(super) async fn run(
     arguments: &Arguments,
     environment: &BTreeMap<String, String>,
 ) -> Result<ExitCode> {
     let address = match &arguments.orderer_address {
         Some(address) => address.clone(),
-        None => reachable(
+        None => connect_address(
             &options::load(environment)?
                 .options
                 .operations
                 .listen_address,
         ),
     };
-    let client = arguments.tls.client(&address, PATIENCE)?;
+    let client = arguments.tls.client(&address, REQUEST_TIMEOUT)?;
     let mut overview = client.overview().await.with_context(|| {
-        format!("no status from {address}: does the orderer run, and is that its Operations.ListenAddress?")
+        format!(
+            "cannot get the status from {address} (check that the orderer is running and \
+             that this is its Operations.ListenAddress)"
+        )
     })?;
     if overview.status == STARTING && !arguments.channels.is_empty() {
         bail!("the orderer at {address} is starting, and has not opened its channels yet");
     }
-    for wanted in &arguments.channels {
-        if !overview.channels.contains_key(wanted) {
-            bail!("the orderer at {address} does not have channel {wanted}");
+    for channel in &arguments.channels {
+        if !overview.channels.contains_key(channel) {
+            bail!("the orderer at {address} does not have channel {channel}");
         }
     }
     if !arguments.channels.is_empty() {
@@ -84,25 +89,26 @@ pub(super) async fn run(
     } else {
         let now = OffsetDateTime::now_utc().unix_timestamp();
         let all = arguments.all || !arguments.channels.is_empty();
-        crate::print(&shown(&address, &overview, all, now))?;
+        crate::print(&format_overview(&address, &overview, all, now))?;
     }
-    let well = overview.ready && overview.checks.values().all(|outcome| outcome == "OK");
-    Ok(if well {
+    let healthy = overview.ready && overview.checks.values().all(|outcome| outcome == "OK");
+    Ok(if healthy {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     })
 }
 
-/// An address that listens everywhere, as one to connect to.
-fn reachable(listens: &str) -> String {
-    match listens.parse::<SocketAddr>() {
+/// Converts a listen address to an address to connect to, replacing a wildcard IP address with
+/// `localhost`.
+fn connect_address(listen_address: &str) -> String {
+    match listen_address.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_unspecified() => format!("localhost:{}", address.port()),
-        _ => listens.to_owned(),
+        _ => listen_address.to_owned(),
     }
 }
 
-fn shown(address: &str, overview: &Overview, all: bool, now: i64) -> String {
+fn format_overview(address: &str, overview: &OrdererOverview, all: bool, now: i64) -> String {
     let mut out = String::new();
     let ready = if overview.ready { "ready" } else { "NOT READY" };
     // Writing to a string cannot fail.
@@ -123,37 +129,41 @@ fn shown(address: &str, overview: &Overview, all: bool, now: i64) -> String {
             out,
             "  {} certificate {}",
             certificate.role,
-            until(certificate.expires, now)
+            format_expiry(certificate.expires, now)
         );
     }
     let count = overview.channels.len();
-    let summed_up = !all && count > MANY;
-    if summed_up {
+    let summarise = !all && count > SUMMARY_THRESHOLD;
+    if summarise {
         let led = |channel: &&ChannelOverview| {
             let raft = channel.raft.as_ref();
             raft.is_some_and(|raft| raft.leader == raft.id)
         };
         let led = overview.channels.values().filter(led).count();
-        let troubled = overview.channels.values().filter(|one| is_troubled(one));
-        let troubled = match troubled.count() {
-            0 => "none needs somebody".to_owned(),
-            some => format!("{some} MAY NEED SOMEBODY"),
+        let attention = overview
+            .channels
+            .values()
+            .filter(|candidate| needs_attention(candidate));
+        let attention = match attention.count() {
+            0 => "none need attention".to_owned(),
+            flagged => format!("{flagged} MAY NEED ATTENTION"),
         };
         let _ = writeln!(
             out,
-            "{count} channels, {led} led by this one; {troubled} (-c NAME shows one, --all every one)"
+            "{count} channels, {led} led by this orderer; {attention} (-c NAME shows one, \
+             --all shows all)"
         );
-        for (address, expires) in ending(overview, now) {
+        for (address, expires) in expiring_certificates(overview, now) {
             let _ = writeln!(
                 out,
                 "  consenter {address}, certificate {}",
-                until(expires, now)
+                format_expiry(expires, now)
             );
         }
     }
     for (name, channel) in &overview.channels {
-        if !summed_up || is_troubled(channel) {
-            out.push_str(&of_channel(name, channel, now));
+        if !summarise || needs_attention(channel) {
+            out.push_str(&format_channel(name, channel, now));
         }
     }
     if overview.status == STARTING {
@@ -164,31 +174,35 @@ fn shown(address: &str, overview: &Overview, all: bool, now: i64) -> String {
     out
 }
 
-/// Consenters whose certificates have expired or soon will, and when: each once, however many channels it orders.
-fn ending(overview: &Overview, now: i64) -> BTreeMap<&str, i64> {
+/// Returns the certificate expiry time of each consenter whose certificate has expired or expires
+/// soon. A consenter of several channels is listed once.
+fn expiring_certificates(overview: &OrdererOverview, now: i64) -> BTreeMap<&str, i64> {
     let channels = overview.channels.values();
     channels
         .filter_map(|channel| channel.raft.as_ref())
         .flat_map(|raft| &raft.consenters)
-        .filter_map(|one| Some((one.address.as_str(), one.certificate_expires?)))
-        .filter(|(_, expires)| expires - now < SOON)
+        .filter_map(|consenter| Some((consenter.address.as_str(), consenter.certificate_expires?)))
+        .filter(|(_, expires)| expires - now < EXPIRY_WARNING_SECONDS)
         .collect()
 }
 
-/// Whether somebody should look at a channel: it has failed, asks for something, is behind, has no leader, or one of its
-/// consenters is not heard of or waits to be started again.
-fn is_troubled(channel: &ChannelOverview) -> bool {
+/// Returns whether a channel needs an operator's attention. That is the case if it has failed, has
+/// advice for the operator, is catching up, has no leader or is not voting, or if one of its
+/// consenters is unreachable or awaits a restart.
+fn needs_attention(channel: &ChannelOverview) -> bool {
     let raft = channel.raft.as_ref();
     channel.reason.is_some()
         || channel.advice.is_some()
         || channel.replication.is_some()
         || raft.is_some_and(|raft| {
-            let is_well = |one: &ConsenterOverview| !one.rotated && raft.active.contains(&one.id);
-            raft.leader == 0 || !raft.votes || !raft.consenters.iter().all(is_well)
+            let is_healthy = |consenter: &ConsenterOverview| {
+                !consenter.rotated && raft.active.contains(&consenter.id)
+            };
+            raft.leader == 0 || !raft.votes || !raft.consenters.iter().all(is_healthy)
         })
 }
 
-fn of_channel(name: &str, channel: &ChannelOverview, now: i64) -> String {
+fn format_channel(name: &str, channel: &ChannelOverview, now: i64) -> String {
     let ChannelOverview {
         consensus_relation,
         status,
@@ -201,7 +215,7 @@ fn of_channel(name: &str, channel: &ChannelOverview, now: i64) -> String {
     } = channel;
     let mut out = format!("channel {name}: {consensus_relation}, {status}, {height} blocks");
     if *first_block > 0 {
-        let _ = write!(out, " (from {first_block} on)");
+        let _ = write!(out, " (starting at block {first_block})");
     }
     out.push('\n');
     if let Some(reason) = reason {
@@ -214,12 +228,12 @@ fn of_channel(name: &str, channel: &ChannelOverview, now: i64) -> String {
         let _ = writeln!(out, "  replicating: {progress}");
     }
     if let Some(raft) = raft {
-        out.push_str(&of_raft(raft, now));
+        out.push_str(&format_raft(raft, now));
     }
     out
 }
 
-fn of_raft(raft: &RaftOverview, now: i64) -> String {
+fn format_raft(raft: &RaftOverview, now: i64) -> String {
     let RaftOverview {
         id,
         leader,
@@ -231,76 +245,80 @@ fn of_raft(raft: &RaftOverview, now: i64) -> String {
         consenters,
         ..
     } = raft;
-    let led = match consenters.iter().find(|one| one.id == *leader) {
-        _ if leader == id => "this one leads".to_owned(),
-        Some(one) => format!("led by {leader} ({})", one.address),
+    let leadership = match consenters.iter().find(|consenter| consenter.id == *leader) {
+        _ if leader == id => "this orderer is the leader".to_owned(),
+        Some(consenter) => format!("led by {leader} ({})", consenter.address),
         None => "NO LEADER".to_owned(),
     };
     let mut out = format!(
-        "  consenter {id}, {role}, {led}, term {term}, entry {commit}; {} of {} consenters are heard of\n",
+        "  consenter {id}, {role}, {leadership}, term {term}, entry {commit}; {} of {} \
+         consenters are active\n",
         consenters
             .iter()
-            .filter(|one| active.contains(&one.id))
+            .filter(|consenter| active.contains(&consenter.id))
             .count(),
         consenters.len()
     );
-    if !consenters.iter().any(|one| one.id == *id) {
-        out.push_str("  this orderer was removed from the consenters, and is about to follow\n");
+    if !consenters.iter().any(|consenter| consenter.id == *id) {
+        out.push_str(
+            "  this orderer was removed from the consenter set and will become a follower\n",
+        );
     }
     if !votes {
         out.push_str(
-            "  this consenter has lost its log, or has just come: it takes no part in elections before a leader has given \
-             it everything\n",
+            "  this consenter is new or has lost its WAL: it does not vote until a leader \
+             has brought it up to date\n",
         );
     }
-    for one in consenters {
-        let heard = if one.rotated {
-            ", TO BE STARTED AGAIN with its new TLS certificate"
-        } else if active.contains(&one.id) || active.is_empty() {
+    for consenter in consenters {
+        let activity = if consenter.rotated {
+            ", NEEDS A RESTART with its new TLS certificate"
+        } else if active.contains(&consenter.id) || active.is_empty() {
             ""
         } else {
-            ", NOT HEARD OF"
+            ", UNREACHABLE"
         };
-        let lag = match one.lag {
+        let lag = match consenter.lag {
             None => String::new(),
-            Some(0) => ", has everything".to_owned(),
+            Some(0) => ", up to date".to_owned(),
             Some(lag) => format!(", {lag} entries behind"),
         };
-        let certificate = one
+        let certificate = consenter
             .certificate_expires
-            .map(|expires| format!(", certificate {}", until(expires, now)))
+            .map(|expires| format!(", certificate {}", format_expiry(expires, now)))
             .unwrap_or_default();
         let _ = writeln!(
             out,
-            "    {} {}{heard}{lag}{certificate}",
-            one.id, one.address
+            "    {} {}{activity}{lag}{certificate}",
+            consenter.id, consenter.address
         );
     }
     out
 }
 
-/// Until when something is valid.
-fn until(expires: i64, now: i64) -> String {
+/// Formats a certificate's expiry date, highlighting it if it is past or near. Both arguments are
+/// Unix times in seconds.
+fn format_expiry(expires: i64, now: i64) -> String {
     let date = OffsetDateTime::from_unix_timestamp(expires)
         .map_or_else(|_| expires.to_string(), |date| date.date().to_string());
-    let left = expires - now;
-    if left < 0 {
+    let seconds_left = expires - now;
+    if seconds_left < 0 {
         format!("EXPIRED on {date}")
-    } else if left < SOON {
-        format!("EXPIRES SOON, on {date} ({} days)", left / DAY)
+    } else if seconds_left < EXPIRY_WARNING_SECONDS {
+        format!("EXPIRES SOON, on {date} ({} days)", seconds_left / DAY)
     } else {
-        format!("valid until {date} ({} days)", left / DAY)
+        format!("valid until {date} ({} days)", seconds_left / DAY)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_orderer::status::CertificateLife;
+    use quorate_orderer::status::CertificateExpiry;
 
     use super::*;
 
     #[test]
-    fn what_needs_somebody_stands_out() {
+    fn problems_are_highlighted() {
         let now = 1_800_000_000;
         let consenter = |id: u64, lag| ConsenterOverview {
             id,
@@ -309,12 +327,12 @@ mod tests {
             certificate_expires: Some(now + 400 * DAY),
             rotated: id == 1,
         };
-        let overview = Overview {
+        let overview = OrdererOverview {
             status: "OK".to_owned(),
             ready: false,
             version: "1".to_owned(),
-            checks: BTreeMap::from([("consensus log".to_owned(), "no space".to_owned())]),
-            certificates: vec![CertificateLife {
+            checks: BTreeMap::from([("WAL".to_owned(), "no space".to_owned())]),
+            certificates: vec![CertificateExpiry {
                 role: "server TLS".to_owned(),
                 expires: now + 2 * DAY,
                 seconds_left: 2 * DAY,
@@ -327,7 +345,7 @@ mod tests {
                     height: 70,
                     first_block: 12,
                     reason: None,
-                    advice: Some("start it again".to_owned()),
+                    advice: Some("restart it".to_owned()),
                     replication: None,
                     raft: Some(RaftOverview {
                         id: 2,
@@ -339,7 +357,8 @@ mod tests {
                         log: (60, 80),
                         snapshot_block: 50,
                         votes: true,
-                        // The leader may tell of one that was removed a moment ago.
+                        // The leader may still report a consenter that was just removed (4) as
+                        // active.
                         active: vec![2, 1, 4],
                         consenters: vec![
                             consenter(1, Some(0)),
@@ -350,46 +369,51 @@ mod tests {
                 },
             )]),
         };
-        let text = shown("localhost:8443", &overview, false, now);
+        let text = format_overview("localhost:8443", &overview, false, now);
         for expected in [
             "NOT READY",
-            "consensus log FAILS: no space",
+            "WAL FAILS: no space",
             "server TLS certificate EXPIRES SOON",
-            "channel books: consenter, active, 70 blocks (from 12 on)",
-            "consenter 2, leader, this one leads, term 4, entry 80; 2 of 3 consenters are heard of",
-            "  TO DO: start it again",
-            "1 orderer1:7050, TO BE STARTED AGAIN with its new TLS certificate, has everything, certificate valid until",
-            "3 orderer3:7050, NOT HEARD OF, 9 entries behind",
+            "channel books: consenter, active, 70 blocks (starting at block 12)",
+            "consenter 2, leader, this orderer is the leader, term 4, entry 80; 2 of 3 \
+             consenters are active",
+            "  TO DO: restart it",
+            "1 orderer1:7050, NEEDS A RESTART with its new TLS certificate, up to date, \
+             certificate valid until",
+            "3 orderer3:7050, UNREACHABLE, 9 entries behind",
         ] {
             assert!(text.contains(expected), "{expected} is not in\n{text}");
         }
-        assert!(until(now - 1, now).starts_with("EXPIRED"));
+        assert!(format_expiry(now - 1, now).starts_with("EXPIRED"));
 
-        // Among many only the one in trouble is shown.
+        // With many channels, only the one that needs attention is shown.
         let mut overview = overview;
-        let mut well = overview.channels["books"].clone();
-        well.advice = None;
-        let raft = well.raft.as_mut().expect("it has one");
+        let mut healthy = overview.channels["books"].clone();
+        healthy.advice = None;
+        let raft = healthy
+            .raft
+            .as_mut()
+            .expect("the channel has a Raft status");
         raft.active.push(3);
         raft.consenters[0].rotated = false;
         raft.consenters[2].certificate_expires = Some(now + 3 * DAY);
-        for number in 0..MANY {
+        for number in 0..SUMMARY_THRESHOLD {
             overview
                 .channels
-                .insert(format!("channel{number}"), well.clone());
+                .insert(format!("channel{number}"), healthy.clone());
         }
-        let text = shown("localhost:8443", &overview, false, now);
-        assert!(text.contains("21 channels, 21 led by this one; 1 MAY NEED SOMEBODY"));
+        let text = format_overview("localhost:8443", &overview, false, now);
+        assert!(text.contains("21 channels, 21 led by this orderer; 1 MAY NEED ATTENTION"));
         assert!(text.contains("channel books:") && !text.contains("channel channel3:"));
-        // What ends is a consenter's, and not a trouble of each channel.
-        let ends = "consenter orderer3:7050, certificate EXPIRES SOON";
-        assert_eq!(text.matches(ends).count(), 1, "{text}");
-        let text = shown("localhost:8443", &overview, true, now);
+        // An expiring certificate is reported once per consenter, not once per channel.
+        let expiry_line = "consenter orderer3:7050, certificate EXPIRES SOON";
+        assert_eq!(text.matches(expiry_line).count(), 1, "{text}");
+        let text = format_overview("localhost:8443", &overview, true, now);
         assert!(text.contains("channel channel3:"));
 
         overview.status = STARTING.to_owned();
         overview.channels.clear();
-        let text = shown("localhost:8443", &overview, false, now);
+        let text = format_overview("localhost:8443", &overview, false, now);
         assert!(text.contains("its channels are not open yet"), "{text}");
     }
 }

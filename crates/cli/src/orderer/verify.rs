@@ -1,4 +1,5 @@
-//! `quorate orderer verify`: stored chains, block by block, without an orderer.
+//! `quorate orderer verify`: verifies stored chains block by block, without needing a running
+//! orderer.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
@@ -8,24 +9,25 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::Args;
 use quorate_orderer::audit::{self, Report, Severity};
-use quorate_orderer::backup::chain_folder;
+use quorate_orderer::backup::chain_dir;
 
-/// How often a person is told how far it is.
-const PROGRESS: Duration = Duration::from_secs(1);
+/// Interval between two progress updates on the terminal.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The exit code where a chain could not be looked at.
+/// The exit code when a chain could not be read.
 const UNKNOWN: u8 = 2;
 
 #[derive(Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    ledgers: super::Ledgers,
+    ledgers: super::LedgerSelection,
     /// Print the report as JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Exit code 0: intact; 1: damaged; 2: some chain could not be looked at.
+/// Verifies the selected chains. The exit code is 0 if all are intact, 1 if one is damaged and 2 if
+/// one could not be read.
 pub(super) fn run(
     arguments: &Arguments,
     environment: &BTreeMap<String, String>,
@@ -33,7 +35,10 @@ pub(super) fn run(
     match verify(arguments, environment) {
         Ok(code) => Ok(code),
         Err(error) => {
-            eprintln!("quorate: {}", quorate_runtime::tasks::chain(error.as_ref()));
+            eprintln!(
+                "quorate: {}",
+                quorate_runtime::tasks::error_chain(error.as_ref())
+            );
             Ok(ExitCode::from(UNKNOWN))
         }
     }
@@ -42,54 +47,57 @@ pub(super) fn run(
 fn verify(arguments: &Arguments, environment: &BTreeMap<String, String>) -> Result<ExitCode> {
     let location = arguments.ledgers.location(environment)?;
     let mut reports = Vec::new();
-    let mut is_known = true;
+    let mut all_readable = true;
     for channel in arguments.ledgers.channels(&location)? {
-        let report = match audited(&location, &channel) {
+        let report = match audit_chain(&location, &channel) {
             Ok(report) => report,
-            // The others are looked at all the same.
+            // Continue with the remaining channels.
             Err(error) => {
-                eprintln!("quorate: {}", quorate_runtime::tasks::chain(error.as_ref()));
-                is_known = false;
+                eprintln!(
+                    "quorate: {}",
+                    quorate_runtime::tasks::error_chain(error.as_ref())
+                );
+                all_readable = false;
                 continue;
             }
         };
         if !arguments.json {
-            crate::print(&shown(&report))?;
+            crate::print(&format_report(&report))?;
         }
         reports.push(report);
     }
     if arguments.json {
         crate::print(&(serde_json::to_string_pretty(&reports)? + "\n"))?;
-    } else if reports.is_empty() && is_known {
+    } else if reports.is_empty() && all_readable {
         show!("there are no channels in {}", location.display());
     }
     let intact = reports.iter().all(Report::is_intact);
-    Ok(match (is_known, intact) {
+    Ok(match (all_readable, intact) {
         (true, true) => ExitCode::SUCCESS,
         (true, false) => ExitCode::FAILURE,
         (false, _) => ExitCode::from(UNKNOWN),
     })
 }
 
-/// Verifies one chain; a person who watches is told how far it is.
-pub(super) fn audited(location: &std::path::Path, channel: &str) -> Result<Report> {
-    let watched = std::io::stderr().is_terminal();
-    let mut told = Instant::now();
-    let report = audit::chain(&chain_folder(location, channel), channel, &mut |height| {
-        if watched && told.elapsed() >= PROGRESS {
-            told = Instant::now();
+/// Verifies one chain, showing progress if standard error is a terminal.
+pub(super) fn audit_chain(location: &std::path::Path, channel: &str) -> Result<Report> {
+    let is_terminal = std::io::stderr().is_terminal();
+    let mut last_progress = Instant::now();
+    let report = audit::verify_chain(&chain_dir(location, channel), channel, &mut |height| {
+        if is_terminal && last_progress.elapsed() >= PROGRESS_INTERVAL {
+            last_progress = Instant::now();
             eprint!("\rchannel {channel}: {height} blocks verified");
             let _ = std::io::stderr().flush();
         }
     });
-    if watched {
+    if is_terminal {
         eprint!("\r\x1b[K");
     }
     report.with_context(|| format!("channel {channel}"))
 }
 
-/// A report for people.
-pub(super) fn shown(report: &Report) -> String {
+/// Formats a verification report as human-readable text.
+pub(super) fn format_report(report: &Report) -> String {
     let Report {
         channel,
         first,
@@ -109,7 +117,7 @@ pub(super) fn shown(report: &Report) -> String {
         _ => "no blocks".to_owned(),
     };
     let pruned = if *first > 0 {
-        ", older ones were pruned"
+        " (older blocks were pruned)"
     } else {
         ""
     };
@@ -127,17 +135,19 @@ pub(super) fn shown(report: &Report) -> String {
             finding.block,
             finding.path.display(),
             finding.offset,
-            finding.what
+            finding.message
         ));
     }
     if *unreported > 0 {
-        text.push_str(&format!("  and {unreported} further findings\n"));
+        text.push_str(&format!("  and {unreported} more findings\n"));
     }
     if !report.is_intact() {
         text.push_str(
-            "  what to do: docs/how-to/operate-an-orderer.md, \"A damaged ledger\": restore it from a backup; or, if \
-             there is none, have the running orderer leave the channel and join it again (`quorate channel remove`, then `join` \
-             with the channel's newest configuration block): it fetches the blocks from the others\n",
+            "  to repair it (see docs/how-to/operate-an-orderer.md, \"A damaged ledger\"): \
+             restore the ledger from a backup. If there is no backup, make the running \
+             orderer leave and rejoin the channel (`quorate channel remove`, then `join` with \
+             the newest configuration block), so that it fetches the blocks from the other \
+             orderers\n",
         );
     }
     text

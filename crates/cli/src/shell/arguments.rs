@@ -1,88 +1,95 @@
-//! The notation of arguments: `amount: 100, to: "O=PartyB, L=Osaka, C=JP", tags: [a, b]`.
+//! Parses the arguments of shell commands, such as
+//! `amount: 100, to: "O=PartyB, L=Osaka, C=JP", tags: [a, b]`.
 //!
-//! It is Corda's shell notation, which is YAML's flow style without the outer braces. JSON is a part
-//! of it. Quotes are needed only where a text would read as something else: an unquoted value goes on
-//! to the comma before the next `key:`, so that legal names can be typed as they are.
+//! This is the notation of Corda's shell: YAML flow style without the outer braces. JSON is also
+//! accepted. Quotes are needed only where a string would be ambiguous. An unquoted value extends to
+//! the comma before the next `key:`, so legal names can be typed without quotes.
 
 use std::fmt;
 
 use serde_json::{Map, Number, Value};
 
-/// Longest text that is read, in bytes.
+/// Maximum length of the argument text, in bytes.
 const MAX_BYTES: usize = 1024 * 1024;
-/// Deepest nesting of lists and objects.
+/// Maximum nesting depth of lists and objects.
 const MAX_DEPTH: usize = 32;
 
-/// The arguments cannot be read.
+/// A syntax error in the arguments of a shell command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ParseError {
-    /// Where, in bytes from the beginning of the arguments.
+    /// The byte offset of the error in the argument text.
     pub(crate) at: usize,
-    /// What is wrong there.
+    /// A description of the error.
     pub(crate) message: String,
-    /// The text around, and a mark below the place.
-    picture: String,
+    /// The text around the error, with a caret under the error position.
+    excerpt: String,
 }
 
 impl ParseError {
     fn new(text: &str, at: usize, message: impl Into<String>) -> Self {
-        /// Characters shown before and after the place.
-        const AROUND: usize = 30;
-        let shown = |c: char| if c.is_control() { ' ' } else { c };
-        let before: Vec<char> = text[..at].chars().rev().take(AROUND).map(shown).collect();
-        let after = text[at..].chars().take(AROUND).map(shown);
+        /// Number of characters shown on each side of the error position.
+        const CONTEXT_CHARS: usize = 30;
+        let printable = |c: char| if c.is_control() { ' ' } else { c };
+        let before: Vec<char> = text[..at]
+            .chars()
+            .rev()
+            .take(CONTEXT_CHARS)
+            .map(printable)
+            .collect();
+        let after = text[at..].chars().take(CONTEXT_CHARS).map(printable);
         let line: String = before.iter().rev().copied().chain(after).collect();
-        let picture = format!("  {line}\n  {}^", " ".repeat(before.len()));
+        let excerpt = format!("  {line}\n  {}^", " ".repeat(before.len()));
         Self {
             at,
             message: message.into(),
-            picture,
+            excerpt,
         }
     }
 }
 
 impl fmt::Display for ParseError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}\n{}", self.message, self.picture)
+        write!(f, "{}\n{}", self.message, self.excerpt)
     }
 }
 
 impl std::error::Error for ParseError {}
 
-/// Reads arguments: a list of `key: value`, or one JSON object.
+/// Parses a comma-separated list of `key: value` pairs, or one JSON object.
 pub(crate) fn parse(text: &str) -> Result<Map<String, Value>, ParseError> {
     if text.len() > MAX_BYTES {
         return Err(ParseError::new(
             text,
             0,
-            format!("more than {MAX_BYTES} bytes of arguments"),
+            format!("the arguments are longer than {MAX_BYTES} bytes"),
         ));
     }
-    let mut reader = Reader { text, at: 0 };
-    reader.skip_space();
-    let fields = if reader.peek() == Some('{') {
-        let start = reader.at;
-        reader.at += 1;
-        reader.fields(Some((start, '}')), MAX_DEPTH)?
+    let mut parser = Parser { text, at: 0 };
+    parser.skip_space();
+    let fields = if parser.peek() == Some('{') {
+        let start = parser.at;
+        parser.at += 1;
+        parser.fields(Some((start, '}')), MAX_DEPTH)?
     } else {
-        reader.fields(None, MAX_DEPTH)?
+        parser.fields(None, MAX_DEPTH)?
     };
-    reader.skip_space();
-    match reader.peek() {
+    parser.skip_space();
+    match parser.peek() {
         None => Ok(fields),
-        Some(c) => Err(reader.error(format!("'{c}' after the end of the arguments"))),
+        Some(c) => Err(parser.error(format!("unexpected '{c}' after the end of the arguments"))),
     }
 }
 
-struct Reader<'a> {
+struct Parser<'a> {
     text: &'a str,
     at: usize,
 }
 
-/// The bracket that is open, and the one that closes it.
-type Open = Option<(usize, char)>;
+/// The offset of the enclosing opening bracket and the character that closes it, or `None` at the
+/// top level.
+type OpenBracket = Option<(usize, char)>;
 
-impl Reader<'_> {
+impl Parser<'_> {
     fn rest(&self) -> &str {
         &self.text[self.at..]
     }
@@ -103,10 +110,15 @@ impl Reader<'_> {
         ParseError::new(self.text, at, message)
     }
 
-    /// Fields up to the closing bracket, which is consumed, or to the end of the text.
-    fn fields(&mut self, open: Open, depth: usize) -> Result<Map<String, Value>, ParseError> {
+    /// Parses fields up to and including the closing bracket, or up to the end of the text at the
+    /// top level.
+    fn fields(
+        &mut self,
+        open: OpenBracket,
+        depth: usize,
+    ) -> Result<Map<String, Value>, ParseError> {
         let mut fields = Map::new();
-        if self.closed(open)? {
+        if self.consume_close(open)? {
             return Ok(fields);
         }
         loop {
@@ -123,31 +135,32 @@ impl Reader<'_> {
                 return Err(self.error_at(start, format!("'{key}' is given twice")));
             }
             fields.insert(key, value);
-            if self.ended(open)? {
+            if self.consume_separator(open)? {
                 return Ok(fields);
             }
         }
     }
 
-    fn items(&mut self, open: Open, depth: usize) -> Result<Vec<Value>, ParseError> {
+    fn items(&mut self, open: OpenBracket, depth: usize) -> Result<Vec<Value>, ParseError> {
         let mut items = Vec::new();
-        if self.closed(open)? {
+        if self.consume_close(open)? {
             return Ok(items);
         }
         loop {
             items.push(self.value(open, false, depth)?);
-            if self.ended(open)? {
+            if self.consume_separator(open)? {
                 return Ok(items);
             }
         }
     }
 
-    /// Whether what is open ends here already, with nothing in it.
-    fn closed(&mut self, open: Open) -> Result<bool, ParseError> {
+    /// Consumes the closing bracket if it comes next. Returns whether the current list or object
+    /// has ended.
+    fn consume_close(&mut self, open: OpenBracket) -> Result<bool, ParseError> {
         self.skip_space();
         match (open, self.peek()) {
             (None, None) => Ok(true),
-            (Some((start, close)), None) => Err(self.unclosed(start, close)),
+            (Some((start, close)), None) => Err(self.unclosed_error(start, close)),
             (Some((_, close)), Some(c)) if c == close => {
                 self.at += 1;
                 Ok(true)
@@ -156,8 +169,9 @@ impl Reader<'_> {
         }
     }
 
-    /// After an item: whether that was the last one.
-    fn ended(&mut self, open: Open) -> Result<bool, ParseError> {
+    /// Consumes the comma or closing bracket after an item. Returns whether that item was the last
+    /// one.
+    fn consume_separator(&mut self, open: OpenBracket) -> Result<bool, ParseError> {
         self.skip_space();
         match (open, self.peek()) {
             (None, None) => Ok(true),
@@ -167,19 +181,16 @@ impl Reader<'_> {
             }
             (_, Some(',')) => {
                 self.at += 1;
-                // A comma at the end is forgiven.
-                self.closed(open)
+                // A trailing comma is allowed.
+                self.consume_close(open)
             }
-            (Some((start, close)), None) => Err(self.unclosed(start, close)),
+            (Some((start, close)), None) => Err(self.unclosed_error(start, close)),
             (_, Some(c)) => Err(self.error(format!("expected ',' before '{c}'"))),
         }
     }
 
-    fn unclosed(&self, start: usize, close: char) -> ParseError {
-        self.error_at(
-            start,
-            format!("there is no '{close}' to what is opened here"),
-        )
+    fn unclosed_error(&self, start: usize, close: char) -> ParseError {
+        self.error_at(start, format!("this bracket has no matching '{close}'"))
     }
 
     fn key(&mut self) -> Result<String, ParseError> {
@@ -198,11 +209,18 @@ impl Reader<'_> {
         Ok(key)
     }
 
-    fn value(&mut self, open: Open, named: bool, depth: usize) -> Result<Value, ParseError> {
+    fn value(
+        &mut self,
+        open: OpenBracket,
+        in_object: bool,
+        depth: usize,
+    ) -> Result<Value, ParseError> {
         self.skip_space();
         let start = self.at;
         let Some(depth) = depth.checked_sub(1) else {
-            return Err(self.error(format!("nested more than {MAX_DEPTH} deep")));
+            return Err(self.error(format!(
+                "the arguments are nested more than {MAX_DEPTH} levels deep"
+            )));
         };
         match self.peek() {
             Some('{') => {
@@ -214,11 +232,12 @@ impl Reader<'_> {
                 Ok(Value::Array(self.items(Some((start, ']')), depth)?))
             }
             Some(quote @ ('"' | '\'')) => Ok(Value::String(self.quoted(quote)?)),
-            _ => self.unquoted(open, named),
+            _ => self.unquoted(open, in_object),
         }
     }
 
-    /// A text in quotes; escapes are JSON's in double quotes, and a doubled quote in single ones.
+    /// Parses a quoted string. Double-quoted strings use JSON escapes. In single-quoted strings, a
+    /// quote is escaped by doubling it.
     fn quoted(&mut self, quote: char) -> Result<String, ParseError> {
         let start = self.at;
         let body = start + 1;
@@ -226,7 +245,7 @@ impl Reader<'_> {
         let mut at = body;
         loop {
             match bytes.get(at) {
-                None => return Err(self.error_at(start, "there is no quote to end this text")),
+                None => return Err(self.error_at(start, "this string has no closing quote")),
                 Some(b'\\') if quote == '"' => at += 2,
                 Some(&byte) if char::from(byte) == quote => {
                     if quote == '\'' && bytes.get(at + 1) == Some(&b'\'') {
@@ -242,7 +261,7 @@ impl Reader<'_> {
         if quote == '\'' {
             return Ok(self.text[body..at].replace("''", "'"));
         }
-        // Control characters typed as they are, which JSON does not allow, are allowed.
+        // Unlike JSON, allow literal control characters by escaping them before parsing.
         let mut json = String::with_capacity(at + 2 - start);
         for c in self.text[start..=at].chars() {
             match c {
@@ -252,18 +271,18 @@ impl Reader<'_> {
             }
         }
         serde_json::from_str(&json)
-            .map_err(|_| self.error_at(start, "this text has an escape that JSON does not know"))
+            .map_err(|_| self.error_at(start, "this string contains an invalid JSON escape"))
     }
 
-    /// A value as typed: a number, true, false, null, or else a text.
-    fn unquoted(&mut self, open: Open, named: bool) -> Result<Value, ParseError> {
+    /// Parses an unquoted value as a number, `true`, `false` or `null`, or otherwise as a string.
+    fn unquoted(&mut self, open: OpenBracket, in_object: bool) -> Result<Value, ParseError> {
         let start = self.at;
         let close = open.map(|(_, close)| close);
         let mut end = self.text.len();
         for (offset, c) in self.rest().char_indices() {
             let at = start + offset;
             let ends = match c {
-                ',' => !named || self.begins_field(at + 1),
+                ',' => !in_object || self.starts_field(at + 1),
                 c => Some(c) == close,
             };
             if ends {
@@ -274,13 +293,17 @@ impl Reader<'_> {
                 '{' | '[' | '"' => {
                     return Err(self.error_at(
                         at,
-                        format!("'{c}' inside of a text: put quotes around the whole text"),
+                        format!(
+                            "unexpected '{c}' in an unquoted string: put quotes around the \
+                             whole string"
+                        ),
                     ));
                 }
-                ':' if named && self.text[at + 1..].starts_with([' ', '\t', '\n']) => {
+                ':' if in_object && self.text[at + 1..].starts_with([' ', '\t', '\n']) => {
                     return Err(self.error_at(
                         at,
-                        "':' inside of a value: put ',' before the next name, or quotes around the text",
+                        "unexpected ':' in a value: put ',' before the next name, or quotes \
+                         around the string",
                     ));
                 }
                 _ => {}
@@ -297,22 +320,23 @@ impl Reader<'_> {
             "null" => return Ok(Value::Null),
             _ => {}
         }
-        if !looks_like_a_number(text) {
+        if !starts_like_number(text) {
             return Ok(Value::String(text.to_owned()));
         }
         match serde_json::from_str::<Number>(text) {
-            // A large integer would silently lose digits.
+            // Parsing a large integer as a float would silently lose digits.
             Ok(number) if number.is_f64() && !text.contains(['.', 'e', 'E']) => Err(self.error_at(
                 start,
-                "this number is too large; put it in quotes if the flow takes a text",
+                "this number is too large; put it in quotes if the flow expects a string",
             )),
             Ok(number) => Ok(Value::Number(number)),
             Err(_) => Ok(Value::String(text.to_owned())),
         }
     }
 
-    /// Whether `key:` or the end comes next: only then is a comma the end of an unquoted value.
-    fn begins_field(&self, at: usize) -> bool {
+    /// Returns whether `key:` or the end of the object follows offset `at`. Only then does a comma
+    /// end an unquoted value.
+    fn starts_field(&self, at: usize) -> bool {
         let rest = self.text[at..].trim_start();
         if rest.is_empty() || rest.starts_with(['"', '\'', '}', ',']) {
             return true;
@@ -322,12 +346,12 @@ impl Reader<'_> {
     }
 }
 
-fn looks_like_a_number(text: &str) -> bool {
+fn starts_like_number(text: &str) -> bool {
     let digits = text.strip_prefix('-').unwrap_or(text);
     digits.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// How many bytes of a name the text begins with.
+/// Returns the length in bytes of the field name at the start of `text`, or 0 if there is none.
 fn name_length(text: &str) -> usize {
     let first = text.starts_with(|c: char| c.is_alphabetic() || c == '_');
     if !first {
@@ -348,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_type() {
+    fn parses_typical_input() {
         for (text, expected) in [
             ("", json!({})),
             ("   ", json!({})),
@@ -394,18 +418,18 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_shown_where_they_are() {
+    fn errors_report_their_position() {
         for (text, at, message) in [
             ("amount", 6, "expected ':'"),
             ("amount: ", 8, "expected a value"),
             ("amount: 5 to: x", 12, "put ','"),
             ("a: 1, a: 2", 6, "given twice"),
-            ("a: {b: 1", 3, "no '}'"),
-            ("a: [1, 2", 3, "no ']'"),
-            ("a: [1 2}", 3, "no ']'"),
-            ("a: \"x", 3, "no quote"),
+            ("a: {b: 1", 3, "no matching '}'"),
+            ("a: [1, 2", 3, "no matching ']'"),
+            ("a: [1 2}", 3, "no matching ']'"),
+            ("a: \"x", 3, "no closing quote"),
             ("a: \"\\q\"", 3, "escape"),
-            ("a: x\"y\"", 4, "inside of a text"),
+            ("a: x\"y\"", 4, "in an unquoted string"),
             ("a: 99999999999999999999", 3, "too large"),
             (": 1", 0, "expected a name"),
             ("a: 1, ,", 6, "expected a name"),
@@ -443,14 +467,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn json_is_read_as_json(value in any_json()) {
+        fn json_round_trips(value in any_json()) {
             prop_assert_eq!(&read(&format!("a: {value}"))["a"], &value);
             let pretty = serde_json::to_string_pretty(&json!({ "a": value })).unwrap();
             prop_assert_eq!(&read(&pretty)["a"], &value);
         }
 
         #[test]
-        fn no_text_is_a_panic_and_places_are_places(text in "[a-z:,'\"{}\\[\\] \\\\0-9ü\n-]{0,40}|.*") {
+        fn parser_never_panics_and_offsets_are_valid(text in "[a-z:,'\"{}\\[\\] \\\\0-9ü\n-]{0,40}|.*") {
             if let Err(error) = parse(&text) {
                 prop_assert!(text.is_char_boundary(error.at));
                 prop_assert!(!error.to_string().is_empty());

@@ -1,4 +1,4 @@
-//! The commands: Corda's, by Corda's names.
+//! Implements the shell's commands, which have the same names as in Corda's shell.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,43 +15,44 @@ use serde_json::{Map, Value, json};
 use super::arguments;
 use super::invoke::{invoke, operations};
 use super::names;
-use super::output::Format;
+use super::output::OutputFormat;
 
-/// Why a command did not succeed; each kind has an exit code.
+/// The reason why a shell command failed. Each variant maps to an exit code.
 #[derive(Debug)]
-pub(super) enum Failure {
-    /// The command was not understood.
+pub(super) enum CommandError {
+    /// The command or its arguments are invalid.
     Usage(String),
-    /// It was understood, and did not succeed.
+    /// The command was valid but failed.
     Failed(String),
-    /// The node could not be reached.
+    /// The node was unreachable, was not ready or did not respond in time.
     Unreachable(String),
-    /// Nobody reads the output any more.
-    OutputGone,
+    /// Standard output was closed, for example by `head`.
+    OutputClosed,
 }
 
-impl Failure {
-    /// 1 failed, 2 not understood, 3 not reached.
+impl CommandError {
+    /// Returns the exit code: 1 for a failed command, 2 for a usage error, 3 for an unreachable
+    /// node and 0 for closed output.
     pub(super) fn exit_code(&self) -> u8 {
         match self {
             Self::Failed(_) => 1,
             Self::Usage(_) => 2,
             Self::Unreachable(_) => 3,
-            Self::OutputGone => 0,
+            Self::OutputClosed => 0,
         }
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CommandError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Usage(text) | Self::Failed(text) | Self::Unreachable(text) => f.write_str(text),
-            Self::OutputGone => Ok(()),
+            Self::OutputClosed => Ok(()),
         }
     }
 }
 
-impl From<ClientError> for Failure {
+impl From<ClientError> for CommandError {
     fn from(error: ClientError) -> Self {
         let mut text = error.to_string();
         let mut cause = std::error::Error::source(&error);
@@ -69,30 +70,32 @@ impl From<ClientError> for Failure {
     }
 }
 
-/// Where output goes.
+/// The destination of a shell command's output.
 pub(super) trait Sink: Send {
-    /// One line or block of text.
-    fn line(&mut self, text: &str) -> Result<(), Failure>;
+    /// Writes a line or block of text.
+    fn line(&mut self, text: &str) -> Result<(), CommandError>;
 
-    /// One item of a stream; false when no more are wanted.
-    fn item(&mut self, value: Option<Value>) -> Result<bool, Failure>;
+    /// Writes one item of a stream. Returns `false` to stop the stream.
+    fn item(&mut self, value: Option<Value>) -> Result<bool, CommandError>;
 }
 
-/// Takes a stream of entries of the network map as people read them.
+/// A [`Sink`] adapter that removes the certificates from streamed network map entries, for
+/// readability.
 struct WithoutCertificates<'a>(&'a mut dyn Sink);
 
 impl Sink for WithoutCertificates<'_> {
-    fn line(&mut self, text: &str) -> Result<(), Failure> {
+    fn line(&mut self, text: &str) -> Result<(), CommandError> {
         self.0.line(text)
     }
 
-    fn item(&mut self, mut value: Option<Value>) -> Result<bool, Failure> {
+    fn item(&mut self, mut value: Option<Value>) -> Result<bool, CommandError> {
         value.iter_mut().for_each(remove_certificates);
         self.0.item(value)
     }
 }
 
-/// Names and addresses of nodes would not be seen among four certificates each.
+/// Recursively removes all `certificates` fields. With four certificates per node, the names and
+/// addresses would be hard to find.
 fn remove_certificates(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -104,54 +107,60 @@ fn remove_certificates(value: &mut Value) {
     }
 }
 
-/// What follows a command.
+/// What the shell does after a command.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    /// Another one.
+pub(super) enum NextStep {
+    /// Read the next command.
     Continue,
-    /// The end of the session.
-    Bye,
+    /// End the session.
+    Exit,
 }
 
-/// A session of the shell.
-pub(super) struct Session {
+/// The state of a shell session with one node.
+pub(super) struct ShellSession {
     pub(super) client: Client,
-    pub(super) format: Format,
-    /// How long a started flow is waited for.
-    patience: Duration,
-    /// Whether somebody at a terminal is to be helped: with names, and by showing him the steps of a flow.
-    pub(super) watched: bool,
-    /// What the node has refused to tell to help him. It is not asked again: the node's audit keeps every refusal.
-    pub(super) refused: Vec<Method>,
-    /// The flow that was started, while it is waited for.
-    awaited: Option<FlowId>,
+    pub(super) format: OutputFormat,
+    /// Timeout for the result of a flow.
+    flow_timeout: Duration,
+    /// Whether the user is at a terminal. If so, the shell resolves abbreviated names and shows
+    /// flow progress.
+    pub(super) interactive: bool,
+    /// The RPC methods that the shell called for the user's convenience and was denied. They are
+    /// not called again, because the node audits every denial.
+    pub(super) denied_methods: Vec<Method>,
+    /// The flow whose result the current command is waiting for.
+    awaited_flow: Option<FlowId>,
 }
 
-/// The commands with what they take and do, for help and completion.
+/// The name, argument syntax and description of each command, for help and completion.
 pub(super) const COMMANDS: [(&str, &str, &str); 29] = [
     (
         "flow start",
         "[--client-id ID] [--no-wait] <class> key: value, …",
         "Start a flow and wait for its result",
     ),
-    ("flow list", "", "Flows that run now"),
-    ("flow watch", "", "Flows and their changes, until Ctrl-C"),
+    ("flow list", "", "List the running flows"),
+    ("flow watch", "", "Stream flow status changes until Ctrl-C"),
     (
         "flow status",
         "<flow id or client id>",
-        "One flow as it stands",
+        "Show the status of a flow",
     ),
     (
         "flow result",
         "<flow id or client id>",
         "Wait for the result of a flow",
     ),
-    ("flow kill", "<flow id>", "End a flow"),
-    ("flow pause", "<flow id>", "Stop a flow until it is retried"),
+    ("flow kill", "<flow id>", "Kill a flow"),
+    (
+        "flow pause",
+        "<flow id>",
+        "Pause a flow until it is retried",
+    ),
     (
         "flow retry",
         "<flow id>",
-        "Continue a paused or hospitalised flow",
+        "Resume a paused or hospitalised flow",
     ),
     ("flow pauseAll", "", "Pause every flow"),
     (
@@ -159,29 +168,37 @@ pub(super) const COMMANDS: [(&str, &str, &str); 29] = [
         "",
         "Pause every flow in the hospital",
     ),
-    ("flow retryAllPaused", "", "Continue every paused flow"),
+    ("flow retryAllPaused", "", "Resume every paused flow"),
     (
         "flow retryAllPausedHospitalized",
         "",
-        "Continue every flow that was paused in the hospital",
+        "Resume every flow that was paused in the hospital",
     ),
-    ("flow hospital", "", "Flows in the hospital and why"),
+    (
+        "flow hospital",
+        "",
+        "List the hospitalised flows and their errors",
+    ),
     (
         "flow recoverFinalityByTxnId",
         "[--force-recover] <transaction id>",
-        "Find out what became of a transaction in flight",
+        "Recover the outcome of an in-flight transaction",
     ),
     (
         "flow recoverAllFinality",
         "[--force-recover]",
-        "The same for all that have been in flight for long",
+        "Recover all transactions that have been in flight for a long time",
     ),
     (
         "flow checkNotary",
         "<legal name>",
-        "Have a notary sign something without meaning",
+        "Check a notary by having it sign a dummy transaction",
     ),
-    ("checkpoints dump", "", "All checkpoints, readable"),
+    (
+        "checkpoints dump",
+        "",
+        "Print all checkpoints in readable form",
+    ),
     (
         "attachments upload",
         "<file>",
@@ -190,12 +207,12 @@ pub(super) const COMMANDS: [(&str, &str, &str); 29] = [
     (
         "attachments trustInfo",
         "",
-        "Why no attachment has to be trusted",
+        "Explain why attachments need no trust settings",
     ),
     (
         "attachments exists",
         "<hash>",
-        "Whether an attachment is there",
+        "Check whether an attachment exists",
     ),
     (
         "attachments save",
@@ -205,62 +222,74 @@ pub(super) const COMMANDS: [(&str, &str, &str); 29] = [
     (
         "hashLookup",
         "<transaction id>",
-        "Whether the node has recorded a transaction",
+        "Check whether the node has recorded a transaction",
     ),
     (
         "run",
         "<operation> key: value, …",
-        "Any operation; 'run' alone lists them",
+        "Call an RPC operation; 'run' alone lists them",
     ),
-    ("jdbc", "", "How to look into the node's database with SQL"),
-    ("output-format get", "", "How answers are shown"),
-    ("output-format set", "json|yaml|text", "Change it"),
-    ("start", "<class> key: value, …", "The same as 'flow start'"),
-    ("help", "", "This list"),
+    (
+        "jdbc",
+        "",
+        "Explain how to query the node's database with SQL",
+    ),
+    ("output-format get", "", "Show the output format"),
+    (
+        "output-format set",
+        "json|yaml|text",
+        "Set the output format",
+    ),
+    ("start", "<class> key: value, …", "Alias for 'flow start'"),
+    ("help", "", "Show this list"),
     ("bye", "", "End the session"),
 ];
 
-/// In Corda contracts come as attachments, and a node has to know which of them to run.
+/// The output of `attachments trustInfo`. Corda needs that command because it loads contracts from
+/// attachments, which Quorate does not.
 const TRUST_INFO: &str = "\
-No attachment is ever run, so none has to be trusted: contracts are a part of the node's program.
-'run nodeDiagnosticInfo' lists the applications that it has.";
+Attachments are never executed, so none needs to be trusted: contracts are compiled into the
+node's binary. 'run nodeDiagnosticInfo' lists the installed applications.";
 
-/// Corda's shell opens the database from afar. Here nobody gets to it who may not read the node's files.
+/// The output of `jdbc`. Corda's shell opens the database remotely, whereas Quorate requires read
+/// access to the node's files.
 const JDBC: &str = "\
-The database is not reached from here. On the node's machine, as the node's user:
+The shell has no SQL access to the database. On the node's machine, run as the node's user:
     quorate database query \"select status, count(*) from flows group by status\" -b DIR
-It prints the rows as JSON and changes nothing; 'quorate database status -b DIR' says which database it is.
-States and transactions are found from here, too: 'run vaultQuery', 'run transaction'.";
+The query is read-only and prints JSON. 'quorate database status -b DIR' shows the database in use.
+To find states and transactions from the shell, use 'run vaultQuery' and 'run transaction'.";
 
-/// What to use instead of an operation of Corda's that there is not here.
-pub(super) fn instead_of(operation: &str) -> Option<&'static str> {
+/// Returns advice on what to use instead of a Corda RPC operation that Quorate does not have.
+pub(super) fn alternative_to(operation: &str) -> Option<&'static str> {
     Some(match operation {
         "clearNetworkMapCache" | "refreshNetworkMapCache" => {
-            "the node looks at its files in additional-node-infos every second"
+            "the node rereads the files in additional-node-infos every second"
         }
         "wellKnownPartyFromAnonymous" => {
-            "nobody is anonymous here, and 'run partyFromKey' tells whose a key is"
+            "there are no anonymous parties; 'run partyFromKey' returns the owner of a key"
         }
         "isWaitingForShutdown" => {
-            "'run nodeDiagnosticInfo' tells whether the node stops when drained, and how many flows are left"
+            "'run nodeDiagnosticInfo' shows whether the node will stop after draining, and \
+             how many flows are left"
         }
-        "getProtocolVersion" => "'run nodeInfo' tells the platform version",
+        "getProtocolVersion" => "'run nodeInfo' shows the platform version",
         "internalVerifiedTransactionsSnapshot" | "internalVerifiedTransactionsFeed" => {
-            "'run vaultTrack' tells which transactions have changed the vault, 'run transaction' shows one"
+            "'run vaultTrack' streams the transactions that change the vault, and 'run \
+             transaction' shows one"
         }
         "stateMachineRecordedTransactionMappingSnapshot"
         | "stateMachineRecordedTransactionMappingFeed" => {
-            "a flow tells of its transactions in its result, which 'flow result' shows"
+            "a flow returns its transactions in its result, which 'flow result' shows"
         }
         "addVaultTransactionNote" | "getVaultTransactionNotes" => {
-            "notes are the application's, which can keep them by the transaction's id"
+            "an application can store its own notes, keyed by transaction id"
         }
         _ => return None,
     })
 }
 
-/// A word and what comes after it.
-fn split(text: &str) -> (&str, &str) {
+/// Splits `text` into its first word and the rest.
+fn split_word(text: &str) -> (&str, &str) {
     let text = text.trim_start();
     match text.split_once(char::is_whitespace) {
         Some((word, rest)) => (word, rest.trim_start()),
@@ -268,102 +297,106 @@ fn split(text: &str) -> (&str, &str) {
     }
 }
 
-fn fields(text: &str) -> Result<Map<String, Value>, Failure> {
-    arguments::parse(text).map_err(|error| Failure::Usage(error.to_string()))
+fn parse_fields(text: &str) -> Result<Map<String, Value>, CommandError> {
+    arguments::parse(text).map_err(|error| CommandError::Usage(error.to_string()))
 }
 
-fn one<'a>(text: &'a str, what: &str) -> Result<&'a str, Failure> {
-    match split(text) {
-        ("", _) => Err(Failure::Usage(format!("{what} is missing"))),
-        // In quotes if it was copied from JSON.
+fn single_argument<'a>(text: &'a str, description: &str) -> Result<&'a str, CommandError> {
+    match split_word(text) {
+        ("", _) => Err(CommandError::Usage(format!("{description} is missing"))),
+        // The value is quoted if it was copied from JSON output.
         (word, "") => Ok(word.trim_matches('"')),
-        (_, more) => Err(Failure::Usage(format!(
-            "'{more}' is too much: only {what} is taken"
+        (_, extra) => Err(CommandError::Usage(format!(
+            "unexpected argument '{extra}': the command takes only {description}"
         ))),
     }
 }
 
-/// Whether `--force-recover` comes first, and what comes after it.
-fn forced(text: &str) -> (bool, &str) {
-    match split(text) {
+/// Returns whether `text` starts with `--force-recover`, and the text after that flag.
+fn parse_force_flag(text: &str) -> (bool, &str) {
+    match split_word(text) {
         ("--force-recover", rest) => (true, rest),
         _ => (false, text),
     }
 }
 
-fn none(text: &str) -> Result<(), Failure> {
+fn expect_no_arguments(text: &str) -> Result<(), CommandError> {
     match text.trim() {
         "" => Ok(()),
-        more => Err(Failure::Usage(format!(
-            "'{more}' is too much: the command takes nothing"
+        extra => Err(CommandError::Usage(format!(
+            "unexpected argument '{extra}': the command takes no arguments"
         ))),
     }
 }
 
-impl Session {
-    /// One that nobody looks at.
-    pub(super) fn new(client: Client, format: Format, patience: Duration) -> Self {
+impl ShellSession {
+    /// Creates a non-interactive session.
+    pub(super) fn new(client: Client, format: OutputFormat, flow_timeout: Duration) -> Self {
         Self {
             client,
             format,
-            patience,
-            watched: false,
-            refused: Vec::new(),
-            awaited: None,
+            flow_timeout,
+            interactive: false,
+            denied_methods: Vec::new(),
+            awaited_flow: None,
         }
     }
 
-    /// Carries out one line. Dropping it halfway stops the waiting, not what the node does.
+    /// Executes one command line. Cancelling the future stops waiting for the result, but does not
+    /// cancel the operation on the node.
     pub(super) async fn execute(
         &mut self,
         line: &str,
         sink: &mut dyn Sink,
-    ) -> Result<Next, Failure> {
+    ) -> Result<NextStep, CommandError> {
         let line = line.trim();
-        let (command, rest) = split(line);
+        let (command, rest) = split_word(line);
         match command {
             "" => {}
             comment if comment.starts_with('#') => {}
-            "bye" | "exit" | "quit" => return Ok(Next::Bye),
+            "bye" | "exit" | "quit" => return Ok(NextStep::Exit),
             "help" | "?" => sink.line(&help())?,
             "start" => self.start(rest, sink).await?,
-            "flow" => self.flow(rest, sink).await?,
-            "run" => self.run(rest, sink).await?,
-            "checkpoints" => match split(rest) {
+            "flow" => self.flow_command(rest, sink).await?,
+            "run" => self.run_operation(rest, sink).await?,
+            "checkpoints" => match split_word(rest) {
                 ("dump", rest) => {
-                    none(rest)?;
+                    expect_no_arguments(rest)?;
                     self.call(Method::DumpCheckpoints, Map::new(), sink).await?;
                 }
-                (other, _) => return Err(unknown("checkpoints", other)),
+                (other, _) => return Err(unknown_subcommand("checkpoints", other)),
             },
             "attachments" => self.attachments(rest, sink).await?,
             "hashLookup" => self.hash_lookup(rest, sink).await?,
             "jdbc" => sink.line(JDBC)?,
-            "output-format" => match split(rest) {
+            "output-format" => match split_word(rest) {
                 ("get", rest) => {
-                    none(rest)?;
+                    expect_no_arguments(rest)?;
                     sink.line(self.format.name())?;
                 }
                 ("set", rest) => {
-                    self.format = one(rest, "a format")?.parse().map_err(Failure::Usage)?;
+                    self.format = single_argument(rest, "a format")?
+                        .parse()
+                        .map_err(CommandError::Usage)?;
                 }
-                (other, _) => return Err(unknown("output-format", other)),
+                (other, _) => return Err(unknown_subcommand("output-format", other)),
             },
             other => {
-                let near = nearest(other, COMMANDS.iter().map(|(name, ..)| split(name).0));
-                let hint = near
-                    .map(|near| format!("; did you mean '{near}'?"))
+                let suggestion =
+                    closest_match(other, COMMANDS.iter().map(|(name, ..)| split_word(name).0));
+                let hint = suggestion
+                    .map(|suggestion| format!("; did you mean '{suggestion}'?"))
                     .unwrap_or_default();
-                return Err(Failure::Usage(format!(
-                    "there is no command '{other}'{hint} ('help' lists them)"
+                return Err(CommandError::Usage(format!(
+                    "unknown command '{other}'{hint} ('help' lists the commands)"
                 )));
             }
         }
-        Ok(Next::Continue)
+        Ok(NextStep::Continue)
     }
 
-    fn show(&self, value: &Value, sink: &mut dyn Sink) -> Result<(), Failure> {
-        sink.line(&self.format.show(value))
+    fn print_value(&self, value: &Value, sink: &mut dyn Sink) -> Result<(), CommandError> {
+        sink.line(&self.format.render(value))
     }
 
     async fn call(
@@ -371,72 +404,85 @@ impl Session {
         method: Method,
         fields: Map<String, Value>,
         sink: &mut dyn Sink,
-    ) -> Result<(), Failure> {
-        let answer = invoke(&self.client, method.name(), method, fields, sink).await?;
-        match answer {
-            Some(answer) => self.show(&answer, sink),
+    ) -> Result<(), CommandError> {
+        let response = invoke(&self.client, method.name(), method, fields, sink).await?;
+        match response {
+            Some(response) => self.print_value(&response, sink),
             None => Ok(()),
         }
     }
 
-    async fn run(&mut self, rest: &str, sink: &mut dyn Sink) -> Result<(), Failure> {
-        let (name, rest) = split(rest);
+    async fn run_operation(&mut self, rest: &str, sink: &mut dyn Sink) -> Result<(), CommandError> {
+        let (name, rest) = split_word(rest);
         if name.is_empty() {
             let lines = operations()
-                .map(|(name, takes, about)| format!("{name:<34} {about}\n{:35}{takes}", ""));
+                .map(|(name, syntax, summary)| format!("{name:<34} {summary}\n{:35}{syntax}", ""));
             let lines: Vec<_> = lines.map(|line| line.trim_end().to_owned()).collect();
             return sink.line(&lines.join("\n"));
         }
         let method: Method = name.parse().map_err(|_| {
-            if let Some(instead) = instead_of(name) {
-                return Failure::Usage(format!("'{name}' is not needed here: {instead}"));
+            if let Some(alternative) = alternative_to(name) {
+                return CommandError::Usage(format!(
+                    "'{name}' is not needed in Quorate: {alternative}"
+                ));
             }
-            let near = nearest(name, operations().map(|(name, ..)| name));
-            let hint = near
-                .map(|near| format!("; did you mean '{near}'?"))
+            let suggestion = closest_match(name, operations().map(|(name, ..)| name));
+            let hint = suggestion
+                .map(|suggestion| format!("; did you mean '{suggestion}'?"))
                 .unwrap_or_default();
-            Failure::Usage(format!(
-                "there is no operation '{name}'{hint} ('run' lists them)"
+            CommandError::Usage(format!(
+                "unknown operation '{name}'{hint} ('run' lists the operations)"
             ))
         })?;
-        let mut given = fields(rest)?;
+        let mut request_fields = parse_fields(rest)?;
         if method == Method::StartFlow {
-            // Which of its arguments are parties is the flow's to say.
-            if let Some(class) = given.get("flow").and_then(Value::as_str).map(str::to_owned) {
-                let mut none = Map::new();
-                let arguments = given.get_mut("arguments").and_then(Value::as_object_mut);
-                let flow = self.written_out(&class, arguments.unwrap_or(&mut none));
+            // Each flow declares which of its arguments are parties.
+            if let Some(class) = request_fields
+                .get("flow")
+                .and_then(Value::as_str)
+                .map(str::to_owned)
+            {
+                let mut empty = Map::new();
+                let arguments = request_fields
+                    .get_mut("arguments")
+                    .and_then(Value::as_object_mut);
+                let flow = self.resolve_flow(&class, arguments.unwrap_or(&mut empty));
                 let flow = flow.await?;
-                given.insert("flow".to_owned(), flow.into());
+                request_fields.insert("flow".to_owned(), flow.into());
             }
         } else {
-            self.name_parties(&mut given, &names::PARTIES, true).await?;
+            self.resolve_parties(&mut request_fields, &names::PARTY_FIELDS, true)
+                .await?;
         }
-        if method == Method::NetworkMapFeed && self.serves_a_person() {
+        if method == Method::NetworkMapFeed && self.is_interactive() {
             let sink = &mut WithoutCertificates(sink);
-            return invoke(&self.client, name, method, given, sink)
+            return invoke(&self.client, name, method, request_fields, sink)
                 .await
                 .map(drop);
         }
-        let Some(mut answer) = invoke(&self.client, name, method, given, sink).await? else {
+        let Some(mut response) = invoke(&self.client, name, method, request_fields, sink).await?
+        else {
             return Ok(());
         };
         if matches!(method, Method::NodeInfo | Method::NetworkMapSnapshot)
-            && self.format != Format::Json
+            && self.format != OutputFormat::Json
         {
-            remove_certificates(&mut answer);
+            remove_certificates(&mut response);
         }
-        self.show(&answer, sink)?;
-        if method == Method::VaultQuery && self.format != Format::Json && answer["total"] == 0 {
-            self.tell_types(sink).await?;
+        self.print_value(&response, sink)?;
+        if method == Method::VaultQuery
+            && self.format != OutputFormat::Json
+            && response["total"] == 0
+        {
+            self.print_state_type_hint(sink).await?;
         }
         Ok(())
     }
 
-    /// After a question to the vault that has found nothing: a type of states that is not written as it is called looks like an
-    /// empty vault.
-    async fn tell_types(&self, sink: &mut dyn Sink) -> Result<(), Failure> {
-        // One page has examples enough. It was not asked for, so nothing is said if it fails.
+    /// Prints example state types after a vault query found nothing. Otherwise, a misspelt type
+    /// name would be indistinguishable from an empty vault.
+    async fn print_state_type_hint(&self, sink: &mut dyn Sink) -> Result<(), CommandError> {
+        // One page provides enough examples. The hint is optional, so errors are ignored.
         let Ok(page) = self.client.vault_query(&VaultQuery::default()).await else {
             return Ok(());
         };
@@ -446,16 +492,16 @@ impl Session {
         if types.is_empty() {
             return Ok(());
         }
-        // To a program that reads YAML, a comment.
+        // The leading `#` makes this a comment for YAML parsers.
         sink.line(&format!(
-            "# Nothing was found. States that are not consumed are, for example, of the types {}",
+            "# No states found. The vault has unconsumed states of types such as {}",
             types.join(", ")
         ))
     }
 
-    async fn flow(&mut self, rest: &str, sink: &mut dyn Sink) -> Result<(), Failure> {
-        let (command, rest) = split(rest);
-        let plain = match command {
+    async fn flow_command(&mut self, rest: &str, sink: &mut dyn Sink) -> Result<(), CommandError> {
+        let (command, rest) = split_word(rest);
+        let simple_method = match command {
             "list" => Some(Method::StateMachinesSnapshot),
             "watch" => Some(Method::StateMachinesFeed),
             "hospital" => Some(Method::HospitalSnapshot),
@@ -465,22 +511,22 @@ impl Session {
             "retryAllPausedHospitalized" => Some(Method::RetryAllPausedHospitalizedFlows),
             _ => None,
         };
-        if let Some(method) = plain {
-            none(rest)?;
+        if let Some(method) = simple_method {
+            expect_no_arguments(rest)?;
             return self.call(method, Map::new(), sink).await;
         }
         match command {
             "start" => self.start(rest, sink).await,
             "recoverFinalityByTxnId" => {
-                let (force, rest) = forced(rest);
-                let id = one(rest, "the id of a transaction")?;
+                let (force, rest) = parse_force_flag(rest);
+                let id = single_argument(rest, "a transaction id")?;
                 let arguments = json!({ "transaction": id, "force": force });
                 self.run_flow("quorate.RecoverFinality", arguments, sink)
                     .await
             }
             "recoverAllFinality" => {
-                let (force, rest) = forced(rest);
-                none(rest)?;
+                let (force, rest) = parse_force_flag(rest);
+                expect_no_arguments(rest)?;
                 self.run_flow("quorate.RecoverFinality", json!({ "force": force }), sink)
                     .await
             }
@@ -489,99 +535,108 @@ impl Session {
                 if name.is_empty() {
                     let why =
                         "the legal name of a notary is missing ('run notaryIdentities' lists them)";
-                    return Err(Failure::Usage(why.to_owned()));
+                    return Err(CommandError::Usage(why.to_owned()));
                 }
                 let mut arguments = Map::from_iter([("notary".to_owned(), Value::from(name))]);
-                self.name_parties(&mut arguments, &["notary"], false)
+                self.resolve_parties(&mut arguments, &["notary"], false)
                     .await?;
                 self.run_flow("quorate.CheckNotary", arguments.into(), sink)
                     .await
             }
             "status" => {
-                let status = self.client.flow_status(key(rest)?, Duration::ZERO).await?;
-                self.show(&json!(status), sink)
+                let status = self
+                    .client
+                    .flow_status(parse_flow_key(rest)?, Duration::ZERO)
+                    .await?;
+                self.print_value(&json!(status), sink)
             }
             "result" => {
-                let result = self.client.flow_result(key(rest)?, self.patience).await?;
-                self.show(&result, sink)
+                let result = self
+                    .client
+                    .flow_result(parse_flow_key(rest)?, self.flow_timeout)
+                    .await?;
+                self.print_value(&result, sink)
             }
             "kill" => {
-                self.change("killed", rest, |id| self.client.kill_flow(id), sink)
+                self.control_flow("killed", rest, |id| self.client.kill_flow(id), sink)
                     .await
             }
             "pause" => {
-                self.change("paused", rest, |id| self.client.pause_flow(id), sink)
+                self.control_flow("paused", rest, |id| self.client.pause_flow(id), sink)
                     .await
             }
             "retry" => {
-                self.change("retried", rest, |id| self.client.retry_flow(id), sink)
+                self.control_flow("retried", rest, |id| self.client.retry_flow(id), sink)
                     .await
             }
-            other => Err(unknown("flow", other)),
+            other => Err(unknown_subcommand("flow", other)),
         }
     }
 
-    /// Does something to one flow; that it was not possible is a failure, for scripts to see.
-    async fn change<F>(
+    /// Kills, pauses or retries one flow. Fails if the node did not apply the action, so that
+    /// scripts can detect it.
+    async fn control_flow<F>(
         &self,
-        done: &str,
+        past_tense: &str,
         rest: &str,
-        change: impl FnOnce(FlowId) -> F,
+        action: impl FnOnce(FlowId) -> F,
         sink: &mut dyn Sink,
-    ) -> Result<(), Failure>
+    ) -> Result<(), CommandError>
     where
         F: Future<Output = Result<bool, ClientError>>,
     {
-        let id: FlowId = one(rest, "the id of a flow")?
+        let id: FlowId = single_argument(rest, "a flow id")?
             .parse()
-            .map_err(|error: quorate_rpc::api::IdError| Failure::Usage(error.to_string()))?;
-        if change(id.clone()).await? {
-            sink.line(&format!("Flow {id} is {done}"))
+            .map_err(|error: quorate_rpc::api::IdError| CommandError::Usage(error.to_string()))?;
+        if action(id.clone()).await? {
+            sink.line(&format!("Flow {id} was {past_tense}"))
         } else {
-            Err(Failure::Failed(format!(
-                "flow {id} was not {done}: 'flow status {id}' tells how it is"
+            Err(CommandError::Failed(format!(
+                "flow {id} was not {past_tense}: check its state with 'flow status {id}'"
             )))
         }
     }
 
-    async fn start(&mut self, rest: &str, sink: &mut dyn Sink) -> Result<(), Failure> {
+    async fn start(&mut self, rest: &str, sink: &mut dyn Sink) -> Result<(), CommandError> {
         let mut client_id = None;
         let mut wait = true;
         let mut rest = rest;
         let class = loop {
-            let (word, more) = split(rest);
-            rest = more;
+            let (word, extra) = split_word(rest);
+            rest = extra;
             match word {
                 "" => {
-                    return Err(Failure::Usage(
-                        "the class of a flow is missing ('run registeredFlows' lists them)".into(),
+                    return Err(CommandError::Usage(
+                        "the flow class is missing ('run registeredFlows' lists the classes)"
+                            .into(),
                     ));
                 }
                 "--no-wait" => wait = false,
                 "--client-id" => {
-                    let (id, more) = split(rest);
-                    rest = more;
-                    let id =
-                        ClientId::new(id).map_err(|error| Failure::Usage(error.to_string()))?;
+                    let (id, extra) = split_word(rest);
+                    rest = extra;
+                    let id = ClientId::new(id)
+                        .map_err(|error| CommandError::Usage(error.to_string()))?;
                     client_id = Some(id);
                 }
                 option if option.starts_with("--") => {
-                    return Err(Failure::Usage(format!(
-                        "there is no option '{option}': --client-id ID, --no-wait"
+                    return Err(CommandError::Usage(format!(
+                        "unknown option '{option}'; the options are --client-id ID and \
+                         --no-wait"
                     )));
                 }
                 class => break class,
             }
         };
-        let mut arguments = fields(rest)?;
+        let mut arguments = parse_fields(rest)?;
         let request = StartFlow {
             client_id,
-            flow: self.written_out(class, &mut arguments).await?,
+            flow: self.resolve_flow(class, &mut arguments).await?,
             arguments: Value::Object(arguments),
         };
         if !wait {
             let flow = self.client.start(request).await?;
-            return self.show(&json!(flow.handle()), sink);
+            return self.print_value(&json!(flow.handle()), sink);
         }
         self.start_and_wait(request, sink).await
     }
@@ -591,7 +646,7 @@ impl Session {
         flow: &str,
         arguments: Value,
         sink: &mut dyn Sink,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandError> {
         let request = StartFlow {
             client_id: None,
             flow: flow.to_owned(),
@@ -600,54 +655,59 @@ impl Session {
         self.start_and_wait(request, sink).await
     }
 
-    /// Whether that is so now: whoever wants JSON is a program.
-    fn serves_a_person(&self) -> bool {
-        self.watched && self.format != Format::Json
+    /// Returns whether interactive conveniences are enabled. JSON output disables them, because it
+    /// implies that a program reads the output.
+    fn is_interactive(&self) -> bool {
+        self.interactive && self.format != OutputFormat::Json
     }
 
-    /// The whole name of the flow that a person means, and of the parties among its arguments. A program is taken at its word:
-    /// what is clear today may be somebody else when a script says it again.
-    async fn written_out(
+    /// Returns the full name of an abbreviated flow class and expands abbreviated party names in
+    /// `arguments`.
+    ///
+    /// Scripts get no expansion, because an abbreviation that is unique today may match a different
+    /// party when the script runs again.
+    async fn resolve_flow(
         &mut self,
         class: &str,
         arguments: &mut Map<String, Value>,
-    ) -> Result<String, Failure> {
-        if !self.serves_a_person() || self.refused.contains(&Method::RegisteredFlows) {
+    ) -> Result<String, CommandError> {
+        if !self.is_interactive() || self.denied_methods.contains(&Method::RegisteredFlows) {
             return Ok(class.to_owned());
         }
         let flows = match self.client.registered_flows().await {
-            // Whoever may start a flow need not be allowed to see which there are. He writes it out.
+            // A user may be allowed to start a flow but not to list flows. That user must type the
+            // full name.
             Err(error) if error.code() == Some(ErrorCode::PermissionDenied) => {
-                self.refused.push(Method::RegisteredFlows);
+                self.denied_methods.push(Method::RegisteredFlows);
                 return Ok(class.to_owned());
             }
             flows => flows?,
         };
-        let Some(flow) = names::flow(&flows, class)? else {
-            // The node says so, and what there is.
+        let Some(flow) = names::resolve_flow(&flows, class)? else {
+            // Let the node report the unknown flow and list the available ones.
             return Ok(class.to_owned());
         };
         let parties: Vec<_> = flow.parties.iter().map(String::as_str).collect();
-        self.name_parties(arguments, &parties, false).await?;
+        self.resolve_parties(arguments, &parties, false).await?;
         Ok(flow.name.clone())
     }
 
-    /// Puts the legal names of the parties that a person means into the fields with these names, and with `nested` into those
-    /// of what other fields hold.
-    async fn name_parties(
+    /// In an interactive session, replaces abbreviated party names with legal names in the fields
+    /// listed in `parties`. With `nested`, also searches nested objects.
+    async fn resolve_parties(
         &self,
         fields: &mut Map<String, Value>,
         parties: &[&str],
         nested: bool,
-    ) -> Result<(), Failure> {
-        if !self.serves_a_person() {
+    ) -> Result<(), CommandError> {
+        if !self.is_interactive() {
             return Ok(());
         }
-        let short = names::short(fields, parties, nested);
+        let short = names::abbreviated_parties(fields, parties, nested);
         if !short.is_empty() {
             let nodes = self.client.network_map_snapshot().await?;
             for name in short {
-                *name = names::party(&nodes, name)?.to_string();
+                *name = names::resolve_party(&nodes, name)?.to_string();
             }
         }
         Ok(())
@@ -657,71 +717,79 @@ impl Session {
         &mut self,
         request: StartFlow,
         sink: &mut dyn Sink,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandError> {
         let flow = self.client.start(request).await?;
-        self.awaited = Some(flow.id().clone());
-        let result = self.result(&flow, sink).await;
-        self.awaited = None;
+        self.awaited_flow = Some(flow.id().clone());
+        let result = self.wait_for_result(&flow, sink).await;
+        self.awaited_flow = None;
         let result = result.map_err(|error| match error {
-            ClientError::TimedOut { .. } => Failure::Unreachable(format!(
-                "flow {} has not ended within {} s; it goes on, and 'flow result {}' waits on",
+            ClientError::TimedOut { .. } => CommandError::Unreachable(format!(
+                "flow {} did not finish within {} s; it is still running, and 'flow result \
+                 {}' continues waiting",
                 flow.id(),
-                self.patience.as_secs(),
+                self.flow_timeout.as_secs(),
                 flow.id()
             )),
             other => other.into(),
         })?;
-        self.show(&json!({ "flowId": flow.id(), "result": result }), sink)
+        self.print_value(&json!({ "flowId": flow.id(), "result": result }), sink)
     }
 
-    /// Waits for the result of a flow, and shows its steps to whoever looks on.
-    async fn result(
+    /// Waits for the result of a flow. In an interactive session, prints its progress steps in the
+    /// meantime.
+    async fn wait_for_result(
         &mut self,
         flow: &RunningFlow,
         sink: &mut dyn Sink,
     ) -> Result<Value, ClientError> {
-        let mut result = pin!(flow.result(self.patience));
-        if self.serves_a_person() && !self.refused.contains(&Method::StateMachinesFeed) {
+        let mut result = pin!(flow.result(self.flow_timeout));
+        if self.is_interactive() && !self.denied_methods.contains(&Method::StateMachinesFeed) {
             tokio::select! {
                 result = &mut result => return result,
-                // Whoever may not watch flows waits without seeing steps.
-                _ = self.show_steps(flow.id(), sink) => {}
+                // If the user may not watch flows, keep waiting without progress output.
+                _ = self.print_progress(flow.id(), sink) => {}
             }
         }
         result.await
     }
 
-    /// Shows each step that a flow names, for as long as the node tells of them.
-    async fn show_steps(&mut self, flow: &FlowId, sink: &mut dyn Sink) -> Result<(), Failure> {
+    /// Prints each new progress step of a flow until the status stream fails.
+    async fn print_progress(
+        &mut self,
+        flow: &FlowId,
+        sink: &mut dyn Sink,
+    ) -> Result<(), CommandError> {
         let watcher = self.client.watch_flows().await;
         if let Err(error) = &watcher
             && error.code() == Some(ErrorCode::PermissionDenied)
         {
-            self.refused.push(Method::StateMachinesFeed);
+            self.denied_methods.push(Method::StateMachinesFeed);
         }
         let mut watcher = watcher?;
-        let mut shown = None;
+        let mut last_step = None;
         loop {
             let status = watcher.next().await?;
-            if status.flow_id == *flow && status.progress != shown {
+            if status.flow_id == *flow && status.progress != last_step {
                 if let Some(step) = &status.progress {
                     sink.line(step)?;
                 }
-                shown = status.progress;
+                last_step = status.progress;
             }
         }
     }
 
-    /// After a command was given up: what becomes of the flow that it has started.
-    pub(super) fn given_up(&mut self) -> Option<String> {
-        let flow = self.awaited.take()?;
+    /// Returns a notice about the flow that an interrupted command was waiting for, if there is
+    /// one.
+    pub(super) fn interrupted_flow_notice(&mut self) -> Option<String> {
+        let flow = self.awaited_flow.take()?;
         Some(format!(
-            "Flow {flow} goes on: 'flow result {flow}' waits for it, 'flow kill {flow}' ends it"
+            "Flow {flow} is still running: 'flow result {flow}' waits for it, 'flow kill \
+             {flow}' kills it"
         ))
     }
 
-    async fn attachments(&self, rest: &str, sink: &mut dyn Sink) -> Result<(), Failure> {
-        let (command, rest) = split(rest);
+    async fn attachments(&self, rest: &str, sink: &mut dyn Sink) -> Result<(), CommandError> {
+        let (command, rest) = split_word(rest);
         let fields = |pairs: &[(&str, &str)]| -> Map<String, Value> {
             pairs
                 .iter()
@@ -734,82 +802,85 @@ impl Session {
                 self.call(Method::UploadAttachment, fields, sink).await
             }
             "trustInfo" => {
-                none(rest)?;
+                expect_no_arguments(rest)?;
                 sink.line(TRUST_INFO)?;
                 Ok(())
             }
             "exists" => {
-                let fields = fields(&[("id", one(rest, "a hash")?)]);
+                let fields = fields(&[("id", single_argument(rest, "a hash")?)]);
                 self.call(Method::AttachmentExists, fields, sink).await
             }
             "save" => {
-                let (id, file) = split(rest);
+                let (id, file) = split_word(rest);
                 if file.is_empty() {
-                    return Err(Failure::Usage("a hash and a file are needed".into()));
+                    return Err(CommandError::Usage("a hash and a file are required".into()));
                 }
                 let fields = fields(&[("id", id), ("file", file.trim())]);
                 self.call(Method::OpenAttachment, fields, sink).await
             }
-            "upload" => Err(Failure::Usage("a file is missing".into())),
-            other => Err(unknown("attachments", other)),
+            "upload" => Err(CommandError::Usage("a file is missing".into())),
+            other => Err(unknown_subcommand("attachments", other)),
         }
     }
 
-    async fn hash_lookup(&self, rest: &str, sink: &mut dyn Sink) -> Result<(), Failure> {
-        let id = one(rest, "the id of a transaction")?;
+    async fn hash_lookup(&self, rest: &str, sink: &mut dyn Sink) -> Result<(), CommandError> {
+        let id = single_argument(rest, "a transaction id")?;
         let id: TxId = id.parse().map_err(|error| {
-            Failure::Usage(format!("'{id}' is not the id of a transaction: {error}"))
+            CommandError::Usage(format!("'{id}' is not a transaction id: {error}"))
         })?;
         let found = self.client.transaction(id).await?;
         let summary =
             json!({ "id": found.id, "final": found.is_final, "recordedAt": found.recorded_at });
-        self.show(&summary, sink)
+        self.print_value(&summary, sink)
     }
 }
 
-fn key(text: &str) -> Result<FlowKey, Failure> {
-    let word = one(text, "the id of a flow, or its client id,")?;
+fn parse_flow_key(text: &str) -> Result<FlowKey, CommandError> {
+    let word = single_argument(text, "a flow id or client id")?;
     if let Ok(id) = word.parse::<FlowId>() {
         return Ok(FlowKey::Flow(id));
     }
-    let id = ClientId::new(word).map_err(|error| Failure::Usage(error.to_string()))?;
+    let id = ClientId::new(word).map_err(|error| CommandError::Usage(error.to_string()))?;
     Ok(FlowKey::Client(id))
 }
 
-fn unknown(group: &str, command: &str) -> Failure {
-    let members: Vec<_> = COMMANDS
+fn unknown_subcommand(group: &str, command: &str) -> CommandError {
+    let subcommands: Vec<_> = COMMANDS
         .iter()
         .filter_map(|(name, ..)| name.strip_prefix(group)?.strip_prefix(' '))
         .collect();
-    let what = match command {
-        "" => format!("'{group}' needs another word"),
-        command => format!("there is no command '{group} {command}'"),
+    let problem = match command {
+        "" => format!("'{group}' requires a subcommand"),
+        command => format!("unknown command '{group} {command}'"),
     };
-    Failure::Usage(format!("{what}: {}", members.join(", ")))
+    CommandError::Usage(format!(
+        "{problem}; expected one of: {}",
+        subcommands.join(", ")
+    ))
 }
 
 fn help() -> String {
-    let lines = COMMANDS.iter().map(|(name, takes, about)| {
-        let usage = format!("{name} {takes}");
+    let lines = COMMANDS.iter().map(|(name, syntax, summary)| {
+        let usage = format!("{name} {syntax}");
         if usage.chars().count() > 40 {
-            format!("{usage}\n{:41}{about}", "")
+            format!("{usage}\n{:41}{summary}", "")
         } else {
-            format!("{usage:<40} {about}")
+            format!("{usage:<40} {summary}")
         }
     });
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// The known word that is nearest to a mistyped one, if any is near.
-fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+/// Returns the known word that is most similar to `typed`, if any is similar enough to suggest.
+fn closest_match<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let typed = typed.to_ascii_lowercase();
-    let scored = known.map(|word| (distance(&typed, &word.to_ascii_lowercase()), word));
+    let scored = known.map(|word| (edit_distance(&typed, &word.to_ascii_lowercase()), word));
     let (score, word) = scored.min_by_key(|(score, _)| *score)?;
     (score <= 2 + typed.len() / 6).then_some(word)
 }
 
-/// How many letters must be changed, added or removed.
-fn distance(left: &str, right: &str) -> usize {
+/// Returns the Levenshtein distance between the first 64 characters of two strings.
+fn edit_distance(left: &str, right: &str) -> usize {
     let right: Vec<char> = right.chars().take(64).collect();
     let mut row: Vec<usize> = (0..=right.len()).collect();
     for (i, a) in left.chars().take(64).enumerate() {

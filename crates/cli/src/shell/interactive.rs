@@ -1,7 +1,7 @@
-//! The prompt: editing, history, completion.
+//! The interactive prompt, with line editing, history and completion.
 //!
-//! The editor blocks, so it has a thread of its own and hands lines over one at a time; the next
-//! prompt appears when the answer has been written.
+//! The line editor blocks, so it runs on its own thread and passes on one line at a time. The next
+//! prompt appears only after the previous command's output has been written.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -23,122 +23,129 @@ use zeroize::Zeroizing;
 use super::commands::COMMANDS;
 use super::invoke::operations;
 
-/// Lines of history that are kept.
+/// Number of lines kept in the command history.
 const HISTORY_LINES: usize = 1000;
-/// How often it is looked whether the terminal is still there.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Longest line that a terminal hands over, in bytes.
-const MAX_TYPED: usize = 4096;
-/// What Ctrl-C types where it sends no signal.
+/// Interval at which the terminal is checked for a hang-up.
+const HANGUP_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum length of a line that a terminal delivers, in bytes.
+const MAX_LINE_BYTES: usize = 4096;
+/// The byte that Ctrl-C produces when terminal signals are disabled.
 const CTRL_C: u8 = 3;
-/// The completion menu's name to the editor.
-const MENU: &str = "completion";
+/// The name under which the completion menu is registered with the line editor.
+const MENU_NAME: &str = "completion";
 
-/// Asks whoever is at the terminal for a password, which it does not show.
-pub(super) fn ask_password(user: &str) -> anyhow::Result<Password> {
-    let keyboard = std::io::stdin();
-    let before = tcgetattr(&keyboard)?;
+/// Reads a password from the terminal without echoing it.
+pub(super) fn prompt_password(user: &str) -> anyhow::Result<Password> {
+    let stdin = std::io::stdin();
+    let before = tcgetattr(&stdin)?;
     let mut hidden = before.clone();
-    // Ctrl-C ends the line: a signal would end us, and leave behind a terminal that does not show what is typed.
+    // Make Ctrl-C end the line instead of raising SIGINT, which would kill the process and leave
+    // echo disabled.
     hidden
         .local_modes
         .remove(LocalModes::ECHO | LocalModes::ISIG);
     hidden.special_codes[SpecialCodeIndex::VEOL] = CTRL_C;
-    tcsetattr(&keyboard, OptionalActions::Flush, &hidden)?;
-    let mut screen = std::io::stderr().lock();
-    let _ = write!(screen, "Password of RPC user '{user}': ");
-    let mut typed = Zeroizing::new([0_u8; MAX_TYPED]);
-    let length = rustix::io::read(&keyboard, &mut typed[..]);
-    let _ = writeln!(screen);
-    tcsetattr(&keyboard, OptionalActions::Now, &before)?;
+    tcsetattr(&stdin, OptionalActions::Flush, &hidden)?;
+    let mut stderr = std::io::stderr().lock();
+    let _ = write!(stderr, "Password of RPC user '{user}': ");
+    let mut typed = Zeroizing::new([0_u8; MAX_LINE_BYTES]);
+    let length = rustix::io::read(&stdin, &mut typed[..]);
+    let _ = writeln!(stderr);
+    tcsetattr(&stdin, OptionalActions::Now, &before)?;
     match typed[..length?].split_last() {
         Some((b'\n', password)) => {
             let password = std::str::from_utf8(password);
             Ok(Password::new(
-                password.context("the password is not UTF-8 text")?,
+                password.context("the password is not valid UTF-8")?,
             ))
         }
-        _ => bail!("no password was typed"),
+        _ => bail!("no password was entered"),
     }
 }
 
-/// A line that was typed, or the end of typing.
-pub(super) enum Typed {
+/// The result of reading from the prompt.
+pub(super) enum PromptInput {
     Line(String),
-    /// The line was given up; the session goes on.
-    GivenUp,
-    End,
+    /// The user cancelled the line with Ctrl-C. The session continues.
+    Cancelled,
+    Eof,
 }
 
-/// A prompt in its own thread.
+/// A handle to the line editor, which runs on its own thread.
 pub(super) struct Prompt {
-    ask: mpsc::Sender<()>,
-    typed: mpsc::Receiver<std::io::Result<Typed>>,
+    request_tx: mpsc::Sender<()>,
+    input_rx: mpsc::Receiver<std::io::Result<PromptInput>>,
 }
 
 impl Prompt {
-    /// Starts the editor. `flows` are offered after `flow start`.
+    /// Starts the line editor. `flows` are the class names offered as completions after
+    /// `flow start`.
     pub(super) fn start(
         name: &str,
         history: Option<PathBuf>,
         flows: Vec<String>,
     ) -> anyhow::Result<Self> {
-        let mut editor = editor(flows);
+        let mut editor = build_editor(flows);
         if let Some(path) = history {
-            let kept = private_history(&path)
-                .with_context(|| format!("the history file {} cannot be used", path.display()))?;
-            editor = editor.with_history(Box::new(kept));
+            let history_file = open_private_history(&path)
+                .with_context(|| format!("cannot open the history file {}", path.display()))?;
+            editor = editor.with_history(Box::new(history_file));
         }
         let prompt = DefaultPrompt::new(
             DefaultPromptSegment::Basic(name.to_owned()),
             DefaultPromptSegment::Empty,
         );
-        let (ask, mut asked) = mpsc::channel::<()>(1);
-        let (send, typed) = mpsc::channel(1);
-        // Ends with the session, which drops the channel; at worst after the line being typed.
+        let (request_tx, mut request_rx) = mpsc::channel::<()>(1);
+        let (input_tx, input_rx) = mpsc::channel(1);
+        // The thread exits when the session drops the channel, or at the latest after the current
+        // line.
         thread::Builder::new()
             .name("prompt".into())
             .spawn(move || {
-                while asked.blocking_recv().is_some() {
+                while request_rx.blocking_recv().is_some() {
                     let line = editor.read_line(&prompt).map(|signal| match signal {
-                        Signal::Success(line) => Typed::Line(line),
-                        Signal::CtrlC => Typed::GivenUp,
-                        _ => Typed::End,
+                        Signal::Success(line) => PromptInput::Line(line),
+                        Signal::CtrlC => PromptInput::Cancelled,
+                        _ => PromptInput::Eof,
                     });
-                    // Now, for a session may end with its terminal. A history that cannot be written is no reason to end one.
+                    // Save the history after every line, because closing the terminal may kill the
+                    // process. A write error must not end the session.
                     let _ = editor.sync_history();
-                    if send.blocking_send(line).is_err() {
+                    if input_tx.blocking_send(line).is_err() {
                         return;
                     }
                 }
             })
-            .context("the prompt cannot start")?;
-        Ok(Self { ask, typed })
+            .context("cannot start the prompt thread")?;
+        Ok(Self {
+            request_tx,
+            input_rx,
+        })
     }
 
     /// Shows the prompt and waits for a line.
-    pub(super) async fn read(&mut self) -> std::io::Result<Typed> {
-        if self.ask.send(()).await.is_err() {
-            return Ok(Typed::End);
+    pub(super) async fn read(&mut self) -> std::io::Result<PromptInput> {
+        if self.request_tx.send(()).await.is_err() {
+            return Ok(PromptInput::Eof);
         }
         tokio::select! {
-            typed = self.typed.recv() => typed.unwrap_or(Ok(Typed::End)),
-            () = terminal_gone() => Ok(Typed::End),
+            input = self.input_rx.recv() => input.unwrap_or(Ok(PromptInput::Eof)),
+            () = wait_for_hangup() => Ok(PromptInput::Eof),
         }
     }
 }
 
-/// Waits until nobody can type any more. The editor does not notice, and would look for keys without a pause; the signal that
-/// ends programs with their terminal may be ignored, as under `nohup`.
-async fn terminal_gone() {
-    let keyboard = std::io::stdin();
-    let mut looks = tokio::time::interval(LOOK_EVERY);
+/// Waits until the terminal hangs up. The line editor does not detect this and would spin polling
+/// for input. SIGHUP is not reliable, because it may be ignored, as under `nohup`.
+async fn wait_for_hangup() {
+    let stdin = std::io::stdin();
+    let mut ticks = tokio::time::interval(HANGUP_POLL_INTERVAL);
     loop {
-        looks.tick().await;
-        let mut asked = [PollFd::new(&keyboard, PollFlags::empty())];
-        let answered = poll(&mut asked, Some(&Timespec::default()));
-        if answered.is_ok()
-            && asked[0]
+        ticks.tick().await;
+        let mut poll_fds = [PollFd::new(&stdin, PollFlags::empty())];
+        let result = poll(&mut poll_fds, Some(&Timespec::default()));
+        if result.is_ok()
+            && poll_fds[0]
                 .revents()
                 .intersects(PollFlags::HUP | PollFlags::ERR)
         {
@@ -147,27 +154,28 @@ async fn terminal_gone() {
     }
 }
 
-fn editor(flows: Vec<String>) -> Reedline {
+fn build_editor(flows: Vec<String>) -> Reedline {
     let mut keys = default_emacs_keybindings();
     keys.add_binding(
         KeyModifiers::NONE,
         KeyCode::Tab,
         ReedlineEvent::UntilFound(vec![
-            ReedlineEvent::Menu(MENU.to_owned()),
+            ReedlineEvent::Menu(MENU_NAME.to_owned()),
             ReedlineEvent::MenuNext,
         ]),
     );
-    let menu = Box::new(ColumnarMenu::default().with_name(MENU));
+    let menu = Box::new(ColumnarMenu::default().with_name(MENU_NAME));
     Reedline::create()
-        .with_completer(Box::new(Words { flows }))
+        .with_completer(Box::new(ShellCompleter { flows }))
         .with_menu(ReedlineMenu::EngineCompleter(menu))
         .with_quick_completions(true)
         .with_partial_completions(true)
         .with_edit_mode(Box::new(Emacs::new(keys)))
 }
 
-/// A history file that only its owner reads: arguments may be confidential.
-fn private_history(path: &Path) -> anyhow::Result<FileBackedHistory> {
+/// Opens the history file, creating it with owner-only permissions because command arguments may be
+/// confidential.
+fn open_private_history(path: &Path) -> anyhow::Result<FileBackedHistory> {
     let mut options = std::fs::OpenOptions::new();
     options.create(true).append(true);
     #[cfg(unix)]
@@ -179,13 +187,14 @@ fn private_history(path: &Path) -> anyhow::Result<FileBackedHistory> {
     )?)
 }
 
-/// Completion of commands, operations and flow classes.
-struct Words {
+/// Completes command names, RPC operation names and flow classes.
+struct ShellCompleter {
     flows: Vec<String>,
 }
 
-impl Words {
-    /// What may stand where the cursor is, and where that begins.
+impl ShellCompleter {
+    /// Given the text before the cursor, returns the offset at which the completion starts and the
+    /// candidates with their descriptions.
     fn candidates(&self, before: &str) -> (usize, Vec<(String, &'static str)>) {
         for command in ["flow start ", "start "] {
             if let Some(rest) = before.strip_prefix(command)
@@ -199,17 +208,17 @@ impl Words {
             if rest.contains(char::is_whitespace) {
                 return (before.len(), Vec::new());
             }
-            let operations = operations().map(|(name, _, about)| (name.to_owned(), about));
+            let operations = operations().map(|(name, _, summary)| (name.to_owned(), summary));
             return ("run ".len(), operations.collect());
         }
         let commands = COMMANDS
             .iter()
-            .map(|(name, _, about)| ((*name).to_owned(), *about));
+            .map(|(name, _, summary)| ((*name).to_owned(), *summary));
         (0, commands.collect())
     }
 }
 
-impl Completer for Words {
+impl Completer for ShellCompleter {
     fn complete(&mut self, line: &str, position: usize) -> CompletionResult {
         let before = line.get(..position).unwrap_or(line);
         let (start, candidates) = self.candidates(before);
@@ -217,9 +226,9 @@ impl Completer for Words {
         let suggestions: Vec<_> = candidates
             .into_iter()
             .filter(|(word, _)| word.to_lowercase().starts_with(&typed))
-            .map(|(value, about)| Suggestion {
+            .map(|(value, summary)| Suggestion {
                 value,
-                description: Some(about.to_owned()).filter(|about| !about.is_empty()),
+                description: Some(summary.to_owned()).filter(|summary| !summary.is_empty()),
                 span: Span::new(start, before.len()),
                 append_whitespace: true,
                 ..Suggestion::default()
@@ -233,11 +242,11 @@ impl Completer for Words {
 mod tests {
     use super::*;
 
-    fn offered(line: &str) -> Vec<String> {
-        let mut words = Words {
+    fn completions(line: &str) -> Vec<String> {
+        let mut completer = ShellCompleter {
             flows: vec!["cash.Issue".into(), "cash.Payment".into()],
         };
-        let result = words.complete(line, line.len());
+        let result = completer.complete(line, line.len());
         result
             .suggestions()
             .iter()
@@ -246,13 +255,13 @@ mod tests {
     }
 
     #[test]
-    fn completion_knows_commands_operations_and_flows() {
-        assert_eq!(offered("flow start cash.P"), ["cash.Payment"]);
-        assert_eq!(offered("run vaultQ"), ["vaultQuery", "vaultQueryBy"]);
-        assert_eq!(offered("run partyF"), ["partyFromKey"]);
-        assert_eq!(offered("flow ki"), ["flow kill"]);
-        assert!(offered("").contains(&"bye".to_owned()));
-        assert!(offered("flow start cash.Payment am").is_empty());
-        assert!(offered("run vaultQuery co").is_empty());
+    fn completes_commands_operations_and_flows() {
+        assert_eq!(completions("flow start cash.P"), ["cash.Payment"]);
+        assert_eq!(completions("run vaultQ"), ["vaultQuery", "vaultQueryBy"]);
+        assert_eq!(completions("run partyF"), ["partyFromKey"]);
+        assert_eq!(completions("flow ki"), ["flow kill"]);
+        assert!(completions("").contains(&"bye".to_owned()));
+        assert!(completions("flow start cash.Payment am").is_empty());
+        assert!(completions("run vaultQuery co").is_empty());
     }
 }

@@ -1,4 +1,5 @@
-//! `run`: any operation of the API by its name, with arguments as typed.
+//! Implements the shell's `run` command, which calls any RPC operation by name with parsed
+//! arguments.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -14,393 +15,427 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::commands::{Failure, Sink};
+use super::commands::{CommandError, Sink};
 
-/// Operations of Corda's that are a part of one of ours, and have arguments of their own.
+/// The name of a Corda operation that the shell implements on top of a more general RPC method. The
+/// same applies to the next three constants.
 const NOTARY_BY_NAME: &str = "notaryPartyFromX500Name";
 const PARTIES_BY_TEXT: &str = "partiesFromName";
 const PARTY_BY_KEY: &str = "partyFromKey";
 const NODE_BY_PARTY: &str = "nodeInfoFromParty";
 
-/// What help says of Corda's longer names of `vaultQuery` and `vaultTrack`.
-const QUERY_BY: &str = "criteria?: {status, contractStateTypes, stateRefs, notary}, paging?: {pageNumber, pageSize}, \
-                        sorting?: [{by: recorded, descending: true}], contractStateType?: <type>; \
-                        whatever else the vault can be asked: query: {criteria, sort, page}";
-const TRACK_BY: &str = "criteria?: {contractStateTypes}, contractStateType?: <type>, cursor?: <n>, fromNow?: true; \
-                        vaultQueryBy selects by more, sorts and pages";
+/// The help text for the arguments of Corda's `vaultQueryBy` operations.
+const QUERY_BY_SYNTAX: &str = "criteria?: {status, contractStateTypes, stateRefs, notary}, paging?: {pageNumber, \
+     pageSize}, sorting?: [{by: recorded, descending: true}], contractStateType?: <type>; for \
+     any other vault query: query: {criteria, sort, page}";
+const TRACK_BY_SYNTAX: &str = "criteria?: {contractStateTypes}, contractStateType?: <type>, cursor?: <n>, fromNow?: \
+     true; use vaultQueryBy for other criteria, sorting and paging";
 
-/// Corda's operations that are a part of one of ours, or the same with other arguments: name, arguments, what they do. What
-/// begins with such a name is the same operation.
-static VARIANTS: [(&str, &str, &str); 8] = [
+/// The name, argument syntax and description of each Corda operation that maps to a Quorate RPC
+/// method with different arguments. An entry also applies to longer names that start with its name.
+static CORDA_VARIANTS: [(&str, &str, &str); 8] = [
     (
         NOTARY_BY_NAME,
         "x500Name: \"O=…, L=…, C=…\"",
-        "The notary of a legal name",
+        "Find a notary by its legal name",
     ),
     (
         PARTIES_BY_TEXT,
         "query: <text>, exactMatch: true|false",
-        "The parties whose names have this text",
+        "Find the parties whose names match a string",
     ),
-    (PARTY_BY_KEY, "key: <key>", "Whose a key is"),
+    (PARTY_BY_KEY, "key: <key>", "Find the party that owns a key"),
     (
         NODE_BY_PARTY,
         "party: \"O=…, L=…, C=…\"",
-        "The entry of the network map that has this party",
+        "Find the network map entry of a party",
     ),
     (
         "vaultQueryBy",
-        QUERY_BY,
-        "States in the vault, asked for in Corda's words",
+        QUERY_BY_SYNTAX,
+        "Query vault states with Corda's arguments",
     ),
     (
         "vaultTrackBy",
-        TRACK_BY,
-        "Updates of the vault, asked for in Corda's words",
+        TRACK_BY_SYNTAX,
+        "Stream vault updates with Corda's arguments",
     ),
     (
         "gracefulShutdown",
         "",
-        "Stop the node when its flows have ended",
+        "Stop the node after its flows have finished",
     ),
     ("shutdown", "", "Stop the node"),
 ];
 
-/// What people are told that there is: name, arguments, what it does. More of Corda's names are understood.
+/// Returns the name, argument syntax and description of each operation listed in help and
+/// completion. Further Corda aliases are accepted but not listed.
 pub(super) fn operations() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     Method::all().flat_map(|method| {
-        let variants = VARIANTS.iter().copied();
+        let variants = CORDA_VARIANTS.iter().copied();
         let variants = variants.filter(move |(name, ..)| method.aliases().contains(name));
         std::iter::once((method.name(), method.arguments(), method.about())).chain(variants)
     })
 }
 
-/// Arguments, from which each is taken once.
-struct Arguments {
+/// The named arguments of an operation. Reading an argument removes it, so that unknown arguments
+/// can be detected.
+struct OperationArguments {
     fields: Map<String, Value>,
-    /// The operation's name as it was written.
-    written: String,
-    /// What it takes, for who has made a mistake.
-    takes: &'static str,
+    /// The operation's name as the user typed it.
+    operation: String,
+    /// The operation's argument syntax, shown in usage errors.
+    syntax: &'static str,
 }
 
-impl Arguments {
-    fn new(written: &str, method: Method, fields: Map<String, Value>) -> Self {
-        let variant = VARIANTS
+impl OperationArguments {
+    fn new(operation: &str, method: Method, fields: Map<String, Value>) -> Self {
+        let variant = CORDA_VARIANTS
             .iter()
-            .find(|(name, ..)| written.starts_with(*name));
-        let takes = variant.map_or(method.arguments(), |&(_, takes, _)| takes);
+            .find(|(name, ..)| operation.starts_with(*name));
+        let syntax = variant.map_or(method.arguments(), |&(_, syntax, _)| syntax);
         Self {
             fields,
-            written: written.to_owned(),
-            takes,
+            operation: operation.to_owned(),
+            syntax,
         }
     }
 
-    fn usage(&self, problem: String) -> Failure {
-        let takes = match self.takes {
+    fn usage_error(&self, problem: String) -> CommandError {
+        let syntax = match self.syntax {
             "" => "it takes no arguments",
-            takes => takes,
+            syntax => syntax,
         };
-        Failure::Usage(format!("{}: {problem} ({takes})", self.written))
+        CommandError::Usage(format!("{}: {problem} ({syntax})", self.operation))
     }
 
-    /// An argument that may be left out.
-    fn maybe<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, Failure> {
+    /// Removes and deserialises an optional argument.
+    fn optional<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, CommandError> {
         match self.fields.remove(name) {
             None | Some(Value::Null) => Ok(None),
             Some(value) => serde_json::from_value(value)
                 .map(Some)
-                .map_err(|error| self.usage(format!("{name}: {error}"))),
+                .map_err(|error| self.usage_error(format!("{name}: {error}"))),
         }
     }
 
-    fn required<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, Failure> {
-        match self.maybe(name)? {
+    fn required<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, CommandError> {
+        match self.optional(name)? {
             Some(value) => Ok(value),
-            None => Err(self.usage(format!("'{name}' is missing"))),
+            None => Err(self.usage_error(format!("'{name}' is missing"))),
         }
     }
 
-    /// Takes the fields of an argument for arguments: Corda groups some that are not grouped here.
-    fn ungroup(&mut self, name: &str) -> Result<(), Failure> {
-        let group: Map<String, Value> = self.maybe(name)?.unwrap_or_default();
+    /// Moves the fields of the object argument `name` to the top level. Corda nests some arguments
+    /// that Quorate does not.
+    fn flatten_group(&mut self, name: &str) -> Result<(), CommandError> {
+        let group: Map<String, Value> = self.optional(name)?.unwrap_or_default();
         for (field, value) in group {
             if self.fields.contains_key(&field) {
-                return Err(self.usage(format!("'{field}' is given twice")));
+                return Err(self.usage_error(format!("'{field}' is given twice")));
             }
             self.fields.insert(field, value);
         }
         Ok(())
     }
 
-    /// Refuses what nobody has asked for: it is a typing mistake.
-    fn no_more(&self) -> Result<(), Failure> {
+    /// Fails if any argument has not been read, since that indicates a typing mistake.
+    fn expect_no_more(&self) -> Result<(), CommandError> {
         match self.fields.keys().next() {
             None => Ok(()),
-            Some(name) => Err(self.usage(format!("there is no argument '{name}'"))),
+            Some(name) => Err(self.usage_error(format!("unknown argument '{name}'"))),
         }
     }
 
-    fn only<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, Failure> {
+    fn single<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, CommandError> {
         let value = self.required(name)?;
-        self.no_more()?;
+        self.expect_no_more()?;
         Ok(value)
     }
 
-    /// The same for an argument that has another name in Corda's shell.
-    fn only_or<T: DeserializeOwned>(&mut self, name: &str, cordas: &str) -> Result<T, Failure> {
-        match self.maybe(cordas)? {
-            Some(value) => self.no_more().map(|()| value),
-            None => self.only(name),
+    /// Reads the last expected argument, given as either `name` or `corda_name`, and fails if other
+    /// arguments remain.
+    fn single_or_alias<T: DeserializeOwned>(
+        &mut self,
+        name: &str,
+        corda_name: &str,
+    ) -> Result<T, CommandError> {
+        match self.optional(corda_name)? {
+            Some(value) => self.expect_no_more().map(|()| value),
+            None => self.single(name),
         }
     }
 
-    fn wait(&mut self) -> Result<Duration, Failure> {
+    fn wait(&mut self) -> Result<Duration, CommandError> {
         Ok(Duration::from_millis(
-            self.maybe("waitMillis")?.unwrap_or(0),
+            self.optional("waitMillis")?.unwrap_or(0),
         ))
     }
 }
 
-fn shown(value: impl Serialize) -> Result<Option<Value>, Failure> {
+fn to_result(value: impl Serialize) -> Result<Option<Value>, CommandError> {
     serde_json::to_value(value)
         .map(Some)
-        .map_err(|error| Failure::Failed(format!("the answer cannot be shown: {error}")))
+        .map_err(|error| CommandError::Failed(format!("cannot serialise the response: {error}")))
 }
 
-/// Calls an operation; the answer, if it has one. Streams go to the sink until it is full.
+/// Calls an RPC operation and returns its result, if it has one. A streaming operation writes items
+/// to `sink` until the sink returns `false`.
 pub(super) async fn invoke(
     client: &Client,
-    written: &str,
+    operation: &str,
     method: Method,
     fields: Map<String, Value>,
     sink: &mut dyn Sink,
-) -> Result<Option<Value>, Failure> {
-    let mut arguments = Arguments::new(written, method, fields);
-    let it = &mut arguments;
+) -> Result<Option<Value>, CommandError> {
+    let mut arguments = OperationArguments::new(operation, method, fields);
+    let args = &mut arguments;
     match method {
         Method::StartFlow => {
             let request = StartFlow {
-                client_id: it.maybe("clientId")?,
-                flow: it.required("flow")?,
-                arguments: it.maybe("arguments")?.unwrap_or_else(|| json!({})),
+                client_id: args.optional("clientId")?,
+                flow: args.required("flow")?,
+                arguments: args.optional("arguments")?.unwrap_or_else(|| json!({})),
             };
-            it.no_more()?;
-            shown(client.start(request).await?.handle())
+            args.expect_no_more()?;
+            to_result(client.start(request).await?.handle())
         }
         Method::FlowStatus => {
-            let wait = it.wait()?;
-            let key = FlowKey::Flow(it.only::<FlowId>("flowId")?);
-            shown(client.flow_status(key, wait).await?)
+            let wait = args.wait()?;
+            let key = FlowKey::Flow(args.single::<FlowId>("flowId")?);
+            to_result(client.flow_status(key, wait).await?)
         }
         Method::ReattachFlowWithClientId => {
-            let wait = it.wait()?;
-            let key = FlowKey::Client(it.only::<ClientId>("clientId")?);
-            shown(client.flow_status(key, wait).await?)
+            let wait = args.wait()?;
+            let key = FlowKey::Client(args.single::<ClientId>("clientId")?);
+            to_result(client.flow_status(key, wait).await?)
         }
-        Method::RemoveClientId => shown(client.remove_client_id(it.only("clientId")?).await?),
+        Method::RemoveClientId => {
+            to_result(client.remove_client_id(args.single("clientId")?).await?)
+        }
         Method::RemoveClientIdAsAdmin => {
-            let id = it.only("clientId")?;
-            shown(client.remove_client_id_as_admin(id).await?)
+            let id = args.single("clientId")?;
+            to_result(client.remove_client_id_as_admin(id).await?)
         }
         Method::FinishedFlowsWithClientIds => {
-            it.no_more()?;
-            shown(client.finished_flows_with_client_ids().await?)
+            args.expect_no_more()?;
+            to_result(client.finished_flows_with_client_ids().await?)
         }
         Method::FinishedFlowsWithClientIdsAsAdmin => {
-            it.no_more()?;
-            shown(client.finished_flows_with_client_ids_as_admin().await?)
+            args.expect_no_more()?;
+            to_result(client.finished_flows_with_client_ids_as_admin().await?)
         }
         Method::StateMachinesSnapshot => {
-            it.no_more()?;
-            shown(client.flows().await?)
+            args.expect_no_more()?;
+            to_result(client.flows().await?)
         }
         Method::StateMachinesFeed => {
-            it.no_more()?;
+            args.expect_no_more()?;
             let mut watcher = client.watch_flows().await?;
             loop {
                 let flow = watcher.next().await?;
-                if !sink.item(shown(flow)?)? {
+                if !sink.item(to_result(flow)?)? {
                     return Ok(None);
                 }
             }
         }
-        Method::KillFlow => shown(client.kill_flow(it.only_or("flowId", "id")?).await?),
-        Method::PauseFlow => shown(client.pause_flow(it.only_or("flowId", "id")?).await?),
-        Method::RetryFlow => shown(client.retry_flow(it.only_or("flowId", "id")?).await?),
-        Method::PauseAllFlows => control(client, it, FlowControl::PauseAll).await,
+        Method::KillFlow => to_result(
+            client
+                .kill_flow(args.single_or_alias("flowId", "id")?)
+                .await?,
+        ),
+        Method::PauseFlow => to_result(
+            client
+                .pause_flow(args.single_or_alias("flowId", "id")?)
+                .await?,
+        ),
+        Method::RetryFlow => to_result(
+            client
+                .retry_flow(args.single_or_alias("flowId", "id")?)
+                .await?,
+        ),
+        Method::PauseAllFlows => control_flows(client, args, FlowControl::PauseAll).await,
         Method::PauseAllHospitalizedFlows => {
-            control(client, it, FlowControl::PauseAllHospitalized).await
+            control_flows(client, args, FlowControl::PauseAllHospitalized).await
         }
-        Method::RetryAllPausedFlows => control(client, it, FlowControl::RetryAllPaused).await,
+        Method::RetryAllPausedFlows => {
+            control_flows(client, args, FlowControl::RetryAllPaused).await
+        }
         Method::RetryAllPausedHospitalizedFlows => {
-            control(client, it, FlowControl::RetryAllPausedHospitalized).await
+            control_flows(client, args, FlowControl::RetryAllPausedHospitalized).await
         }
         Method::HospitalSnapshot => {
-            it.no_more()?;
-            shown(client.hospital().await?)
+            args.expect_no_more()?;
+            to_result(client.hospital().await?)
         }
         Method::DumpCheckpoints => {
-            it.no_more()?;
-            shown(client.dump_checkpoints().await?)
+            args.expect_no_more()?;
+            to_result(client.dump_checkpoints().await?)
         }
         Method::RegisteredFlows => {
-            it.no_more()?;
-            shown(client.registered_flows().await?)
+            args.expect_no_more()?;
+            to_result(client.registered_flows().await?)
         }
         Method::VaultQuery => {
-            let query = vault_query(it)?;
-            shown(client.vault_query(&query).await?)
+            let query = vault_query(args)?;
+            to_result(client.vault_query(&query).await?)
         }
         Method::VaultTrack => {
-            let from = match (it.maybe("cursor")?, it.maybe("fromNow")?) {
+            let from = match (args.optional("cursor")?, args.optional("fromNow")?) {
                 (Some(cursor), None | Some(false)) => TrackFrom::Cursor(Cursor(cursor)),
                 (None, Some(true)) => TrackFrom::Now,
                 (None, _) => TrackFrom::Cursor(Cursor::START),
                 (Some(_), Some(true)) => {
-                    return Err(it.usage("either a cursor or fromNow".into()));
+                    return Err(
+                        args.usage_error("cursor and fromNow are mutually exclusive".into())
+                    );
                 }
             };
-            let types = state_types(it)?;
-            it.no_more()?;
+            let types = state_types(args)?;
+            args.expect_no_more()?;
             let mut tracker = client.vault_track(from).await?;
             loop {
                 let mut update = tracker.next().await?;
                 if let Some(types) = &types {
-                    let meant = |state: &State| types.contains(&state.state_type);
-                    update.produced.retain(meant);
-                    update.consumed.retain(meant);
+                    let is_selected = |state: &State| types.contains(&state.state_type);
+                    update.produced.retain(is_selected);
+                    update.consumed.retain(is_selected);
                     if update.produced.is_empty() && update.consumed.is_empty() {
                         continue;
                     }
                 }
-                if !sink.item(shown(update)?)? {
+                if !sink.item(to_result(update)?)? {
                     return Ok(None);
                 }
             }
         }
-        Method::Transaction => shown(client.transaction(it.only_or("id", "txnId")?).await?),
+        Method::Transaction => to_result(
+            client
+                .transaction(args.single_or_alias("id", "txnId")?)
+                .await?,
+        ),
         Method::UploadAttachment => {
-            let path: PathBuf = it.only_or("file", "jar")?;
+            let path: PathBuf = args.single_or_alias("file", "jar")?;
             let bytes = std::fs::read(&path)
-                .map_err(|error| Failure::Failed(format!("{}: {error}", path.display())))?;
-            shown(client.upload_attachment(&bytes).await?)
+                .map_err(|error| CommandError::Failed(format!("{}: {error}", path.display())))?;
+            to_result(client.upload_attachment(&bytes).await?)
         }
-        Method::AttachmentExists => shown(client.attachment_exists(it.only("id")?).await?),
+        Method::AttachmentExists => to_result(client.attachment_exists(args.single("id")?).await?),
         Method::QueryAttachments => {
             let query = AttachmentQuery {
-                uploader: it.maybe("uploader")?,
-                from: it.maybe("from")?,
-                until: it.maybe("until")?,
+                uploader: args.optional("uploader")?,
+                from: args.optional("from")?,
+                until: args.optional("until")?,
             };
-            it.no_more()?;
-            shown(client.query_attachments(query).await?)
+            args.expect_no_more()?;
+            to_result(client.query_attachments(query).await?)
         }
         Method::OpenAttachment => {
-            let path: PathBuf = it.required("file")?;
-            let bytes = client.open_attachment(it.only("id")?).await?;
-            // Not over something that is there.
+            let path: PathBuf = args.required("file")?;
+            let bytes = client.open_attachment(args.single("id")?).await?;
+            // Never overwrite an existing file.
             let mut options = std::fs::OpenOptions::new();
             let file = options.write(true).create_new(true).open(&path);
             file.and_then(|mut file| std::io::Write::write_all(&mut file, &bytes))
-                .map_err(|error| Failure::Failed(format!("{}: {error}", path.display())))?;
-            shown(json!({ "file": path, "bytes": bytes.len() }))
+                .map_err(|error| CommandError::Failed(format!("{}: {error}", path.display())))?;
+            to_result(json!({ "file": path, "bytes": bytes.len() }))
         }
         Method::NodeInfo => {
-            it.no_more()?;
-            shown(client.node_info().await?)
+            args.expect_no_more()?;
+            to_result(client.node_info().await?)
         }
-        Method::NetworkMapSnapshot if written == PARTIES_BY_TEXT => {
-            let exact: bool = it.required("exactMatch")?;
-            let query: String = it.only("query")?;
+        Method::NetworkMapSnapshot if operation == PARTIES_BY_TEXT => {
+            let exact: bool = args.required("exactMatch")?;
+            let query: String = args.single("query")?;
             let nodes = client.network_map_snapshot().await?;
             let found = nodes.iter().flat_map(parties);
-            // Several nodes may be one notary.
+            // Deduplicate, because several nodes may share one notary identity.
             let found: BTreeSet<&Party> = found
-                .filter(|party| is_called(&party.name, &query, exact))
+                .filter(|party| name_matches(&party.name, &query, exact))
                 .collect();
-            shown(found)
+            to_result(found)
         }
-        Method::NetworkMapSnapshot if written == PARTY_BY_KEY => {
-            let key: PublicKey = it.only("key")?;
+        Method::NetworkMapSnapshot if operation == PARTY_BY_KEY => {
+            let key: PublicKey = args.single("key")?;
             let nodes = client.network_map_snapshot().await?;
             let mut found = nodes.iter().flat_map(parties);
-            shown(found.find(|party| party.owning_key == key))
+            to_result(found.find(|party| party.owning_key == key))
         }
-        Method::NetworkMapSnapshot if written == NODE_BY_PARTY => {
-            let name: X500Name = it.only("party")?;
+        Method::NetworkMapSnapshot if operation == NODE_BY_PARTY => {
+            let name: X500Name = args.single("party")?;
             let nodes = client.network_map_snapshot().await?;
-            let speaks = |node: &&NodeInfo| parties(node).any(|party| party.name == name);
-            shown(nodes.iter().find(speaks))
+            let hosts_party = |node: &&NodeInfo| parties(node).any(|party| party.name == name);
+            to_result(nodes.iter().find(hosts_party))
         }
         Method::NetworkMapSnapshot => {
-            it.no_more()?;
-            shown(client.network_map_snapshot().await?)
+            args.expect_no_more()?;
+            to_result(client.network_map_snapshot().await?)
         }
         Method::NetworkMapFeed => {
-            it.no_more()?;
+            args.expect_no_more()?;
             let mut watcher = client.watch_network_map().await?;
             loop {
                 let change = watcher.next().await?;
-                if !sink.item(shown(change)?)? {
+                if !sink.item(to_result(change)?)? {
                     return Ok(None);
                 }
             }
         }
-        Method::NotaryIdentities if written == NOTARY_BY_NAME => {
-            let name: X500Name = it.only("x500Name")?;
+        Method::NotaryIdentities if operation == NOTARY_BY_NAME => {
+            let name: X500Name = args.single("x500Name")?;
             let notaries = client.notary_identities().await?;
-            shown(notaries.into_iter().find(|notary| notary.name == name))
+            to_result(notaries.into_iter().find(|notary| notary.name == name))
         }
         Method::NotaryIdentities => {
-            it.no_more()?;
-            shown(client.notary_identities().await?)
+            args.expect_no_more()?;
+            to_result(client.notary_identities().await?)
         }
         Method::NetworkParameters => {
-            it.no_more()?;
-            shown(client.network_parameters().await?)
+            args.expect_no_more()?;
+            to_result(client.network_parameters().await?)
         }
         Method::AcceptNewNetworkParameters => {
-            let hash = it.only("parametersHash")?;
+            let hash = args.single("parametersHash")?;
             client.accept_new_network_parameters(hash).await?;
             Ok(None)
         }
         Method::WellKnownPartyFromX500Name => {
-            // Corda's word for it, or ours.
-            let name: X500Name = match it.maybe("x500Name")? {
+            // Accept Corda's argument name as well as Quorate's.
+            let name: X500Name = match args.optional("x500Name")? {
                 Some(name) => name,
-                None => it.required("name")?,
+                None => args.required("name")?,
             };
-            it.no_more()?;
-            shown(client.party_from_name(&name).await?)
+            args.expect_no_more()?;
+            to_result(client.party_from_name(&name).await?)
         }
         Method::CurrentNodeTime => {
-            it.no_more()?;
-            shown(client.current_node_time().await?)
+            args.expect_no_more()?;
+            to_result(client.current_node_time().await?)
         }
         Method::NodeDiagnosticInfo => {
-            it.no_more()?;
-            shown(client.diagnostics().await?)
+            args.expect_no_more()?;
+            to_result(client.diagnostics().await?)
         }
         Method::SetFlowsDrainingModeEnabled => {
-            client.set_flows_draining_mode(it.only("enabled")?).await?;
+            client
+                .set_flows_draining_mode(args.single("enabled")?)
+                .await?;
             Ok(None)
         }
         Method::IsFlowsDrainingModeEnabled => {
-            it.no_more()?;
-            shown(client.is_flows_draining_mode().await?)
+            args.expect_no_more()?;
+            to_result(client.is_flows_draining_mode().await?)
         }
         Method::Terminate => {
-            let drain = match written {
+            let drain = match operation {
                 "gracefulShutdown" => true,
                 "shutdown" => false,
-                _ => it.required("drainPendingFlows")?,
+                _ => args.required("drainPendingFlows")?,
             };
-            it.no_more()?;
+            args.expect_no_more()?;
             client.graceful_shutdown(drain).await?;
-            shown(if drain {
-                "The node will stop when its flows have ended"
+            to_result(if drain {
+                "The node will stop after its flows have finished"
             } else {
                 "The node is stopping"
             })
@@ -408,73 +443,80 @@ pub(super) async fn invoke(
     }
 }
 
-/// Everybody for whom a node speaks.
+/// Returns all legal identities that a node hosts.
 pub(super) fn parties(node: &NodeInfo) -> impl Iterator<Item = &Party> {
     node.legal_identities.iter().map(|identity| &identity.party)
 }
 
-/// Whether a part of the name is this text; if it need not be exact, whether one contains it, in capitals or not.
-pub(super) fn is_called(name: &X500Name, text: &str, exact: bool) -> bool {
+/// Returns whether an attribute value of `name` equals `text`. Unless `exact` is set, a
+/// case-insensitive substring match is enough.
+pub(super) fn name_matches(name: &X500Name, text: &str, exact: bool) -> bool {
     name.attributes().any(|(_, part)| match exact {
         true => part == text,
         false => part.to_lowercase().contains(&text.to_lowercase()),
     })
 }
 
-async fn control(
+async fn control_flows(
     client: &Client,
-    arguments: &Arguments,
+    arguments: &OperationArguments,
     action: FlowControl,
-) -> Result<Option<Value>, Failure> {
-    arguments.no_more()?;
-    shown(client.control_flows(action).await?)
+) -> Result<Option<Value>, CommandError> {
+    arguments.expect_no_more()?;
+    to_result(client.control_flows(action).await?)
 }
 
-/// The types of the states that are meant; nothing means all.
-fn state_types(it: &mut Arguments) -> Result<Option<Vec<String>>, Failure> {
-    it.ungroup("criteria")?;
-    let one: Option<String> = it.maybe("contractStateType")?;
-    let some: Option<Vec<String>> = it.maybe("contractStateTypes")?;
-    Ok(match (one, some) {
-        (Some(one), Some(some)) => Some(some.into_iter().filter(|it| *it == one).collect()),
-        (one, some) => some.or(one.map(|one| vec![one])),
+/// Reads the state types to filter by. `None` means all types.
+fn state_types(args: &mut OperationArguments) -> Result<Option<Vec<String>>, CommandError> {
+    args.flatten_group("criteria")?;
+    let single_type: Option<String> = args.optional("contractStateType")?;
+    let type_list: Option<Vec<String>> = args.optional("contractStateTypes")?;
+    Ok(match (single_type, type_list) {
+        (Some(single_type), Some(type_list)) => Some(
+            type_list
+                .into_iter()
+                .filter(|args| *args == single_type)
+                .collect(),
+        ),
+        (single_type, type_list) => type_list.or(single_type.map(|single_type| vec![single_type])),
     })
 }
 
-/// A whole query, or the common parts of one by our names or Corda's.
-fn vault_query(it: &mut Arguments) -> Result<VaultQuery, Failure> {
-    if let Some(query) = it.maybe("query")? {
-        it.no_more()?;
+/// Builds a vault query from either a complete `query` argument or the common individual arguments,
+/// under their Quorate or Corda names.
+fn vault_query(args: &mut OperationArguments) -> Result<VaultQuery, CommandError> {
+    if let Some(query) = args.optional("query")? {
+        args.expect_no_more()?;
         return Ok(query);
     }
-    let types = state_types(it)?;
-    let status = match it.maybe::<String>("status")? {
+    let types = state_types(args)?;
+    let status = match args.optional::<String>("status")? {
         None => StateStatus::Unconsumed,
         Some(status) => match status.to_ascii_lowercase().as_str() {
             "unconsumed" => StateStatus::Unconsumed,
             "consumed" => StateStatus::Consumed,
             "all" => StateStatus::All,
-            _ => return Err(it.usage(format!("there is no status '{status}'"))),
+            _ => return Err(args.usage_error(format!("unknown status '{status}'"))),
         },
     };
-    let more = [
+    let filters = [
         types.map(Criteria::StateTypes),
-        it.maybe("stateRefs")?.map(Criteria::Refs),
-        it.maybe("notary")?.map(Criteria::Notaries),
+        args.optional("stateRefs")?.map(Criteria::Refs),
+        args.optional("notary")?.map(Criteria::Notaries),
     ];
-    let criteria = more.into_iter().flatten();
+    let criteria = filters.into_iter().flatten();
     let mut query = VaultQuery::new(criteria.fold(Criteria::Status(status), Criteria::and));
-    query.sort = it.maybe("sorting")?.unwrap_or_default();
-    it.ungroup("paging")?;
+    query.sort = args.optional("sorting")?.unwrap_or_default();
+    args.flatten_group("paging")?;
     let page = PageRequest::default();
     query.page = PageRequest {
-        number: match it.maybe("page")? {
+        number: match args.optional("page")? {
             Some(number) => number,
-            None => it.maybe("pageNumber")?.unwrap_or(page.number),
+            None => args.optional("pageNumber")?.unwrap_or(page.number),
         },
-        size: it.maybe("pageSize")?.unwrap_or(page.size),
+        size: args.optional("pageSize")?.unwrap_or(page.size),
     };
-    it.no_more()?;
+    args.expect_no_more()?;
     Ok(query)
 }
 
@@ -484,28 +526,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cordas_arguments_of_a_query_mean_what_ours_do() {
+    fn corda_query_arguments_match_native_query() {
         let query = |text: &str| {
             let fields = arguments::parse(text).unwrap();
-            let mut arguments = Arguments::new("vaultQueryBy", Method::VaultQuery, fields);
+            let mut arguments = OperationArguments::new("vaultQueryBy", Method::VaultQuery, fields);
             vault_query(&mut arguments).map_err(|failure| failure.to_string())
         };
         let notary = r#"["O=Notary, L=London, C=GB"]"#;
-        let cordas = format!(
+        let corda_query = format!(
             "criteria: {{status: CONSUMED, contractStateTypes: [a.A, b.B], notary: {notary}}}, \
              paging: {{pageNumber: 2, pageSize: 5}}, sorting: [{{by: recorded, descending: true}}], \
              contractStateType: b.B"
         );
-        let ours = format!(
+        let native_query = format!(
             "query: {{criteria: {{and: [{{status: consumed}}, {{stateTypes: [b.B]}}, {{notaries: {notary}}}]}}, \
              sort: [{{by: recorded, descending: true}}], page: {{number: 2, size: 5}}}}"
         );
-        assert_eq!(query(&cordas).unwrap(), query(&ours).unwrap());
+        assert_eq!(query(&corda_query).unwrap(), query(&native_query).unwrap());
 
         for (text, expected) in [
             (
                 "criteria: {timeCondition: x}",
-                "no argument 'timeCondition'",
+                "unknown argument 'timeCondition'",
             ),
             ("criteria: {and: []}", "query: {criteria, sort, page}"),
             (
@@ -514,8 +556,8 @@ mod tests {
             ),
             ("sorting: {columns: []}", "sorting: invalid type"),
         ] {
-            let refused = query(text).unwrap_err();
-            assert!(refused.contains(expected), "{text}: {refused}");
+            let error = query(text).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

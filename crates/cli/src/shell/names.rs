@@ -1,4 +1,4 @@
-//! What is meant by a part of a name, as in Corda's shell.
+//! Resolves abbreviated flow and party names, as Corda's shell does.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -7,74 +7,83 @@ use quorate_identity::X500Name;
 use quorate_rpc::api::{NodeInfo, RegisteredFlow};
 use serde_json::{Map, Value};
 
-use super::commands::Failure;
-use super::invoke::{is_called, parties};
+use super::commands::CommandError;
+use super::invoke::{name_matches, parties};
 
-/// The flow that is meant, if there is one: that of this name, with or without its application's, or else the only one whose
-/// name contains it.
-pub(super) fn flow<'a>(
+/// Finds the flow that `input` refers to. It is the flow with that name, with or without the
+/// application prefix, or else the only flow whose name contains `input`. Returns `None` if no flow
+/// matches, and an error if several do.
+pub(super) fn resolve_flow<'a>(
     flows: &'a [RegisteredFlow],
-    written: &str,
-) -> Result<Option<&'a RegisteredFlow>, Failure> {
-    if let Some(exact) = flows.iter().find(|flow| flow.name == written) {
+    input: &str,
+) -> Result<Option<&'a RegisteredFlow>, CommandError> {
+    if let Some(exact) = flows.iter().find(|flow| flow.name == input) {
         return Ok(Some(exact));
     }
-    let candidates = flows.iter().filter(|flow| flow.name.contains(written));
+    let candidates = flows.iter().filter(|flow| flow.name.contains(input));
     let candidates: Vec<_> = candidates.collect();
-    // `Issue` is `cash.Issue`, although there is `cash.IssueAndPay`.
-    let whole = candidates.iter().copied().filter(|flow| {
-        let before = flow.name.strip_suffix(written);
+    // `Issue` resolves to `cash.Issue`, even though `cash.IssueAndPay` also contains it.
+    let unqualified_matches = candidates.iter().copied().filter(|flow| {
+        let before = flow.name.strip_suffix(input);
         before.is_some_and(|before| before.ends_with('.'))
     });
-    let whole: Vec<_> = whole.collect();
-    match (&whole[..], &candidates[..]) {
+    let unqualified_matches: Vec<_> = unqualified_matches.collect();
+    match (&unqualified_matches[..], &candidates[..]) {
         (&[flow], _) | (_, &[flow]) => Ok(Some(flow)),
         (_, []) => Ok(None),
-        _ => Err(unclear(written, candidates.iter().map(|flow| &flow.name))),
+        _ => Err(ambiguous_name(
+            input,
+            candidates.iter().map(|flow| &flow.name),
+        )),
     }
 }
 
-/// The party that is meant: the only one of this organisation, in capitals or not. Who has a part of a name is never meant, though
-/// nobody else has it: whoever should be paid may not be in the network yet.
-pub(super) fn party<'a>(nodes: &'a [NodeInfo], written: &str) -> Result<&'a X500Name, Failure> {
+/// Finds the only party whose organisation name equals `input`, ignoring case. A partial match is
+/// never accepted, even if it is unique, because the intended payee may not have joined the network
+/// yet.
+pub(super) fn resolve_party<'a>(
+    nodes: &'a [NodeInfo],
+    input: &str,
+) -> Result<&'a X500Name, CommandError> {
     let names = nodes.iter().flat_map(parties).map(|party| &party.name);
-    // Several nodes may be one notary.
+    // Deduplicate, because several nodes may share one notary identity.
     let candidates: BTreeSet<_> = names
-        .filter(|name| is_called(name, written, false))
+        .filter(|name| name_matches(name, input, false))
         .collect();
-    let organisation = written.to_lowercase();
-    let called = |name: &&X500Name| name.organisation().to_lowercase() == organisation;
-    let meant: Vec<_> = candidates.iter().copied().filter(called).collect();
-    match &meant[..] {
+    let organisation = input.to_lowercase();
+    let is_organisation = |name: &&X500Name| name.organisation().to_lowercase() == organisation;
+    let exact_matches: Vec<_> = candidates.iter().copied().filter(is_organisation).collect();
+    match &exact_matches[..] {
         &[name] => Ok(name),
-        _ if candidates.is_empty() => Err(Failure::Usage(format!(
-            "the node knows no party '{written}' ('run networkMapSnapshot' lists all)"
+        _ if candidates.is_empty() => Err(CommandError::Usage(format!(
+            "the node knows no party '{input}' ('run networkMapSnapshot' lists all)"
         ))),
-        _ => Err(unclear(written, candidates.iter())),
+        _ => Err(ambiguous_name(input, candidates.iter())),
     }
 }
 
-fn unclear(written: &str, candidates: impl Iterator<Item = impl Display>) -> Failure {
+fn ambiguous_name(input: &str, candidates: impl Iterator<Item = impl Display>) -> CommandError {
     let candidates: String = candidates.map(|name| format!("\n  {name}")).collect();
-    Failure::Usage(format!(
-        "'{written}' does not say which of these is meant; write out the whole name:{candidates}"
+    CommandError::Usage(format!(
+        "'{input}' is ambiguous or incomplete; use one of these full names:{candidates}"
     ))
 }
 
-/// Fields of operations' arguments that are parties' legal names, or lists of them.
-pub(super) const PARTIES: [&str; 5] = ["party", "name", "x500Name", "notary", "notaries"];
+/// The names of the RPC operation arguments that hold a party's legal name or a list of legal
+/// names.
+pub(super) const PARTY_FIELDS: [&str; 5] = ["party", "name", "x500Name", "notary", "notaries"];
 
-/// The texts that stand for parties and are no legal names, in the fields with these names; a field may be a list of them.
-/// With `nested` also in what other fields hold, as criteria hold criteria.
-pub(super) fn short<'a>(
+/// Returns the strings in the fields listed in `parties` that are not full legal names. A field may
+/// hold one string or a list. With `nested`, also searches nested objects, such as query criteria.
+pub(super) fn abbreviated_parties<'a>(
     fields: &'a mut Map<String, Value>,
     parties: &[&str],
     nested: bool,
 ) -> Vec<&'a mut String> {
-    fn texts(value: &mut Value) -> Vec<&mut String> {
+    fn strings(value: &mut Value) -> Vec<&mut String> {
         match value {
             Value::String(text) => vec![text],
-            Value::Array(items) => items.iter_mut().flat_map(texts).collect(),
+            Value::Array(items) => items.iter_mut().flat_map(strings).collect(),
             _ => Vec::new(),
         }
     }
@@ -88,10 +97,14 @@ pub(super) fn short<'a>(
     let mut found = Vec::new();
     for (name, value) in fields {
         if parties.contains(&name.as_str()) {
-            found.extend(texts(value).into_iter().filter(|text| !text.contains('=')));
+            found.extend(
+                strings(value)
+                    .into_iter()
+                    .filter(|text| !text.contains('=')),
+            );
         } else if nested {
             let inner = objects(value).into_iter();
-            found.extend(inner.flat_map(|fields| short(fields, parties, true)));
+            found.extend(inner.flat_map(|fields| abbreviated_parties(fields, parties, true)));
         }
     }
     found

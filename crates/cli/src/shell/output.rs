@@ -1,17 +1,17 @@
-//! How answers look: JSON, YAML, or text for reading.
+//! Formats the results of shell commands as JSON, YAML or plain text.
 
 use std::fmt::Write;
 use std::str::FromStr;
 
 use serde_json::Value;
 
-/// Widest column of a table, in characters.
-const MAX_COLUMN: usize = 48;
+/// Maximum width of a table column, in characters.
+const MAX_COLUMN_CHARS: usize = 48;
 
-/// A way to show values.
+/// The output format for the results of shell commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
-pub(crate) enum Format {
-    /// JSON, indented.
+pub(crate) enum OutputFormat {
+    /// Indented JSON.
     Json,
     /// YAML.
     #[default]
@@ -20,8 +20,8 @@ pub(crate) enum Format {
     Text,
 }
 
-impl Format {
-    /// The name by which `output-format` knows it.
+impl OutputFormat {
+    /// Returns the format's name as used by the `output-format` command.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Json => "json",
@@ -30,20 +30,20 @@ impl Format {
         }
     }
 
-    /// The value in this format, without a newline at the end.
-    pub(crate) fn show(self, value: &Value) -> String {
+    /// Formats `value`, without a trailing newline.
+    pub(crate) fn render(self, value: &Value) -> String {
         match self {
             Self::Json => serde_json::to_string_pretty(value).unwrap_or_default(),
             Self::Yaml => {
                 let mut text = String::new();
-                yaml(&mut text, value, 0, quoted_if_needed);
+                write_yaml(&mut text, value, 0, quoted_if_needed);
                 text.trim_end().to_owned()
             }
-            Self::Text => match table(value) {
+            Self::Text => match format_table(value) {
                 Some(table) => table,
                 None => {
                     let mut text = String::new();
-                    yaml(&mut text, value, 0, str::to_owned);
+                    write_yaml(&mut text, value, 0, str::to_owned);
                     text.trim_end().to_owned()
                 }
             },
@@ -51,7 +51,7 @@ impl Format {
     }
 }
 
-impl FromStr for Format {
+impl FromStr for OutputFormat {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
@@ -59,12 +59,14 @@ impl FromStr for Format {
             "json" => Ok(Self::Json),
             "yaml" => Ok(Self::Yaml),
             "text" => Ok(Self::Text),
-            _ => Err(format!("'{name}' is not a format: json, yaml or text")),
+            _ => Err(format!(
+                "unknown format '{name}': expected json, yaml or text"
+            )),
         }
     }
 }
 
-fn scalar(value: &Value, text: fn(&str) -> String) -> Option<String> {
+fn format_scalar(value: &Value, text: fn(&str) -> String) -> Option<String> {
     match value {
         Value::String(string) => Some(text(string)),
         Value::Array(items) if items.is_empty() => Some("[]".into()),
@@ -74,43 +76,48 @@ fn scalar(value: &Value, text: fn(&str) -> String) -> Option<String> {
     }
 }
 
-/// Writes a value in block style; what is nested stands below, further in.
-fn yaml(out: &mut String, value: &Value, indent: usize, text: fn(&str) -> String) {
+/// Writes `value` in YAML block style, indented by `indent` spaces. `text` formats each string.
+fn write_yaml(out: &mut String, value: &Value, indent: usize, text: fn(&str) -> String) {
     let margin = " ".repeat(indent);
     match value {
         Value::Object(fields) if !fields.is_empty() => {
             for (name, value) in fields {
                 let _ = write!(out, "{margin}{}:", text(name));
-                nested(out, value, indent, text);
+                write_nested(out, value, indent, text);
             }
         }
         Value::Array(items) if !items.is_empty() => {
             for item in items {
                 let mut inner = String::new();
-                yaml(&mut inner, item, indent + 2, text);
-                // The first line of the item stands behind the dash.
+                write_yaml(&mut inner, item, indent + 2, text);
+                // The item's first line follows the dash.
                 let _ = write!(out, "{margin}- {}", inner.trim_start_matches(' '));
             }
         }
         plain => {
-            let _ = writeln!(out, "{margin}{}", scalar(plain, text).unwrap_or_default());
+            let _ = writeln!(
+                out,
+                "{margin}{}",
+                format_scalar(plain, text).unwrap_or_default()
+            );
         }
     }
 }
 
-fn nested(out: &mut String, value: &Value, indent: usize, text: fn(&str) -> String) {
-    match scalar(value, text) {
+fn write_nested(out: &mut String, value: &Value, indent: usize, text: fn(&str) -> String) {
+    match format_scalar(value, text) {
         Some(plain) => {
             let _ = writeln!(out, " {plain}");
         }
         None => {
             out.push('\n');
-            yaml(out, value, indent + 2, text);
+            write_yaml(out, value, indent + 2, text);
         }
     }
 }
 
-/// A text as a YAML scalar: quoted, as JSON quotes, where it would read as something else.
+/// Formats a string as a YAML scalar. Uses JSON quoting if YAML would otherwise parse it as
+/// something else.
 fn quoted_if_needed(text: &str) -> String {
     let plain = !text.is_empty()
         && text.trim() == text
@@ -134,13 +141,13 @@ fn quoted_if_needed(text: &str) -> String {
     }
 }
 
-/// A list of flat objects as a table.
-fn table(value: &Value) -> Option<String> {
+/// Formats a list of flat objects as a table. Returns `None` for any other value.
+fn format_table(value: &Value) -> Option<String> {
     let rows = value.as_array().filter(|rows| !rows.is_empty())?;
     let mut columns: Vec<&str> = Vec::new();
     for row in rows {
         for (name, value) in row.as_object()? {
-            scalar(value, str::to_owned)?;
+            format_scalar(value, str::to_owned)?;
             if !columns.contains(&name.as_str()) {
                 columns.push(name);
             }
@@ -149,13 +156,13 @@ fn table(value: &Value) -> Option<String> {
     let cell = |row: &Value, column: &str| {
         let text = row
             .get(column)
-            .and_then(|value| scalar(value, str::to_owned))
+            .and_then(|value| format_scalar(value, str::to_owned))
             .unwrap_or_default();
         let text: String = text
             .chars()
             .map(|c| if c.is_control() { ' ' } else { c })
             .collect();
-        match text.char_indices().nth(MAX_COLUMN) {
+        match text.char_indices().nth(MAX_COLUMN_CHARS) {
             Some((end, _)) => format!("{}…", &text[..end]),
             None => text,
         }
@@ -190,7 +197,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn yaml_is_nested_by_indentation_and_quotes_what_would_mislead() {
+    fn yaml_indents_and_quotes_ambiguous_strings() {
         let value = json!({
             "name": "O=PartyA, L=Osaka, C=JP",
             "empty": [],
@@ -215,25 +222,29 @@ list:
       c: d
   - - 1
     - - 2";
-        // The order of fields depends on a feature of serde_json that another crate may turn on.
-        let mut shown: Vec<_> = Format::Yaml
-            .show(&value)
+        // Field order depends on serde_json's `preserve_order` feature, which another crate may
+        // enable.
+        let mut actual: Vec<_> = OutputFormat::Yaml
+            .render(&value)
             .lines()
             .map(str::to_owned)
             .collect();
         let mut expected: Vec<_> = expected.lines().map(str::to_owned).collect();
-        shown.sort();
+        actual.sort();
         expected.sort();
-        assert_eq!(shown, expected);
-        assert_eq!(Format::Yaml.show(&json!("x")), "x");
+        assert_eq!(actual, expected);
+        assert_eq!(OutputFormat::Yaml.render(&json!("x")), "x");
     }
 
     #[test]
     fn text_shows_flat_lists_as_tables() {
         let value = json!([{ "a": 1, "b": "x" }, { "a": 100, "c": true }]);
-        assert_eq!(Format::Text.show(&value), "a    b  c\n1    x\n100     true");
-        assert_eq!(Format::Text.show(&json!({ "a": "yes" })), "a: yes");
-        assert_eq!("YAML".parse(), Ok(Format::Yaml));
-        assert!("xml".parse::<Format>().is_err());
+        assert_eq!(
+            OutputFormat::Text.render(&value),
+            "a    b  c\n1    x\n100     true"
+        );
+        assert_eq!(OutputFormat::Text.render(&json!({ "a": "yes" })), "a: yes");
+        assert_eq!("YAML".parse(), Ok(OutputFormat::Yaml));
+        assert!("xml".parse::<OutputFormat>().is_err());
     }
 }

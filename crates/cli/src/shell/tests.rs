@@ -1,5 +1,5 @@
-//! Commands against the node's real RPC server, in front of the node in memory that the server's
-//! own tests use.
+//! Tests the shell's commands against the real RPC server, backed by the in-memory fake node from
+//! the server's own tests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,174 +11,178 @@ use quorate_rpc::{Client, Method};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
-use super::commands::{Failure, Next, Session, Sink, instead_of};
-use super::output::Format;
+use super::commands::{CommandError, NextStep, ShellSession, Sink, alternative_to};
+use super::output::OutputFormat;
 
 #[allow(dead_code)]
 #[path = "../../../node/server/tests/rpc/fake.rs"]
 mod fake;
 
-use fake::{Instance, Shared, options};
+use fake::{FakeDatabase, Instance, options};
 
-/// What was shown.
+/// A [`Sink`] that captures output and stops a stream after `max_items` items.
 #[derive(Default)]
-struct Shown {
+struct CapturedOutput {
     lines: Vec<String>,
     items: Vec<Value>,
-    wanted: usize,
+    max_items: usize,
 }
 
-impl Sink for Shown {
-    fn line(&mut self, text: &str) -> Result<(), Failure> {
+impl Sink for CapturedOutput {
+    fn line(&mut self, text: &str) -> Result<(), CommandError> {
         self.lines.push(text.to_owned());
         Ok(())
     }
 
-    fn item(&mut self, value: Option<Value>) -> Result<bool, Failure> {
+    fn item(&mut self, value: Option<Value>) -> Result<bool, CommandError> {
         self.items.extend(value);
-        Ok(self.items.len() < self.wanted)
+        Ok(self.items.len() < self.max_items)
     }
 }
 
-async fn session(instance: &Instance, user: &str) -> Session {
+async fn session(instance: &Instance, user: &str) -> ShellSession {
     let client = Client::connect(options(&[instance.rpc], user));
-    Session::new(client.await.unwrap(), Format::Json, fake::PATIENCE)
+    ShellSession::new(client.await.unwrap(), OutputFormat::Json, fake::TIMEOUT)
 }
 
-/// One of somebody who types at a terminal.
-async fn at_terminal(instance: &Instance, user: &str) -> Session {
+/// Creates a session that behaves as if the user were at a terminal.
+async fn interactive_session(instance: &Instance, user: &str) -> ShellSession {
     let mut session = session(instance, user).await;
-    session.format = Format::Yaml;
-    session.watched = true;
+    session.format = OutputFormat::Yaml;
+    session.interactive = true;
     session
 }
 
-async fn ask(session: &mut Session, line: &str) -> Result<Value, Failure> {
-    let mut shown = Shown::default();
-    session.execute(line, &mut shown).await?;
-    let text = shown.lines.join("\n");
+async fn run_command(session: &mut ShellSession, line: &str) -> Result<Value, CommandError> {
+    let mut output = CapturedOutput::default();
+    session.execute(line, &mut output).await?;
+    let text = output.lines.join("\n");
     Ok(serde_json::from_str(&text).unwrap_or(Value::String(text)))
 }
 
 #[tokio::test]
-async fn operators_find_the_commands_they_know() {
-    let shared = Shared::new();
+async fn corda_shell_commands_work() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let mut shell = session(&instance, "ops").await;
-    let ask = async |shell: &mut Session, line: &str| ask(shell, line).await.unwrap();
+    let run_ok =
+        async |shell: &mut ShellSession, line: &str| run_command(shell, line).await.unwrap();
 
-    let handle = ask(
+    let handle = run_ok(
         &mut shell,
         "flow start --client-id pay-1 --no-wait test.Hold to: O=B, L=X, C=JP, amount: 5",
     )
     .await;
     let id = handle["flowId"].as_str().unwrap().to_owned();
-    let flows = ask(&mut shell, "flow list").await;
+    let flows = run_ok(&mut shell, "flow list").await;
     assert_eq!(
         flows[0]["progress"],
         r#"{"amount":5,"to":"O=B, L=X, C=JP"}"#
     );
     shared.finish(&id.parse().unwrap(), Ok(Value::from("paid")));
     let again = "flow start --client-id pay-1 test.Hold to: O=B, L=X, C=JP, amount: 5";
-    assert_eq!(ask(&mut shell, again).await["result"], "paid");
-    assert_eq!(ask(&mut shell, "flow result pay-1").await, "paid");
-    for whose in ["", "AsAdmin"] {
-        let line = format!("run finishedFlowsWithClientIds{whose}");
-        assert_eq!(ask(&mut shell, &line).await[0]["clientId"], "pay-1");
+    assert_eq!(run_ok(&mut shell, again).await["result"], "paid");
+    assert_eq!(run_ok(&mut shell, "flow result pay-1").await, "paid");
+    for suffix in ["", "AsAdmin"] {
+        let line = format!("run finishedFlowsWithClientIds{suffix}");
+        assert_eq!(run_ok(&mut shell, &line).await[0]["clientId"], "pay-1");
     }
     assert_eq!(
-        ask(&mut shell, &format!("flow status {id}")).await["state"],
+        run_ok(&mut shell, &format!("flow status {id}")).await["state"],
         "completed"
     );
     for removed in [true, false] {
         let line = "run removeClientIdAsAdmin clientId: pay-1";
-        assert_eq!(ask(&mut shell, line).await, removed);
+        assert_eq!(run_ok(&mut shell, line).await, removed);
     }
 
-    assert_eq!(ask(&mut shell, "run nodeInfo").await["serial"], 42);
-    let page = ask(
+    assert_eq!(run_ok(&mut shell, "run nodeInfo").await["serial"], 42);
+    let page = run_ok(
         &mut shell,
         "run vaultQuery contractStateType: test.Thing.State, status: ALL, pageSize: 2",
     )
     .await;
     assert_eq!(page["size"], 2);
-    let page = ask(
+    let page = run_ok(
         &mut shell,
         "run vaultQuery query: {criteria: all, page: {size: 3}}",
     )
     .await;
     assert_eq!(page["size"], 3);
-    ask(&mut shell, "run setFlowsDrainingModeEnabled enabled: true").await;
+    run_ok(&mut shell, "run setFlowsDrainingModeEnabled enabled: true").await;
     assert_eq!(
-        ask(&mut shell, "run isFlowsDrainingModeEnabled").await,
+        run_ok(&mut shell, "run isFlowsDrainingModeEnabled").await,
         true
     );
-    assert_eq!(ask(&mut shell, "flow retryAllPaused").await, 2);
-    assert_eq!(ask(&mut shell, "flow hospital").await[0]["attempts"], 2);
+    assert_eq!(run_ok(&mut shell, "flow retryAllPaused").await, 2);
+    assert_eq!(run_ok(&mut shell, "flow hospital").await[0]["attempts"], 2);
     assert_eq!(
-        ask(&mut shell, "checkpoints dump").await[0]["class"],
+        run_ok(&mut shell, "checkpoints dump").await[0]["class"],
         "test.Ill"
     );
-    let party = ask(
+    let party = run_ok(
         &mut shell,
         "run wellKnownPartyFromX500Name name: O=PartyA, L=Osaka, C=JP",
     )
     .await;
     assert_eq!(party["name"], "O=PartyA, L=Osaka, C=JP");
 
-    let folder = tempfile::tempdir().unwrap();
-    let (file, copy) = (folder.path().join("a file"), folder.path().join("copy"));
+    let dir = tempfile::tempdir().unwrap();
+    let (file, copy) = (dir.path().join("a file"), dir.path().join("copy"));
     std::fs::write(&file, b"content").unwrap();
-    let hash = ask(
+    let hash = run_ok(
         &mut shell,
         &format!("attachments upload {}", file.display()),
     )
     .await;
     let again = format!("run uploadAttachment jar: {}", file.display());
-    assert_eq!(ask(&mut shell, &again).await, hash);
+    assert_eq!(run_ok(&mut shell, &again).await, hash);
     let hash = hash.as_str().unwrap();
     assert_eq!(
-        ask(&mut shell, &format!("attachments exists {hash}")).await,
+        run_ok(&mut shell, &format!("attachments exists {hash}")).await,
         true
     );
-    let found = ask(
+    let found = run_ok(
         &mut shell,
         "run queryAttachments uploader: user ops, from: 1970-01-01T00:00:01Z",
     )
     .await;
     assert_eq!((&found[0]["id"], &found[1]), (&json!(hash), &Value::Null));
-    ask(
+    run_ok(
         &mut shell,
         &format!("attachments save {hash} {}", copy.display()),
     )
     .await;
     assert_eq!(std::fs::read(&copy).unwrap(), b"content");
 
-    assert_eq!(ask(&mut shell, "output-format get").await, "json");
-    ask(&mut shell, "output-format set yaml").await;
+    assert_eq!(run_ok(&mut shell, "output-format get").await, "json");
+    run_ok(&mut shell, "output-format set yaml").await;
     assert!(
-        ask(&mut shell, "run notaryIdentities")
+        run_ok(&mut shell, "run notaryIdentities")
             .await
             .as_str()
             .unwrap()
             .starts_with("- name: O=Notary")
     );
     assert!(
-        ask(&mut shell, "help")
+        run_ok(&mut shell, "help")
             .await
             .as_str()
             .unwrap()
             .contains("flow retryAllPausedHospitalized")
     );
-    ask(&mut shell, "run gracefulShutdown").await;
-    assert_eq!(shared.stops_asked.load(Ordering::SeqCst), 1);
-    let mut shown = Shown::default();
-    assert_eq!(shell.execute(" bye ", &mut shown).await.unwrap(), Next::Bye);
+    run_ok(&mut shell, "run gracefulShutdown").await;
+    assert_eq!(shared.shutdown_requests.load(Ordering::SeqCst), 1);
+    let mut output = CapturedOutput::default();
+    assert_eq!(
+        shell.execute(" bye ", &mut output).await.unwrap(),
+        NextStep::Exit
+    );
 }
 
 #[tokio::test]
-async fn parties_are_found_as_in_cordas_shell() {
-    let instance = Instance::start(&Shared::new());
+async fn party_lookups_match_corda() {
+    let instance = Instance::start(&FakeDatabase::new());
     let mut shell = session(&instance, "ops").await;
     let (a, notary) = (fake::party("PartyA"), fake::party("Notary"));
     let (a, notary) = (json!(a), json!(notary));
@@ -205,41 +209,45 @@ async fn parties_are_found_as_in_cordas_shell() {
         ),
         ("partiesFromName query: Party, exactMatch: true", json!([])),
     ] {
-        let found = ask(&mut shell, &format!("run {line}")).await.unwrap();
+        let found = run_command(&mut shell, &format!("run {line}"))
+            .await
+            .unwrap();
         assert_eq!(found, expected, "{line}");
     }
-    let mistaken = ask(&mut shell, "run notaryPartyFromX500Name").await;
-    let text = mistaken.unwrap_err().to_string();
+    let result = run_command(&mut shell, "run notaryPartyFromX500Name").await;
+    let text = result.unwrap_err().to_string();
     assert!(text.contains("'x500Name' is missing"), "{text}");
 }
 
 #[tokio::test]
-async fn a_node_is_found_by_its_party_and_a_party_by_its_key_as_in_cordas_shell() {
-    let shared = Shared::new();
+async fn node_and_key_lookups_match_corda() {
+    let shared = FakeDatabase::new();
     let node = fake::entry("PartyB", 1);
-    shared.know(vec![node.clone()]);
+    shared.set_other_nodes(vec![node.clone()]);
     let instance = Instance::start(&shared);
     let mut shell = session(&instance, "ops").await;
-    let (b, nobody) = (fake::party("PartyB"), fake::party("Nobody"));
+    let (b, unknown) = (fake::party("PartyB"), fake::party("Nobody"));
     for (line, expected) in [
         (format!("partyFromKey key: {}", b.owning_key), json!(b)),
         (
-            format!("partyFromKey key: {}", nobody.owning_key),
+            format!("partyFromKey key: {}", unknown.owning_key),
             Value::Null,
         ),
         (format!("nodeInfoFromParty party: {}", b.name), json!(node)),
         (
-            format!("nodeInfoFromParty party: {}", nobody.name),
+            format!("nodeInfoFromParty party: {}", unknown.name),
             Value::Null,
         ),
     ] {
-        let found = ask(&mut shell, &format!("run {line}")).await.unwrap();
+        let found = run_command(&mut shell, &format!("run {line}"))
+            .await
+            .unwrap();
         assert_eq!(found, expected, "{line}");
     }
 }
 
-/// `CordaRPCOps`, by the names that Corda's permissions and shell have for them.
-const CORDAS_OPERATIONS: &str = "
+/// The operations of `CordaRPCOps`, under the names used by Corda's permissions and shell.
+const CORDA_OPERATIONS: &str = "
     acceptNewNetworkParameters addVaultTransactionNote attachmentExists clearNetworkMapCache currentNodeTime
     finishedFlowsWithClientIds finishedFlowsWithClientIdsAsAdmin getNetworkParameters getProtocolVersion
     getVaultTransactionNotes internalFindVerifiedTransaction internalVerifiedTransactionsFeed
@@ -254,19 +262,19 @@ const CORDAS_OPERATIONS: &str = "
     vaultTrackByWithSorting waitUntilNetworkReady wellKnownPartyFromAnonymous wellKnownPartyFromX500Name";
 
 #[test]
-fn each_of_cordas_operations_is_here_or_something_instead_of_it() {
-    for name in CORDAS_OPERATIONS.split_whitespace() {
-        let is_here = name.parse::<Method>().is_ok();
-        assert_ne!(is_here, instead_of(name).is_some(), "{name}");
+fn every_corda_operation_is_supported_or_has_alternative() {
+    for name in CORDA_OPERATIONS.split_whitespace() {
+        let is_supported = name.parse::<Method>().is_ok();
+        assert_ne!(is_supported, alternative_to(name).is_some(), "{name}");
     }
 }
 
 #[tokio::test]
-async fn run_lists_every_operation_that_the_reference_names() {
+async fn run_lists_all_documented_operations() {
     const REFERENCE: &str = include_str!("../../../../docs/reference/commands.md");
-    let instance = Instance::start(&Shared::new());
+    let instance = Instance::start(&FakeDatabase::new());
     let mut shell = session(&instance, "ops").await;
-    let list = ask(&mut shell, "run").await.unwrap();
+    let list = run_command(&mut shell, "run").await.unwrap();
     let lines = list.as_str().unwrap().lines();
     let listed: Vec<_> = lines.filter_map(|line| line.split(' ').next()).collect();
     let words = REFERENCE.split("run ").skip(1);
@@ -281,31 +289,35 @@ async fn run_lists_every_operation_that_the_reference_names() {
 }
 
 #[tokio::test]
-async fn a_flow_is_named_as_in_cordas_shell_too() {
-    let instance = Instance::start(&Shared::new());
+async fn flow_id_accepts_corda_syntax() {
+    let instance = Instance::start(&FakeDatabase::new());
     let mut shell = session(&instance, "ops").await;
-    let handle = ask(&mut shell, "flow start --no-wait test.Hold").await;
+    let handle = run_command(&mut shell, "flow start --no-wait test.Hold").await;
     let id = handle.unwrap()["flowId"].as_str().unwrap().to_owned();
-    let status = ask(&mut shell, &format!("flow status \"{id}\"")).await;
+    let status = run_command(&mut shell, &format!("flow status \"{id}\"")).await;
     assert_eq!(status.unwrap()["flowId"], id);
     for (line, killed) in [
         (format!("run killFlow id: {id}"), true),
         (format!("run killFlow flowId: {id}"), false),
     ] {
-        assert_eq!(ask(&mut shell, &line).await.unwrap(), killed, "{line}");
+        assert_eq!(
+            run_command(&mut shell, &line).await.unwrap(),
+            killed,
+            "{line}"
+        );
     }
 }
 
 #[tokio::test]
-async fn whoever_types_at_a_terminal_may_shorten_names_as_in_cordas_shell() {
+async fn interactive_session_resolves_abbreviations() {
     const A: &str = "O=PartyA, L=Osaka, C=JP";
     const B: &str = "O=PartyB, L=Osaka, C=JP";
-    let shared = Shared::new();
+    let shared = FakeDatabase::new();
     let others = ["PartyB", "PartyBank", "Twin", "TWIN"];
-    shared.know(others.map(|name| fake::entry(name, 1)).into());
+    shared.set_other_nodes(others.map(|name| fake::entry(name, 1)).into());
     let instance = Instance::start(&shared);
-    let mut shell = at_terminal(&instance, "ops").await;
-    let mut program = session(&instance, "ops").await;
+    let mut shell = interactive_session(&instance, "ops").await;
+    let mut script = session(&instance, "ops").await;
     for (n, (line, class, arguments)) in (0..).zip([
         ("test.Hold to: PartyB", "test.Hold", json!({ "to": B })),
         (
@@ -319,15 +331,15 @@ async fn whoever_types_at_a_terminal_may_shorten_names_as_in_cordas_shell() {
             json!({ "to": [B, "O=X, L=Y, C=JP"] }),
         ),
     ]) {
-        ask(&mut shell, &format!("flow start --no-wait {line}"))
+        run_command(&mut shell, &format!("flow start --no-wait {line}"))
             .await
             .unwrap();
         let id = FlowId::from_bytes([n; 16]);
-        let status = ask(&mut program, &format!("flow status {id}")).await;
+        let status = run_command(&mut script, &format!("flow status {id}")).await;
         let status = status.unwrap();
-        let given: Value = serde_json::from_str(status["progress"].as_str().unwrap()).unwrap();
+        let received: Value = serde_json::from_str(status["progress"].as_str().unwrap()).unwrap();
         assert_eq!(
-            (&status["class"], given),
+            (&status["class"], received),
             (&json!(class), arguments),
             "{line}"
         );
@@ -336,13 +348,13 @@ async fn whoever_types_at_a_terminal_may_shorten_names_as_in_cordas_shell() {
     for (line, code, expected) in [
         ("Hol", 2, "\n  test.Hold\n  test.HoldAll"),
         ("hold", 1, "there is: test.Hold"),
-        // Who is paid is never a guess, not even if there is only one to guess.
+        // A payee is never guessed from a partial name, even if only one party matches.
         ("Hold to: Bank", 2, "\n  O=PartyBank, L=Osaka, C=JP"),
         ("Hold to: Osaka", 2, "\n  O=PartyA, L=Osaka, C=JP"),
         ("Hold to: Twin", 2, "\n  O=TWIN, L=Osaka, C=JP\n  O=Twin"),
         ("Hold to: PartyC", 2, "no party 'PartyC'"),
     ] {
-        let failure = ask(&mut shell, &format!("flow start {line}"))
+        let failure = run_command(&mut shell, &format!("flow start {line}"))
             .await
             .unwrap_err();
         assert_eq!(failure.exit_code(), code, "{line}: {failure}");
@@ -350,31 +362,32 @@ async fn whoever_types_at_a_terminal_may_shorten_names_as_in_cordas_shell() {
     }
     assert_eq!(shared.started.load(Ordering::SeqCst), started);
 
-    // Who may do nothing but start this flow writes out what it is called, and is refused what would help him once only.
-    let mut app = at_terminal(&instance, "app").await;
-    ask(&mut app, "flow start --no-wait test.Hold")
+    // A user who may only start this flow must type its full name. The denied flow listing is
+    // attempted only once.
+    let mut app = interactive_session(&instance, "app").await;
+    run_command(&mut app, "flow start --no-wait test.Hold")
         .await
         .unwrap();
-    ask(&mut app, "flow start --no-wait Hold")
+    run_command(&mut app, "flow start --no-wait Hold")
         .await
         .unwrap_err();
-    assert_eq!(app.refused, [Method::RegisteredFlows]);
+    assert_eq!(app.denied_methods, [Method::RegisteredFlows]);
 }
 
 #[tokio::test]
-async fn whoever_may_not_see_which_flows_there_are_is_still_helped_with_names_and_steps() {
-    let shared = Shared::new();
-    shared.know(vec![fake::entry("Notary", 1)]);
+async fn parties_and_progress_work_without_flow_list_permission() {
+    let shared = FakeDatabase::new();
+    shared.set_other_nodes(vec![fake::entry("Notary", 1)]);
     let instance = Instance::start(&shared);
-    let mut shell = at_terminal(&instance, "clerk").await;
-    ask(&mut shell, "flow start --no-wait test.Hold")
+    let mut shell = interactive_session(&instance, "clerk").await;
+    run_command(&mut shell, "flow start --no-wait test.Hold")
         .await
         .unwrap();
-    assert_eq!(shell.refused, [Method::RegisteredFlows]);
+    assert_eq!(shell.denied_methods, [Method::RegisteredFlows]);
     let second = FlowId::from_bytes([1; 16]);
-    let mut sink = Reaction {
+    let mut sink = CallbackSink {
         lines: Vec::new(),
-        react: || shared.finish(&second, Ok(Value::from("signed"))),
+        on_line: || shared.finish(&second, Ok(Value::from("signed"))),
     };
     shell
         .execute("flow checkNotary notary", &mut sink)
@@ -384,12 +397,12 @@ async fn whoever_may_not_see_which_flows_there_are_is_still_helped_with_names_an
 }
 
 #[tokio::test]
-async fn parties_may_be_shortened_wherever_somebody_at_a_terminal_names_one() {
-    let shared = Shared::new();
-    shared.know(["PartyB", "Notary"].map(|name| fake::entry(name, 1)).into());
+async fn party_abbreviations_work_in_all_interactive_commands() {
+    let shared = FakeDatabase::new();
+    shared.set_other_nodes(["PartyB", "Notary"].map(|name| fake::entry(name, 1)).into());
     let instance = Instance::start(&shared);
-    let mut shell = at_terminal(&instance, "ops").await;
-    let mut program = session(&instance, "ops").await;
+    let mut shell = interactive_session(&instance, "ops").await;
+    let mut script = session(&instance, "ops").await;
     for (line, expected) in [
         (
             "run nodeInfoFromParty party: partyb",
@@ -412,32 +425,32 @@ async fn parties_may_be_shortened_wherever_somebody_at_a_terminal_names_one() {
             "states:",
         ),
     ] {
-        let shown = ask(&mut shell, line).await.unwrap();
+        let output = run_command(&mut shell, line).await.unwrap();
         assert!(
-            shown.as_str().unwrap().contains(expected),
-            "{line}: {shown}"
+            output.as_str().unwrap().contains(expected),
+            "{line}: {output}"
         );
-        let refused = ask(&mut program, line).await.unwrap_err();
-        assert_eq!(refused.exit_code(), 2, "{line}: {refused}");
+        let error = run_command(&mut script, line).await.unwrap_err();
+        assert_eq!(error.exit_code(), 2, "{line}: {error}");
     }
-    let unknown = ask(&mut shell, "run nodeInfoFromParty party: Party").await;
+    let unknown = run_command(&mut shell, "run nodeInfoFromParty party: Party").await;
     let text = unknown.unwrap_err().to_string();
     assert!(text.contains("\n  O=PartyB, L=Osaka, C=JP"), "{text}");
 
-    ask(
+    run_command(
         &mut shell,
         "run startFlow flow: Hold, arguments: {to: PartyB}",
     )
     .await
     .unwrap();
-    let flows = ask(&mut program, "flow list").await.unwrap();
+    let flows = run_command(&mut script, "flow list").await.unwrap();
     assert_eq!(flows[0]["class"], "test.Hold");
     assert_eq!(flows[0]["progress"], r#"{"to":"O=PartyB, L=Osaka, C=JP"}"#);
 
     let second = FlowId::from_bytes([1; 16]);
-    let mut sink = Reaction {
+    let mut sink = CallbackSink {
         lines: Vec::new(),
-        react: || shared.finish(&second, Ok(json!({ "milliseconds": 27 }))),
+        on_line: || shared.finish(&second, Ok(json!({ "milliseconds": 27 }))),
     };
     shell
         .execute("flow checkNotary notary", &mut sink)
@@ -452,59 +465,61 @@ async fn parties_may_be_shortened_wherever_somebody_at_a_terminal_names_one() {
 }
 
 #[tokio::test]
-async fn scripts_and_programs_are_taken_at_their_word() {
-    let shared = Shared::new();
-    shared.know(vec![fake::entry("PartyB", 1)]);
+async fn scripts_do_not_resolve_abbreviations() {
+    let shared = FakeDatabase::new();
+    shared.set_other_nodes(vec![fake::entry("PartyB", 1)]);
     let instance = Instance::start(&shared);
     let mut shell = session(&instance, "ops").await;
     for (watched, format) in [
-        (false, Format::Yaml),
-        (false, Format::Json),
-        (true, Format::Json),
+        (false, OutputFormat::Yaml),
+        (false, OutputFormat::Json),
+        (true, OutputFormat::Json),
     ] {
-        (shell.watched, shell.format) = (watched, format);
-        let failure = ask(&mut shell, "flow start Hold").await.unwrap_err();
+        (shell.interactive, shell.format) = (watched, format);
+        let failure = run_command(&mut shell, "flow start Hold")
+            .await
+            .unwrap_err();
         let text = failure.to_string();
         assert!(text.contains("there is no flow 'Hold'"), "{text}");
-        ask(&mut shell, "flow start --no-wait test.Hold to: PartyB")
+        run_command(&mut shell, "flow start --no-wait test.Hold to: PartyB")
             .await
             .unwrap();
     }
-    let flows = ask(&mut shell, "flow list").await.unwrap();
+    let flows = run_command(&mut shell, "flow list").await.unwrap();
     let flows = flows.as_array().unwrap().iter();
-    let given: Vec<_> = flows.map(|flow| &flow["progress"]).collect();
-    assert_eq!(given, [r#"{"to":"PartyB"}"#; 3]);
+    let received: Vec<_> = flows.map(|flow| &flow["progress"]).collect();
+    assert_eq!(received, [r#"{"to":"PartyB"}"#; 3]);
 }
 
-/// Does something whenever a line is shown.
-struct Reaction<F> {
+/// A [`Sink`] that invokes a callback after each line.
+struct CallbackSink<F> {
     lines: Vec<String>,
-    react: F,
+    on_line: F,
 }
 
-impl<F: FnMut() + Send> Sink for Reaction<F> {
-    fn line(&mut self, text: &str) -> Result<(), Failure> {
+impl<F: FnMut() + Send> Sink for CallbackSink<F> {
+    fn line(&mut self, text: &str) -> Result<(), CommandError> {
         self.lines.push(text.to_owned());
-        (self.react)();
+        (self.on_line)();
         Ok(())
     }
 
-    fn item(&mut self, _: Option<Value>) -> Result<bool, Failure> {
+    fn item(&mut self, _: Option<Value>) -> Result<bool, CommandError> {
         Ok(false)
     }
 }
 
 #[tokio::test]
-async fn whoever_looks_on_sees_the_steps_of_a_flow_and_may_stop_waiting_for_it() {
-    let shared = Shared::new();
+async fn interactive_flow_shows_progress_and_can_be_interrupted() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
-    let mut shell = at_terminal(&instance, "ops").await;
+    let mut shell = interactive_session(&instance, "ops").await;
 
-    // It ends when its step has been seen.
+    // The flow finishes once its progress step has been printed.
     let first = FlowId::from_bytes([0; 16]);
-    let mut sink = Reaction {
+    let mut sink = CallbackSink {
         lines: Vec::new(),
-        react: || shared.finish(&first, Ok(Value::from("done"))),
+        on_line: || shared.finish(&first, Ok(Value::from("done"))),
     };
     shell
         .execute("flow start test.Hold a: 1", &mut sink)
@@ -513,99 +528,106 @@ async fn whoever_looks_on_sees_the_steps_of_a_flow_and_may_stop_waiting_for_it()
     assert_eq!(sink.lines.len(), 2, "{:?}", sink.lines);
     assert_eq!(sink.lines[0], r#"{"a":1}"#);
     assert!(sink.lines[1].contains("result: done"), "{:?}", sink.lines);
-    assert_eq!(shell.given_up(), None);
+    assert_eq!(shell.interrupted_flow_notice(), None);
 
     let seen = Notify::new();
-    let mut sink = Reaction {
+    let mut sink = CallbackSink {
         lines: Vec::new(),
-        react: || seen.notify_one(),
+        on_line: || seen.notify_one(),
     };
     tokio::select! {
-        ended = shell.execute("flow start test.Hold a: 2", &mut sink) => panic!("{ended:?}"),
+        result = shell.execute("flow start test.Hold a: 2", &mut sink) => panic!("{result:?}"),
         () = seen.notified() => {}
     }
     let second = FlowId::from_bytes([1; 16]);
-    let told = shell.given_up().unwrap();
-    assert!(told.contains(&format!("Flow {second} goes on")), "{told}");
-    shell.format = Format::Json;
-    let status = ask(&mut shell, &format!("flow status {second}")).await;
+    let notice = shell.interrupted_flow_notice().unwrap();
+    assert!(
+        notice.contains(&format!("Flow {second} is still running")),
+        "{notice}"
+    );
+    shell.format = OutputFormat::Json;
+    let status = run_command(&mut shell, &format!("flow status {second}")).await;
     assert_eq!(status.unwrap()["state"], "running");
 }
 
 #[tokio::test]
-async fn whoever_finds_nothing_of_a_type_is_told_which_there_are() {
-    let instance = Instance::start(&Shared::new());
+async fn empty_vault_query_suggests_state_types() {
+    let instance = Instance::start(&FakeDatabase::new());
     let mut shell = session(&instance, "ops").await;
     let line = "run vaultQuery pageSize: 1, contractStateType: test.Thing";
-    let page = ask(&mut shell, line).await.unwrap();
+    let page = run_command(&mut shell, line).await.unwrap();
     assert_eq!((&page["states"], &page["total"]), (&json!([]), &json!(0)));
-    shell.format = Format::Yaml;
-    let hint = "\n# Nothing was found. States that are not consumed are, for example, of the types test.Thing.State";
-    let page = ask(&mut shell, line).await.unwrap();
+    shell.format = OutputFormat::Yaml;
+    let hint = "\n# No states found. The vault has unconsumed states of types such as \
+         test.Thing.State";
+    let page = run_command(&mut shell, line).await.unwrap();
     assert!(page.as_str().unwrap().ends_with(hint), "{page}");
-    let page = ask(&mut shell, &format!("{line}.State")).await.unwrap();
+    let page = run_command(&mut shell, &format!("{line}.State"))
+        .await
+        .unwrap();
     assert!(!page.as_str().unwrap().contains('#'), "{page}");
 }
 
 #[tokio::test]
-async fn streams_go_on_until_enough_is_seen() {
-    let shared = Shared::new();
+async fn stream_runs_until_sink_stops_it() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let mut shell = session(&instance, "ops").await;
     for _ in 0..5 {
         shared.record();
     }
-    let mut shown = Shown {
-        wanted: 3,
-        ..Shown::default()
+    let mut output = CapturedOutput {
+        max_items: 3,
+        ..CapturedOutput::default()
     };
     shell
-        .execute("run vaultTrack cursor: 1", &mut shown)
+        .execute("run vaultTrack cursor: 1", &mut output)
         .await
         .unwrap();
-    let cursors: Vec<_> = shown
+    let cursors: Vec<_> = output
         .items
         .iter()
         .map(|update| update["cursor"].as_u64().unwrap())
         .collect();
     assert_eq!(cursors, [2, 3, 4]);
 
-    shared.record_of("test.Other.State");
+    shared.record_with_type("test.Other.State");
     shared.record();
-    shared.record_of("test.Other.State");
-    for only in [
+    shared.record_with_type("test.Other.State");
+    for command in [
         "vaultTrack contractStateType: test.Other.State",
         "vaultTrackByCriteria criteria: {contractStateTypes: [test.Other.State]}",
     ] {
-        let mut shown = Shown {
-            wanted: 2,
-            ..Shown::default()
+        let mut output = CapturedOutput {
+            max_items: 2,
+            ..CapturedOutput::default()
         };
-        let line = format!("run {only}");
-        shell.execute(&line, &mut shown).await.unwrap();
-        let cursors = shown.items.iter().map(|update| update["cursor"].as_u64());
+        let line = format!("run {command}");
+        shell.execute(&line, &mut output).await.unwrap();
+        let cursors = output.items.iter().map(|update| update["cursor"].as_u64());
         let cursors: Vec<u64> = cursors.flatten().collect();
-        assert_eq!(cursors, [6, 8], "{only}");
+        assert_eq!(cursors, [6, 8], "{command}");
     }
 }
 
-/// Lets a node join the network, change and leave, each when the last change has been shown.
-struct Onlooker {
-    shared: Arc<Shared>,
-    shown: Vec<Value>,
+/// A [`Sink`] that adds, modifies and removes a node in the network map, making each change after
+/// it receives the previous one.
+struct NetworkMapSink {
+    shared: Arc<FakeDatabase>,
+    changes: Vec<Value>,
 }
 
-impl Sink for Onlooker {
-    fn line(&mut self, text: &str) -> Result<(), Failure> {
-        Err(Failure::Failed(text.to_owned()))
+impl Sink for NetworkMapSink {
+    fn line(&mut self, text: &str) -> Result<(), CommandError> {
+        Err(CommandError::Failed(text.to_owned()))
     }
 
-    fn item(&mut self, value: Option<Value>) -> Result<bool, Failure> {
-        self.shown.extend(value);
-        match self.shown.len() {
-            1 => self.shared.know(vec![fake::entry("PartyB", 1)]),
-            2 => self.shared.know(vec![fake::entry("PartyB", 2)]),
-            3 => self.shared.know(Vec::new()),
+    fn item(&mut self, value: Option<Value>) -> Result<bool, CommandError> {
+        self.changes.extend(value);
+        match self.changes.len() {
+            1 => self.shared.set_other_nodes(vec![fake::entry("PartyB", 1)]),
+            2 => self.shared.set_other_nodes(vec![fake::entry("PartyB", 2)]),
+            3 => self.shared.set_other_nodes(Vec::new()),
             _ => return Ok(false),
         }
         Ok(true)
@@ -613,20 +635,20 @@ impl Sink for Onlooker {
 }
 
 #[tokio::test]
-async fn the_network_map_is_shown_and_then_followed() {
-    let shared = Shared::new();
+async fn network_map_feed_sends_snapshot_then_changes() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let mut shell = session(&instance, "ops").await;
-    let mut onlooker = Onlooker {
+    let mut sink = NetworkMapSink {
         shared,
-        shown: Vec::new(),
+        changes: Vec::new(),
     };
-    let feed = shell.execute("run networkMapFeed", &mut onlooker);
-    tokio::time::timeout(fake::PATIENCE, feed)
+    let feed = shell.execute("run networkMapFeed", &mut sink);
+    tokio::time::timeout(fake::TIMEOUT, feed)
         .await
         .unwrap()
         .unwrap();
-    let changes = onlooker.shown.iter();
+    let changes = sink.changes.iter();
     let changes: Vec<_> = changes
         .map(|change| json!([change["change"], change["node"]["serial"]]))
         .collect();
@@ -634,36 +656,40 @@ async fn the_network_map_is_shown_and_then_followed() {
         json!(changes),
         json!([["added", 42], ["added", 1], ["modified", 2], ["removed", 2]])
     );
-    assert_eq!(onlooker.shown[2]["previousNode"]["serial"], 1);
+    assert_eq!(sink.changes[2]["previousNode"]["serial"], 1);
 }
 
 #[tokio::test]
-async fn certificates_of_nodes_are_for_programs() {
-    let instance = Instance::start(&Shared::new());
-    for (mut shell, shown) in [
+async fn node_certificates_appear_only_in_json() {
+    let instance = Instance::start(&FakeDatabase::new());
+    for (mut shell, has_certificates) in [
         (session(&instance, "ops").await, true),
-        (at_terminal(&instance, "ops").await, false),
+        (interactive_session(&instance, "ops").await, false),
     ] {
         for line in [
             "run nodeInfo",
             "run networkMapSnapshot",
             "run networkMapFeed",
         ] {
-            let mut sink = Shown {
-                wanted: 1,
-                ..Shown::default()
+            let mut sink = CapturedOutput {
+                max_items: 1,
+                ..CapturedOutput::default()
             };
             shell.execute(line, &mut sink).await.unwrap();
             let text = format!("{:?} {:?}", sink.lines, sink.items);
             assert!(text.contains("O=PartyA"), "{line}: {text}");
-            assert_eq!(text.contains("certificates"), shown, "{line}: {text}");
+            assert_eq!(
+                text.contains("certificates"),
+                has_certificates,
+                "{line}: {text}"
+            );
         }
     }
 }
 
 #[tokio::test]
-async fn a_script_can_tell_mistakes_refusals_and_absence_apart() {
-    let instance = Instance::start(&Shared::new());
+async fn exit_codes_distinguish_error_kinds() {
+    let instance = Instance::start(&FakeDatabase::new());
     let mut shell = session(&instance, "ops").await;
     for (line, code, expected) in [
         ("flwo list", 2, "did you mean 'flow'"),
@@ -673,13 +699,13 @@ async fn a_script_can_tell_mistakes_refusals_and_absence_apart() {
         (
             "run vaultQuery contractStatType: x",
             2,
-            "no argument 'contractStatType'",
+            "unknown argument 'contractStatType'",
         ),
         ("run vaultQuery status: SOME", 2, "SOME"),
         (
             "run vaultTrackBy contractStateType: x, paging: {pageSize: 5}",
             2,
-            "no argument 'paging'",
+            "unknown argument 'paging'",
         ),
         ("run vaultQuery query: {criterai: all}", 2, "criterai"),
         ("run terminate", 2, "'drainPendingFlows' is missing"),
@@ -694,35 +720,40 @@ async fn a_script_can_tell_mistakes_refusals_and_absence_apart() {
             1,
             "not killed",
         ),
-        ("hashLookup 12", 2, "id of a transaction"),
+        ("hashLookup 12", 2, "not a transaction id"),
         ("run queryAttachments uploader: ops", 1, "'user NAME'"),
         ("attachments upload /nowhere/at/all", 1, "/nowhere/at/all"),
         ("output-format set xml", 2, "json, yaml or text"),
     ] {
-        let failure = ask(&mut shell, line).await.unwrap_err();
+        let failure = run_command(&mut shell, line).await.unwrap_err();
         assert_eq!(failure.exit_code(), code, "{line}: {failure}");
         assert!(failure.to_string().contains(expected), "{line}: {failure}");
     }
     let mut app = session(&instance, "app").await;
-    let refused = ask(&mut app, "run vaultQuery").await.unwrap_err();
-    assert_eq!(refused.exit_code(), 1);
+    let error = run_command(&mut app, "run vaultQuery").await.unwrap_err();
+    assert_eq!(error.exit_code(), 1);
     assert!(
-        refused.to_string().contains("InvokeRpc.vaultQuery"),
-        "{refused}"
+        error.to_string().contains("InvokeRpc.vaultQuery"),
+        "{error}"
     );
 
     let client = Client::connect(options(&[instance.rpc], "ops"))
         .await
         .unwrap();
-    let mut shell = Session::new(client, Format::Json, Duration::from_millis(50));
-    let waiting = ask(&mut shell, "flow start test.Hold").await.unwrap_err();
+    let mut shell = ShellSession::new(client, OutputFormat::Json, Duration::from_millis(50));
+    let waiting = run_command(&mut shell, "flow start test.Hold")
+        .await
+        .unwrap_err();
     assert_eq!(waiting.exit_code(), 3);
-    assert!(waiting.to_string().contains("it goes on"), "{waiting}");
+    assert!(
+        waiting.to_string().contains("it is still running"),
+        "{waiting}"
+    );
 
     let client = fake::client_with_short_timeout(&instance).await;
     instance.kill();
-    fake::until(|| client.connected_to().is_none()).await;
-    let mut shell = Session::new(client, Format::Json, fake::PATIENCE);
-    let gone = ask(&mut shell, "run nodeInfo").await.unwrap_err();
-    assert_eq!(gone.exit_code(), 3, "{gone}");
+    fake::wait_until(|| client.connected_to().is_none()).await;
+    let mut shell = ShellSession::new(client, OutputFormat::Json, fake::TIMEOUT);
+    let unreachable = run_command(&mut shell, "run nodeInfo").await.unwrap_err();
+    assert_eq!(unreachable.exit_code(), 3, "{unreachable}");
 }

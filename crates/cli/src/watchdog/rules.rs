@@ -1,190 +1,195 @@
-//! What the watchdog does when: a protocol without a clock, a process or a socket. Events go in
-//! with the time at which they happened, actions come out; somebody else carries them out.
+//! The watchdog's restart policy, as a state machine without I/O. Timestamped events go in and
+//! actions come out.
 //!
-//! The driver's loop: wait until [`Rules::wakes_at`] or until something happens, tell
-//! [`Rules::handle`], carry out what it answers in the order given. Times count from any fixed
-//! moment.
+//! The caller waits until [`Supervisor::next_deadline`] or until an event occurs, passes the event
+//! to [`Supervisor::handle`] and performs the returned actions in order. Times are durations since
+//! an arbitrary fixed instant.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// How often in a row a child may end because of its configuration before nobody tries again: a
-/// file may just be in the making.
-const MISCONFIGURED_STARTS: u32 = 3;
+/// Number of consecutive configuration failures after which the watchdog gives up. It retries at
+/// first, because a file may still be being written.
+const MAX_MISCONFIGURED_STARTS: u32 = 3;
 
-/// The highest ceiling, and how many restarts are remembered at most.
+/// The highest allowed value of `max_restarts`, and the maximum number of restart times that are
+/// stored.
 pub(crate) const MAX_RESTARTS: u32 = 1_000;
 
-/// How patient the watchdog is.
+/// The watchdog's timeouts, backoff and restart limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Limits {
-    /// Pause between two checks.
+pub(crate) struct SupervisorLimits {
+    /// Interval between two health checks.
     pub(crate) interval: Duration,
-    /// Checks in a row that may fail before the child is restarted.
+    /// Number of consecutive failed health checks after which the child is restarted.
     pub(crate) failures: u32,
-    /// How long the child may be on its way: from its start, or from when it first answered that
-    /// it is starting or stopping.
-    pub(crate) start_patience: Duration,
-    /// How long it may take to end when asked to.
-    pub(crate) stop_patience: Duration,
-    /// Pause before the first restart; each further one within the window waits twice as long.
+    /// How long the child may be starting or stopping, measured from its launch or from its first
+    /// report of that state.
+    pub(crate) start_timeout: Duration,
+    /// Timeout for the child to exit after SIGTERM, before it is killed.
+    pub(crate) stop_timeout: Duration,
+    /// Delay before the first restart. It doubles with each further restart within the window.
     pub(crate) backoff_min: Duration,
-    /// Longest pause before a restart.
+    /// Maximum delay before a restart.
     pub(crate) backoff_max: Duration,
-    /// Restarts within the window before the watchdog gives up; 0 means never.
+    /// Maximum number of restarts within the window before the watchdog gives up, or 0 for no
+    /// limit.
     pub(crate) max_restarts: u32,
-    /// For how long a restart counts.
+    /// Length of the sliding window in which restarts are counted.
     pub(crate) window: Duration,
 }
 
-/// What a check came to.
+/// The result of a node's health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Checked {
-    /// Active and working, or standing by.
-    Well,
-    /// It answers that it is starting or stopping.
-    OnItsWay,
-    /// It stands by and could not serve now, because its database is away, say. It serves as soon as it can; one that was
-    /// started again meanwhile might end for good.
-    Hindered(String),
-    /// It does not work, or does not answer.
+pub(crate) enum NodeHealth {
+    /// The node is active and working, or is a healthy standby.
+    Healthy,
+    /// The node reports that it is starting or stopping.
+    Transitioning,
+    /// The node is a standby that cannot currently take over, for example because its database is
+    /// unreachable. It recovers by itself, whereas a restart during the outage might make it exit
+    /// permanently.
+    Blocked(String),
+    /// The node failed its self-check or did not respond.
     Failed(String),
 }
 
-/// How a child ended.
+/// How the child process exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ended {
-    /// With an exit code.
+pub(crate) enum ChildExit {
+    /// The child exited with this exit code.
     Code(u8),
-    /// By a signal.
+    /// The child was killed by this signal.
     Signal(i32),
-    /// It could not be started at all.
+    /// The child could not be started.
     NotStarted,
 }
 
-/// What has happened.
+/// An input to the [`Supervisor`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// Time has passed.
-    Time,
-    /// The check that was asked for is done.
-    Checked(Checked),
-    /// The child has ended.
-    Ended(Ended),
-    /// Somebody asks the watchdog to end.
+    /// The deadline returned by [`Supervisor::next_deadline`] was reached.
+    Timer,
+    /// The requested health check has completed.
+    HealthChecked(NodeHealth),
+    /// The child has exited.
+    Exited(ChildExit),
+    /// The watchdog received a signal to stop.
     Stop,
 }
 
-/// What is to be done.
+/// An action that the [`Supervisor`] requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Start the child.
     Start,
-    /// Check it, and say [`Event::Checked`] unless it ends before.
+    /// Run a health check and report the result as [`Event::HealthChecked`], unless the child exits
+    /// first.
     Check,
-    /// Ask it to end.
+    /// Send SIGTERM to the child.
     Terminate,
-    /// End it.
+    /// Send SIGKILL to the child.
     Kill,
-    /// Tell people.
-    Say(String),
-    /// The watchdog is done.
-    Finish(Verdict),
+    /// Log this message.
+    Log(String),
+    /// Exit the watchdog with this outcome.
+    Finish(Outcome),
 }
 
-/// Why the watchdog is done.
+/// The reason why the watchdog exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    /// The child ended cleanly by itself, because an operator said so.
+pub(crate) enum Outcome {
+    /// The child exited cleanly, because an operator stopped the node directly.
     Done,
-    /// The watchdog was asked to stop, and the child has ended so.
-    Stopped(Ended),
-    /// Restarting does not help.
+    /// The watchdog received a signal to stop, and the child exited with this status.
+    Stopped(ChildExit),
+    /// The child exceeded the restart limit.
     GaveUp,
-    /// The child cannot follow its configuration.
+    /// The child repeatedly failed to start because of its configuration.
     Misconfigured,
-    /// Another instance serves, and this one is configured not to wait.
-    Held,
+    /// Another instance holds the lease, and the child is configured to exit instead of waiting.
+    LeaseHeld,
 }
 
-/// Exit code of a node that cannot follow its configuration.
+/// The exit code of a misconfigured node.
 pub(crate) const MISCONFIGURED: u8 = 78;
-/// Exit code of a node that found the lease held and was told not to wait.
-pub(crate) const HELD: u8 = 75;
+/// The exit code of a node that found the lease held and is configured not to wait for it.
+pub(crate) const LEASE_HELD: u8 = 75;
 
 #[derive(Debug)]
 enum State {
-    /// No child; the next one starts then.
+    /// No child is running. The next one starts at `until`.
     Waiting {
         until: Duration,
     },
     Running(Running),
-    /// The child was asked to end.
-    Ending {
+    /// The child has been sent SIGTERM.
+    Stopping {
         kill_at: Option<Duration>,
-        /// Nobody starts it again.
-        last: bool,
+        /// Whether the watchdog exits afterwards instead of restarting the child.
+        is_final: bool,
     },
     Finished,
 }
 
 #[derive(Debug)]
 struct Running {
-    /// Since when it is on its way, if it is.
-    on_its_way: Option<Duration>,
+    /// When the child entered the starting or stopping state, if it is in one.
+    transitioning_since: Option<Duration>,
     failures: u32,
-    /// When it is checked next; nothing while a check is under way.
+    /// When the next health check is due, or `None` while a check is in progress.
     check_at: Option<Duration>,
 }
 
-/// The rules' memory.
+/// The state machine that decides when to check, stop and restart the child process.
 #[derive(Debug)]
-pub(crate) struct Rules {
-    limits: Limits,
+pub(crate) struct Supervisor {
+    limits: SupervisorLimits,
     state: State,
-    /// When the restarts within the window were decided.
+    /// The times at which the restarts within the window were scheduled.
     restarts: VecDeque<Duration>,
-    misconfigured: u32,
+    misconfigured_starts: u32,
 }
 
-impl Rules {
-    /// Rules for a child that is to be started at once.
-    pub(crate) fn new(limits: Limits) -> Self {
+impl Supervisor {
+    /// Creates a supervisor that starts the child at the first [`Event::Timer`], which is due
+    /// immediately.
+    pub(crate) fn new(limits: SupervisorLimits) -> Self {
         Self {
             limits,
             state: State::Waiting {
                 until: Duration::ZERO,
             },
             restarts: VecDeque::new(),
-            misconfigured: 0,
+            misconfigured_starts: 0,
         }
     }
 
-    /// When [`Event::Time`] is due, unless something happens before.
-    pub(crate) fn wakes_at(&self) -> Option<Duration> {
+    /// Returns when [`Event::Timer`] is next due, or `None` if no timer is pending.
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
         match &self.state {
             State::Waiting { until } => Some(*until),
             State::Running(running) => running.check_at,
-            State::Ending { kill_at, .. } => *kill_at,
+            State::Stopping { kill_at, .. } => *kill_at,
             State::Finished => None,
         }
     }
 
-    /// Takes note of what has happened at `now`; what is to be done.
+    /// Handles an event that occurred at `now` and returns the actions to perform.
     pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
         match event {
-            Event::Time => self.time(now),
-            Event::Checked(checked) => self.checked(now, checked),
-            Event::Ended(ended) => self.ended(now, ended),
-            Event::Stop => self.stop(now),
+            Event::Timer => self.on_timer(now),
+            Event::HealthChecked(health) => self.on_health_checked(now, health),
+            Event::Exited(exit) => self.on_exit(now, exit),
+            Event::Stop => self.on_stop(now),
         }
     }
 
-    fn time(&mut self, now: Duration) -> Vec<Action> {
+    fn on_timer(&mut self, now: Duration) -> Vec<Action> {
         match &mut self.state {
             State::Waiting { until } if *until <= now => {
                 self.state = State::Running(Running {
-                    on_its_way: Some(now),
+                    transitioning_since: Some(now),
                     failures: 0,
                     check_at: Some(now + self.limits.interval),
                 });
@@ -194,11 +199,13 @@ impl Rules {
                 running.check_at = None;
                 vec![Action::Check]
             }
-            State::Ending { kill_at, .. } if kill_at.is_some_and(|at| at <= now) => {
+            State::Stopping { kill_at, .. } if kill_at.is_some_and(|at| at <= now) => {
                 *kill_at = None;
-                let patience = self.limits.stop_patience;
+                let timeout = self.limits.stop_timeout;
                 vec![
-                    Action::Say(format!("it has not ended within {patience:?}; killing it")),
+                    Action::Log(format!(
+                        "the node did not exit within {timeout:?}; killing it"
+                    )),
                     Action::Kill,
                 ]
             }
@@ -206,164 +213,172 @@ impl Rules {
         }
     }
 
-    fn checked(&mut self, now: Duration, checked: Checked) -> Vec<Action> {
+    fn on_health_checked(&mut self, now: Duration, health: NodeHealth) -> Vec<Action> {
         let limits = &self.limits;
         let State::Running(running) = &mut self.state else {
             return Vec::new();
         };
         running.check_at = Some(now + limits.interval);
-        let why = match checked {
-            Checked::Well => {
+        let reason = match health {
+            NodeHealth::Healthy => {
                 running.failures = 0;
-                self.misconfigured = 0;
-                let came_up = running.on_its_way.take().is_some();
-                let say = came_up.then(|| Action::Say("it is well".to_owned()));
-                return say.into_iter().collect();
+                self.misconfigured_starts = 0;
+                let became_healthy = running.transitioning_since.take().is_some();
+                let message = became_healthy.then(|| Action::Log("the node is healthy".to_owned()));
+                return message.into_iter().collect();
             }
-            Checked::Hindered(_) => {
+            NodeHealth::Blocked(_) => {
                 running.failures = 0;
-                // What follows is as a start.
-                running.on_its_way = Some(now);
+                // Allow the full start timeout once the standby is no longer blocked.
+                running.transitioning_since = Some(now);
                 return Vec::new();
             }
-            Checked::OnItsWay => {
-                let since = *running.on_its_way.get_or_insert(now);
+            NodeHealth::Transitioning => {
+                let since = *running.transitioning_since.get_or_insert(now);
                 running.failures = 0;
-                if now.saturating_sub(since) < limits.start_patience {
+                if now.saturating_sub(since) < limits.start_timeout {
                     return Vec::new();
                 }
                 format!(
-                    "it has been starting or stopping for more than {:?}",
-                    limits.start_patience
+                    "the node has been starting or stopping for more than {:?}",
+                    limits.start_timeout
                 )
             }
-            Checked::Failed(why) => {
-                // A child that has not been well yet may take its time: it migrates, it connects.
+            NodeHealth::Failed(reason) => {
+                // Failed checks do not count during startup, when the child may be migrating or
+                // connecting.
                 if running
-                    .on_its_way
-                    .is_some_and(|since| now.saturating_sub(since) < limits.start_patience)
+                    .transitioning_since
+                    .is_some_and(|since| now.saturating_sub(since) < limits.start_timeout)
                 {
                     return Vec::new();
                 }
                 running.failures += 1;
                 if running.failures < limits.failures {
-                    return vec![Action::Say(format!(
-                        "check {} of {} failed: {why}",
+                    return vec![Action::Log(format!(
+                        "check {} of {} failed: {reason}",
                         running.failures, limits.failures
                     ))];
                 }
-                why
+                reason
             }
         };
-        self.state = State::Ending {
-            kill_at: Some(now + limits.stop_patience),
-            last: false,
+        self.state = State::Stopping {
+            kill_at: Some(now + limits.stop_timeout),
+            is_final: false,
         };
         vec![
-            Action::Say(format!("it is not well, and is asked to end: {why}")),
+            Action::Log(format!("the node is unhealthy; stopping it: {reason}")),
             Action::Terminate,
         ]
     }
 
-    fn ended(&mut self, now: Duration, ended: Ended) -> Vec<Action> {
-        let verdict = match (&self.state, ended) {
+    fn on_exit(&mut self, now: Duration, exit: ChildExit) -> Vec<Action> {
+        let outcome = match (&self.state, exit) {
             (State::Finished | State::Waiting { .. }, _) => return Vec::new(),
-            (State::Ending { last: true, .. }, ended) => Some(Verdict::Stopped(ended)),
-            // It did what we asked it to do; we asked because it was not well.
-            (State::Ending { .. }, _) => None,
-            (State::Running(_), Ended::Code(0)) => Some(Verdict::Done),
-            (State::Running(_), Ended::Code(HELD)) => Some(Verdict::Held),
-            (State::Running(_), Ended::Code(MISCONFIGURED) | Ended::NotStarted) => {
-                self.misconfigured += 1;
-                (self.misconfigured >= MISCONFIGURED_STARTS).then_some(Verdict::Misconfigured)
+            (State::Stopping { is_final: true, .. }, exit) => Some(Outcome::Stopped(exit)),
+            // The watchdog stopped the child for being unhealthy, so restart it regardless of the
+            // exit code.
+            (State::Stopping { .. }, _) => None,
+            (State::Running(_), ChildExit::Code(0)) => Some(Outcome::Done),
+            (State::Running(_), ChildExit::Code(LEASE_HELD)) => Some(Outcome::LeaseHeld),
+            (State::Running(_), ChildExit::Code(MISCONFIGURED) | ChildExit::NotStarted) => {
+                self.misconfigured_starts += 1;
+                (self.misconfigured_starts >= MAX_MISCONFIGURED_STARTS)
+                    .then_some(Outcome::Misconfigured)
             }
             (State::Running(_), _) => None,
         };
-        match verdict {
-            Some(verdict) => self.finish(verdict),
-            None => self.restart(now, ended),
+        match outcome {
+            Some(outcome) => self.finish(outcome),
+            None => self.schedule_restart(now, exit),
         }
     }
 
-    fn restart(&mut self, now: Duration, ended: Ended) -> Vec<Action> {
+    fn schedule_restart(&mut self, now: Duration, exit: ChildExit) -> Vec<Action> {
         let limits = &self.limits;
         while let Some(first) = self.restarts.front()
             && *first + limits.window <= now
         {
             self.restarts.pop_front();
         }
-        let before = u32::try_from(self.restarts.len()).unwrap_or(u32::MAX);
-        if limits.max_restarts != 0 && before >= limits.max_restarts {
-            return self.finish(Verdict::GaveUp);
+        let recent_restarts = u32::try_from(self.restarts.len()).unwrap_or(u32::MAX);
+        if limits.max_restarts != 0 && recent_restarts >= limits.max_restarts {
+            return self.finish(Outcome::GaveUp);
         }
-        let factor = 1_u32.checked_shl(before).unwrap_or(u32::MAX);
-        let pause = limits
+        let factor = 1_u32.checked_shl(recent_restarts).unwrap_or(u32::MAX);
+        let delay = limits
             .backoff_min
             .checked_mul(factor)
-            .map_or(limits.backoff_max, |pause| pause.min(limits.backoff_max));
+            .map_or(limits.backoff_max, |delay| delay.min(limits.backoff_max));
         self.restarts.push_back(now);
         if self.restarts.len() > MAX_RESTARTS as usize {
             self.restarts.pop_front();
         }
-        self.state = State::Waiting { until: now + pause };
-        vec![Action::Say(format!(
-            "it has ended {}; starting it again in {pause:?}",
-            describe(ended)
+        self.state = State::Waiting { until: now + delay };
+        vec![Action::Log(format!(
+            "the node exited {}; restarting it in {delay:?}",
+            describe_exit(exit)
         ))]
     }
 
-    fn stop(&mut self, now: Duration) -> Vec<Action> {
+    fn on_stop(&mut self, now: Duration) -> Vec<Action> {
         match &mut self.state {
             State::Finished => Vec::new(),
-            State::Waiting { .. } => self.finish(Verdict::Stopped(Ended::Code(0))),
+            State::Waiting { .. } => self.finish(Outcome::Stopped(ChildExit::Code(0))),
             State::Running(_) => {
-                self.state = State::Ending {
-                    kill_at: Some(now + self.limits.stop_patience),
-                    last: true,
+                self.state = State::Stopping {
+                    kill_at: Some(now + self.limits.stop_timeout),
+                    is_final: true,
                 };
                 vec![Action::Terminate]
             }
-            // Whoever asks twice does not want to wait.
-            State::Ending { kill_at, last } if *last => {
+            // A second stop request kills the child immediately.
+            State::Stopping { kill_at, is_final } if *is_final => {
                 *kill_at = None;
                 vec![Action::Kill]
             }
-            State::Ending { last, .. } => {
-                *last = true;
+            State::Stopping { is_final, .. } => {
+                *is_final = true;
                 Vec::new()
             }
         }
     }
 
-    fn finish(&mut self, verdict: Verdict) -> Vec<Action> {
+    fn finish(&mut self, outcome: Outcome) -> Vec<Action> {
         self.state = State::Finished;
         let limits = &self.limits;
-        let say = match verdict {
-            Verdict::Done => "it has ended because an operator said so, and stays ended".to_owned(),
-            Verdict::Stopped(ended) => format!("it has ended {}", describe(ended)),
-            Verdict::GaveUp => format!(
-                "GIVING UP: it had to be restarted {} times within {:?}. Nobody looks after it \
-                 any more: find the reason in its log, and start the watchdog again",
+        let message = match outcome {
+            Outcome::Done => {
+                "the node was stopped by an operator and will not be restarted".to_owned()
+            }
+            Outcome::Stopped(exit) => format!("the node exited {}", describe_exit(exit)),
+            Outcome::GaveUp => format!(
+                "GIVING UP: the node was restarted {} times within {:?} and is no longer \
+                 supervised. Find the cause in its log, then restart the watchdog",
                 limits.max_restarts, limits.window
             ),
-            Verdict::Misconfigured => format!(
-                "GIVING UP: it ended {MISCONFIGURED_STARTS} times at its start because it cannot \
-                 follow its configuration. Correct what it says above, and start the watchdog again"
+            Outcome::Misconfigured => format!(
+                "GIVING UP: the node failed to start {MAX_MISCONFIGURED_STARTS} times \
+                 because it is misconfigured. Fix the errors above, then restart the \
+                 watchdog"
             ),
-            Verdict::Held => "another instance serves this node, and the configuration says \
-                              whenHeld = EXIT; it stays ended"
-                .to_owned(),
+            Outcome::LeaseHeld => {
+                "another instance of this node is active and the configuration sets whenHeld \
+                 = EXIT, so the node will not be restarted"
+                    .to_owned()
+            }
         };
-        vec![Action::Say(say), Action::Finish(verdict)]
+        vec![Action::Log(message), Action::Finish(outcome)]
     }
 }
 
-fn describe(ended: Ended) -> String {
-    match ended {
-        Ended::Code(0) => "with exit code 0".to_owned(),
-        Ended::Code(code) => format!("with exit code {code}"),
-        Ended::Signal(signal) => format!("by signal {signal}"),
-        Ended::NotStarted => "before it began".to_owned(),
+fn describe_exit(exit: ChildExit) -> String {
+    match exit {
+        ChildExit::Code(0) => "with code 0".to_owned(),
+        ChildExit::Code(code) => format!("with code {code}"),
+        ChildExit::Signal(signal) => format!("on signal {signal}"),
+        ChildExit::NotStarted => "without starting".to_owned(),
     }
 }
 

@@ -1,13 +1,13 @@
-//! The commands that the guide shows are commands of the program, with options that it has.
+//! Checks that the commands and options shown in the guides exist.
 
 use std::fs;
 use std::path::Path;
 
 use crate::quorate;
 
-/// The commands in a page's blocks of code, each on one line.
+/// Extracts the commands from a page's code blocks, joining continuation lines.
 fn commands(page: &str) -> Vec<String> {
-    let path = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guide")).join(page);
+    let path = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs")).join(page);
     let text = fs::read_to_string(path).unwrap();
     let mut shell = Vec::new();
     let mut commands = Vec::new();
@@ -23,8 +23,8 @@ fn commands(page: &str) -> Vec<String> {
             continue;
         }
         let mut command = code.to_owned();
-        while let Some(begun) = command.strip_suffix('\\') {
-            command = format!("{begun} {}", lines.next().unwrap().trim());
+        while let Some(prefix) = command.strip_suffix('\\') {
+            command = format!("{prefix} {}", lines.next().unwrap().trim());
         }
         if command.starts_with("quorate ") {
             for (name, value) in &shell {
@@ -36,7 +36,7 @@ fn commands(page: &str) -> Vec<String> {
     commands
 }
 
-/// Words of a command line; a text in quotation marks is one.
+/// Splits a command line into arguments, keeping quoted text together.
 fn words(command: &str) -> Vec<String> {
     let mut words = Vec::new();
     for (index, part) in command.split('"').enumerate() {
@@ -50,18 +50,18 @@ fn words(command: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_guides_commands_are_commands() {
-    let folder = tempfile::tempdir().unwrap();
+fn documented_commands_parse() {
+    let dir = tempfile::tempdir().unwrap();
     for (page, least) in [
-        ("orderer.md", 6),
-        ("reconfigure.md", 9),
-        ("orderer-operations.md", 6),
+        ("tutorials/ordering-service.md", 6),
+        ("how-to/reconfigure-a-channel.md", 9),
+        ("how-to/operate-an-orderer.md", 6),
     ] {
         let commands = commands(page);
         assert!(commands.len() >= least, "{page}: {commands:?}");
         for command in commands {
             let words = words(&command);
-            // What stands for a value is one; what stands for more of the same is left out.
+            // Replace an ellipsis after an option with a value, and drop any other ellipsis.
             let mut words: Vec<&str> = words[1..].iter().map(String::as_str).collect();
             for at in (0..words.len()).rev() {
                 if words[at] == "\u{2026}" {
@@ -73,15 +73,15 @@ fn the_guides_commands_are_commands() {
                 }
             }
             words.push("--help");
-            let ended = quorate(folder.path(), &words, &[]);
+            let outcome = quorate(dir.path(), &words, &[]);
             assert!(
-                ended.code == 0 && ended.text().contains("Usage: quorate"),
+                outcome.code == 0 && outcome.text().contains("Usage: quorate"),
                 "{page}: {command}: {}",
-                ended.err
+                outcome.err
             );
         }
     }
-    // The check is one: an option that there is not is found.
+    // Control case: an unknown option is detected.
     let wrong = ["channel", "set", "--batch-time", "1s", "--help"];
-    assert_ne!(quorate(folder.path(), &wrong, &[]).code, 0);
+    assert_ne!(quorate(dir.path(), &wrong, &[]).code, 0);
 }

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
-use crate::{Ended, fixture, quorate, text};
+use crate::{CommandOutput, fixture, quorate, text};
 
 const HEIGHT: u64 = 32;
 
@@ -60,9 +60,9 @@ impl Channels for OnlyChannel {
     }
 }
 
-struct Deaf;
+struct NoBroadcast;
 
-impl Broadcast for Deaf {
+impl Broadcast for NoBroadcast {
     fn broadcast(&self, _: Caller, _: Requests) -> Responses<BroadcastResponse> {
         stream::empty().boxed()
     }
@@ -86,26 +86,26 @@ fn admin_msp(org: &str) -> String {
     )))
 }
 
-/// An orderer that demands client certificates, and a folder to work in.
+/// An orderer that requires client certificates, with a working directory.
 pub(crate) struct Orderer {
     pub(crate) address: String,
     channel: Arc<Recorded>,
-    folder: TempDir,
+    dir: TempDir,
     _tasks: Tasks,
 }
 
 impl Orderer {
     async fn start() -> Self {
-        Self::with((0..HEIGHT).map(block), |_| Arc::new(Deaf)).await
+        Self::with((0..HEIGHT).map(block), |_| Arc::new(NoBroadcast)).await
     }
 
-    /// One that has these blocks, and does so with what it is to order.
+    /// Starts an orderer with the given blocks and Broadcast handler.
     pub(crate) async fn with(
         blocks: impl IntoIterator<Item = Bytes>,
         broadcast: impl FnOnce(BlockStore) -> Arc<dyn Broadcast>,
     ) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let ledgers = Ledgers::open(&folder.path().join("ledger")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let ledgers = Ledgers::open(&dir.path().join("ledger")).unwrap();
         let store = ledgers.get_or_create("fixture").unwrap();
         let mut config = None;
         for bytes in blocks {
@@ -151,20 +151,20 @@ impl Orderer {
         Self {
             address,
             channel,
-            folder,
+            dir,
             _tasks: tasks,
         }
     }
 
-    pub(crate) fn folder(&self) -> &Path {
-        self.folder.path()
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     pub(crate) fn height(&self) -> u64 {
         self.channel.store.height()
     }
 
-    fn fetch(&self, block: &str, more: &[&str]) -> Ended {
+    fn fetch(&self, block: &str, more: &[&str]) -> CommandOutput {
         self.fetch_by("org1.test", "Org1MSP", block, "fixture", more)
     }
 
@@ -175,7 +175,7 @@ impl Orderer {
         block: &str,
         channel: &str,
         more: &[&str],
-    ) -> Ended {
+    ) -> CommandOutput {
         let [ca, certificate, key] =
             ["ca.crt", "server.crt", "server.key"].map(|file| node("orderer1", file));
         let own = [
@@ -192,80 +192,80 @@ impl Orderer {
         arguments.extend(own);
         arguments.extend(["--msp-dir", &msp, "--msp-id", msp_id]);
         arguments.extend(more);
-        quorate(self.folder(), &arguments, &[])
+        quorate(self.dir(), &arguments, &[])
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn blocks_come_as_they_lie_in_the_ledger() {
+async fn fetched_blocks_match_the_ledger() {
     let orderer = Orderer::start().await;
     let newest = HEIGHT - 1;
     let config = orderer.channel.store.last_config_number().unwrap();
     assert_ne!(config, newest);
-    for (wanted, number) in [
+    for (position, number) in [
         ("newest", newest),
         ("oldest", 0),
         ("config", config),
         ("7", 7),
     ] {
-        let ended = orderer.fetch(wanted, &[]);
-        assert_eq!(ended.err, format!("Received block: {number}\n"));
-        let file = format!("fixture_{wanted}.block");
+        let outcome = orderer.fetch(position, &[]);
+        assert_eq!(outcome.err, format!("Received block: {number}\n"));
+        let file = format!("fixture_{position}.block");
         assert_eq!(
-            ended.well(),
+            outcome.assert_success(),
             format!("block {number} of channel fixture written to {file}\n")
         );
-        assert_eq!(
-            fs::read(orderer.folder().join(file)).unwrap(),
-            block(number)
-        );
+        assert_eq!(fs::read(orderer.dir().join(file)).unwrap(), block(number));
     }
-    // To a file of one's own, again; and into a pipe.
+    // Write to a named file twice, then to standard output.
     for _ in 0..2 {
-        orderer.fetch("3", &["mine.block"]).well();
+        orderer.fetch("3", &["mine.block"]).assert_success();
     }
     assert_eq!(
-        fs::read(orderer.folder().join("mine.block")).unwrap(),
+        fs::read(orderer.dir().join("mine.block")).unwrap(),
         block(3)
     );
-    let ended = orderer.fetch("3", &["-"]);
-    assert_eq!(ended.out, block(3));
-    // One that is in a folder stays a pipe, as /dev/null stays what it is.
-    let pipe = orderer.folder().join("pipe");
+    let outcome = orderer.fetch("3", &["-"]);
+    assert_eq!(outcome.out, block(3));
+    // A named pipe is written to, not replaced. The same applies to `/dev/null`.
+    let pipe = orderer.dir().join("pipe");
     let made = Command::new("mkfifo").arg(&pipe).status().unwrap();
     assert!(made.success());
     let at = pipe.clone();
     let reader = std::thread::spawn(move || fs::read(at).unwrap());
-    orderer.fetch("3", &["pipe"]).well();
+    orderer.fetch("3", &["pipe"]).assert_success();
     assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo());
     assert_eq!(reader.join().unwrap(), block(3));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_says_what_to_look_at() {
+async fn rejections_include_hints() {
     let orderer = Orderer::start().await;
-    orderer
-        .fetch("99", &[])
-        .badly(&["answered NOT_FOUND", "not yet block 99", "--wait", "pruned"]);
+    orderer.fetch("99", &[]).assert_failure(&[
+        "returned NOT_FOUND",
+        "does not have block 99 yet",
+        "--wait",
+        "pruned",
+    ]);
     orderer
         .fetch_by("org1.test", "Org1MSP", "newest", "nowhere", &[])
-        .badly(&["answered NOT_FOUND", "does not have channel nowhere"]);
+        .assert_failure(&["returned NOT_FOUND", "does not have channel nowhere"]);
     orderer
         .fetch_by("org2.test", "Org2MSP", "newest", "fixture", &[])
-        .badly(&["answered FORBIDDEN", "Org2MSP", "/Channel/Readers"]);
+        .assert_failure(&["returned FORBIDDEN", "Org2MSP", "/Channel/Readers"]);
     orderer
         .fetch("32", &["--wait", "--timeout", "1"])
-        .badly(&["has not answered within 1s", "--timeout"]);
+        .assert_failure(&["did not respond within 1s", "--timeout"]);
 
     orderer.channel.outage.send_replace(true);
     orderer
         .fetch("newest", &[])
-        .badly(&["answered SERVICE_UNAVAILABLE", "--best-effort"]);
-    orderer.fetch("newest", &["--best-effort"]).well();
+        .assert_failure(&["returned SERVICE_UNAVAILABLE", "--best-effort"]);
+    orderer.fetch("newest", &["--best-effort"]).assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_that_fails_says_why() {
+async fn connection_errors_include_the_cause() {
     let orderer = Orderer::start().await;
     let msp = admin_msp("org1.test");
     let fetch = |address: &str, more: &[&str]| {
@@ -275,22 +275,25 @@ async fn a_connection_that_fails_says_why() {
             ("CORE_PEER_MSPCONFIGPATH", msp.as_str()),
             ("CORE_PEER_LOCALMSPID", "Org1MSP"),
         ];
-        quorate(orderer.folder(), &arguments, &environment)
+        quorate(orderer.dir(), &arguments, &environment)
     };
     let ours = orderer.address.as_str();
-    fetch(ours, &["--timeout", "5"]).badly(&["not encrypted", "--tls-ca"]);
+    fetch(ours, &["--timeout", "5"]).assert_failure(&["not encrypted", "--tls-ca"]);
     let ca = node("orderer0", "ca.crt");
-    fetch(ours, &["--tls-ca", &ca]).badly(&["--client-cert and --client-key"]);
+    fetch(ours, &["--tls-ca", &ca]).assert_failure(&["--client-cert and --client-key"]);
     let foreign = text(&fixture(
         "crypto/peerOrganizations/org1.test/tlsca/tlsca.org1.test-cert.pem",
     ));
-    fetch(ours, &["--tls-ca", &foreign]).badly(&["cannot be reached", "unknown authority"]);
-    fetch("127.0.0.1:1", &["--tls-ca", &ca]).badly(&["127.0.0.1:1 cannot be reached"]);
+    fetch(ours, &["--tls-ca", &foreign])
+        .assert_failure(&["cannot connect to the orderer", "unknown authority"]);
+    fetch("127.0.0.1:1", &["--tls-ca", &ca])
+        .assert_failure(&["cannot connect to the orderer 127.0.0.1:1"]);
     fetch("orderer", &["--tls-ca", &ca])
-        .badly(&["`orderer` is not an address of the form host:port"]);
-    fetch(ours, &["--tls-ca", "missing.pem"]).badly(&["reading missing.pem"]);
+        .assert_failure(&["invalid address `orderer`: expected host:port"]);
+    fetch(ours, &["--tls-ca", "missing.pem"]).assert_failure(&["cannot read missing.pem"]);
     let key = text(&fixture("crypto/special/org1-revoked/key.pem"));
-    fetch(ours, &["--tls-ca", &key]).badly(&["key.pem"]);
-    fetch(ours, &["--msp-dir", "missing"]).badly(&["MSP folder missing"]);
-    assert_eq!(fs::read_dir(orderer.folder()).unwrap().count(), 1);
+    fetch(ours, &["--tls-ca", &key]).assert_failure(&["key.pem"]);
+    fetch(ours, &["--msp-dir", "missing"])
+        .assert_failure(&["cannot load the MSP directory missing"]);
+    assert_eq!(fs::read_dir(orderer.dir()).unwrap().count(), 1);
 }

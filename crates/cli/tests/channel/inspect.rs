@@ -1,4 +1,4 @@
-//! Files of all kinds, looked at.
+//! Tests of `quorate channel inspect`.
 
 use std::fs;
 use std::io::Write as _;
@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use crate::{fixture, quorate, text};
 
-fn inspect(file: &Path, more: &[&str]) -> crate::Ended {
+fn inspect(file: &Path, more: &[&str]) -> crate::CommandOutput {
     let file = text(file);
     let mut arguments = vec!["channel", "inspect", &file];
     arguments.extend(more);
@@ -25,12 +25,12 @@ fn assert_shows(shown: &str, lines: &[&str]) {
 }
 
 #[test]
-fn a_block_says_who_made_it_and_what_led_to_it() {
+fn block_output_shows_signers_and_update() {
     let shown = inspect(
         &fixture("config-updates/04-add-consenter-orderer3.block"),
         &[],
     )
-    .well();
+    .assert_success();
     assert_shows(
         &shown,
         &[
@@ -46,7 +46,7 @@ fn a_block_says_who_made_it_and_what_led_to_it() {
             "consenter 127.0.0.1:21060, ",
             "consenter 127.0.0.1:21070, ",
             "consenter 127.0.0.1:21080, ",
-            "made by the update",
+            "created by the update",
             "CONFIG_UPDATE for channel fixture",
             "signed by OrdererOrgMSP: ",
             "config signature of OrdererOrgMSP: ",
@@ -55,7 +55,7 @@ fn a_block_says_who_made_it_and_what_led_to_it() {
     );
     assert!(shown.contains("CN=Admin@orderer.test (until "), "{shown}");
 
-    let shown = inspect(&fixture("genesis/fixture.block"), &[]).well();
+    let shown = inspect(&fixture("genesis/fixture.block"), &[]).assert_success();
     assert_shows(
         &shown,
         &["block 0", "CONFIG for channel fixture", "not signed"],
@@ -63,7 +63,7 @@ fn a_block_says_who_made_it_and_what_led_to_it() {
 }
 
 #[test]
-fn the_kind_of_a_file_is_found_out() {
+fn file_type_is_detected() {
     for (path, first) in [
         ("genesis/fixture.block", "block 0"),
         ("chain/12.block", "block 12"),
@@ -74,26 +74,29 @@ fn the_kind_of_a_file_is_found_out() {
         let line = shown.text().lines().next().unwrap_or_default().to_owned();
         assert!(line.starts_with(first), "{path}: {line}{}", shown.err);
     }
-    // Every recorded request, however malformed, is shown or refused with a reason.
+    // Every recorded request, however malformed, is either shown or rejected with a reason.
     for entry in fs::read_dir(fixture("statuses/requests")).unwrap() {
-        let ended = inspect(&entry.unwrap().path(), &["--json"]);
-        match ended.code {
-            0 => drop(serde_json::from_str::<serde_json::Value>(&ended.text()).unwrap()),
-            _ => ended.badly(&["is no block, envelope, configuration or configuration update: "]),
+        let outcome = inspect(&entry.unwrap().path(), &["--json"]);
+        match outcome.code {
+            0 => drop(serde_json::from_str::<serde_json::Value>(&outcome.text()).unwrap()),
+            _ => outcome.assert_failure(&[
+                "is not a block, envelope, configuration or configuration update: ",
+            ]),
         }
     }
-    inspect(&fixture("configtx.yaml"), &[]).badly(&["another message, or damaged"]);
-    inspect(&fixture("genesis/fixture.json"), &[]).badly(&["it looks like JSON"]);
+    inspect(&fixture("configtx.yaml"), &[]).assert_failure(&["another message type or is corrupt"]);
+    inspect(&fixture("genesis/fixture.json"), &[]).assert_failure(&["it appears to be JSON"]);
     let pem = fixture("crypto/special/org1-revoked/cert.pem");
-    inspect(&pem, &[]).badly(&["it is a PEM file"]);
-    inspect(Path::new("/dev/null"), &[]).badly(&["it is empty"]);
-    inspect(Path::new("/nowhere"), &[]).badly(&["reading /nowhere"]);
+    inspect(&pem, &[]).assert_failure(&["it is a PEM file"]);
+    inspect(Path::new("/dev/null"), &[]).assert_failure(&["it is empty"]);
+    inspect(Path::new("/nowhere"), &[]).assert_failure(&["cannot read /nowhere"]);
 }
 
 #[test]
-fn json_is_that_of_configtxlator() {
+fn json_matches_configtxlator() {
     for name in ["fixture", "fixture1", "fixturecrl", "syschannel"] {
-        let shown = inspect(&fixture(&format!("genesis/{name}.block")), &["--json"]).well();
+        let shown =
+            inspect(&fixture(&format!("genesis/{name}.block")), &["--json"]).assert_success();
         let recorded = fs::read(fixture(&format!("genesis/{name}.json"))).unwrap();
         let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
         let recorded: serde_json::Value = serde_json::from_slice(&recorded).unwrap();
@@ -102,52 +105,59 @@ fn json_is_that_of_configtxlator() {
 }
 
 #[test]
-fn a_block_is_verified_by_its_channels_rule() {
+fn block_is_verified_against_channel_policy() {
     let rule = text(&fixture("chain/00.block"));
     let verify = ["--verify-with", rule.as_str()];
-    let ended = inspect(&fixture("chain/12.block"), &verify);
-    assert!(ended.err.starts_with("verified: "), "{}", ended.err);
-    ended.well();
+    let outcome = inspect(&fixture("chain/12.block"), &verify);
+    assert!(outcome.err.starts_with("verified: "), "{}", outcome.err);
+    outcome.assert_success();
 
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("forged.block");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("forged.block");
     let mut block = fs::read(fixture("chain/12.block")).unwrap();
-    // In the data of an envelope, so that it can still be read.
+    // Change a byte in an envelope's data, so that the block still parses.
     let word = b"no real hash";
     let at = block.windows(word.len()).position(|found| found == word);
     block[at.unwrap()] = b'N';
     fs::write(&file, &block).unwrap();
-    let ended = inspect(&file, &verify);
-    assert_eq!(ended.code, 2, "{}", ended.err);
-    assert!(ended.err.starts_with("NOT VERIFIED: "), "{}", ended.err);
-    assert_shows(&ended.text(), &["data hash: "]);
-    assert!(ended.text().contains("(does not match the data)"));
+    let outcome = inspect(&file, &verify);
+    assert_eq!(outcome.code, 2, "{}", outcome.err);
+    assert!(outcome.err.starts_with("NOT VERIFIED: "), "{}", outcome.err);
+    assert_shows(&outcome.text(), &["data hash: "]);
+    assert!(outcome.text().contains("(does not match the data)"));
 
     // The same orderers' signatures, another channel.
     let other = text(&fixture("genesis/fixture1.block"));
-    let ended = inspect(&fixture("chain/12.block"), &["--verify-with", &other]);
-    assert_eq!(ended.code, 2, "{}", ended.err);
+    let outcome = inspect(&fixture("chain/12.block"), &["--verify-with", &other]);
+    assert_eq!(outcome.code, 2, "{}", outcome.err);
     assert!(
-        ended.err.contains("a block of channel fixture,"),
+        outcome
+            .err
+            .contains("the block belongs to channel fixture,"),
         "{}",
-        ended.err
+        outcome.err
     );
 
-    // Nobody has signed the first block: it is the same, or it proves nothing.
+    // A genesis block is unsigned, so it verifies only against itself.
     let genesis = fixture("genesis/fixture.block");
     let same = text(&genesis);
-    inspect(&genesis, &["--verify-with", &same]).well();
+    inspect(&genesis, &["--verify-with", &same]).assert_success();
     let later = text(&fixture("config-updates/01-batch-size.block"));
-    let ended = inspect(&genesis, &["--verify-with", &later]);
-    assert_eq!(ended.code, 2, "{}", ended.err);
-    assert!(ended.err.contains("signed by nobody"), "{}", ended.err);
+    let outcome = inspect(&genesis, &["--verify-with", &later]);
+    assert_eq!(outcome.code, 2, "{}", outcome.err);
+    assert!(
+        outcome.err.contains("a genesis block is unsigned"),
+        "{}",
+        outcome.err
+    );
 
     let update = fixture("config-updates/01-batch-size.pb");
-    inspect(&update, &verify).badly(&["only blocks can be verified; this file holds: envelope"]);
+    inspect(&update, &verify)
+        .assert_failure(&["only blocks can be verified; this file contains: envelope"]);
 }
 
 #[test]
-fn standard_input_is_read_and_a_closed_pipe_is_no_error() {
+fn reads_standard_input() {
     let mut child = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .args(["channel", "inspect", "-"])
         .stdin(Stdio::piped())

@@ -1,4 +1,4 @@
-//! `quorate channel` and `quorate crypto` through the program, with files that Fabric's own tools and orderers made.
+//! End-to-end tests of `quorate channel` and `quorate crypto`, using files recorded from Fabric.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -13,7 +13,7 @@ mod version;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// A recorded file or folder.
+/// Returns the path of a recorded Fabric fixture.
 fn fixture(path: &str) -> PathBuf {
     Path::new(concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -26,27 +26,27 @@ fn text(path: &Path) -> String {
     path.display().to_string()
 }
 
-/// How a run of the program ended.
+/// The exit code and output of a command.
 #[derive(Debug)]
-struct Ended {
+struct CommandOutput {
     code: i32,
     out: Vec<u8>,
     err: String,
 }
 
-impl Ended {
+impl CommandOutput {
     fn text(&self) -> String {
         String::from_utf8(self.out.clone()).unwrap()
     }
 
-    /// It went well, and here is what it printed.
-    fn well(self) -> String {
+    /// Asserts that the command succeeded and returns its standard output.
+    fn assert_success(self) -> String {
         assert_eq!(self.code, 0, "{}", self.err);
         self.text()
     }
 
-    /// It did not go well, and says all of this.
-    fn badly(&self, words: &[&str]) {
+    /// Asserts exit code 1 and that standard error contains all the given strings.
+    fn assert_failure(&self, words: &[&str]) {
         assert_eq!(self.code, 1, "{}{}", self.text(), self.err);
         for word in words {
             assert!(self.err.contains(word), "no {word:?} in: {}", self.err);
@@ -54,9 +54,9 @@ impl Ended {
     }
 }
 
-fn command(folder: &Path, arguments: &[&str], environment: &[(&str, &str)]) -> Command {
+fn command(dir: &Path, arguments: &[&str], environment: &[(&str, &str)]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    command.args(arguments).current_dir(folder);
+    command.args(arguments).current_dir(dir);
     for name in [
         "FABRIC_CFG_PATH",
         "CORE_PEER_MSPCONFIGPATH",
@@ -70,9 +70,9 @@ fn command(folder: &Path, arguments: &[&str], environment: &[(&str, &str)]) -> C
     command
 }
 
-fn quorate(folder: &Path, arguments: &[&str], environment: &[(&str, &str)]) -> Ended {
-    let output = command(folder, arguments, environment).output().unwrap();
-    Ended {
+fn quorate(dir: &Path, arguments: &[&str], environment: &[(&str, &str)]) -> CommandOutput {
+    let output = command(dir, arguments, environment).output().unwrap();
+    CommandOutput {
         code: output.status.code().unwrap(),
         out: output.stdout,
         err: String::from_utf8(output.stderr).unwrap(),

@@ -3,29 +3,29 @@
 use std::fs;
 use std::path::Path;
 
-use crate::{Ended, fixture, quorate, text};
+use crate::{CommandOutput, fixture, quorate, text};
 
-/// A `configtx.yaml` for generated material: the recorded one, with these changes.
-fn configtx(folder: &Path, changes: &[(&str, &str)]) {
+/// Writes the recorded `configtx.yaml` with the given text replacements.
+fn configtx(dir: &Path, changes: &[(&str, &str)]) {
     let mut yaml = fs::read_to_string(fixture("configtx.yaml")).unwrap();
     for (old, new) in changes {
         assert!(yaml.contains(old), "{old}");
         yaml = yaml.replace(old, new);
     }
-    fs::write(folder.join("configtx.yaml"), yaml).unwrap();
+    fs::write(dir.join("configtx.yaml"), yaml).unwrap();
 }
 
-fn genesis(folder: &Path, profile: &str, channel: &str, more: &[&str]) -> Ended {
+fn genesis(dir: &Path, profile: &str, channel: &str, more: &[&str]) -> CommandOutput {
     let mut arguments = vec!["channel", "genesis", "--output-block", "genesis.block"];
     arguments.extend(["--profile", profile, "-c", channel]);
     arguments.extend(more);
-    quorate(folder, &arguments, &[])
+    quorate(dir, &arguments, &[])
 }
 
 #[test]
-fn from_nothing_to_a_genesis_block() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
+fn generates_crypto_material_and_genesis_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
     let organizations = text(&fixture("crypto/crypto-config.yaml"));
     let generate = [
         "crypto",
@@ -35,41 +35,41 @@ fn from_nothing_to_a_genesis_block() {
         "--output",
         "crypto",
     ];
-    let made = quorate(folder, &generate, &[]).well();
+    let generated = quorate(dir, &generate, &[]).assert_success();
     assert_eq!(
-        made,
+        generated,
         "crypto/peerOrganizations/org1.test\ncrypto/peerOrganizations/org2.test\n\
          crypto/ordererOrganizations/orderer.test\ncrypto/ordererOrganizations/orderer2.test\n"
     );
-    let key = folder.join("crypto/ordererOrganizations/orderer.test/ca/priv_sk");
+    let key = dir.join("crypto/ordererOrganizations/orderer.test/ca/priv_sk");
     let before = fs::read(&key).unwrap();
-    quorate(folder, &generate, &[]).badly(&["exists already", "not replaced"]);
+    quorate(dir, &generate, &[]).assert_failure(&["already exists", "will not be replaced"]);
     assert_eq!(fs::read(&key).unwrap(), before);
 
     let special = text(&fixture("crypto/special"));
-    configtx(folder, &[("crypto/special", &special)]);
-    let made = genesis(folder, "Fixture3", "payments", &[]);
-    assert_eq!(made.err, "");
+    configtx(dir, &[("crypto/special", &special)]);
+    let generated = genesis(dir, "Fixture3", "payments", &[]);
+    assert_eq!(generated.err, "");
     assert_eq!(
-        made.well(),
+        generated.assert_success(),
         "genesis block of channel payments written to genesis.block\n  consenter 127.0.0.1:21050\n  \
          consenter 127.0.0.1:21060\n  consenter 127.0.0.1:21070\n"
     );
-    let first = fs::read(folder.join("genesis.block")).unwrap();
+    let first = fs::read(dir.join("genesis.block")).unwrap();
 
-    // No orderer knows which of two to believe.
-    genesis(folder, "Fixture3", "payments", &[]).badly(&["is there already", "--force"]);
-    assert_eq!(fs::read(folder.join("genesis.block")).unwrap(), first);
-    genesis(folder, "Fixture3", "payments", &["--force"]).well();
-    assert_ne!(fs::read(folder.join("genesis.block")).unwrap(), first);
-    // And nothing is left over.
-    assert_eq!(fs::read_dir(folder).unwrap().count(), 3);
+    // An existing genesis block is overwritten only with `--force`.
+    genesis(dir, "Fixture3", "payments", &[]).assert_failure(&["already exists", "--force"]);
+    assert_eq!(fs::read(dir.join("genesis.block")).unwrap(), first);
+    genesis(dir, "Fixture3", "payments", &["--force"]).assert_success();
+    assert_ne!(fs::read(dir.join("genesis.block")).unwrap(), first);
+    // No temporary file remains.
+    assert_eq!(fs::read_dir(dir).unwrap().count(), 3);
 }
 
 #[test]
-fn the_block_is_the_one_that_configtxgen_makes() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
+fn genesis_block_matches_configtxgen() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
     let fabric = text(&fixture(""));
     let arguments = [
         "channel",
@@ -79,9 +79,9 @@ fn the_block_is_the_one_that_configtxgen_makes() {
         "--outputBlock=genesis.block",
     ];
     let environment = [("FABRIC_CFG_PATH", fabric.as_str())];
-    quorate(folder, &arguments, &environment).well();
+    quorate(dir, &arguments, &environment).assert_success();
     let inspect = ["channel", "inspect", "--json", "genesis.block"];
-    let shown = quorate(folder, &inspect, &[]).well();
+    let shown = quorate(dir, &inspect, &[]).assert_success();
     let config = |json: &str| -> serde_json::Value {
         let block: serde_json::Value = serde_json::from_str(json).unwrap();
         block["data"]["data"][0]["payload"]["data"]["config"].clone()
@@ -92,37 +92,40 @@ fn the_block_is_the_one_that_configtxgen_makes() {
 }
 
 #[test]
-fn options_that_could_leave_a_channel_leaderless_are_told() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
+fn risky_options_produce_warnings() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
     let crypto = text(&fixture("crypto"));
     let warnings = |profile: &str, changes: &[(&str, &str)]| {
         let mut all = vec![("crypto/", format!("{crypto}/"))];
         all.extend(changes.iter().map(|(old, new)| (*old, (*new).to_owned())));
         let all: Vec<_> = all.iter().map(|(old, new)| (*old, new.as_str())).collect();
-        configtx(folder, &all);
-        let made = genesis(folder, profile, "payments", &["--force"]);
-        assert_eq!(made.code, 0, "{}", made.err);
+        configtx(dir, &all);
+        let generated = genesis(dir, profile, "payments", &["--force"]);
+        assert_eq!(generated.code, 0, "{}", generated.err);
         assert!(
-            made.err.lines().all(|line| line.starts_with("warning: ")),
+            generated
+                .err
+                .lines()
+                .all(|line| line.starts_with("warning: ")),
             "{}",
-            made.err
+            generated.err
         );
-        made.err
+        generated.err
     };
     assert_eq!(warnings("Fixture3", &[]), "");
     type Case<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a [&'a str]);
     let expected: &[Case<'_>] = &[
-        ("Fixture1", &[], &["there is one consenter"]),
+        ("Fixture1", &[], &["the channel has one consenter"]),
         (
             "Fixture3",
             &[("TickInterval: 200ms", "TickInterval: 20ms")],
-            &["an election begins after 200ms", "5s"],
+            &["the election timeout is 200ms", "5s"],
         ),
         (
             "Fixture3",
             &[("TickInterval: 200ms", "TickInterval: 1m")],
-            &["an election begins after 600s"],
+            &["the election timeout is 600s"],
         ),
         (
             "Fixture3",
@@ -149,62 +152,63 @@ fn options_that_could_leave_a_channel_leaderless_are_told() {
         ),
     ];
     for (profile, changes, words) in expected {
-        let said = warnings(profile, changes);
+        let output = warnings(profile, changes);
         for word in *words {
-            assert!(said.contains(word), "no {word:?} in: {said}");
+            assert!(output.contains(word), "no {word:?} in: {output}");
         }
     }
     let expired = format!("{crypto}/special/orderer4-tls-expired/server.crt");
     let own =
         "crypto/ordererOrganizations/orderer.test/orderers/orderer2.orderer.test/tls/server.crt";
-    let said = warnings(
+    let output = warnings(
         "Fixture3",
-        // The folder has its new name by now.
+        // The `crypto/` prefix has already been replaced at this point.
         &[(&format!("{}{}", crypto, &own["crypto".len()..]), &expired)],
     );
     assert!(
-        said.contains("consenter 127.0.0.1:21070: the client certificate has expired"),
-        "{said}"
+        output.contains("consenter 127.0.0.1:21070: the client certificate has expired"),
+        "{output}"
     );
-    assert_eq!(said.matches("has expired").count(), 1, "{said}");
+    assert_eq!(output.matches("has expired").count(), 1, "{output}");
 }
 
 #[test]
-fn what_no_orderer_would_take_is_not_made() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
+fn invalid_profiles_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
     let crypto = text(&fixture("crypto"));
-    genesis(folder, "Fixture3", "payments", &[]).badly(&[
-        "reading ./configtx.yaml",
+    genesis(dir, "Fixture3", "payments", &[]).assert_failure(&[
+        "cannot read ./configtx.yaml",
         "--config-path or FABRIC_CFG_PATH",
     ]);
-    let crypto_folder = [("crypto/", &*format!("{crypto}/"))];
-    configtx(folder, &crypto_folder);
-    genesis(folder, "Fixture9", "payments", &[])
-        .badly(&["./configtx.yaml: could not find profile: Fixture9; the file has Fixture1"]);
-    genesis(folder, "Fixture3", "Payments", &[])
-        .badly(&["'Payments' contains illegal characters", "lower-case"]);
-    genesis(folder, "FixtureApp", "payments", &[]).badly(&[
-        "no orderer would accept",
+    let crypto_dir = [("crypto/", &*format!("{crypto}/"))];
+    configtx(dir, &crypto_dir);
+    genesis(dir, "Fixture9", "payments", &[]).assert_failure(&[
+        "./configtx.yaml: could not find profile: Fixture9; available profiles: Fixture1",
+    ]);
+    genesis(dir, "Fixture3", "Payments", &[])
+        .assert_failure(&["'Payments' contains illegal characters", "lower-case"]);
+    genesis(dir, "FixtureApp", "payments", &[]).assert_failure(&[
+        "orderers would reject the genesis block",
         "config does not contain orderer config",
     ]);
-    let stranger = format!("{crypto}/special/orderer4-tls-stranger/server.crt");
+    let untrusted = format!("{crypto}/special/orderer4-tls-stranger/server.crt"); // terms: allow
     let own = format!(
         "{crypto}/ordererOrganizations/orderer.test/orderers/orderer2.orderer.test/tls/server.crt"
     );
-    configtx(folder, &[crypto_folder[0], (&own, &stranger)]);
-    genesis(folder, "Fixture3", "payments", &[]).badly(&[
-        "no orderer would accept",
+    configtx(dir, &[crypto_dir[0], (&own, &untrusted)]);
+    genesis(dir, "Fixture3", "payments", &[]).assert_failure(&[
+        "orderers would reject the genesis block",
         "consenter 127.0.0.1:21070 has invalid certificate",
     ]);
-    configtx(folder, &[]);
-    genesis(folder, "Fixture3", "payments", &[])
-        .badly(&["cannot load the certificate of consenter 127.0.0.1:21050 from crypto/"]);
+    configtx(dir, &[]);
+    genesis(dir, "Fixture3", "payments", &[])
+        .assert_failure(&["cannot load the certificate of consenter 127.0.0.1:21050 from crypto/"]);
     let msp = format!("MSPDir: {crypto}/ordererOrganizations/orderer.test/msp");
-    configtx(folder, &[crypto_folder[0], (&msp, "MSPDir: gone/msp")]);
-    genesis(folder, "Fixture3", "payments", &[])
-        .badly(&["error loading MSP configuration for org OrdererOrg from gone/msp"]);
-    assert!(!folder.join("genesis.block").exists());
+    configtx(dir, &[crypto_dir[0], (&msp, "MSPDir: gone/msp")]);
+    genesis(dir, "Fixture3", "payments", &[])
+        .assert_failure(&["error loading MSP configuration for org OrdererOrg from gone/msp"]);
+    assert!(!dir.join("genesis.block").exists());
     let missing = ["crypto", "generate", "--output", "crypto"];
-    quorate(folder, &missing, &[]).badly(&["reading crypto-config.yaml"]);
+    quorate(dir, &missing, &[]).assert_failure(&["cannot read crypto-config.yaml"]);
 }

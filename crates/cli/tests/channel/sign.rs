@@ -1,15 +1,15 @@
-//! Updates that were made by Fabric's tools are signed, and what comes out is what those tools read: a CONFIG_UPDATE
-//! envelope, as `peer channel signconfigtx` writes it.
+//! Signs updates created by Fabric's tools. The result must be a CONFIG_UPDATE envelope, as
+//! `peer channel signconfigtx` writes it.
 
 use std::fs;
 use std::path::Path;
 
 use prost::Message as _;
-use quorate_fabric::config::{ChannelConfig, open_config_update};
+use quorate_fabric::config::{ChannelConfig, parse_config_update};
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::{Block, ConfigUpdateEnvelope, Envelope, Header, Payload};
 
-use crate::{Ended, fixture, quorate, text};
+use crate::{CommandOutput, fixture, quorate, text};
 
 const ORDERER_ADMIN: (&str, &str) = (
     "OrdererOrgMSP",
@@ -24,7 +24,7 @@ const ORG1_ADMIN: (&str, &str) = (
     "crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp",
 );
 
-fn sign(folder: &Path, file: &str, (msp_id, msp): (&str, &str), more: &[&str]) -> Ended {
+fn sign(dir: &Path, file: &str, (msp_id, msp): (&str, &str), more: &[&str]) -> CommandOutput {
     let msp = text(&fixture(msp));
     let mut arguments = vec![
         "channel",
@@ -36,13 +36,13 @@ fn sign(folder: &Path, file: &str, (msp_id, msp): (&str, &str), more: &[&str]) -
         &msp,
     ];
     arguments.extend(more);
-    quorate(folder, &arguments, &[])
+    quorate(dir, &arguments, &[])
 }
 
-fn update_in(folder: &Path, file: &str) -> (RawEnvelope, ConfigUpdateEnvelope) {
-    let bytes = fs::read(folder.join(file)).unwrap();
+fn update_in(dir: &Path, file: &str) -> (RawEnvelope, ConfigUpdateEnvelope) {
+    let bytes = fs::read(dir.join(file)).unwrap();
     let envelope = RawEnvelope::decode(bytes.into()).unwrap();
-    let (channel, update) = open_config_update(&envelope).unwrap();
+    let (channel, update) = parse_config_update(&envelope).unwrap();
     assert_eq!(channel, "fixture");
     (envelope, update)
 }
@@ -54,69 +54,69 @@ fn genesis() -> (String, ChannelConfig) {
 }
 
 #[test]
-fn an_unsigned_update_of_fabrics_tools_is_signed_by_one_after_the_other() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
+fn fabric_update_collects_signatures() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
     let (block, config) = genesis();
     fs::copy(
         fixture("config-updates/00-x08-unsigned.pb"),
-        folder.join("update.pb"),
+        dir.join("update.pb"),
     )
     .unwrap();
-    let (_, unsigned) = update_in(folder, "update.pb");
+    let (_, unsigned) = update_in(dir, "update.pb");
     assert!(unsigned.signatures.is_empty());
 
-    // Neither a user nor another organisation's administrator is asked for.
-    for who in [ORDERER_USER, ORG1_ADMIN] {
-        let refused = sign(folder, "update.pb", who, &["--config-block", &block]);
-        refused.badly(&["the signature of ", "would not count"]);
-        let shown = refused.text();
+    // The policy accepts neither a user nor another organisation's administrator.
+    for signer in [ORDERER_USER, ORG1_ADMIN] {
+        let rejected = sign(dir, "update.pb", signer, &["--config-block", &block]);
+        rejected.assert_failure(&["the signature of ", "would not count"]);
+        let shown = rejected.text();
         for words in [
-            "an update of channel fixture",
+            "configuration update for channel fixture",
             "max_message_count: ",
-            "- /Channel/Orderer/Admins: 1 of 1, there are 0",
+            "- /Channel/Orderer/Admins: 1 of 1 required, 0 satisfied",
         ] {
             assert!(shown.contains(words), "{words}: {shown}");
         }
     }
-    assert_eq!(update_in(folder, "update.pb").1, unsigned);
-    let warned = sign(folder, "update.pb", ORDERER_USER, &["--output", "weak.pb"]);
+    assert_eq!(update_in(dir, "update.pb").1, unsigned);
+    let warned = sign(dir, "update.pb", ORDERER_USER, &["--output", "weak.pb"]);
     assert!(
-        warned.err.contains("is no administrator of"),
+        warned.err.contains("is not an administrator of"),
         "{}",
         warned.err
     );
-    warned.well();
+    warned.assert_success();
 
-    // Without the configuration nobody knows who is asked for.
-    let shown = sign(folder, "update.pb", ORG1_ADMIN, &[]).well();
+    // Without the configuration, the required signers are unknown, so any signature is added.
+    let shown = sign(dir, "update.pb", ORG1_ADMIN, &[]).assert_success();
     for words in ["signed by Org1MSP: ", "written to update.pb"] {
         assert!(shown.contains(words), "{words}: {shown}");
     }
-    // In place, and what was to be signed is as it was.
-    let (envelope, once) = update_in(folder, "update.pb");
+    // The file is signed in place, and the update itself is unchanged.
+    let (envelope, once) = update_in(dir, "update.pb");
     assert_eq!(once.config_update, unsigned.config_update);
     assert_eq!(once.signatures.len(), 1);
     assert!(config.propose_update(&envelope).is_err());
 
     let more = ["--output", "both.pb", "--config-block", &block];
-    sign(folder, "update.pb", ORDERER_ADMIN, &more).well();
-    let (envelope, both) = update_in(folder, "both.pb");
+    sign(dir, "update.pb", ORDERER_ADMIN, &more).assert_success();
+    let (envelope, both) = update_in(dir, "both.pb");
     assert_eq!(both.signatures.len(), 2);
     assert_eq!(both.signatures[0], once.signatures[0]);
     config.propose_update(&envelope).unwrap();
-    assert_eq!(update_in(folder, "update.pb").1, once);
-    // A copy is not written over another one; a second signature of the same is none.
-    sign(folder, "update.pb", ORDERER_ADMIN, &["--output", "both.pb"]).badly(&["both.pb"]);
-    let again = sign(folder, "both.pb", ORG1_ADMIN, &[]).well();
-    assert!(again.contains("has signed already"), "{again}");
-    assert_eq!(update_in(folder, "both.pb").1, both);
-    // Whoever asks for a copy gets it all the same.
-    sign(folder, "both.pb", ORG1_ADMIN, &["--output", "copy.pb"]).well();
-    assert_eq!(update_in(folder, "copy.pb").1, both);
+    assert_eq!(update_in(dir, "update.pb").1, once);
+    // An existing output file is not overwritten, and a duplicate signature is not added.
+    sign(dir, "update.pb", ORDERER_ADMIN, &["--output", "both.pb"]).assert_failure(&["both.pb"]);
+    let again = sign(dir, "both.pb", ORG1_ADMIN, &[]).assert_success();
+    assert!(again.contains("has already signed"), "{again}");
+    assert_eq!(update_in(dir, "both.pb").1, both);
+    // `--output` writes a copy even if no signature is added.
+    sign(dir, "both.pb", ORG1_ADMIN, &["--output", "copy.pb"]).assert_success();
+    assert_eq!(update_in(dir, "copy.pb").1, both);
 
-    // What Fabric's tool looks at: an envelope, its payload, both headers, the type and the channel.
-    let outer = Envelope::decode(&fs::read(folder.join("both.pb")).unwrap()[..]).unwrap();
+    // Check the fields that Fabric's tool reads.
+    let outer = Envelope::decode(&fs::read(dir.join("both.pb")).unwrap()[..]).unwrap();
     let payload = Payload::decode(&outer.payload[..]).unwrap();
     let Header {
         channel_header,
@@ -127,50 +127,46 @@ fn an_unsigned_update_of_fabrics_tools_is_signed_by_one_after_the_other() {
 }
 
 #[test]
-fn a_broken_signature_in_the_name_of_somebody_does_not_keep_him_from_signing() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
+fn invalid_signature_does_not_block_its_signer() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
     let (block, config) = genesis();
     fs::copy(
         fixture("config-updates/00-x12-bad-config-signature.pb"),
-        folder.join("update.pb"),
+        dir.join("update.pb"),
     )
     .unwrap();
     let more = ["--config-block", block.as_str()];
-    sign(folder, "update.pb", ORDERER_ADMIN, &more).well();
-    let (envelope, signed) = update_in(folder, "update.pb");
+    sign(dir, "update.pb", ORDERER_ADMIN, &more).assert_success();
+    let (envelope, signed) = update_in(dir, "update.pb");
     assert_eq!(signed.signatures.len(), 2);
     config.propose_update(&envelope).unwrap();
 }
 
 #[test]
-fn a_bare_update_of_configtxlator_becomes_a_message() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
+fn bare_update_is_wrapped_in_envelope() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
     let (_, config) = genesis();
     let bytes = fs::read(fixture("config-updates/01-batch-size.pb")).unwrap();
     let envelope = RawEnvelope::decode(bytes.into()).unwrap();
-    let (_, update) = open_config_update(&envelope).unwrap();
-    fs::write(folder.join("update.pb"), &update.config_update).unwrap();
-    sign(
-        folder,
-        "update.pb",
-        ORDERER_ADMIN,
-        &["--output", "signed.pb"],
-    )
-    .well();
-    let (envelope, signed) = update_in(folder, "signed.pb");
+    let (_, update) = parse_config_update(&envelope).unwrap();
+    fs::write(dir.join("update.pb"), &update.config_update).unwrap();
+    sign(dir, "update.pb", ORDERER_ADMIN, &["--output", "signed.pb"]).assert_success();
+    let (envelope, signed) = update_in(dir, "signed.pb");
     assert_eq!(signed.config_update, update.config_update);
     config.propose_update(&envelope).unwrap();
 
-    // What is no update is not signed.
+    // A file that is not an update is rejected.
     let block = text(&fixture("genesis/fixture.block"));
-    sign(folder, &block, ORDERER_ADMIN, &["--output", "no.pb"])
-        .badly(&["fixture.block holds no configuration update"]);
-    // Neither is one that does not fit, when there is something to compare it with.
+    sign(dir, &block, ORDERER_ADMIN, &["--output", "no.pb"])
+        .assert_failure(&["fixture.block does not contain a configuration update"]);
+    // An update that does not apply to the given configuration is rejected.
     let newer = text(&fixture("config-updates/01-batch-size.block"));
     let more = ["--output", "no.pb", "--config-block", &newer];
-    sign(folder, "signed.pb", ORDERER_ADMIN, &more)
-        .badly(&["does not fit the configuration in", "01-batch-size.block"]);
-    assert!(!folder.join("no.pb").exists());
+    sign(dir, "signed.pb", ORDERER_ADMIN, &more).assert_failure(&[
+        "does not apply to the configuration in",
+        "01-batch-size.block",
+    ]);
+    assert!(!dir.join("no.pb").exists());
 }

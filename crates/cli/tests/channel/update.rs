@@ -1,4 +1,4 @@
-//! Updates that are submitted to orderers which do not say what becomes of them.
+//! Submitting updates to an orderer whose response is lost.
 
 use std::fs;
 use std::process::Stdio;
@@ -21,22 +21,22 @@ fn recorded(path: &str) -> Bytes {
     fs::read(fixture(path)).unwrap().into()
 }
 
-/// Orders the update behind one of somebody else, and breaks off before it says so. Whoever asks again is refused, since the
-/// update is in force.
+/// Commits the update after an unrelated one, then closes the stream without a response. Later
+/// submissions are rejected, because the update is already in effect.
 struct Abrupt {
     store: BlockStore,
-    was_asked: AtomicBool,
+    was_called: AtomicBool,
 }
 
 impl Broadcast for Abrupt {
     fn broadcast(&self, _: Caller, _: Requests) -> Responses<BroadcastResponse> {
-        if self.was_asked.swap(true, Ordering::Relaxed) {
-            let refusal = BroadcastResponse {
+        if self.was_called.swap(true, Ordering::Relaxed) {
+            let rejection = BroadcastResponse {
                 status: Status::BadRequest.into(),
                 info: "attempt to set key [Value]  /Channel/Orderer/BatchTimeout to version 1, but key is at version 1"
                     .to_owned(),
             };
-            return stream::iter([Ok(refusal)]).boxed();
+            return stream::iter([Ok(rejection)]).boxed();
         }
         for path in ["config-updates/01-batch-size", UPDATE] {
             let block = StoredBlock::decode(recorded(&format!("{path}.block"))).unwrap();
@@ -50,13 +50,13 @@ async fn abrupt() -> Orderer {
     Orderer::with([recorded("genesis/fixture.block")], |store| {
         Arc::new(Abrupt {
             store,
-            was_asked: AtomicBool::new(false),
+            was_called: AtomicBool::new(false),
         })
     })
     .await
 }
 
-/// The command that submits the update, by two names of the one orderer.
+/// Returns the arguments that submit the update, with two addresses of the same orderer.
 fn submission(orderer: &Orderer) -> Vec<String> {
     let admin = "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp";
     [
@@ -85,33 +85,37 @@ fn submission(orderer: &Orderer) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_update_whose_answer_is_lost_is_found_in_the_chain_behind_that_of_another() {
+async fn update_is_found_after_lost_response() {
     let orderer = abrupt().await;
     let submission = submission(&orderer);
     let arguments: Vec<&str> = submission.iter().map(String::as_str).collect();
-    let ended = quorate(orderer.folder(), &arguments, &[]);
-    assert!(ended.err.contains("and one may have"), "{}", ended.err);
-    let shown = ended.well();
-    assert!(shown.contains("in force since block 2"), "{shown}");
-    // Nobody waits for ever.
+    let outcome = quorate(orderer.dir(), &arguments, &[]);
+    assert!(
+        outcome.err.contains("but one may have accepted it"),
+        "{}",
+        outcome.err
+    );
+    let shown = outcome.assert_success();
+    assert!(shown.contains("in effect since block 2"), "{shown}");
+    // An excessive timeout is a usage error.
     let endless = [&arguments[..], &["--timeout", "18446744073709551615"]].concat();
-    let refused = quorate(orderer.folder(), &endless, &[]);
-    assert_eq!(refused.code, 2, "{}", refused.err);
+    let rejected = quorate(orderer.dir(), &endless, &[]);
+    assert_eq!(rejected.code, 2, "{}", rejected.err);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_is_not_left_halfway_because_nobody_reads_what_is_said() {
+async fn update_completes_when_stdout_is_closed() {
     let orderer = abrupt().await;
     let submission = submission(&orderer);
     let arguments: Vec<&str> = submission.iter().map(String::as_str).collect();
-    // As behind `grep -q`, which has seen enough.
+    // Close the pipe, as `grep -q` does after a match.
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let ended = command(orderer.folder(), &arguments, &[])
+    let outcome = command(orderer.dir(), &arguments, &[])
         .stdout(writer)
         .stderr(Stdio::null())
         .status()
         .unwrap();
-    assert!(ended.success(), "{ended}");
+    assert!(outcome.success(), "{outcome}");
     assert_eq!(orderer.height(), 3);
 }

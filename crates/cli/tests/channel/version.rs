@@ -10,7 +10,7 @@ const REVISION: &str = env!("BUILD_REVISION");
 
 #[test]
 fn version_output_includes_the_commit() {
-    let output = |arguments: &[&str]| quorate(Path::new("."), arguments, &[]).well();
+    let output = |arguments: &[&str]| quorate(Path::new("."), arguments, &[]).assert_success();
     assert_eq!(
         output(&["--version"]),
         format!("quorate {RELEASE} ({REVISION})\n")

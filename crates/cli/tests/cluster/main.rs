@@ -1,14 +1,15 @@
-//! Clusters of real `quorate orderer` processes: what becomes of acknowledged envelopes when orderers are killed, stopped,
-//! cut off, emptied, added and removed?
+//! Checks that clusters of real `quorate orderer` processes lose no acknowledged envelope when
+//! orderers are killed, paused, partitioned, wiped, added or removed.
 //!
-//! The material and the channel are made by the test. Clients submit through all orderers at once, in *committed* mode and
-//! without ever repeating an envelope; afterwards the chains of all orderers are compared and every answer is looked up
-//! in them (`support::judge`).
+//! Each test generates its crypto material and channel. Clients submit through all orderers in
+//! *committed* mode and never repeat an envelope. At the end, the test compares all chains and
+//! checks every response against them.
 //!
-//! [`disk`] tests disk faults and the recovery commands. [`procedures`] tests the reconfiguration guide.
+//! [`disk`] tests disk faults and the recovery commands. [`procedures`] tests the reconfiguration
+//! guide.
 //!
-//! These tests run beside others, so an election can happen at any time. A test that needs its leader to stay uses
-//! `Rules::stable_leader`.
+//! Tests run in parallel, so an election can happen at any time. A test that needs a stable leader
+//! uses `Rules::stable_leader`.
 
 #![allow(
     clippy::unwrap_used,
@@ -18,10 +19,10 @@
 )]
 
 mod disk;
+mod failover;
+mod log_messages;
 mod members;
 mod mixed;
 mod procedures;
 mod schedule;
 mod support;
-mod takeover;
-mod words;

@@ -1,4 +1,4 @@
-//! Orderers that come and go by configuration, and orderers that leave the channel and come again.
+//! Membership changes: adding and removing consenters, and leaving and rejoining a channel.
 
 use std::fs;
 use std::path::Path;
@@ -12,21 +12,21 @@ use quorate_fabric::proto::etcdraft::{ConfigMetadata, Consenter};
 use quorate_fabric::proto::msp::{FabricMspConfig, MspConfig};
 use quorate_fabric::proto::orderer::{BatchTimeout, ConsensusType};
 
+use crate::support::checker::check_ledgers;
 use crate::support::client::{Load, update};
-use crate::support::judge::judge;
-use crate::support::network::{CHANNEL, Network, Orderer, Rules};
+use crate::support::network::{CHANNEL, ChannelSettings, Network, Orderer};
 use crate::support::until;
 
-/// The block whose configuration is in force, as an orderer has it.
+/// Returns an orderer's latest configuration block.
 pub(crate) async fn latest_config(network: &Network, from: usize) -> Block {
     let height = network.orderers[from].height().await;
-    let line = network.orderers[from].line();
-    let chain = line.chain(height, &network.admin).await.unwrap();
+    let client = network.orderers[from].client();
+    let chain = client.fetch_chain(height, &network.admin).await.unwrap();
     let number = chain.last().unwrap().last_config().unwrap();
     chain[usize::try_from(number).unwrap()].block()
 }
 
-/// An orderer as the configuration names it.
+/// Returns the consenter entry for an orderer.
 pub(crate) fn as_consenter(orderer: &Orderer) -> Consenter {
     let certificate = fs::read(orderer.tls("server.crt")).unwrap();
     Consenter {
@@ -37,7 +37,7 @@ pub(crate) fn as_consenter(orderer: &Orderer) -> Consenter {
     }
 }
 
-/// Changes the consenters of the channel, and waits until the change is in force on these.
+/// Changes the consenter set and waits until the orderers in `on` have applied the update.
 pub(crate) async fn change(
     network: &Network,
     through: usize,
@@ -47,7 +47,7 @@ pub(crate) async fn change(
     change_with(network, through, on, change, |_| ()).await;
 }
 
-/// The same, with something else in the configuration of the orderers.
+/// Like [`change`], but `also` makes further changes to the `Orderer` group.
 async fn change_with(
     network: &Network,
     through: usize,
@@ -56,8 +56,8 @@ async fn change_with(
     also: impl Fn(&mut ConfigGroup),
 ) {
     let current = ChannelConfig::from_block(&latest_config(network, through).await).unwrap();
-    let mut wanted: Config = current.proto().clone();
-    let orderer = wanted
+    let mut expected: Config = current.proto().clone();
+    let orderer = expected
         .channel_group
         .as_mut()
         .and_then(|channel| channel.groups.get_mut("Orderer"))
@@ -69,24 +69,26 @@ async fn change_with(
     change(&mut metadata.consenters);
     kind.metadata = metadata.encode_to_vec();
     value.value = kind.encode_to_vec();
-    // A refusal changes nothing, so asking again is safe here: there is one administrator.
+    // Retrying is safe: a rejected update changes nothing, and there is only one administrator.
     let goal = current.sequence() + 1;
-    let mut refused = None;
+    let mut rejected = None;
     until("the update is ordered", async || {
-        let line = network.orderers[through].line();
-        let answer = line.submit(update(&current, &wanted, &network.admin)).await;
-        if let Err(reason) = answer
-            && refused.as_ref() != Some(&reason)
+        let client = network.orderers[through].client();
+        let response = client
+            .submit(update(&current, &expected, &network.admin))
+            .await;
+        if let Err(reason) = response
+            && rejected.as_ref() != Some(&reason)
         {
-            println!("update refused: {reason}");
-            refused = Some(reason);
+            println!("update rejected: {reason}");
+            rejected = Some(reason);
         }
         let now = ChannelConfig::from_block(&latest_config(network, through).await).unwrap();
         (now.sequence() >= goal).then_some(())
     })
     .await;
     for number in on {
-        until("the update is in force", async || {
+        until("the update is in effect", async || {
             let now = ChannelConfig::from_block(&latest_config(network, *number).await).unwrap();
             (now.sequence() >= goal).then_some(())
         })
@@ -94,10 +96,10 @@ async fn change_with(
     }
 }
 
-/// Where another authority's TLS certificate for orderer 3 is.
+/// The directory of orderer 3's TLS certificate from another CA.
 const ELSEWHERE: &str = "ordererOrganizations/other.test/orderers/orderer3.other.test/tls";
 
-/// Gives orderer 3 a TLS certificate of an authority that clients know, and the channel does not.
+/// Gives orderer 3 a TLS certificate from a CA that clients trust but the channel does not.
 fn certify_elsewhere(crypto: &Path) {
     let other = "OrdererOrgs:
   - Name: Other
@@ -117,68 +119,70 @@ fn certify_elsewhere(crypto: &Path) {
         fs::copy(elsewhere.join(file), own).unwrap();
     }
     let known = ours.join("users/Admin@orderer.test/tls/ca.crt");
-    let authorities = [&known, &elsewhere.join("ca.crt")].map(|file| fs::read(file).unwrap());
-    fs::write(known, authorities.concat()).unwrap();
+    let ca_certs = [&known, &elsewhere.join("ca.crt")].map(|file| fs::read(file).unwrap());
+    fs::write(known, ca_certs.concat()).unwrap();
 }
 
-/// Adds a TLS authority to the orderers' organisation.
-fn trust(orderers: &mut ConfigGroup, authority: &[u8]) {
+/// Adds a TLS CA to the orderer organisation.
+fn trust(orderers: &mut ConfigGroup, ca: &[u8]) {
     let organisation = orderers.groups.get_mut("OrdererOrg").unwrap();
     let value = organisation.values.get_mut("MSP").unwrap();
     let mut msp = MspConfig::decode(value.value.as_slice()).unwrap();
     let mut definition = FabricMspConfig::decode(msp.config.as_slice()).unwrap();
-    definition.tls_root_certs.push(authority.to_vec());
+    definition.tls_root_certs.push(ca.to_vec());
     msp.config = definition.encode_to_vec();
     value.value = msp.encode_to_vec();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consenter_is_added_and_counts() {
-    let mut network = Network::start_with(4, 3, &Rules::default(), certify_elsewhere).await;
+async fn added_consenter_counts_towards_quorum() {
+    let mut network =
+        Network::start_with(4, 3, &ChannelSettings::default(), certify_elsewhere).await;
     let members = [0, 1, 2];
     network.leader(&members).await;
     let load = Load::start(&network, &members, 4, 7);
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
 
-    // A fourth one, told by the block that names it. The same block names the authority of its certificate, and the
-    // others trust that from then on.
-    let newcomer = as_consenter(&network.orderers[3]);
-    let authority = network.path().join("crypto").join(ELSEWHERE).join("ca.crt");
-    let authority = fs::read(authority).unwrap();
+    // One update adds the fourth consenter and its TLS CA. The new orderer joins with that block.
+    let joiner = as_consenter(&network.orderers[3]);
+    let ca = network.path().join("crypto").join(ELSEWHERE).join("ca.crt");
+    let ca = fs::read(ca).unwrap();
     change_with(
         &network,
         0,
         &members,
-        |consenters| consenters.push(newcomer.clone()),
-        |orderers| trust(orderers, &authority),
+        |consenters| consenters.push(joiner.clone()),
+        |orderers| trust(orderers, &ca),
     )
     .await;
     let latest = latest_config(&network, 0).await.encode_to_vec();
     network.run(3).await;
     network.orderers[3].join(&latest).await;
-    network.orderers[3].becomes("consenter", "active").await;
-    load.progress(100).await;
-    network.level(&[0, 1, 2, 3]).await;
+    network.orderers[3]
+        .wait_for_status("consenter", "active")
+        .await;
+    load.wait_for_progress(100).await;
+    network.wait_for_sync(&[0, 1, 2, 3]).await;
 
-    // With it two of the old ones may be away, one after the other.
+    // With four consenters, any one of the original three may be down.
     for away in [0, 1] {
         network.orderers[away].kill();
-        load.progress(50).await;
+        load.wait_for_progress(50).await;
         network.run(away).await;
-        network.level(&[0, 1, 2, 3]).await;
+        network.wait_for_sync(&[0, 1, 2, 3]).await;
     }
 
-    let books = load.stop().await;
-    judge(&network, &[0, 1, 2, 3], &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0, 1, 2, 3], &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_leader_follows_and_comes_back() {
-    let network = Network::start(4, 4, &Rules::default()).await;
+async fn removed_leader_follows_and_can_be_re_added() {
+    let network = Network::start(4, 4, &ChannelSettings::default()).await;
     let all = [0, 1, 2, 3];
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 8);
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
 
     // The leader is removed, and follows the channel from then on.
     let removed = network.leader(&[0, 1, 2, 3]).await;
@@ -189,67 +193,72 @@ async fn a_removed_leader_follows_and_comes_back() {
     })
     .await;
     network.orderers[removed]
-        .becomes("follower", "active")
+        .wait_for_status("follower", "active")
         .await;
-    // In this order scripts look for it.
+    // Scripts expect these lines in this order.
     let (stopped, follows) = (
         format!("Raft node stopped channel={CHANNEL}"),
         "Created and started a follower.Chain for channel",
     );
-    until("it says so", async || {
-        let log = network.orderers[removed].log();
-        (rounds(&log, &stopped, follows) == 1).then_some(())
-    })
+    until(
+        "the removed leader logs that it is a follower",
+        async || {
+            let log = network.orderers[removed].log();
+            (count_pairs(&log, &stopped, follows) == 1).then_some(())
+        },
+    )
     .await;
-    load.progress(100).await;
-    network.level(&[0, 1, 2, 3]).await;
+    load.wait_for_progress(100).await;
+    network.wait_for_sync(&[0, 1, 2, 3]).await;
 
-    // It comes back, without anybody's join.
+    // When added again, the orderer becomes a consenter without a join request.
     change(&network, rest[0], &rest, |consenters| {
         consenters.push(gone.clone())
     })
     .await;
     network.orderers[removed]
-        .becomes("consenter", "active")
+        .wait_for_status("consenter", "active")
         .await;
-    load.progress(100).await;
-    let books = load.stop().await;
-    judge(&network, &[0, 1, 2, 3], &books).await;
+    load.wait_for_progress(100).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0, 1, 2, 3], &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orderer_leaves_the_channel_and_joins_again() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn orderer_leaves_and_rejoins() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 9);
-    load.progress(150).await;
+    load.wait_for_progress(150).await;
 
     // A follower leaves and joins with the first block, while the others have compacted their logs.
-    let one = (leader + 1) % 3;
-    network.orderers[one]
+    let target = (leader + 1) % 3;
+    network.orderers[target]
         .participation()
         .remove(CHANNEL)
         .await
         .unwrap();
-    // Scripts look at once.
-    assert!(network.orderers[one].describe().await.is_none());
+    // Scripts expect the channel to be gone immediately.
+    assert!(network.orderers[target].describe().await.is_none());
     load.compact_logs().await;
     let genesis = network.genesis.clone();
-    network.orderers[one].join(&genesis).await;
-    network.level(&all).await;
-    network.orderers[one].becomes("consenter", "active").await;
-    load.progress(50).await;
+    network.orderers[target].join(&genesis).await;
+    network.wait_for_sync(&all).await;
+    network.orderers[target]
+        .wait_for_status("consenter", "active")
+        .await;
+    load.wait_for_progress(50).await;
 
     // One loses everything and joins with the first block.
-    network.orderers[one].kill();
-    network.orderers[one].lose("");
-    network.run(one).await;
-    network.orderers[one].join(&genesis).await;
-    load.progress(50).await;
-    network.level(&all).await;
+    network.orderers[target].kill();
+    network.orderers[target].delete_data("");
+    network.run(target).await;
+    network.orderers[target].join(&genesis).await;
+    load.wait_for_progress(50).await;
+    network.wait_for_sync(&all).await;
     // The next election needs its vote. It can have all blocks before it votes again.
-    network.orderers[one].takes_clients().await;
+    network.orderers[target].wait_until_ready().await;
 
     // The leader leaves and joins with the first block.
     let leader = network.leader(&all).await;
@@ -258,20 +267,20 @@ async fn an_orderer_leaves_the_channel_and_joins_again() {
         .remove(CHANNEL)
         .await
         .unwrap();
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     network.orderers[leader].join(&genesis).await;
-    network.level(&all).await;
+    network.wait_for_sync(&all).await;
     network.orderers[leader]
-        .becomes("consenter", "active")
+        .wait_for_status("consenter", "active")
         .await;
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
-/// How often somebody who watches for one text and then for the other finds both.
-fn rounds(log: &str, first: &str, second: &str) -> usize {
+/// Counts how often `first` is followed by `second` in the log.
+fn count_pairs(log: &str, first: &str, second: &str) -> usize {
     let mut rest = log;
     let mut count = 0;
     while let Some((_, after)) = rest.split_once(first)
@@ -284,44 +293,48 @@ fn rounds(log: &str, first: &str, second: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consenter_that_was_added_anew_while_away_learns_its_new_id() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn re_added_consenter_learns_its_new_id() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     network.leader(&[0, 1, 2]).await;
-    let one = as_consenter(&network.orderers[0]);
+    let target = as_consenter(&network.orderers[0]);
     network.orderers[0].kill();
     network.leader(&[1, 2]).await;
     let rest = [1, 2];
     change(&network, 1, &rest, |consenters| {
-        consenters.retain(|consenter| consenter.port != one.port);
+        consenters.retain(|consenter| consenter.port != target.port);
     })
     .await;
     change(&network, 1, &rest, |consenters| {
-        consenters.push(one.clone())
+        consenters.push(target.clone())
     })
     .await;
 
-    // It is called by its new id and believes it at the fifth time. Scripts count.
+    // The orderer receives messages for its new id and adopts it after the fifth halt. Scripts
+    // count the halts.
     network.run(0).await;
     until("it has halted and followed five times", async || {
         let halted =
             "Received msg to 4, my ID is probably wrong due to out of date, cowardly halting";
         let follows = "Created and started a follower.Chain for channel";
-        (rounds(&network.orderers[0].log(), halted, follows) == 5).then_some(())
+        (count_pairs(&network.orderers[0].log(), halted, follows) == 5).then_some(())
     })
     .await;
-    network.level(&[0, 1, 2]).await;
-    network.orderers[0].becomes("consenter", "active").await;
+    network.wait_for_sync(&[0, 1, 2]).await;
+    network.orderers[0]
+        .wait_for_status("consenter", "active")
+        .await;
 }
 
-/// The new certificate comes as another consenter at the same address, and the old one goes when the orderer runs under the
-/// new one. Whoever starts meanwhile must not take one for the other: what is for the old one would halt the orderer.
+/// The new certificate is added as a second consenter at the same address, and the old consenter is
+/// removed after the restart. Orderers that start in between must not confuse the two, because a
+/// message for the old consenter would halt the orderer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_is_exchanged_in_two_steps() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn certificate_rotates_by_add_then_remove() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 12);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
     let old = as_consenter(&network.orderers[0]);
     let tls = network.next_tls(0);
@@ -332,7 +345,7 @@ async fn a_certificate_is_exchanged_in_two_steps() {
         ..old.clone()
     };
     change(&network, 1, &all, |consenters| consenters.push(new.clone())).await;
-    // The configuration before the present one names both, too.
+    // Make the previous configuration list both consenters too.
     let timeout = BatchTimeout {
         timeout: "60ms".to_owned(),
     };
@@ -352,52 +365,53 @@ async fn a_certificate_is_exchanged_in_two_steps() {
         fs::copy(tls.join(file), network.orderers[0].tls(file)).unwrap();
     }
     network.run(0).await;
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
-    // Whoever leads from now on has found two consenters at one address when it started.
+    // Every possible leader now starts with two consenters at one address.
     for number in [1, 2] {
         network.orderers[number].kill();
     }
     for number in [1, 2] {
         network.run(number).await;
     }
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
     change(&network, 1, &all, |consenters| {
         consenters.retain(|consenter| *consenter != old);
     })
     .await;
-    // Its vote counts under the new one.
+    // The orderer votes with its new certificate.
     let leader = network.leader(&all).await;
     network.orderers[leader].kill();
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     network.run(leader).await;
     for orderer in &network.orderers {
-        orderer.becomes("consenter", "active").await;
+        orderer.wait_for_status("consenter", "active").await;
     }
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
     for orderer in &network.orderers {
         let log = orderer.all_logs();
         assert!(!log.contains("cowardly halting"), "{log}");
     }
 }
 
-/// Of the two others that it knows one has gone, and will never say which term it is.
+/// The recovering orderer knows two other consenters. One has been removed and will never report
+/// its term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: waits for a fixed 10 s interval; `disk` covers a lost log"]
-async fn who_has_lost_its_log_and_missed_a_removal_finds_out_whom_to_ask() {
-    let mut network = Network::start(4, 3, &Rules::default()).await;
+async fn recovering_consenter_discovers_missed_removal() {
+    let mut network = Network::start(4, 3, &ChannelSettings::default()).await;
     network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &[0], 4, 18);
-    load.progress(20).await;
-    let books = load.stop().await;
+    load.wait_for_progress(20).await;
+    let submissions = load.stop().await;
     let (ledger, backup) = (
         network.orderers[1].data("ledger"),
         tempfile::tempdir().unwrap(),
     );
-    network.level(&[0, 1, 2]).await;
-    quorate_testkit::folder::copy(&ledger, backup.path()).unwrap();
+    network.wait_for_sync(&[0, 1, 2]).await;
+    quorate_testkit::directory::copy(&ledger, backup.path()).unwrap();
 
     // Two others are needed to elect a leader for it.
     change(&network, 0, &[0, 1, 2], |consenters| {
@@ -408,18 +422,22 @@ async fn who_has_lost_its_log_and_missed_a_removal_finds_out_whom_to_ask() {
     network.orderers[3]
         .join(&latest_config(&network, 0).await.encode_to_vec())
         .await;
-    network.orderers[3].becomes("consenter", "active").await;
+    network.orderers[3]
+        .wait_for_status("consenter", "active")
+        .await;
     let gone = as_consenter(&network.orderers[2]);
     change(&network, 0, &[0, 1, 3], |consenters| {
         consenters.retain(|consenter| *consenter != gone)
     })
     .await;
-    network.orderers[2].becomes("follower", "active").await;
+    network.orderers[2]
+        .wait_for_status("follower", "active")
+        .await;
 
     network.orderers[1].kill();
-    network.orderers[1].lose("");
-    quorate_testkit::folder::copy(backup.path(), &ledger).unwrap();
+    network.orderers[1].delete_data("");
+    quorate_testkit::directory::copy(backup.path(), &ledger).unwrap();
     network.run(1).await;
-    network.orderers[1].takes_clients().await;
-    judge(&network, &[0, 1, 3], &books).await;
+    network.orderers[1].wait_until_ready().await;
+    check_ledgers(&network, &[0, 1, 3], &submissions).await;
 }

@@ -1,4 +1,4 @@
-//! Faults at moments drawn from a seed, one after the other, while clients submit.
+//! Injects a seeded random sequence of faults while clients submit.
 
 use std::time::Duration;
 
@@ -7,29 +7,29 @@ use quorate_testkit::tier;
 use tokio::time::{Instant, sleep};
 
 use crate::members::latest_config;
+use crate::support::checker::check_ledgers;
 use crate::support::client::Load;
-use crate::support::judge::judge;
-use crate::support::network::{Network, Rules};
+use crate::support::network::{ChannelSettings, Network};
 use crate::support::switch::Interruption;
-use crate::support::{Dice, until};
+use crate::support::{SeededRng, until};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     KillLeader,
     KillFollower,
-    /// As many as the others can do without: a second one dies while the first is away.
+    /// Kills the largest minority, including the leader.
     KillMinority,
     PauseLeader,
     PauseFollower,
-    /// Nobody answers the minority, which the leader is in or not.
+    /// Stalls all traffic to a minority, which may include the leader.
     Silence,
-    /// The same with broken connections.
+    /// Resets all connections to a minority.
     Cut,
     KillAll,
-    /// Ledger, log and snapshots are gone; the channel is joined with the latest configuration.
+    /// Deletes the ledger, WAL and snapshots, then rejoins with the latest configuration block.
     Wipe,
     LoseLog,
-    /// Away until the others' logs are compacted.
+    /// Keeps a follower down until the other orderers have compacted their WALs.
     LongAbsence,
 }
 
@@ -53,84 +53,86 @@ const DOUBLE_FAULTS: [Fault; 3] = [Fault::KillMinority, Fault::Silence, Fault::C
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_orderer_loses_no_acknowledged_envelope() {
-    bear(1, &[Fault::KillAll], tier::scale(2, 3)).await;
+    run_fault_schedule(1, &[Fault::KillAll], tier::scale(2, 3)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_orderers_lose_no_acknowledged_envelope() {
     let mut kinds = KINDS.to_vec();
     kinds.retain(|kind| tier::is_full() || !DOUBLE_FAULTS.contains(kind));
-    bear(3, &kinds, kinds.len()).await;
+    run_fault_schedule(3, &kinds, kinds.len()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_orderers_lose_no_acknowledged_envelope() {
     let (kinds, faults) = tier::scale((&DOUBLE_FAULTS[..], DOUBLE_FAULTS.len()), (&KINDS[..], 12));
-    bear(5, kinds, faults).await;
+    run_fault_schedule(5, kinds, faults).await;
 }
 
-/// Every kind once, in a drawn order, then whatever comes.
-fn draw(kinds: &[Fault], count: usize, dice: &mut Dice) -> Vec<Fault> {
+/// Returns `count` faults: each kind once in random order, then random kinds.
+fn random_schedule(kinds: &[Fault], count: usize, rng: &mut SeededRng) -> Vec<Fault> {
     let mut unused = kinds.to_vec();
     let next = |_| match unused.len() {
-        0 => kinds[dice.below(kinds.len())],
-        left => unused.remove(dice.below(left)),
+        0 => kinds[rng.below(kinds.len())],
+        left => unused.remove(rng.below(left)),
     };
     (0..count).map(next).collect()
 }
 
-/// Injects `faults` faults of these kinds into a cluster, one after the other, and checks that nothing acknowledged is lost.
-async fn bear(orderers: usize, kinds: &[Fault], faults: usize) {
+/// Injects `faults` faults of these kinds into a cluster, one after the other, and checks that
+/// nothing acknowledged is lost.
+async fn run_fault_schedule(orderers: usize, kinds: &[Fault], faults: usize) {
     let seed = tier::seed();
-    let dice = &mut Dice::new(seed);
-    let schedule = draw(kinds, faults, dice);
-    let rules = Rules {
+    let rng = &mut SeededRng::new(seed);
+    let schedule = random_schedule(kinds, faults, rng);
+    let rules = ChannelSettings {
         election_tick: 5,
-        ..Rules::default()
+        ..ChannelSettings::default()
     };
     let all: Vec<usize> = (0..orderers).collect();
     let mut network = Network::start(orderers, orderers, &rules).await;
     network.leader(&all).await;
     let load = Load::start(&network, &all, tier::scale(4, 6), seed);
-    load.progress(20).await;
-    let began = Instant::now();
+    load.wait_for_progress(20).await;
+    let started = Instant::now();
     for (number, fault) in schedule.iter().enumerate() {
         let leader = network.leader(&all).await;
         // The fault must hit envelopes that are in flight.
-        load.at_high_rate(sleep(dice.millis(tier::scale(100, 300))))
+        load.at_high_rate(sleep(rng.millis(tier::scale(100, 300))))
             .await;
-        let begin = Instant::now();
-        let served = inflict(*fault, &mut network, &load, &all, leader, dice).await;
-        network.level(&all).await;
+        let start = Instant::now();
+        let served = inject(*fault, &mut network, &load, &all, leader, rng).await;
+        network.wait_for_sync(&all).await;
         for orderer in &network.orderers {
-            orderer.takes_clients().await;
+            orderer.wait_until_ready().await;
         }
         println!(
             "{number:3} {fault:?}: served after {served:.2?}, all level after {:.2?}; {} acknowledged",
-            begin.elapsed(),
+            start.elapsed(),
             load.acknowledged()
         );
     }
     println!(
         "{orderers} orderers, {} faults in {:.1?}",
         schedule.len(),
-        began.elapsed()
+        started.elapsed()
     );
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
-/// Inflicts it, waits until clients are served, and heals it. How long clients waited.
-async fn inflict(
+/// Injects a fault, waits until clients are served, and heals the fault. Returns how long the
+/// clients waited.
+async fn inject(
     fault: Fault,
     network: &mut Network,
     load: &Load,
     all: &[usize],
     leader: usize,
-    dice: &mut Dice,
+    rng: &mut SeededRng,
 ) -> Duration {
-    // Where there is one orderer, it is all of these.
-    let follower = (leader + 1 + dice.below((all.len() - 1).max(1))) % all.len();
+    // In a one-orderer cluster, all roles are the same orderer.
+    let follower = (leader + 1 + rng.below((all.len() - 1).max(1))) % all.len();
     let another = all
         .iter()
         .copied()
@@ -148,50 +150,50 @@ async fn inflict(
                 Fault::Silence => Interruption::Silent,
                 _ => Interruption::Cut,
             };
-            let one = [leader, another][dice.below(2)];
+            let one = [leader, another][rng.below(2)];
             let apart = [one, follower].into_iter().take(minority);
-            network.switch.part(apart, how);
-            let served = load.progress(20).await;
+            network.switch.isolate(apart, how);
+            let served = load.wait_for_progress(20).await;
             network.switch.heal();
             served
         }
         Fault::KillAll => {
             let mut order = all.to_vec();
             while !order.is_empty() {
-                let number = order.remove(dice.below(order.len()));
+                let number = order.remove(rng.below(order.len()));
                 network.orderers[number].kill();
             }
             for number in all {
                 network.spawn(*number);
             }
-            let served = load.progress(20).await;
+            let served = load.wait_for_progress(20).await;
             for number in all {
-                network.orderers[*number].ready().await;
+                network.orderers[*number].wait_until_listening().await;
             }
             served
         }
         Fault::Wipe => {
             network.orderers[follower].kill();
-            let served = load.progress(20).await;
-            network.orderers[follower].lose("");
+            let served = load.wait_for_progress(20).await;
+            network.orderers[follower].delete_data("");
             let latest = latest_config(network, leader).await.encode_to_vec();
             network.run(follower).await;
             network.orderers[follower].join(&latest).await;
             network.orderers[follower]
-                .becomes("consenter", "active")
+                .wait_for_status("consenter", "active")
                 .await;
             served
         }
         Fault::LoseLog => {
             network.orderers[follower].kill();
-            let served = load.progress(20).await;
-            network.orderers[follower].lose("wal");
+            let served = load.wait_for_progress(20).await;
+            network.orderers[follower].delete_data("wal");
             network.run(follower).await;
             served
         }
         Fault::LongAbsence => {
             network.orderers[follower].kill();
-            let served = load.progress(20).await;
+            let served = load.wait_for_progress(20).await;
             load.compact_logs().await;
             network.run(follower).await;
             until("the orderer catches up from a snapshot", async || {
@@ -208,7 +210,7 @@ async fn killed(network: &mut Network, load: &Load, which: &[usize]) -> Duration
     for number in which {
         network.orderers[*number].kill();
     }
-    let served = load.progress(20).await;
+    let served = load.wait_for_progress(20).await;
     for number in which {
         network.run(*number).await;
     }
@@ -217,7 +219,7 @@ async fn killed(network: &mut Network, load: &Load, which: &[usize]) -> Duration
 
 async fn paused(network: &Network, load: &Load, which: usize) -> Duration {
     network.orderers[which].pause();
-    let served = load.progress(20).await;
+    let served = load.wait_for_progress(20).await;
     network.orderers[which].resume();
     served
 }

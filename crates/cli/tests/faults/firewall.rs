@@ -1,5 +1,6 @@
-//! Two parties behind firewalls pay each other while floats, bridges and nodes are killed. PartyB has two floats and two
-//! bridges with keys of their own, as the guide says; PartyA has both in one process, with a copy of its TLS key.
+//! Two parties behind firewalls pay each other while floats, bridges and nodes are killed. PartyB
+//! has two floats and two bridges with their own keys. PartyA runs float and bridge in one process,
+//! with a copy of its TLS key.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -14,18 +15,19 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::network::{Engine, Network, NodePlan, get, quorate, run};
 use crate::support::payments::{Load, Payer, issue};
-use crate::support::{Chance, PATIENCE, books, millis, until};
+use crate::support::{SeededRng, TIMEOUT, ledger_dump, millis, until};
 
 /// What each coin is worth, in minor units.
-const EACH: i64 = 1_000_000;
-/// Pause between two kills.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(150), Duration::from_millis(700));
-/// How long the killed one stays dead.
-const DEATHS: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(300));
+const COIN_VALUE: i64 = 1_000_000;
+/// Range of the delay between two kills.
+const KILL_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(150), Duration::from_millis(700));
+/// Range of the delay before a killed process is restarted.
+const DOWNTIME: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(300));
 
 pub(crate) const PASSWORD: &str = "linkpassword";
 
-/// A float, a bridge, or both.
+/// A firewall process: a float, a bridge, or both.
 struct Firewall {
     label: &'static str,
     directory: PathBuf,
@@ -36,7 +38,7 @@ struct Firewall {
 
 impl Drop for Firewall {
     fn drop(&mut self) {
-        // Nobody is left who could be told.
+        // Errors cannot be reported from `drop`.
         let _ = self.kill();
     }
 }
@@ -80,7 +82,7 @@ impl Firewall {
         Ok(())
     }
 
-    /// Ends the process as `kill -9` does.
+    /// Kills the process with SIGKILL.
     fn kill(&mut self) -> Result<()> {
         if let Some(mut child) = self.child.take() {
             child.kill()?;
@@ -96,10 +98,10 @@ impl Firewall {
         Ok(())
     }
 
-    /// Waits until peers can come through.
+    /// Waits until the firewall reports that it is ready for peers.
     async fn ready(&self) -> Result<()> {
         let what = format!("{} is ready", self.label);
-        let looked = until(&what, PATIENCE, async || {
+        let result = until(&what, TIMEOUT, async || {
             Ok(match get(self.operations, "/readyz").await {
                 Ok((200, _)) => Ok(()),
                 Ok((_, body)) => Err(body),
@@ -107,13 +109,13 @@ impl Firewall {
             })
         });
         let console = || fs::read_to_string(self.directory.join("console.log"));
-        looked
+        result
             .await
             .with_context(|| console().unwrap_or_default())
             .map(drop)
     }
 
-    /// What is written in its logs, the audit log among them.
+    /// Returns the contents of all log files, including the audit log.
     fn logs(&self) -> String {
         let files = fs::read_dir(self.directory.join("logs"))
             .into_iter()
@@ -125,75 +127,76 @@ impl Firewall {
     }
 }
 
-/// Has the program make the keys of a link, as an operator does.
-pub(crate) fn make_keys(kind: &str, folder: &Path, password: &Path) -> Result<()> {
-    let mut make = quorate();
-    make.args(["firewall", kind, "--directory"])
-        .arg(folder)
+/// Generates the key stores of an internal link with `quorate firewall`.
+pub(crate) fn generate_keys(kind: &str, dir: &Path, password: &Path) -> Result<()> {
+    let mut command = quorate();
+    command
+        .args(["firewall", kind, "--directory"])
+        .arg(dir)
         .arg("--key-store-password-file")
         .arg(password)
         .arg("--trust-store-password-file")
         .arg(password);
-    run(&mut make).map(drop)
+    run(&mut command).map(drop)
 }
 
-pub(crate) fn stores(folder: &Path, whose: &str) -> String {
+pub(crate) fn key_store_config(dir: &Path, owner: &str) -> String {
     format!(
-        "sslKeystore = \"{0}/{whose}.json\", keyStorePassword = {PASSWORD}, \
-         trustStoreFile = \"{0}/{whose}-trust.json\", trustStorePassword = {PASSWORD}",
-        folder.display()
+        "sslKeystore = \"{0}/{owner}.json\", keyStorePassword = {PASSWORD}, \
+         trustStoreFile = \"{0}/{owner}-trust.json\", trustStorePassword = {PASSWORD}",
+        dir.display()
     )
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kills_of_floats_and_bridges_during_payments_lose_and_double_nothing() -> Result<()> {
+async fn payments_survive_firewall_kills_on_sqlite() -> Result<()> {
     kills(Engine::Sqlite, tier::scale(0, 100)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: the same faults as the test on SQLite"]
-async fn kills_of_floats_and_bridges_lose_and_double_nothing_on_postgres() -> Result<()> {
+async fn payments_survive_firewall_kills_on_postgres() -> Result<()> {
     kills(Engine::Postgres, 50).await
 }
 
-/// Two parties behind firewalls, a notary that is not, and all of them at work.
-struct Stage {
+/// A running network of two parties behind firewalls and a notary without a firewall.
+struct FirewalledNetwork {
     // Dropped in this order.
     firewalls: Vec<Firewall>,
     network: Network,
     _keys: tempfile::TempDir,
 }
 
-async fn stage(engine: Engine) -> Result<Stage> {
+async fn start_network(engine: Engine) -> Result<FirewalledNetwork> {
     let keys = tempfile::tempdir()?;
     let password = keys.path().join("password");
     fs::write(&password, format!("{PASSWORD}\n"))?;
     let (artemis, tunnel) = (keys.path().join("artemis"), keys.path().join("tunnel"));
-    let doors_of_a = [free_port()];
-    let doors_of_b = [free_port(), free_port()];
+    let float_ports_a = [free_port()];
+    let float_ports_b = [free_port(), free_port()];
     let plans = [
         NodePlan::single("Notary"),
         NodePlan {
-            firewall: Some((doors_of_a.to_vec(), "externalBridge = true".to_owned())),
+            firewall: Some((float_ports_a.to_vec(), "externalBridge = true".to_owned())),
             ..NodePlan::single("PartyA")
         },
         NodePlan {
             firewall: Some((
-                doors_of_b.to_vec(),
+                float_ports_b.to_vec(),
                 format!(
                     "externalBridge = true, messagingServerSslConfiguration {{ {} }}",
-                    stores(&artemis, "artemis")
+                    key_store_config(&artemis, "artemis")
                 ),
             )),
             ..NodePlan::single("PartyB")
         },
     ];
-    let mut network = Network::make(engine, &plans).await?;
-    for (kind, folder) in [
+    let mut network = Network::new(engine, &plans).await?;
+    for (kind, dir) in [
         ("generate-internal-artemis-ssl-keystores", &artemis),
         ("generate-internal-tunnel-ssl-keystores", &tunnel),
     ] {
-        make_keys(kind, folder, &password)?;
+        generate_keys(kind, dir, &password)?;
     }
     network.start().await?;
 
@@ -203,7 +206,7 @@ async fn stage(engine: Engine) -> Result<Stage> {
          inboundConfig.listeningAddress = \"127.0.0.1:{}\"\n\
          outboundConfig.artemisBrokerAddress = \"127.0.0.1:{}\"",
         node_a.directory.display(),
-        doors_of_a[0],
+        float_ports_a[0],
         node_a.ports.p2p,
     );
     let mut firewalls = vec![Firewall::configure(&network, "both-a", &both)?];
@@ -214,9 +217,9 @@ async fn stage(engine: Engine) -> Result<Stage> {
              floatOuterConfig {{ floatAddress = \"127.0.0.1:{}\"\n\
              expectedCertificateSubject = \"CN=bridge, O=Quorate, L=London, C=GB\"\n\
              tunnelSSLConfiguration {{ {} }} }}",
-            doors_of_b[index],
+            float_ports_b[index],
             tunnels[index],
-            stores(&tunnel, "float"),
+            key_store_config(&tunnel, "float"),
         );
         firewalls.push(Firewall::configure(&network, label, &text)?);
     }
@@ -229,10 +232,10 @@ async fn stage(engine: Engine) -> Result<Stage> {
              bridgeInnerConfig {{ floatAddresses = [ \"127.0.0.1:{}\", \"127.0.0.1:{}\" ]\n\
              expectedCertificateSubject = \"CN=float, O=Quorate, L=London, C=GB\"\n\
              tunnelSSLConfiguration {{ {} }} }}",
-            stores(&artemis, "artemis"),
+            key_store_config(&artemis, "artemis"),
             tunnels[0],
             tunnels[1],
-            stores(&tunnel, "bridge"),
+            key_store_config(&tunnel, "bridge"),
         );
         firewalls.push(Firewall::configure(&network, label, &text)?);
     }
@@ -245,7 +248,7 @@ async fn stage(engine: Engine) -> Result<Stage> {
         let version: serde_json::Value = serde_json::from_str(&version)?;
         assert_eq!(version["CommitSHA"], env!("BUILD_REVISION"));
     }
-    Ok(Stage {
+    Ok(FirewalledNetwork {
         firewalls,
         network,
         _keys: keys,
@@ -263,47 +266,49 @@ fn payer(network: &mut Network, payer: &str, payee: &str, prefix: &'static str) 
 /// Kills every process once, and then random ones until each party has made `payments`.
 async fn kills(engine: Engine, payments: u64) -> Result<()> {
     let _machine = machine::shared();
-    let mut chance = Chance::seeded();
-    let (under_way, coins) = tier::scale((2, 4), (6, 30));
+    let mut rng = SeededRng::seeded();
+    let (in_flight, coins) = tier::scale((2, 4), (6, 30));
     let pause = Duration::from_millis(tier::scale(200, 1));
-    let Stage {
+    let FirewalledNetwork {
         mut firewalls,
         mut network,
         _keys,
-    } = stage(engine).await?;
+    } = start_network(engine).await?;
     let a = payer(&mut network, "PartyA", "PartyB", "from-a")?;
     let b = payer(&mut network, "PartyB", "PartyA", "from-b")?;
-    issue(&a.client, coins, EACH).await?;
-    issue(&b.client, coins, EACH).await?;
+    issue(&a.client, coins, COIN_VALUE).await?;
+    issue(&b.client, coins, COIN_VALUE).await?;
 
-    let began = Instant::now();
+    let started = Instant::now();
     let loads = [
-        Load::at_rate(a.clone(), under_way, pause),
-        Load::at_rate(b.clone(), under_way, pause),
+        Load::at_rate(a.clone(), in_flight, pause),
+        Load::at_rate(b.clone(), in_flight, pause),
     ];
     let mut kills = 0;
     // Every firewall, and then the node behind the floats.
     let victims = firewalls.len() + 1;
-    while !loads.iter().any(Load::is_over)
+    while !loads.iter().any(Load::is_finished)
         && (kills < victims || loads.iter().any(|load| load.count() < payments))
     {
-        // Each victim is killed once while payments flow. Later kills may also interrupt a recovery.
+        // Each victim is killed once while payments flow. Later kills may also interrupt a
+        // recovery.
         let first_round = kills < victims;
         if first_round {
-            loads[0].progress(1).await?;
+            loads[0].wait_for_payments(1).await?;
         } else {
-            sleep(chance.between(PAUSES.0, PAUSES.1)).await;
+            sleep(rng.between(KILL_INTERVAL.0, KILL_INTERVAL.1)).await;
         }
-        let victim = chance.victim(kills, victims);
-        let death = chance.between(DEATHS.0, DEATHS.1);
+        let victim = rng.victim(kills, victims);
+        let downtime = rng.between(DOWNTIME.0, DOWNTIME.1);
         match firewalls.get_mut(victim) {
             Some(firewall) => {
                 firewall.kill()?;
                 if first_round && firewall.label.starts_with("float") {
-                    // At least one of these payments passes through the other float, whose log is checked below.
-                    loads[0].progress(under_way as u64 + 1).await?;
+                    // At least one of these payments passes through the other float, whose log is
+                    // checked below.
+                    loads[0].wait_for_payments(in_flight as u64 + 1).await?;
                 }
-                sleep(death).await;
+                sleep(downtime).await;
                 firewall.spawn()?;
                 if first_round {
                     firewall.ready().await?;
@@ -312,9 +317,9 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
             None => {
                 let node = network.machine("PartyB");
                 node.kill()?;
-                sleep(death).await;
+                sleep(downtime).await;
                 node.spawn()?;
-                node.serving().await?;
+                node.wait_until_active().await?;
             }
         }
         kills += 1;
@@ -324,13 +329,13 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
     println!(
         "{} payments through firewalls on {engine:?} in {}, under {kills} kills",
         settled_a.len() + settled_b.len(),
-        millis(began.elapsed())
+        millis(started.elapsed())
     );
-    a.ask_again(&settled_a).await?;
-    b.ask_again(&settled_b).await?;
-    books::at_rest(&network).await?;
-    let worth = coins as i64 * EACH;
-    books::reconcile(
+    a.verify_results(&settled_a).await?;
+    b.verify_results(&settled_b).await?;
+    ledger_dump::wait_until_idle(&network).await?;
+    let worth = coins as i64 * COIN_VALUE;
+    ledger_dump::reconcile(
         &network,
         &[("PartyA", worth), ("PartyB", worth)],
         &[
@@ -340,7 +345,7 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
     )
     .await?;
 
-    // Nothing lies in the DMZ but what was put there, and logs; in them the peers, and none of their messages.
+    // A float writes nothing but logs in the DMZ, and the logs name the peers that connected.
     for float in firewalls
         .iter()
         .filter(|firewall| firewall.label.starts_with("float"))
@@ -355,12 +360,12 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
             float.label
         );
         let logs = float.logs();
-        for wanted in ["\"event\":\"connected\"", "O=PartyA, L=London, C=GB"] {
-            ensure!(logs.contains(wanted), "{} has no {wanted}", float.label);
+        for expected in ["\"event\":\"connected\"", "O=PartyA, L=London, C=GB"] {
+            ensure!(logs.contains(expected), "{} has no {expected}", float.label);
         }
         ensure!(
             !logs.contains("ERROR"),
-            "{} complains:\n{logs}",
+            "{} logged errors:\n{logs}",
             float.label
         );
     }
@@ -368,46 +373,50 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
     network.finish().await
 }
 
-/// How long a payment may take while something on its way hangs: both signs of life have to be missed for ten seconds.
-const HANG: Duration = Duration::from_secs(45);
+/// Timeout for a payment while a float or bridge hangs. Detection takes ten seconds of missed
+/// heartbeats on each of two links.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bridge_or_float_that_hangs_is_left_for_the_other() -> Result<()> {
+async fn hung_bridge_or_float_fails_over() -> Result<()> {
     let _machine = machine::shared();
-    let Stage {
+    let FirewalledNetwork {
         mut firewalls,
         mut network,
         _keys,
-    } = stage(Engine::Sqlite).await?;
+    } = start_network(Engine::Sqlite).await?;
     let a = payer(&mut network, "PartyA", "PartyB", "from-a")?;
-    issue(&a.client, 1, EACH).await?;
+    issue(&a.client, 1, COIN_VALUE).await?;
     let mut settled = vec![a.pay(0, 100).await?];
-    // Each round takes ten seconds or more, so the default tier stops a float and a bridge together.
+    // Each round takes ten seconds or more, so the default tier stops a float and a bridge
+    // together.
     let rounds: &[&[&str]] = tier::scale(
         &[&["float-1", "bridge-1"]],
         &[&["float-1"], &["bridge-1"], &["float-2"], &["bridge-2"]],
     );
     for (number, labels) in (1..).zip(rounds) {
         let signal = |signal| {
-            let mut victims = firewalls.iter().filter(|one| labels.contains(&one.label));
+            let mut victims = firewalls
+                .iter()
+                .filter(|process| labels.contains(&process.label));
             victims.try_for_each(|victim| victim.signal(signal))
         };
         signal(Signal::STOP)?;
-        let paid = timeout(HANG, a.pay(number, 100)).await;
+        let paid = timeout(FAILOVER_TIMEOUT, a.pay(number, 100)).await;
         signal(Signal::CONT)?;
         let paid = paid.with_context(|| format!("no payment with {labels:?} stopped"))??;
         println!(
             "with {labels:?} stopped, a payment takes {}",
-            millis(paid.took)
+            millis(paid.elapsed)
         );
         settled.push(paid);
         for firewall in &firewalls {
             firewall.ready().await?;
         }
     }
-    books::at_rest(&network).await?;
-    let issued = [("PartyA", EACH)];
-    books::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
+    ledger_dump::wait_until_idle(&network).await?;
+    let issued = [("PartyA", COIN_VALUE)];
+    ledger_dump::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
     firewalls.clear();
     network.finish().await
 }

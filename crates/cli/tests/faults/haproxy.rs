@@ -1,5 +1,5 @@
-//! HAProxy, as configured in `deploy/haproxy`, in front of the two machines of PartyB: peers and clients know its address
-//! only, and meet whoever serves.
+//! HAProxy, configured as in `deploy/haproxy`, in front of the two instances of PartyB. Peers and
+//! clients know only the proxy's address and must reach the active instance.
 
 use std::fs::File;
 use std::path::Path;
@@ -13,22 +13,23 @@ use quorate_testkit::{machine, tier};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
-use crate::support::network::{Engine, Network, NodePlan, Ports, client_of, get, run};
+use crate::support::network::{Engine, Network, NodePlan, Ports, client_for, get, run};
 use crate::support::payments::{Payer, issue};
-use crate::support::{PATIENCE, millis, until};
+use crate::support::{TIMEOUT, millis, until};
 
-/// Where Debian installs it; not everybody has that on the path.
-const PROGRAM: &str = "/usr/sbin/haproxy";
-const PROBES: Duration = Duration::from_millis(100);
-/// How soon traffic meets the new hot one, after the old one on the same machine is gone: the takeover, two probes that
-/// fail and one that succeeds, and the reconnection of whoever was cut off.
-const SOON: Duration = Duration::from_secs(5);
+/// Debian's installation path, which is not on every user's `PATH`.
+const HAPROXY_PATH: &str = "/usr/sbin/haproxy";
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// Time limit for traffic to reach the new active instance after the previous one on the same host
+/// has exited. Covers the takeover, two failed probes, one successful probe and client
+/// reconnection.
+const FAILOVER_LIMIT: Duration = Duration::from_secs(5);
 
 struct HaProxy(Child);
 
 impl Drop for HaProxy {
     fn drop(&mut self) {
-        // Nobody is left who could be told.
+        // Errors cannot be reported from `drop`.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -36,13 +37,14 @@ impl Drop for HaProxy {
 
 impl HaProxy {
     fn start(network: &Network, front: &Ports) -> Result<Self> {
-        let recipe = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/haproxy/quorate.cfg");
+        let config_file =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/haproxy/quorate.cfg");
         ensure!(
-            Path::new(PROGRAM).exists(),
-            "{PROGRAM} is missing; scripts/prepare test installs it (Debian: apt-get install haproxy)"
+            Path::new(HAPROXY_PATH).exists(),
+            "{HAPROXY_PATH} is missing; scripts/prepare test installs it (Debian: apt-get install haproxy)"
         );
-        let mut command = Command::new(PROGRAM);
-        for (number, machine) in network.of("PartyB").enumerate() {
+        let mut command = Command::new(HAPROXY_PATH);
+        for (number, machine) in network.machines_of("PartyB").enumerate() {
             let number = number + 1;
             let ports = &machine.ports;
             command
@@ -58,18 +60,18 @@ impl HaProxy {
         ] {
             command.env(name, format!("127.0.0.1:{port}"));
         }
-        command.env("PROBE_INTERVAL", millis_of(PROBES));
-        let said = run(command.args(["-c", "-f"]).arg(&recipe))?;
+        command.env("PROBE_INTERVAL", haproxy_duration(PROBE_INTERVAL));
+        let check_output = run(command.args(["-c", "-f"]).arg(&config_file))?;
         ensure!(
-            !said.contains("WARNING"),
-            "HAProxy warns of its configuration: {said}"
+            !check_output.contains("WARNING"),
+            "HAProxy warns of its configuration: {check_output}"
         );
 
         let mut command = with_environment_of(&command);
         let output = File::create(network.path().join("haproxy.log"))?;
         let child = command
             .args(["-db", "-f"])
-            .arg(&recipe)
+            .arg(&config_file)
             .stdin(Stdio::null())
             .stdout(output.try_clone()?)
             .stderr(output)
@@ -78,7 +80,7 @@ impl HaProxy {
     }
 }
 
-fn millis_of(duration: Duration) -> String {
+fn haproxy_duration(duration: Duration) -> String {
     format!("{}ms", duration.as_millis())
 }
 
@@ -91,7 +93,7 @@ fn with_environment_of(other: &Command) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn traffic_follows_the_hot_machine_and_probes_are_harmless() -> Result<()> {
+async fn haproxy_routes_to_active_instance() -> Result<()> {
     let _machine = machine::exclusive();
     // The test is exclusive, so the default tier keeps it short.
     let signals: &[Signal] = tier::scale(
@@ -113,7 +115,7 @@ async fn traffic_follows_the_hot_machine_and_probes_are_harmless() -> Result<()>
         NodePlan::single("PartyA"),
         behind,
     ];
-    let mut network = Network::make(Engine::Sqlite, &plan).await?;
+    let mut network = Network::new(Engine::Sqlite, &plan).await?;
     network.start().await?;
     let _proxy = HaProxy::start(&network, &front)?;
     let a = Payer {
@@ -122,7 +124,7 @@ async fn traffic_follows_the_hot_machine_and_probes_are_harmless() -> Result<()>
         prefix: "from A",
     };
     let b = Payer {
-        client: client_of([format!("127.0.0.1:{}", front.rpc)])?,
+        client: client_for([format!("127.0.0.1:{}", front.rpc)])?,
         recipient: network.machine("PartyA").name.clone(),
         prefix: "from B",
     };
@@ -133,44 +135,44 @@ async fn traffic_follows_the_hot_machine_and_probes_are_harmless() -> Result<()>
     let (mut hot, mut cold) = ("PartyB/1", "PartyB/2");
     for &signal in signals {
         number += 1;
-        check_fronts(&mut network, &front, &b.client, hot).await?;
+        check_frontends(&mut network, &front, &b.client, hot).await?;
         a.pay(number, 100).await?;
         b.pay(number, 100).await?;
         check_quiet(&mut network).await?;
 
         network.machine(hot).signal(signal)?;
-        let gone = Instant::now();
+        let signalled_at = Instant::now();
         number += 1;
         let (to_b, from_b) = tokio::join!(a.pay(number, 100), b.pay(number, 100));
         let (to_b, from_b) = (to_b?, from_b?);
         println!(
             "{signal:?} to {hot}: a payment to PartyB was settled after {}, one by PartyB after {}",
-            millis(to_b.took),
-            millis(from_b.took)
+            millis(to_b.elapsed),
+            millis(from_b.elapsed)
         );
         ensure!(
-            gone.elapsed() <= SOON,
+            signalled_at.elapsed() <= FAILOVER_LIMIT,
             "traffic came back after {:?}",
-            gone.elapsed()
+            signalled_at.elapsed()
         );
-        network.machine(hot).ended().await?;
-        check_fronts(&mut network, &front, &b.client, cold).await?;
+        network.machine(hot).wait_for_exit().await?;
+        check_frontends(&mut network, &front, &b.client, cold).await?;
         network.machine(hot).spawn()?;
-        network.machine(hot).in_role("standby").await?;
+        network.machine(hot).wait_for_role("standby").await?;
         std::mem::swap(&mut hot, &mut cold);
     }
     network.finish().await
 }
 
-/// The fronts lead to the machine that serves.
-async fn check_fronts(
+/// Checks that the web and RPC frontends route to the active instance.
+async fn check_frontends(
     network: &mut Network,
     front: &Ports,
     client: &Client,
     hot: &str,
 ) -> Result<()> {
-    let wanted = network.machine(hot).instance.clone();
-    until("the web front", PATIENCE, async || {
+    let expected = network.machine(hot).instance.clone();
+    until("the web front", TIMEOUT, async || {
         Ok(match get(front.web, "/").await {
             Ok((200, _)) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -179,31 +181,31 @@ async fn check_fronts(
     .await?;
     let instance = client.diagnostics().await?.instance;
     ensure!(
-        instance == wanted,
-        "the RPC front leads to {instance}, not to {wanted}"
+        instance == expected,
+        "the RPC front leads to {instance}, not to {expected}"
     );
     Ok(())
 }
 
-/// While nobody comes but HAProxy with its probes, no node writes a line to its log, and the probes do come.
+/// Checks that HAProxy's probes cause no log lines on an idle node.
 async fn check_quiet(network: &mut Network) -> Result<()> {
-    // The last payment's ends and acknowledgements first.
+    // Poll, because the last payment may still be finishing.
     let mut lines = Vec::new();
-    until("silence", PATIENCE, async || {
+    until("silence", TIMEOUT, async || {
         let before: Vec<_> = network
-            .of("PartyB")
+            .machines_of("PartyB")
             .map(|machine| machine.log().lines().count())
             .collect();
-        sleep(PROBES * tier::scale(4, 20)).await;
+        sleep(PROBE_INTERVAL * tier::scale(4, 20)).await;
         lines = network
-            .of("PartyB")
+            .machines_of("PartyB")
             .map(|machine| machine.log().lines().count())
             .collect();
         Ok(if lines == before {
             Ok(())
         } else {
             let tails: Vec<_> = network
-                .of("PartyB")
+                .machines_of("PartyB")
                 .map(crate::support::network::Machine::tail)
                 .collect();
             Err(tails.join("\n"))

@@ -1,9 +1,10 @@
-//! Two machines for PartyB and two for the notary on one PostgreSQL server, clients that keep paying, and a schedule of
-//! faults drawn from a seed. Afterwards every payment that was accepted has been settled once, no state was spent twice,
-//! all books agree, and at no time two instances wrote.
+//! PartyB and the notary each run two instances on one PostgreSQL server while clients make
+//! payments and faults are injected in a seeded order. Afterwards every accepted payment must have
+//! settled exactly once, no state may be double-spent, all databases must agree, and no two
+//! instances of a node may have written concurrently.
 //!
-//! The default tier injects each kind of fault once, spread over four tests. The full tier also injects all of them on both
-//! nodes in one schedule, and checks that most takeovers are prompt.
+//! The default tier injects each kind of fault once, spread over four tests. The full tier also
+//! injects all of them on both nodes in one schedule, and checks that most takeovers are prompt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,27 +18,30 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::support::books::{self, Books};
-use crate::support::gate::Passage;
-use crate::support::network::{Engine, Network, NodePlan, PROMPT_TAKEOVER, WAIT, run};
+use crate::support::gate::ProxyMode;
+use crate::support::ledger_dump::{self, NodeDatabase};
+use crate::support::network::{
+    Engine, Network, NodePlan, PROMPT_TAKEOVER, SHORT_WAIT_INTERVAL, run,
+};
 use crate::support::payments::{Load, Payer, Settled, issue};
-use crate::support::{Chance, PATIENCE, millis, until};
+use crate::support::{SeededRng, TIMEOUT, millis, until};
 
-/// Pauses between payments of the two clients.
+/// Intervals between the payments of the two clients.
 const B_PAYS_EVERY: Duration = Duration::from_millis(150);
 const A_PAYS_EVERY: Duration = Duration::from_millis(400);
-const EACH: i64 = 1_000_000;
-/// How long a fault lasts that ends by itself.
-const LASTS: (Duration, Duration) = (Duration::from_millis(300), Duration::from_millis(2_500));
-/// Quiet time before a fault.
-const QUIET: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(400));
+const COIN_VALUE: i64 = 1_000_000;
+/// Range of the duration of a transient fault.
+const FAULT_DURATION: (Duration, Duration) =
+    (Duration::from_millis(300), Duration::from_millis(2_500));
+/// Range of the delay before each fault.
+const FAULT_DELAY: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(400));
 
-/// What can happen to a node with two machines. Most happen to the hot one.
+/// A fault of a node with two instances. It affects the active instance unless stated otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
-    /// `kill -9`; the other instance sees on the same machine that the process has ended.
+enum FaultKind {
+    /// `kill -9`. The standby runs on the same host and detects that the process has exited.
     Kill,
-    /// The same, but as if the machine were another one, of which nobody can tell whether it lives.
+    /// `kill -9` on a simulated remote host, so the standby cannot detect the exit.
     Crash,
     /// SIGSTOP, and SIGCONT after the takeover.
     Stop,
@@ -47,27 +51,27 @@ enum Kind {
     HandOver,
     /// `kill -9` of the standby.
     KillCold,
-    /// `kill -9` of both at once.
+    /// `kill -9` of both instances at once.
     KillBoth,
-    /// Nothing passes between the hot one and the database, and nobody is told.
+    /// Traffic between the active instance and the database stalls without any error.
     DatabaseSilent,
-    /// The hot one's connections to the database are cut, and it gets no new ones.
+    /// The active instance's database connections are closed, and new ones are rejected.
     DatabaseCut,
-    /// As [`Self::DatabaseSilent`], for both.
+    /// Like [`Self::DatabaseSilent`], for both instances.
     DatabaseSilentForBoth,
-    /// As [`Self::DatabaseCut`], for both.
+    /// Like [`Self::DatabaseCut`], for both instances.
     DatabaseCutForBoth,
-    /// The database server is stopped and started again.
+    /// The database server is restarted cleanly.
     DatabaseStop,
     /// The database server crashes and recovers.
     DatabaseCrash,
-    /// The other party's port is silent.
+    /// Traffic to the other party's P2P port stalls.
     PeerSilent,
     /// The other party's port is closed.
     PeerCut,
 }
 
-impl Kind {
+impl FaultKind {
     /// Faults after which the standby must wait for the lease to expire.
     const MACHINE_FAULTS: [Self; 2] = [Self::Crash, Self::Stop];
     const PROCESS_FAULTS: [Self; 5] = [
@@ -92,7 +96,7 @@ impl Kind {
     ];
 
     /// Whether this fault makes the other instance take over.
-    fn moves(self) -> bool {
+    fn causes_takeover(self) -> bool {
         matches!(
             self,
             Self::Kill
@@ -106,83 +110,83 @@ impl Kind {
     }
 }
 
-/// Faults in the order in which they happen, last first. Each has the node that it hits, or `all`.
-type Schedule = Vec<(Kind, &'static str)>;
+/// Faults in reverse order of injection, each with the name of the affected node or `all`.
+type Schedule = Vec<(FaultKind, &'static str)>;
 
 /// The time of each takeover, by the fault that caused it.
-type Takeovers = BTreeMap<Kind, Vec<Duration>>;
+type Takeovers = BTreeMap<FaultKind, Vec<Duration>>;
 
 const NODES: [&str; 2] = ["PartyB", "Notary"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_survive_machine_faults() -> Result<()> {
-    inject_once(&Kind::MACHINE_FAULTS).await
+    inject_once(&FaultKind::MACHINE_FAULTS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_survive_process_faults() -> Result<()> {
-    inject_once(&Kind::PROCESS_FAULTS).await
+    inject_once(&FaultKind::PROCESS_FAULTS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_survive_database_connection_faults() -> Result<()> {
-    inject_once(&Kind::DATABASE_CONNECTION_FAULTS).await
+    inject_once(&FaultKind::DATABASE_CONNECTION_FAULTS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_survive_database_server_and_peer_faults() -> Result<()> {
-    inject_once(&Kind::NETWORK_WIDE_FAULTS).await
+    inject_once(&FaultKind::NETWORK_WIDE_FAULTS).await
 }
 
 /// Injects each of `kinds` once, alternating between the two nodes.
-async fn inject_once(kinds: &[Kind]) -> Result<()> {
-    let mut chance = Chance::seeded();
-    let nodes = NODES.into_iter().cycle().skip(chance.below(NODES.len()));
+async fn inject_once(kinds: &[FaultKind]) -> Result<()> {
+    let mut rng = SeededRng::seeded();
+    let nodes = NODES.into_iter().cycle().skip(rng.below(NODES.len()));
     let faults = kinds.iter().zip(nodes).map(|(kind, node)| {
-        let hits_all = Kind::NETWORK_WIDE_FAULTS.contains(kind);
+        let hits_all = FaultKind::NETWORK_WIDE_FAULTS.contains(kind);
         (*kind, if hits_all { "all" } else { node })
     });
-    inject(faults.collect(), chance).await.map(drop)
+    inject(faults.collect(), rng).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: every fault on each node in one long schedule"]
-async fn whatever_fails_no_payment_is_lost_or_doubled_and_one_writes_at_a_time() -> Result<()> {
-    let node_faults = Kind::PROCESS_FAULTS
+async fn payments_survive_all_faults() -> Result<()> {
+    let node_faults = FaultKind::PROCESS_FAULTS
         .into_iter()
-        .chain(Kind::MACHINE_FAULTS)
-        .chain(Kind::DATABASE_CONNECTION_FAULTS);
+        .chain(FaultKind::MACHINE_FAULTS)
+        .chain(FaultKind::DATABASE_CONNECTION_FAULTS);
     let schedule = node_faults
         .flat_map(|kind| NODES.map(|node| (kind, node)))
-        .chain(Kind::NETWORK_WIDE_FAULTS.map(|kind| (kind, "all")));
-    let times = inject(schedule.collect(), Chance::seeded()).await?;
+        .chain(FaultKind::NETWORK_WIDE_FAULTS.map(|kind| (kind, "all")));
+    let times = inject(schedule.collect(), SeededRng::seeded()).await?;
     let all: Vec<Duration> = times.into_values().flatten().collect();
     let late = all
         .iter()
-        .filter(|took| **took > WAIT + PROMPT_TAKEOVER)
+        .filter(|elapsed| **elapsed > SHORT_WAIT_INTERVAL + PROMPT_TAKEOVER)
         .count();
     ensure!(late * 2 <= all.len(), "most takeovers were late: {all:?}");
     Ok(())
 }
 
 /// Injects the faults in random order while payments flow, and then checks the databases.
-async fn inject(mut schedule: Schedule, mut chance: Chance) -> Result<Takeovers> {
+async fn inject(mut schedule: Schedule, mut rng: SeededRng) -> Result<Takeovers> {
     let _machine = machine::shared();
     for last in (1..schedule.len()).rev() {
-        schedule.swap(last, chance.below(last + 1));
+        schedule.swap(last, rng.below(last + 1));
     }
-    // There must be a coin for every payment that is under way.
-    let (under_way, coins) = tier::scale((2, 6), (30, 100));
+    // Each in-flight payment needs its own coin.
+    let (in_flight, coins) = tier::scale((2, 6), (30, 100));
     let plan = [
         NodePlan::hot_cold("Notary", &["whenLost = STANDBY", "whenLost = EXIT"])
             .with_short_lease()
-            .with_database_gate(),
-        NodePlan::single("PartyA").with_peer_gate(),
+            .with_database_proxy(),
+        NodePlan::single("PartyA").with_peer_proxy(),
         NodePlan::hot_cold("PartyB", &["whenLost = EXIT", "whenLost = STANDBY"])
             .with_short_lease()
-            .with_database_gate(),
+            .with_database_proxy(),
     ];
-    let mut network = Network::make(Engine::Postgres, &plan).await?;
+    let mut network = Network::new(Engine::Postgres, &plan).await?;
     start(&mut network).await?;
     let b = Payer {
         client: network.client_with_short_timeouts("PartyB")?,
@@ -194,174 +198,186 @@ async fn inject(mut schedule: Schedule, mut chance: Chance) -> Result<Takeovers>
         recipient: network.machine("PartyB").name.clone(),
         prefix: "from A",
     };
-    let witness = Witness::of(&b.client, &mut network).await?;
-    issue(&a.client, coins, EACH).await?;
-    issue(&b.client, coins, EACH).await?;
+    let monitor = ClientMonitor::start(&b.client, &mut network).await?;
+    issue(&a.client, coins, COIN_VALUE).await?;
+    issue(&b.client, coins, COIN_VALUE).await?;
 
-    let began = Instant::now();
+    let started = Instant::now();
     let loads = [
-        Load::at_rate(b.clone(), under_way, B_PAYS_EVERY),
-        Load::at_rate(a.clone(), under_way, A_PAYS_EVERY),
+        Load::at_rate(b.clone(), in_flight, B_PAYS_EVERY),
+        Load::at_rate(a.clone(), in_flight, A_PAYS_EVERY),
     ];
     let mut times = Takeovers::new();
-    let mut hurt = false;
+    let mut degraded = false;
     let mut number = 0;
     while let Some((kind, node)) = schedule.pop() {
         number += 1;
-        sleep(chance.between(QUIET.0, QUIET.1)).await;
-        let at = began.elapsed();
+        sleep(rng.between(FAULT_DELAY.0, FAULT_DELAY.1)).await;
+        let at = started.elapsed();
         let fault = Fault {
             kind,
             node,
-            lasts: chance.between(LASTS.0, LASTS.1),
+            duration: rng.between(FAULT_DURATION.0, FAULT_DURATION.1),
         };
-        let told = format!(
+        let description = format!(
             "fault {number}: {kind:?} of {node} for {}",
-            millis(fault.lasts)
+            millis(fault.duration)
         );
-        let took = fault
-            .happen(&mut network)
+        let elapsed = fault
+            .apply(&mut network)
             .await
-            .with_context(|| told.clone())?;
-        times.entry(kind).or_default().extend(took);
-        let took = took.map_or_else(String::new, |took| format!("takeover {}, ", millis(took)));
-        // Now and then the next fault happens to another node while this one has not recovered.
+            .with_context(|| description.clone())?;
+        times.entry(kind).or_default().extend(elapsed);
+        let elapsed = elapsed.map_or_else(String::new, |elapsed| {
+            format!("takeover {}, ", millis(elapsed))
+        });
+        // Sometimes the next fault hits another node before this node has recovered.
         let next = schedule.last().map_or(node, |(_, next)| *next);
         let overlapping =
-            !hurt && node != "all" && next != node && next != "all" && chance.below(3) == 0;
-        hurt = overlapping;
+            !degraded && node != "all" && next != node && next != "all" && rng.below(3) == 0;
+        degraded = overlapping;
         let healed = if overlapping {
             "no time to recover".to_owned()
         } else {
             let healed = recover(&mut network, &loads)
                 .await
-                .with_context(|| told.clone())?;
-            format!("well again after {}", millis(healed))
+                .with_context(|| description.clone())?;
+            format!("recovered after {}", millis(healed))
         };
-        println!("{:>9} {told}; {took}{healed}", millis(at));
+        println!("{:>9} {description}; {elapsed}{healed}", millis(at));
     }
     recover(&mut network, &loads).await?;
     let [from_b, from_a] = loads;
     let (from_b, from_a) = (from_b.stop().await?, from_a.stop().await?);
-    tell(&times, began.elapsed(), &from_a, &from_b);
+    print_summary(&times, started.elapsed(), &from_a, &from_b);
 
-    a.ask_again(&from_a).await?;
-    b.ask_again(&from_b).await?;
-    books::at_rest(&network).await?;
+    a.verify_results(&from_a).await?;
+    b.verify_results(&from_b).await?;
+    ledger_dump::wait_until_idle(&network).await?;
     let issued = [
-        ("PartyA", coins as i64 * EACH),
-        ("PartyB", coins as i64 * EACH),
+        ("PartyA", coins as i64 * COIN_VALUE),
+        ("PartyB", coins as i64 * COIN_VALUE),
     ];
     let payments: [(_, _, &[Settled]); 2] =
         [("PartyB", "PartyA", &from_b), ("PartyA", "PartyB", &from_a)];
-    books::reconcile(&network, &issued, &payments).await?;
-    witness
+    ledger_dump::reconcile(&network, &issued, &payments).await?;
+    monitor
         .check(&mut network, &[from_a, from_b].concat())
         .await?;
     network.finish().await?;
     Ok(times)
 }
 
-fn tell(times: &Takeovers, took: Duration, from_a: &[Settled], from_b: &[Settled]) {
+fn print_summary(times: &Takeovers, elapsed: Duration, from_a: &[Settled], from_b: &[Settled]) {
     println!(
         "{} payments of PartyA and {} of PartyB in {}",
         from_a.len(),
         from_b.len(),
-        millis(took)
+        millis(elapsed)
     );
     for (kind, times) in times.iter().filter(|(_, times)| !times.is_empty()) {
-        let all: Vec<_> = times.iter().map(|took| took.as_millis()).collect();
+        let all: Vec<_> = times.iter().map(|elapsed| elapsed.as_millis()).collect();
         println!("takeover after {kind:?}: {all:?} ms");
     }
 }
 
 struct Fault {
-    kind: Kind,
+    kind: FaultKind,
     node: &'static str,
-    lasts: Duration,
+    duration: Duration,
 }
 
 impl Fault {
-    /// Brings it about and takes it away again; how long the takeover took, if there had to be one.
-    async fn happen(&self, network: &mut Network) -> Result<Option<Duration>> {
-        let Self { kind, node, lasts } = *self;
+    /// Injects the fault and then clears it. Returns the takeover time if the fault causes a
+    /// takeover.
+    async fn apply(&self, network: &mut Network) -> Result<Option<Duration>> {
+        let Self {
+            kind,
+            node,
+            duration,
+        } = *self;
         if node == "all" {
             match kind {
-                Kind::PeerSilent | Kind::PeerCut => {
-                    let gate = &network.peer_gates["PartyA"];
-                    gate.set(if kind == Kind::PeerCut {
-                        Passage::Cut
+                FaultKind::PeerSilent | FaultKind::PeerCut => {
+                    let gate = &network.peer_proxies["PartyA"];
+                    gate.set(if kind == FaultKind::PeerCut {
+                        ProxyMode::Cut
                     } else {
-                        Passage::Silent
+                        ProxyMode::Stalled
                     });
-                    sleep(lasts).await;
-                    gate.set(Passage::Open);
+                    sleep(duration).await;
+                    gate.set(ProxyMode::Open);
                 }
-                _ => restart_database(network, kind == Kind::DatabaseCrash, lasts).await?,
+                _ => restart_database(network, kind == FaultKind::DatabaseCrash, duration).await?,
             }
             return Ok(None);
         }
         let (hot, cold) = roles(network, node).await?;
-        let began = Instant::now();
+        let started = Instant::now();
         match kind {
-            Kind::Kill => network.machine(&hot).kill()?,
-            Kind::Crash => {
-                let mut books = Books::open(&network.machine(&hot).database).await?;
-                books.execute("UPDATE leases SET host = 'another'").await?;
+            FaultKind::Kill => network.machine(&hot).kill()?,
+            FaultKind::Crash => {
+                let mut database = NodeDatabase::open(&network.machine(&hot).database).await?;
+                database
+                    .execute("UPDATE leases SET host = 'another'")
+                    .await?;
                 network.machine(&hot).kill()?;
             }
-            Kind::Stop => network.machine(&hot).signal(Signal::STOP)?,
-            Kind::Terminate => network.machine(&hot).signal(Signal::TERM)?,
-            Kind::HandOver => {
+            FaultKind::Stop => network.machine(&hot).signal(Signal::STOP)?,
+            FaultKind::Terminate => network.machine(&hot).signal(Signal::TERM)?,
+            FaultKind::HandOver => {
                 let mut command = network.machine(&hot).command(&["handover"]);
                 tokio::task::spawn_blocking(move || run(&mut command)).await??;
             }
-            Kind::KillCold => network.machine(&cold).kill()?,
-            Kind::KillBoth => {
+            FaultKind::KillCold => network.machine(&cold).kill()?,
+            FaultKind::KillBoth => {
                 network.machine(&hot).kill()?;
                 network.machine(&cold).kill()?;
             }
-            Kind::DatabaseSilent => block(network, &hot, Passage::Silent)?,
-            Kind::DatabaseCut => block(network, &hot, Passage::Cut)?,
-            Kind::DatabaseSilentForBoth | Kind::DatabaseCutForBoth => {
-                let passage = if kind == Kind::DatabaseCutForBoth {
-                    Passage::Cut
+            FaultKind::DatabaseSilent => set_database_proxy(network, &hot, ProxyMode::Stalled)?,
+            FaultKind::DatabaseCut => set_database_proxy(network, &hot, ProxyMode::Cut)?,
+            FaultKind::DatabaseSilentForBoth | FaultKind::DatabaseCutForBoth => {
+                let mode = if kind == FaultKind::DatabaseCutForBoth {
+                    ProxyMode::Cut
                 } else {
-                    Passage::Silent
+                    ProxyMode::Stalled
                 };
-                block(network, &hot, passage)?;
-                block(network, &cold, passage)?;
+                set_database_proxy(network, &hot, mode)?;
+                set_database_proxy(network, &cold, mode)?;
             }
-            Kind::DatabaseStop | Kind::DatabaseCrash | Kind::PeerSilent | Kind::PeerCut => {
+            FaultKind::DatabaseStop
+            | FaultKind::DatabaseCrash
+            | FaultKind::PeerSilent
+            | FaultKind::PeerCut => {
                 bail!("{kind:?} does not happen to one node")
             }
         }
-        let mut took = None;
-        if kind.moves() {
-            network.machine(&cold).serving().await?;
-            took = Some(began.elapsed());
+        let mut elapsed = None;
+        if kind.causes_takeover() {
+            network.machine(&cold).wait_until_active().await?;
+            elapsed = Some(started.elapsed());
         } else {
-            sleep(lasts).await;
+            sleep(duration).await;
         }
         network.machine(&hot).signal(Signal::CONT)?;
-        block(network, &hot, Passage::Open)?;
-        block(network, &cold, Passage::Open)?;
-        Ok(took)
+        set_database_proxy(network, &hot, ProxyMode::Open)?;
+        set_database_proxy(network, &cold, ProxyMode::Open)?;
+        Ok(elapsed)
     }
 }
 
-/// The labels of the hot machine and of the cold one.
+/// Returns the labels of the active instance and the standby.
 async fn roles(network: &mut Network, node: &str) -> Result<(String, String)> {
     let (first, second) = (format!("{node}/1"), format!("{node}/2"));
     let mut hot_and_cold = None;
-    // They were well a moment ago; but where the machine stands still, a lease is lost.
-    until("one hot and one cold machine", PATIENCE, async || {
+    // Poll, because a stall of the test host can expire a lease at any time.
+    until("one hot and one cold machine", TIMEOUT, async || {
         for label in [&first, &second] {
             network.machine(label).spawn()?;
         }
-        let of_first = network.machine(&first).role().await;
-        let of_second = network.machine(&second).role().await;
-        hot_and_cold = match (of_first.as_deref(), of_second.as_deref()) {
+        let first_role = network.machine(&first).role().await;
+        let second_role = network.machine(&second).role().await;
+        hot_and_cold = match (first_role.as_deref(), second_role.as_deref()) {
             (Some("active"), Some("standby")) => Some((first.clone(), second.clone())),
             (Some("standby"), Some("active")) => Some((second.clone(), first.clone())),
             roles => return Ok(Err(format!("{node} has the roles {roles:?}"))),
@@ -369,12 +385,12 @@ async fn roles(network: &mut Network, node: &str) -> Result<(String, String)> {
         Ok(Ok(()))
     })
     .await?;
-    hot_and_cold.context("it was just found")
+    hot_and_cold.context("the roles were just determined")
 }
 
-fn block(network: &mut Network, label: &str, passage: Passage) -> Result<()> {
-    let gate = network.machine(label).database_gate.as_ref();
-    gate.context("these machines have gates")?.set(passage);
+fn set_database_proxy(network: &mut Network, label: &str, mode: ProxyMode) -> Result<()> {
+    let gate = network.machine(label).database_proxy.as_ref();
+    gate.context("these machines have gates")?.set(mode);
     Ok(())
 }
 
@@ -387,15 +403,16 @@ async fn restart_database(network: &Network, crash: bool, down: Duration) -> Res
             server.stop()?;
         }
         std::thread::sleep(down);
-        server.start_again()
+        server.ensure_running()
     })
     .await??;
     Ok(())
 }
 
-/// Starts all machines. Unlike [`Network::start`], this tolerates a holder that stalls and loses its short lease.
+/// Starts all machines. Unlike [`Network::start`], this tolerates a holder that stalls and loses
+/// its short lease.
 async fn start(network: &mut Network) -> Result<()> {
-    until("the first machine of each node", PATIENCE, async || {
+    until("the first machine of each node", TIMEOUT, async || {
         let mut inactive = Vec::new();
         for machine in &mut network.machines {
             if machine.label.ends_with("/1") {
@@ -419,12 +436,12 @@ async fn start(network: &mut Network) -> Result<()> {
     recover(network, &[]).await.map(drop)
 }
 
-/// Starts again whatever has ended, as a supervisor does, until every node has one hot machine and the others stand by,
-/// and payments in both directions are settled.
+/// Restarts exited processes, as a supervisor would, until every node has one active instance, the
+/// others are on standby, and payments settle in both directions.
 async fn recover(network: &mut Network, loads: &[Load]) -> Result<Duration> {
     let from: Vec<u64> = loads.iter().map(Load::count).collect();
-    until("recovery", PATIENCE, async || {
-        if let Some(load) = loads.iter().find(|load| load.is_over()) {
+    until("recovery", TIMEOUT, async || {
+        if let Some(load) = loads.iter().find(|load| load.is_finished()) {
             bail!("payments have ended early, after {}", load.count());
         }
         for machine in &mut network.machines {
@@ -454,23 +471,23 @@ async fn recover(network: &mut Network, loads: &[Load]) -> Result<Duration> {
     .await
 }
 
-/// A client of PartyB that watches all the time: its connection's events, and the updates of the vault, which must come
-/// without gap and without repetition whoever serves.
-struct Witness {
-    told: watch::Receiver<Told>,
+/// Records the connection events and vault updates of a PartyB client. Updates must arrive without
+/// gaps or duplicates across takeovers.
+struct ClientMonitor {
+    observed: watch::Receiver<Observations>,
     tasks: [JoinHandle<Result<()>>; 2],
     /// The number of lease generations when the client had connected.
     initial_terms: usize,
 }
 
 #[derive(Debug, Default)]
-struct Told {
+struct Observations {
     transactions: BTreeSet<TxId>,
     connects: u64,
     disconnects: u64,
 }
 
-impl Drop for Witness {
+impl Drop for ClientMonitor {
     fn drop(&mut self) {
         for task in &self.tasks {
             task.abort();
@@ -478,24 +495,24 @@ impl Drop for Witness {
     }
 }
 
-impl Witness {
-    async fn of(client: &Client, network: &mut Network) -> Result<Self> {
+impl ClientMonitor {
+    async fn start(client: &Client, network: &mut Network) -> Result<Self> {
         let mut tracker = client.vault_track(TrackFrom::Now).await?;
         let mut events = client.events();
-        let mut books = Books::open(&network.machine("PartyB").database).await?;
-        let initial_terms = books.terms().await?.len();
-        let sender = watch::Sender::new(Told::default());
-        let told = sender.subscribe();
-        let of_events = sender.clone();
+        let mut database = NodeDatabase::open(&network.machine("PartyB").database).await?;
+        let initial_terms = database.terms().await?.len();
+        let sender = watch::Sender::new(Observations::default());
+        let observed = sender.subscribe();
+        let event_sender = sender.clone();
         let listening = tokio::spawn(async move {
             let mut up = true;
             while let Some(event) = events.next().await {
                 let connect = matches!(event, Event::Connected { .. });
-                ensure!(connect != up, "an event out of turn: {event:?}");
+                ensure!(connect != up, "unexpected connection event: {event:?}");
                 up = connect;
-                of_events.send_modify(|told| {
-                    told.connects += u64::from(connect);
-                    told.disconnects += u64::from(!connect);
+                event_sender.send_modify(|observed| {
+                    observed.connects += u64::from(connect);
+                    observed.disconnects += u64::from(!connect);
                 });
             }
             Ok(())
@@ -510,49 +527,51 @@ impl Witness {
                     update.cursor
                 );
                 last = Some(update.cursor);
-                let new = sender.send_if_modified(|told| told.transactions.insert(update.tx));
-                ensure!(new, "{} was told twice", update.tx);
+                let new =
+                    sender.send_if_modified(|observed| observed.transactions.insert(update.tx));
+                ensure!(new, "duplicate vault update for {}", update.tx);
             }
         });
         Ok(Self {
-            told,
+            observed,
             tasks: [listening, tracking],
             initial_terms,
         })
     }
 
-    /// Every payment was told, and the connection's ends were.
+    /// Checks that the client received an update for every payment, and a disconnect event if there
+    /// was a takeover.
     async fn check(mut self, network: &mut Network, settled: &[Settled]) -> Result<()> {
-        until("vault updates", PATIENCE, async || {
+        until("vault updates", TIMEOUT, async || {
             for task in &mut self.tasks {
                 if task.is_finished() {
                     task.await??;
                 }
             }
-            let told = self.told.borrow();
+            let observed = self.observed.borrow();
             let missing = settled
                 .iter()
-                .filter(|payment| !told.transactions.contains(&payment.tx));
+                .filter(|payment| !observed.transactions.contains(&payment.tx));
             Ok(match missing.count() {
                 0 => Ok(()),
-                missing => Err(format!("{missing} transactions were never told")),
+                missing => Err(format!("{missing} transactions have no vault update")),
             })
         })
         .await?;
-        let terms = Books::open(&network.machine("PartyB").database)
+        let terms = NodeDatabase::open(&network.machine("PartyB").database)
             .await?
             .terms()
             .await?;
-        let told = self.told.borrow();
+        let observed = self.observed.borrow();
         println!(
             "PartyB had {} generations; its client lost its connection {} times and found one {} times",
             terms.len(),
-            told.disconnects,
-            told.connects
+            observed.disconnects,
+            observed.connects
         );
         ensure!(
-            terms.len() == self.initial_terms || told.disconnects > 0,
-            "the client was not told of any loss"
+            terms.len() == self.initial_terms || observed.disconnects > 0,
+            "the client received no disconnect event"
         );
         Ok(())
     }

@@ -1,7 +1,9 @@
-//! A server that is restarted immediately after `kill -9` waits for the sockets and locks of its predecessor.
+//! A server that is restarted immediately after `kill -9` waits for the sockets and locks of its
+//! predecessor.
 //!
-//! A killed process releases them one by one, some time after `kill` has returned. To make that deterministic, the test
-//! holds them itself and releases each one only after the server has run into it.
+//! A killed process releases them one by one, some time after `kill` has returned. To make that
+//! deterministic, the test holds them itself and releases each one only after the server has run
+//! into it.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
@@ -16,9 +18,9 @@ use tokio::net::UnixListener;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::firewall::{PASSWORD, make_keys, stores};
+use crate::firewall::{PASSWORD, generate_keys, key_store_config};
 use crate::support::network::{Engine, Network, NodePlan, quorate};
-use crate::support::{PATIENCE, until};
+use crate::support::{TIMEOUT, until};
 
 /// A server process that logs to a file. It is killed when dropped.
 struct Server {
@@ -42,7 +44,7 @@ impl Server {
     /// Waits for a line that contains all of `parts`. Fails if the server exits.
     async fn wait_for_line(&mut self, parts: &[&str]) -> Result<()> {
         let what = format!("a log line with {parts:?}");
-        let waited = until(&what, PATIENCE, async || {
+        let waited = until(&what, TIMEOUT, async || {
             let status = self.child.try_wait()?;
             let log = fs::read_to_string(&self.log)?;
             ensure!(status.is_none(), "the server exited before {what}:\n{log}");
@@ -53,7 +55,8 @@ impl Server {
         waited.await.map(drop)
     }
 
-    /// Closes each port as soon as the server waits for it. They must be in the order in which the server binds them.
+    /// Closes each port as soon as the server waits for it. They must be in the order in which the
+    /// server binds them.
     async fn release_ports(&mut self, ports: Vec<TcpListener>) -> Result<()> {
         for listener in ports {
             let address = listener.local_addr()?.to_string();
@@ -81,7 +84,7 @@ fn hold_lock(directory: &Path, name: &str) -> Result<File> {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_waits_for_the_control_socket_and_ports() -> Result<()> {
     let _machine = machine::shared();
-    let mut network = Network::make(Engine::Sqlite, &[NodePlan::single("PartyB")]).await?;
+    let mut network = Network::new(Engine::Sqlite, &[NodePlan::single("PartyB")]).await?;
     let node = network.machine("PartyB");
     let control = UnixListener::bind(node.directory.join("control.sock"))?;
     let ports = &node.ports;
@@ -90,7 +93,7 @@ async fn node_waits_for_the_control_socket_and_ports() -> Result<()> {
     let mut server = Server::start(node.command(&["--log-to-console"]), &node.directory)?;
     // The node probes the socket by connecting, and keeps doing so while the socket accepts.
     for _ in 0..3 {
-        timeout(PATIENCE, control.accept()).await??;
+        timeout(TIMEOUT, control.accept()).await??;
     }
     drop(control);
     server.release_ports(ports).await?;
@@ -160,7 +163,7 @@ async fn firewall_waits_for_ports() -> Result<()> {
     let root = directory.path();
     let (password, keys) = (root.join("password"), root.join("tunnel"));
     fs::write(&password, PASSWORD)?;
-    make_keys("generate-internal-tunnel-ssl-keystores", &keys, &password)?;
+    generate_keys("generate-internal-tunnel-ssl-keystores", &keys, &password)?;
     let [operations, tunnel, peers] = [(); 3].map(|()| free_port());
     let configuration = format!(
         r#"firewallMode = FloatOuter
@@ -172,7 +175,7 @@ floatOuterConfig {{
   tunnelSSLConfiguration {{ {} }}
 }}
 "#,
-        stores(&keys, "float")
+        key_store_config(&keys, "float")
     );
     fs::write(root.join("firewall.conf"), configuration)?;
     let mut command = quorate();

@@ -1,4 +1,5 @@
-//! A notary of several workers: whichever of them dies, payments go on, and no state is spent twice.
+//! A notary with several workers. Payments continue when any worker is killed, and no state is
+//! double-spent.
 
 use std::time::Duration;
 
@@ -9,22 +10,24 @@ use quorate_testkit::{machine, tier};
 
 use crate::support::network::{Engine, Network, NodePlan};
 use crate::support::payments::{Load, Payer, issue};
-use crate::support::{Chance, PATIENCE, books, millis, until};
+use crate::support::{SeededRng, TIMEOUT, ledger_dump, millis, until};
 
 /// What each coin is worth, in minor units.
-const EACH: i64 = 1_000_000;
-/// Pause between two kills, and how long the killed one stays dead: long enough that others have to help.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(300), Duration::from_millis(1_200));
-const DEATHS: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(2_500));
-/// Nobody waits half a minute in a test.
-const IMPATIENT: &str = "flowTimeout { timeout = 1 s, maxRestartCount = 2 }\n";
+const COIN_VALUE: i64 = 1_000_000;
+/// Ranges of the delay between two kills and of a killed worker's downtime. The downtime is long
+/// enough to force a failover.
+const KILL_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(300), Duration::from_millis(1_200));
+const DOWNTIME: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(2_500));
+/// Shortens the default flow timeout of 30 seconds.
+const SHORT_FLOW_TIMEOUT: &str = "flowTimeout { timeout = 1 s, maxRestartCount = 2 }\n";
 
 fn plan() -> [NodePlan; 4] {
     [
         NodePlan::worker("Worker1"),
         NodePlan::worker("Worker2"),
-        NodePlan::single("PartyA").with(IMPATIENT),
-        NodePlan::single("PartyB").with(IMPATIENT),
+        NodePlan::single("PartyA").with_config(SHORT_FLOW_TIMEOUT),
+        NodePlan::single("PartyB").with_config(SHORT_FLOW_TIMEOUT),
     ]
 }
 
@@ -36,21 +39,21 @@ fn payer(network: &mut Network) -> Result<Payer> {
     })
 }
 
-/// One worker is killed and never comes back; then the other one is started again in its place.
+/// Payments continue on the remaining worker while one worker is down.
 #[tokio::test(flavor = "multi_thread")]
-async fn payments_go_on_with_the_worker_that_is_left() -> Result<()> {
+async fn payments_continue_with_remaining_worker() -> Result<()> {
     let _machine = machine::shared();
-    let (payments, under_way, coins) = tier::scale((6, 3, 6), (20, 8, 20));
+    let (payments, in_flight, coins) = tier::scale((6, 3, 6), (20, 8, 20));
     let workers = ["Worker1", "Worker2"];
     for dead in workers.into_iter().take(tier::scale(1, 2)) {
-        let mut network = Network::make(Engine::Sqlite, &plan()).await?;
+        let mut network = Network::new(Engine::Sqlite, &plan()).await?;
         network.start().await?;
         let payer = payer(&mut network)?;
-        issue(&payer.client, coins, EACH).await?;
-        let load = Load::closed(payer.clone(), under_way, u64::MAX);
-        load.progress(tier::scale(1, payments)).await?;
+        issue(&payer.client, coins, COIN_VALUE).await?;
+        let load = Load::closed(payer.clone(), in_flight, u64::MAX);
+        load.wait_for_payments(tier::scale(1, payments)).await?;
         for worker in workers {
-            until(&format!("a commit by {worker}"), PATIENCE, async || {
+            until(&format!("a commit by {worker}"), TIMEOUT, async || {
                 let (_, metrics) = network.machine(worker).get("/metrics").await?;
                 let commits = metrics
                     .lines()
@@ -64,27 +67,27 @@ async fn payments_go_on_with_the_worker_that_is_left() -> Result<()> {
         }
         let mut settled = load.stop().await?;
         network.machine(dead).kill()?;
-        let began = Instant::now();
+        let started = Instant::now();
         let payer = Payer {
             prefix: "after",
             ..payer
         };
         settled.extend(
-            Load::closed(payer.clone(), under_way, payments)
-                .all()
+            Load::closed(payer.clone(), in_flight, payments)
+                .join()
                 .await?,
         );
         println!(
             "{payments} payments without {dead} in {}",
-            millis(began.elapsed())
+            millis(started.elapsed())
         );
-        // What was asked of the dead one is answered when it is back, and changes nothing.
+        // The restarted worker processes its queued requests, which must change nothing.
         network.machine(dead).spawn()?;
-        network.machine(dead).serving().await?;
-        books::at_rest(&network).await?;
-        let issued = [("PartyA", coins as i64 * EACH)];
-        books::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
-        // Whoever has to answer for it reads it out on any worker's machine.
+        network.machine(dead).wait_until_active().await?;
+        ledger_dump::wait_until_idle(&network).await?;
+        let issued = [("PartyA", coins as i64 * COIN_VALUE)];
+        ledger_dump::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
+        // An operator can list the spent states on any worker.
         let spent = network.machine(dead).run(&[
             "database",
             "--mode",
@@ -107,61 +110,65 @@ async fn payments_go_on_with_the_worker_that_is_left() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kills_of_workers_lose_and_double_nothing_on_postgres() -> Result<()> {
+async fn payments_survive_worker_kills_on_postgres() -> Result<()> {
     let _machine = machine::shared();
-    let mut chance = Chance::seeded();
-    let (payments, under_way, coins) = tier::scale((0, 3, 6), (100, 8, 20));
-    let mut network = Network::make(Engine::Postgres, &plan()).await?;
+    let mut rng = SeededRng::seeded();
+    let (payments, in_flight, coins) = tier::scale((0, 3, 6), (100, 8, 20));
+    let mut network = Network::new(Engine::Postgres, &plan()).await?;
     network.start().await?;
     let payer = payer(&mut network)?;
-    issue(&payer.client, coins, EACH).await?;
-    let load = Load::closed(payer.clone(), under_way, u64::MAX);
+    issue(&payer.client, coins, COIN_VALUE).await?;
+    let load = Load::closed(payer.clone(), in_flight, u64::MAX);
     let mut kills = 0;
-    while !load.is_over() && (kills < 2 || load.count() < payments) {
+    while !load.is_finished() && (kills < 2 || load.count() < payments) {
         if kills < 2 {
-            // Each worker is killed once while payments flow. Later kills may also interrupt a recovery.
-            load.progress(2).await?;
+            // Each worker is killed once while payments flow. Later kills may also interrupt a
+            // recovery.
+            load.wait_for_payments(2).await?;
         } else {
-            sleep(chance.between(PAUSES.0, PAUSES.1)).await;
+            sleep(rng.between(KILL_INTERVAL.0, KILL_INTERVAL.1)).await;
         }
-        // Never both: one of two is what they are there for.
-        let victim = network.machine(["Worker1", "Worker2"][chance.victim(kills, 2)]);
+        // Kill only one worker at a time, so that the notary stays available.
+        let victim = network.machine(["Worker1", "Worker2"][rng.victim(kills, 2)]);
         victim.kill()?;
         if kills < 2 {
             // At least one of these payments starts and ends without the victim.
-            load.progress(under_way as u64 + 1).await?;
+            load.wait_for_payments(in_flight as u64 + 1).await?;
         } else {
-            sleep(chance.between(DEATHS.0, DEATHS.1)).await;
+            sleep(rng.between(DOWNTIME.0, DOWNTIME.1)).await;
         }
         victim.spawn()?;
-        victim.serving().await?;
+        victim.wait_until_active().await?;
         kills += 1;
     }
     let settled = load.stop().await?;
     println!("{} payments under {kills} kills of workers", settled.len());
-    payer.ask_again(&settled).await?;
-    books::at_rest(&network).await?;
-    let issued = [("PartyA", coins as i64 * EACH)];
-    books::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
+    payer.verify_results(&settled).await?;
+    ledger_dump::wait_until_idle(&network).await?;
+    let issued = [("PartyA", coins as i64 * COIN_VALUE)];
+    ledger_dump::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
     network.finish().await
 }
 
-/// Two nodes that claim one notary and share no database do not get to serve.
+/// A worker that does not share the notary's database must fail to start.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_without_the_shared_database_does_not_serve() -> Result<()> {
+async fn worker_without_shared_database_fails_to_start() -> Result<()> {
     let _machine = machine::shared();
-    let mut network = Network::make(Engine::Sqlite, &plan()).await?;
+    let mut network = Network::new(Engine::Sqlite, &plan()).await?;
     let worker = network.machine("Worker2");
     let text = worker.configuration.clone();
     let start = text.find("jpa {").expect("a worker's configuration");
     let alone = format!("{} }}\n", &text[..start].trim_end().trim_end_matches(','));
     worker.configure(&alone)?;
     worker.spawn()?;
-    let status = worker.ended().await?;
+    let status = worker.wait_for_exit().await?;
     ensure!(!status.success());
-    let said = worker.tail();
+    let output = worker.tail();
     for word in ["Worker1", "notary.jpa.dataSourceProperties"] {
-        ensure!(said.contains(word), "it does not say {word}: {said}");
+        ensure!(
+            output.contains(word),
+            "the output does not contain {word}: {output}"
+        );
     }
     network.finish().await
 }

@@ -1,21 +1,23 @@
-//! Three orderers and a fourth: the setups `three` and `no-leader` of `statuses.json`, every config update, maintenance mode,
-//! and what `Step` answers to callers of all kinds.
+//! Replays the cluster recordings: the setups `three` and `no-leader` of `statuses.json`, all
+//! config updates, maintenance mode, and `Step` calls.
 //!
-//! They listen where the recorded channel says, so only one of these tests runs at a time ([`RecordedPorts`]). What we do otherwise on
-//! purpose is in `docs/decisions/0008-differences-from-fabric.md`.
+//! The orderers listen on the recorded ports, so only one of these tests runs at a time
+//! ([`RecordedPorts`]). Intentional differences from Fabric are listed in
+//! `docs/decisions/0008-differences-from-fabric.md`.
 
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_fabric::block;
-use quorate_orderer::backup::chain_folder;
-use quorate_orderer::store::Walk;
+use quorate_orderer::backup::chain_dir;
+use quorate_orderer::store::ChainReader;
 use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 
 use crate::single::{TIME_WINDOW, none};
 use crate::support::replay::{self, Differences, cases};
 use crate::support::{
-    Door, Identity, Line, Node, Orderer, bytes, fixtures, same_text, text, until,
+    GrpcConnection, HttpClient, Identity, Node, Orderer, bytes, json_fixture, same_text, text,
+    until,
 };
 
 const CHANNEL: &str = "fixture";
@@ -25,53 +27,58 @@ fn node(number: usize) -> Node {
     Node::recorded(number).with(key, value)
 }
 
-/// orderer0, orderer1 and orderer2 on the channel, with a leader that all know.
-async fn three() -> Vec<Orderer> {
+/// Starts orderer0 to orderer2, joins them to the channel and waits until all know the leader.
+async fn start_three_orderers() -> Vec<Orderer> {
     let mut orderers = Vec::new();
     for number in 0..3 {
         orderers.push(node(number).start().await);
     }
-    // The recorded leader joins first, so that no other orderer reaches its election timeout while it waits.
+    // The recorded leader joins first, so that no other orderer reaches its election timeout while
+    // it waits.
     for number in [1, 0, 2] {
         orderers[number].join("genesis/fixture.block").await;
     }
     for orderer in &orderers {
         // The recorded leader: the rule for the first campaign chooses it.
         orderer
-            .says(&format!("Raft leader changed: 0 -> 2 channel={CHANNEL} "))
+            .wait_for_log(&format!("Raft leader changed: 0 -> 2 channel={CHANNEL} "))
             .await;
     }
     orderers
 }
 
-async fn line(orderer: &Orderer) -> Line {
-    Line::open(orderer.port(), None).await.unwrap()
+async fn line(orderer: &Orderer) -> GrpcConnection {
+    GrpcConnection::open(orderer.port(), None).await.unwrap()
 }
 
-/// Waits until an orderer counts as many consenters as active.
-async fn active(orderer: &Orderer, count: usize) {
-    let wanted = format!("consensus_etcdraft_active_nodes{{channel=\"{CHANNEL}\"}} {count}");
-    let door = Door::plain(orderer.operations_port());
+/// Waits until an orderer reports `count` active consenters.
+async fn wait_for_active_nodes(orderer: &Orderer, count: usize) {
+    let expected = format!("consensus_etcdraft_active_nodes{{channel=\"{CHANNEL}\"}} {count}");
+    let client = HttpClient::plain(orderer.operations_port());
     let what = format!("orderer at {} counts {count} active nodes", orderer.port());
     until(&what, async || {
-        let answer = door.try_ask("GET", "/metrics", &[], b"").await.ok()?;
-        answer.body.lines().any(|line| line == wanted).then_some(())
+        let response = client.try_request("GET", "/metrics", &[], b"").await.ok()?;
+        response
+            .body
+            .lines()
+            .any(|line| line == expected)
+            .then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn three_orderers_and_then_no_leader_answer_as_recorded() {
+async fn cluster_and_leaderless_responses_match_recording() {
     let _ports = RecordedPorts::reserve();
-    let recorded = fixtures("statuses/statuses.json");
+    let recorded = json_fixture("statuses/statuses.json");
     let mut differences = Differences::new();
-    let mut orderers = three().await;
+    let mut orderers = start_three_orderers().await;
     let line = line(&orderers[0]).await;
     for case in cases(&recorded, "broadcast", "three") {
         differences.extend(replay::broadcast(&line, case).await);
     }
     for orderer in &orderers {
-        orderer.reaches(CHANNEL, 2).await;
+        orderer.wait_for_height(CHANNEL, 2).await;
     }
     for case in cases(&recorded, "deliver", "three") {
         differences.extend(replay::deliver(&line, case, none()).await);
@@ -92,7 +99,7 @@ async fn three_orderers_and_then_no_leader_answer_as_recorded() {
     for case in cases(&recorded, "broadcast", "no-leader") {
         differences.extend(replay::broadcast(&line, case).await);
     }
-    orderers[0].loses_leader(CHANNEL, leader).await;
+    orderers[0].wait_for_leader_loss(CHANNEL, leader).await;
 
     for node in dead {
         orderers.push(node.start().await);
@@ -104,37 +111,37 @@ async fn three_orderers_and_then_no_leader_answer_as_recorded() {
     })
     .await;
     for orderer in &orderers {
-        orderer.reaches(CHANNEL, 3).await;
+        orderer.wait_for_height(CHANNEL, 3).await;
     }
-    all_is_measured(&orderers).await;
+    assert_all_metrics_present(&orderers).await;
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Looks whether orderers that have worked together show everything that Fabric's did.
-async fn all_is_measured(orderers: &[Orderer]) {
-    let recorded = fixtures("participation/metrics.json");
+/// Checks that the orderers together export every metric recorded from Fabric.
+async fn assert_all_metrics_present(orderers: &[Orderer]) {
+    let recorded = json_fixture("participation/metrics.json");
     let recorded = recorded.as_array().unwrap().iter();
     let mut missing: Vec<&str> = recorded.map(|metric| text(metric, "name")).collect();
     let size = format!("consensus_etcdraft_cluster_size{{channel=\"{CHANNEL}\"}} 3");
     for orderer in orderers {
-        let door = Door::plain(orderer.operations_port());
-        let page = door.ask("GET", "/metrics", &[], b"").await.body;
+        let client = HttpClient::plain(orderer.operations_port());
+        let page = client.request("GET", "/metrics", &[], b"").await.body;
         missing.retain(|name| !page.contains(&format!("# TYPE {name} ")));
         assert!(page.lines().any(|line| line == size), "{page}");
     }
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// A block of an orderer as it has it.
+/// Fetches an encoded block from an orderer.
 async fn fetch(orderer: &Orderer, number: u64) -> Bytes {
     let line = line(orderer).await;
     let block = crate::system::fetch(&line, CHANNEL, number).await;
     block.encoded().clone()
 }
 
-/// A cluster through all recorded config updates.
+/// A cluster on which the recorded config updates are replayed.
 struct Updates {
-    /// By their numbers.
+    /// Indexed by orderer number.
     orderers: Vec<Option<Orderer>>,
     stopped: Option<Node>,
     differences: Differences,
@@ -145,34 +152,34 @@ impl Updates {
         self.orderers[number].as_ref().unwrap()
     }
 
-    /// What happened before an update was sent.
+    /// Replays the events that preceded the update `name` in the recording.
     async fn before(&mut self, name: &str) {
         match name {
             "03-x01-quorum-loss-by-removal" => {
-                active(self.orderer(1), 3).await;
+                wait_for_active_nodes(self.orderer(1), 3).await;
                 self.stopped = Some(self.orderers[2].take().unwrap().kill());
-                active(self.orderer(1), 2).await;
+                wait_for_active_nodes(self.orderer(1), 2).await;
             }
             "04-add-consenter-orderer3" => {
                 let node = self.stopped.take().unwrap();
                 self.orderers[2] = Some(node.start().await);
-                active(self.orderer(1), 3).await;
+                wait_for_active_nodes(self.orderer(1), 3).await;
             }
             _ => {}
         }
     }
 
-    /// What happened after an update was accepted.
+    /// Replays the events that followed the update `name` in the recording.
     async fn after(&mut self, name: &str) {
         match name {
             "04-add-consenter-orderer3" => {
                 let joining = node(3).start().await;
                 let block = fetch(self.orderer(1), 4).await;
-                let answer = joining.admin().join(&block).await;
-                assert_eq!(answer.status, 201, "{}", answer.body);
-                joining.reaches(CHANNEL, 5).await;
+                let response = joining.admin().join(&block).await;
+                assert_eq!(response.status, 201, "{}", response.body);
+                joining.wait_for_height(CHANNEL, 5).await;
                 self.orderers.push(Some(joining));
-                active(self.orderer(1), 4).await;
+                wait_for_active_nodes(self.orderer(1), 4).await;
             }
             "06-remove-consenter-orderer0" => {
                 let removed = self.orderers[0].take().unwrap();
@@ -181,20 +188,23 @@ impl Updates {
                     (described["consensusRelation"] == "follower").then_some(())
                 })
                 .await;
-                // What it had promised is forgotten, so the block that says why must outlive a power failure.
-                let chain = chain_folder(&removed.path().join("ledger"), CHANNEL);
+                // The orderer discards its Raft state, so the block that removed it must be
+                // durable.
+                let chain = chain_dir(&removed.path().join("ledger"), CHANNEL);
                 until("its removal is on its disk", async || {
-                    let durable = Walk::begin(&chain, CHANNEL).unwrap().durable()?;
+                    let durable = ChainReader::open(&chain, CHANNEL)
+                        .unwrap()
+                        .durable_height()?;
                     (durable > 6).then_some(())
                 })
                 .await;
-                active(self.orderer(1), 3).await;
+                wait_for_active_nodes(self.orderer(1), 3).await;
             }
             "08-rotate-orderer2-new-key" => {
                 let mut node = self.orderers[2].take().unwrap().stop().await;
-                node.show("orderer2-tls-new-key");
+                node.use_tls_pair("orderer2-tls-new-key");
                 self.orderers[2] = Some(node.start().await);
-                active(self.orderer(1), 3).await;
+                wait_for_active_nodes(self.orderer(1), 3).await;
             }
             "11-maintenance-on" => self.maintenance().await,
             _ => {}
@@ -203,7 +213,7 @@ impl Updates {
 
     async fn maintenance(&mut self) {
         let line = line(self.orderer(1)).await;
-        let recorded = fixtures("config-updates/maintenance.json");
+        let recorded = json_fixture("config-updates/maintenance.json");
         for case in recorded.as_array().unwrap() {
             let request = bytes(&format!("config-updates/{}", text(case, "request")));
             let name = text(case, "name");
@@ -228,8 +238,9 @@ impl Updates {
         let request = bytes(&format!("config-updates/{}", text(case, "file")));
         let line = line(self.orderer(1)).await;
         let expected = &case["answer"];
-        // After a change of leader, an orderer first has no leader, and then counts too few active nodes until the new
-        // leader reports them. Both rejections are temporary and change nothing, so the update is sent again.
+        // After a change of leader, an orderer first has no leader, and then counts too few active
+        // nodes until the new leader reports them. Both rejections are temporary and change
+        // nothing, so the update is sent again.
         let (status, info) = until(name, async || {
             let (status, info) = line.submit(request.clone()).await;
             let leaderless = status == 503 && info == "no Raft leader";
@@ -253,11 +264,12 @@ impl Updates {
         );
     }
 
-    /// The block that an accepted update gave, on every orderer.
+    /// Waits until every orderer has the update's config block, and compares its metadata with the
+    /// recording.
     async fn applied(&mut self, case: &Value) {
         let number = case["block_number"].as_u64().unwrap();
         for orderer in self.orderers.iter().flatten() {
-            orderer.reaches(CHANNEL, number + 1).await;
+            orderer.wait_for_height(CHANNEL, number + 1).await;
         }
         let found = fetch(self.orderer(1), number).await;
         let found = quorate_fabric::proto::common::Block::decode(found).unwrap();
@@ -277,11 +289,11 @@ impl Updates {
 }
 
 #[tokio::test]
-async fn a_cluster_takes_and_refuses_all_config_updates_as_recorded() {
+async fn config_updates_match_recording() {
     let _ports = RecordedPorts::reserve();
-    let recorded = fixtures("config-updates/updates.json");
+    let recorded = json_fixture("config-updates/updates.json");
     let mut updates = Updates {
-        orderers: three().await.into_iter().map(Some).collect(),
+        orderers: start_three_orderers().await.into_iter().map(Some).collect(),
         stopped: None,
         differences: Differences::new(),
     };
@@ -298,7 +310,7 @@ async fn a_cluster_takes_and_refuses_all_config_updates_as_recorded() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Who calls `Step` in a recorded case.
+/// Returns the TLS identity that calls `Step` in a recorded case.
 fn caller(name: &str) -> Option<Identity> {
     Some(match name {
         "no-client-cert" => return None,
@@ -309,7 +321,7 @@ fn caller(name: &str) -> Option<Identity> {
     })
 }
 
-/// How a call of `Step` ends where Fabric's goes on: what another orderer forwards is verified again.
+/// `Step` results that differ from Fabric's, because Quorate validates forwarded envelopes again.
 const VERIFIED_AGAIN: &[(&str, &str)] = &[
     (
         "submit-bad-signature",
@@ -336,7 +348,7 @@ async fn step(orderer: &Orderer, case: &Value) -> Option<String> {
         Some(hex) => hex::decode(hex).unwrap().into(),
         None => bytes(&format!("raftpb/{}", text(case, "request_file"))),
     };
-    let line = Line::open(orderer.port(), caller(&name).as_ref())
+    let line = GrpcConnection::open(orderer.port(), caller(&name).as_ref())
         .await
         .unwrap();
     match line.step().await {
@@ -349,10 +361,10 @@ async fn step(orderer: &Orderer, case: &Value) -> Option<String> {
 }
 
 #[tokio::test]
-async fn step_answers_as_recorded() {
+async fn step_responses_match_recording() {
     let _ports = RecordedPorts::reserve();
-    let recorded = fixtures("raftpb/step-errors.json");
-    let mut orderers = three().await;
+    let recorded = json_fixture("raftpb/step-errors.json");
+    let mut orderers = start_three_orderers().await;
     let mut differences = Vec::new();
     // It needs two orderers killed, so it comes last.
     let (last, before): (Vec<&Value>, Vec<&Value>) = recorded
@@ -365,15 +377,15 @@ async fn step_answers_as_recorded() {
         let name = text(case, "name");
         let to = if text(case, "to") == "leader" { 1 } else { 2 };
         differences.extend(step(&orderers[to], case).await);
-        // Fabric orders what another orderer has not verified; we verify it again.
+        // Fabric orders a forwarded envelope without validating it. Quorate rejects this one.
         unordered += u64::from(name == "submit-bad-signature");
         let height = case["height_after"].as_u64().unwrap() - unordered;
-        orderers[to].reaches(CHANNEL, height).await;
+        orderers[to].wait_for_height(CHANNEL, height).await;
         assert_eq!(orderers[to].height(CHANNEL).await, height, "after {name}");
     }
-    orderers[2].says("cowardly halting").await;
+    orderers[2].wait_for_log("cowardly halting").await;
     let follower = orderers.pop().unwrap();
-    // It serves again, with what it had promised before: whoever calls it by a wrong name cannot make it forget.
+    // The chain restarts with its Raft state intact: a misaddressed message must not erase it.
     until("the halted chain serves again", async || {
         let log = follower.log();
         let (_, after) = log.split_once("cowardly halting")?;
@@ -384,7 +396,7 @@ async fn step_answers_as_recorded() {
     assert!(!follower.log().contains("is lost"));
     let leader = follower.leader(CHANNEL).await;
     drop(orderers);
-    follower.loses_leader(CHANNEL, leader).await;
+    follower.wait_for_leader_loss(CHANNEL, leader).await;
     for case in last {
         differences.extend(step(&follower, case).await);
     }

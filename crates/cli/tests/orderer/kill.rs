@@ -1,4 +1,5 @@
-//! An orderer under load is killed at random moments. What it acknowledged is in its chain, once.
+//! Kills an orderer under load at random times. Every acknowledged envelope must be in the chain
+//! exactly once.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -8,31 +9,32 @@ use bytes::Bytes;
 use quorate_fabric::envelope::sign;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType};
-use quorate_orderer::grpc::Position;
+use quorate_orderer::grpc::SeekTarget;
 use quorate_orderer::replication::ChainVerifier;
 use quorate_testkit::tier;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::single::{leads, seek};
-use crate::support::{Line, Node, orderer_admin, random_delays};
+use crate::single::{seek, wait_until_leader};
+use crate::support::{GrpcConnection, Node, orderer_admin, random_delays};
 
 const CHANNEL: &str = "fixture1";
 const CLIENTS: usize = 4;
-/// Requests of a client that wait for an answer.
+/// Maximum number of outstanding requests per client.
 const IN_FLIGHT: usize = 20;
 
-/// How long a single orderer may take to lead. An election after silence would take five seconds at least.
+/// Time limit for a sole consenter to become leader. Waiting for the election timeout would take at
+/// least five seconds.
 const ELECTION: Duration = Duration::from_secs(3);
 
-/// What became of the envelopes that were sent.
+/// The acknowledged envelopes and the number of envelopes sent.
 #[derive(Default)]
 struct Sent {
     acknowledged: Vec<Bytes>,
     all: u64,
 }
 
-/// A transaction like no other.
+/// Returns a transaction that is unique for `number`.
 fn transaction(signer: &LocalMsp, number: u64) -> Bytes {
     let header = ChannelHeader {
         r#type: HeaderType::EndorserTransaction.into(),
@@ -46,7 +48,7 @@ fn transaction(signer: &LocalMsp, number: u64) -> Bytes {
 
 /// Sends until the orderer is gone.
 async fn client(port: u16, signer: Arc<LocalMsp>, sent: Arc<Mutex<Sent>>) {
-    let Ok(line) = Line::open(port, None).await else {
+    let Ok(line) = GrpcConnection::open(port, None).await else {
         return;
     };
     let mut call = line.broadcast().await;
@@ -65,10 +67,10 @@ async fn client(port: u16, signer: Arc<LocalMsp>, sent: Arc<Mutex<Sent>>) {
             waiting.push_back(envelope.clone());
             call.send(envelope);
         }
-        match call.answer().await {
+        match call.response().await {
             Ok((200, _)) => {
-                let answered = waiting.pop_front().unwrap();
-                sent.lock().unwrap().acknowledged.push(answered);
+                let acknowledged = waiting.pop_front().unwrap();
+                sent.lock().unwrap().acknowledged.push(acknowledged);
             }
             _ => return,
         }
@@ -76,14 +78,14 @@ async fn client(port: u16, signer: Arc<LocalMsp>, sent: Arc<Mutex<Sent>>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_survives_kills_and_is_there_once() {
+async fn acknowledged_envelopes_survive_kills_exactly_once() {
     let signer = Arc::new(orderer_admin());
     let sent = Arc::new(Mutex::new(Sent::default()));
 
-    let node = Node::anywhere(0).with("ORDERER_QUORATE_ACK", "committed");
+    let node = Node::on_free_ports(0).with("ORDERER_QUORATE_ACK", "committed");
     let mut orderer = node.start().await;
     orderer.join("genesis/fixture1.block").await;
-    leads(&orderer, CHANNEL).await;
+    wait_until_leader(&orderer, CHANNEL).await;
     let mut waits = Vec::new();
     for delay in random_delays(tier::scale(2, 4), tier::scale(200, 400)) {
         let before = sent.lock().unwrap().acknowledged.len();
@@ -100,22 +102,23 @@ async fn what_was_acknowledged_survives_kills_and_is_there_once() {
         while clients.join_next().await.is_some() {}
         orderer = node.start().await;
         let began = Instant::now();
-        leads(&orderer, CHANNEL).await;
+        wait_until_leader(&orderer, CHANNEL).await;
         waits.push(began.elapsed());
     }
-    // Nobody else could lead: there is nobody to wait for. The machine may be busy; not all of the time.
+    // A sole consenter need not wait for an election timeout. One fast restart suffices, because
+    // the host may be busy.
     assert!(waits.iter().any(|wait| *wait < ELECTION), "{waits:?}");
 
-    // A last one, so that nothing is still on its way.
-    let line = Line::open(orderer.port(), None).await.unwrap();
-    let answer = line.submit(transaction(&signer, u64::MAX)).await;
-    assert_eq!(answer, (200, String::new()));
+    // A final envelope flushes all earlier ones.
+    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
+    let response = line.submit(transaction(&signer, u64::MAX)).await;
+    assert_eq!(response, (200, String::new()));
     let height = orderer.height(CHANNEL).await;
     let mut call = line.deliver().await;
     call.send(seek(
         CHANNEL,
-        Position::Oldest,
-        Position::Number(height - 1),
+        SeekTarget::Oldest,
+        SeekTarget::Number(height - 1),
         0,
     ));
     let mut blocks = Vec::new();

@@ -1,18 +1,16 @@
-//! `quorate orderer` as real processes, asked what Fabric's orderer was asked when the fixtures were recorded.
+//! Runs `quorate orderer` processes and replays requests recorded from Fabric's orderer.
 //!
-//! Each chapter replays one recording over real sockets and compares every answer; [`kill`] has no recording but ends
-//! the process at moments of its own choosing, [`process`] has what can be seen of the process from outside, and
-//! [`measured`] the program's own measurements. What a recording shows and we do otherwise on purpose is named where it
-//! is skipped, and in `docs/decisions`.
-//!
-//! [`hostile`] tests an orderer under attack.
+//! Most modules replay one recording over real sockets and compare every response. [`kill`] tests
+//! crash recovery, [`process`] externally visible process behaviour, [`benchmarks`] the benchmarks,
+//! and [`hostile`] an orderer under attack. Intentional differences from Fabric are noted where a
+//! case is skipped, and in `docs/decisions`.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::print_stderr)]
 
+mod benchmarks;
 mod cluster;
 mod hostile;
 mod kill;
-mod measured;
 mod operations;
 mod participation;
 mod process;

@@ -1,11 +1,14 @@
-//! `operations.json`: the operations endpoint over real sockets, plain and with TLS, and the names of the metrics.
+//! `operations.json`: the operations endpoint over real sockets, plain and with TLS, and the names
+//! of the metrics.
 
 use std::collections::BTreeSet;
 
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Answer, Door, Identity, Node, fixture, fixtures, same_text, text};
+use crate::support::{
+    HttpClient, HttpResponse, Identity, Node, fixture, json_fixture, same_text, text,
+};
 
 fn headers(case: &Value) -> Vec<(String, String)> {
     let headers = case["request_headers"].as_object();
@@ -15,41 +18,42 @@ fn headers(case: &Value) -> Vec<(String, String)> {
         .collect()
 }
 
-async fn ask(door: &Door, case: &Value) -> Answer {
+async fn send_case(client: &HttpClient, case: &Value) -> HttpResponse {
     let body = text(case, "request_body").as_bytes();
-    door.ask(
-        text(case, "method"),
-        text(case, "path"),
-        &headers(case),
-        body,
-    )
-    .await
+    client
+        .request(
+            text(case, "method"),
+            text(case, "path"),
+            &headers(case),
+            body,
+        )
+        .await
 }
 
-fn compare(answer: &Answer, case: &Value) -> Option<String> {
-    // They tell the time and the version: their form is compared.
+fn compare(response: &HttpResponse, case: &Value) -> Option<String> {
+    // These bodies vary with time and version, so only their keys are compared.
     const OWN: &[&str] = &["/healthz", "/version", "/metrics"];
     let own = OWN.contains(&text(case, "path")) && case["status"] == 200;
     let body = text(case, "response_body");
     let same_body = if own {
-        keys(&answer.body) == keys(body)
+        keys(&response.body) == keys(body)
     } else {
-        same_text(&answer.body, body)
+        same_text(&response.body, body)
     };
     let same_header = |name: &str| {
         let recorded = text(&case["response_headers"], name);
-        let got = answer.headers.get(&name.to_ascii_lowercase());
+        let got = response.headers.get(&name.to_ascii_lowercase());
         got.map(String::as_str).unwrap_or_default() == recorded
     };
     let same_headers = ["Content-Type", "X-Content-Type-Options", "Allow"]
         .into_iter()
         .all(same_header);
-    let same = Some(u64::from(answer.status)) == case["status"].as_u64();
+    let same = Some(u64::from(response.status)) == case["status"].as_u64();
     (!(same && same_body && same_headers))
-        .then(|| format!("{}: {answer:?}\n    recorded {case}", text(case, "name")))
+        .then(|| format!("{}: {response:?}\n    recorded {case}", text(case, "name")))
 }
 
-/// The keys of a JSON object; of a text that is none, nothing.
+/// Returns the keys of a JSON object, or an empty set for any other text.
 fn keys(body: &str) -> BTreeSet<String> {
     let value: Value = serde_json::from_str(body).unwrap_or_default();
     let keys = value.as_object().into_iter().flatten();
@@ -57,17 +61,17 @@ fn keys(body: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test]
-async fn the_operations_endpoint_answers_as_recorded() {
-    let recorded = fixtures("participation/operations.json");
+async fn operations_responses_match_recording() {
+    let recorded = json_fixture("participation/operations.json");
     let cases = recorded.as_array().unwrap();
     let mut differences = Vec::new();
 
-    let orderer = Node::anywhere(0).start().await;
-    let door = Door::plain(orderer.operations_port());
+    let orderer = Node::on_free_ports(0).start().await;
+    let client = HttpClient::plain(orderer.operations_port());
     for case in cases.iter().filter(|case| text(case, "setup").is_empty()) {
-        differences.extend(compare(&ask(&door, case).await, case));
+        differences.extend(compare(&send_case(&client, case).await, case));
     }
-    let version = door.ask("GET", "/version", &[], b"").await;
+    let version = client.request("GET", "/version", &[], b"").await;
     let version: Value = serde_json::from_str(&version.body).unwrap();
     assert_eq!(version["CommitSHA"], env!("BUILD_REVISION"));
 
@@ -83,34 +87,34 @@ async fn the_operations_endpoint_answers_as_recorded() {
         format!("[{}]", file("ca.crt")),
     );
     let orderer = node.start().await;
-    let stranger = Door::new(orderer.operations_port(), None);
-    let known = Door::new(orderer.operations_port(), Some(Identity::admin()));
+    let anonymous = HttpClient::new(orderer.operations_port(), None);
+    let known = HttpClient::new(orderer.operations_port(), Some(Identity::admin()));
     for case in cases.iter().filter(|case| !text(case, "setup").is_empty()) {
         let without = text(case, "name").ends_with("without-client-certificate");
-        let door = if without { &stranger } else { &known };
-        differences.extend(compare(&ask(door, case).await, case));
+        let client = if without { &anonymous } else { &known };
+        differences.extend(compare(&send_case(client, case).await, case));
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
 #[tokio::test]
-async fn the_log_has_the_wanted_form_and_a_signal_asks_what_runs() {
-    let orderer = Node::anywhere(0)
+async fn log_format_and_sigusr1_report() {
+    let orderer = Node::on_free_ports(0)
         .with("FABRIC_LOGGING_FORMAT", "json")
         .with("ORDERER_CONSENSUS_TICKINTERVALOVERRIDE", "642ms")
         .start()
         .await;
     orderer.join("genesis/fixture1.block").await;
     orderer
-        .says(
+        .wait_for_log(
             "TickIntervalOverride is set, overriding channel configuration tick interval to 642ms",
         )
         .await;
     orderer.signal(Signal::USR1);
-    orderer.says("Received signal: ").await;
-    orderer.says("Go routines report").await;
+    orderer.wait_for_log("Received signal: ").await;
+    orderer.wait_for_log("Go routines report").await;
     let log = orderer.log();
-    // The last line may be on its way.
+    // The last line may be incomplete.
     let (log, _) = log.rsplit_once('\n').unwrap();
     for line in log.lines() {
         let read: Value = serde_json::from_str(line).unwrap();
@@ -120,5 +124,7 @@ async fn the_log_has_the_wanted_form_and_a_signal_asks_what_runs() {
     let mut node = orderer.stop().await;
     node.set("FABRIC_LOGGING_FORMAT", "%{level}|%{message}");
     let orderer = node.start().await;
-    orderer.says("INFO|Beginning to serve requests").await;
+    orderer
+        .wait_for_log("INFO|Beginning to serve requests")
+        .await;
 }

@@ -1,16 +1,19 @@
-//! `participation.json`: the channel participation API over real HTTPS, in the recorded order and through restarts.
+//! `participation.json`: the channel participation API over real HTTPS, in the recorded order and
+//! through restarts.
 //!
-//! Not here: the states that only a slow or broken disk makes (a removal that is under way or has failed), which the API's
-//! own tests have.
+//! Not here: the states that only a slow or broken disk makes (a removal that is under way or has
+//! failed), which the API's own tests have.
 
 use std::fs;
 
 use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 
-use crate::support::{Answer, Door, Node, Orderer, bytes, fixtures, form, same_text, text, until};
+use crate::support::{
+    HttpClient, HttpResponse, Node, Orderer, bytes, form, json_fixture, same_text, text, until,
+};
 
-/// The content of a part, as the recording names it.
+/// Returns the content of a form part from its description in the recording.
 fn content(described: &str) -> Vec<u8> {
     if described == "zero bytes" {
         return Vec::new();
@@ -49,23 +52,24 @@ fn body(case: &Value) -> Vec<u8> {
     form(&parts).1
 }
 
-async fn ask(door: &Door, case: &Value) -> Answer {
+async fn send_case(client: &HttpClient, case: &Value) -> HttpResponse {
     let headers = case["request_headers"].as_object();
     let headers: Vec<_> = headers
         .into_iter()
         .flatten()
         .map(|(name, value)| (name.clone(), value.as_str().unwrap().to_owned()))
         .collect();
-    door.ask(
-        text(case, "method"),
-        text(case, "path"),
-        &headers,
-        &body(case),
-    )
-    .await
+    client
+        .request(
+            text(case, "method"),
+            text(case, "path"),
+            &headers,
+            &body(case),
+        )
+        .await
 }
 
-fn compare(answer: &Answer, case: &Value) -> Option<String> {
+fn compare(response: &HttpResponse, case: &Value) -> Option<String> {
     const HEADERS: &[&str] = &[
         "Allow",
         "Cache-Control",
@@ -75,61 +79,61 @@ fn compare(answer: &Answer, case: &Value) -> Option<String> {
     ];
     let recorded = &case["response_headers"];
     let other = HEADERS.iter().find(|name| {
-        let got = answer.headers.get(&name.to_ascii_lowercase());
+        let got = response.headers.get(&name.to_ascii_lowercase());
         got.map(String::as_str).unwrap_or_default() != text(recorded, name)
     });
-    let same = Some(u64::from(answer.status)) == case["status"].as_u64()
-        && same_text(&answer.body, text(case, "response_body"))
+    let same = Some(u64::from(response.status)) == case["status"].as_u64()
+        && same_text(&response.body, text(case, "response_body"))
         && other.is_none();
     (!same).then(|| {
         format!(
             "{}: {} `{}` {:?}\n    recorded {} `{}` {recorded}",
             text(case, "name"),
-            answer.status,
-            answer.body,
-            answer.headers,
+            response.status,
+            response.body,
+            response.headers,
             case["status"],
             text(case, "response_body")
         )
     })
 }
 
-/// The given cases, one after the other.
+/// Replays `cases` in order and returns the differences.
 async fn replay<'a>(orderer: &Orderer, cases: impl IntoIterator<Item = &'a Value>) -> Vec<String> {
-    let door = orderer.admin();
+    let client = orderer.admin();
     let mut differences = Vec::new();
     for case in cases {
         let joined = ["list-two", "list-all-removed"].contains(&text(case, "name"));
         if joined {
             second_channel(orderer, text(case, "name")).await;
         }
-        let answer = ask(&door, case).await;
-        differences.extend(compare(&answer, case));
-        if text(case, "method") == "DELETE" && answer.status == 204 {
-            gone(&door, text(case, "path")).await;
+        let response = send_case(&client, case).await;
+        differences.extend(compare(&response, case));
+        if text(case, "method") == "DELETE" && response.status == 204 {
+            wait_for_removal(&client, text(case, "path")).await;
         }
     }
     differences
 }
 
-/// A removal is answered when it has begun; this waits for its end.
-async fn gone(door: &Door, path: &str) {
+/// Waits until a channel is gone. The API responds as soon as a removal has started.
+async fn wait_for_removal(client: &HttpClient, path: &str) {
     until("the channel is removed", async || {
-        (door.ask("GET", path, &[], b"").await.status == 404).then_some(())
+        (client.request("GET", path, &[], b"").await.status == 404).then_some(())
     })
     .await;
 }
 
-/// What happened between two recorded requests.
+/// Joins or removes the second channel, as happened between two recorded requests.
 async fn second_channel(orderer: &Orderer, before: &str) {
     if before == "list-two" {
         orderer.join("genesis/fixturecrl.block").await;
         return;
     }
     let path = "/participation/v1/channels/fixturecrl";
-    let answer = orderer.admin().ask("DELETE", path, &[], b"").await;
-    assert_eq!(answer.status, 204);
-    gone(&orderer.admin(), path).await;
+    let response = orderer.admin().request("DELETE", path, &[], b"").await;
+    assert_eq!(response.status, 204);
+    wait_for_removal(&orderer.admin(), path).await;
 }
 
 fn between<'a>(cases: &'a [Value], first: &str, last: &str) -> &'a [Value] {
@@ -142,21 +146,21 @@ fn between<'a>(cases: &'a [Value], first: &str, last: &str) -> &'a [Value] {
 
 #[tokio::test]
 async fn channels_are_joined_listed_and_removed_as_recorded() {
-    let recorded = fixtures("participation/participation.json");
+    let recorded = json_fixture("participation/participation.json");
     let cases = recorded.as_array().unwrap();
-    let orderer = Node::anywhere(0).start().await;
+    let orderer = Node::on_free_ports(0).start().await;
     let ours = between(cases, "list-empty", "join-after-remove");
     let mut differences = replay(&orderer, ours).await;
 
-    let refused = Door::new(orderer.admin_port(), None)
-        .try_ask("GET", "/participation/v1/channels", &[], b"")
+    let rejected = HttpClient::new(orderer.admin_port(), None)
+        .try_request("GET", "/participation/v1/channels", &[], b"")
         .await;
-    assert!(refused.is_err(), "no-client-certificate: {refused:?}");
+    assert!(rejected.is_err(), "no-client-certificate: {rejected:?}");
     let plain = between(cases, "plain-http", "plain-http");
-    let answer = ask(&Door::plain(orderer.admin_port()), &plain[0]).await;
-    differences.extend(compare(&answer, &plain[0]));
+    let response = send_case(&HttpClient::plain(orderer.admin_port()), &plain[0]).await;
+    differences.extend(compare(&response, &plain[0]));
 
-    // What is joined is there after a restart, and after a crash.
+    // A joined channel survives a restart and a crash.
     let orderer = orderer.stop().await.start().await;
     let one = between(cases, "list-one", "join-again");
     differences.extend(replay(&orderer, one).await);
@@ -173,11 +177,11 @@ async fn channels_are_joined_listed_and_removed_as_recorded() {
 
 #[tokio::test]
 async fn followers_and_late_consenters_are_onboarded_as_recorded() {
-    // Nobody may answer there.
+    // No other test may listen on the recorded ports.
     let _ports = RecordedPorts::reserve();
-    let recorded = fixtures("participation/participation.json");
+    let recorded = json_fixture("participation/participation.json");
     let cases = recorded.as_array().unwrap();
-    let orderer = Node::anywhere(4).start().await;
+    let orderer = Node::on_free_ports(4).start().await;
     let before = between(
         cases,
         "join-as-follower-genesis",
@@ -193,25 +197,25 @@ async fn followers_and_late_consenters_are_onboarded_as_recorded() {
     differences.extend(replay(&orderer, after).await);
     drop(orderer);
 
-    let orderer = Node::anywhere(3).start().await;
+    let orderer = Node::on_free_ports(3).start().await;
     let late = between(cases, "join-as-late-consenter", "join-again-onboarding");
     differences.extend(replay(&orderer, late).await);
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
 #[tokio::test]
-async fn a_join_block_without_parts_is_refused_and_leaves_nothing() {
-    let recorded = fixtures("participation/participation.json");
+async fn incomplete_join_block_is_rejected_cleanly() {
+    let recorded = json_fixture("participation/participation.json");
     let cases = recorded.as_array().unwrap();
-    let orderer = Node::anywhere(0).start().await;
+    let orderer = Node::on_free_ports(0).start().await;
     for name in ["join-no-metadata", "join-no-header"] {
         let case = &between(cases, name, name)[0];
-        let answer = ask(&orderer.admin(), case).await;
-        assert_eq!(answer.status, 400, "{name}: {}", answer.body);
+        let response = send_case(&orderer.admin(), case).await;
+        assert_eq!(response.status, 400, "{name}: {}", response.body);
         assert!(
-            answer.body.contains("invalid join block"),
+            response.body.contains("invalid join block"),
             "{}",
-            answer.body
+            response.body
         );
     }
     let pending = orderer.path().join("ledger/pendingops/join");
@@ -222,9 +226,9 @@ async fn a_join_block_without_parts_is_refused_and_leaves_nothing() {
 
 #[tokio::test]
 async fn a_system_channel_is_joined_and_removed_as_recorded() {
-    let recorded = fixtures("participation/participation.json");
+    let recorded = json_fixture("participation/participation.json");
     let cases = recorded.as_array().unwrap();
-    let orderer = Node::anywhere(0).start().await;
+    let orderer = Node::on_free_ports(0).start().await;
     let before = between(
         cases,
         "join-system-channel",
@@ -239,24 +243,24 @@ async fn a_system_channel_is_joined_and_removed_as_recorded() {
     );
     differences.extend(replay(&orderer, after).await);
     orderer
-        .says("Raft leader changed: 0 -> 1 channel=syschannel ")
+        .wait_for_log("Raft leader changed: 0 -> 1 channel=syschannel ")
         .await;
-    // The list is asked for at once: nothing of the channel is left by then.
-    let door = orderer.admin();
+    // The removal is synchronous, so the list is requested immediately.
+    let client = orderer.admin();
     let removal = between(
         cases,
         "remove-system-channel",
         "list-system-channel-removed",
     );
     for case in removal {
-        differences.extend(compare(&ask(&door, case).await, case));
+        differences.extend(compare(&send_case(&client, case).await, case));
     }
     let left = fs::read_dir(orderer.path().join("ledger/chains")).unwrap();
     assert_eq!(left.count(), 0, "ledgers of removed channels");
-    // And it stays away.
+    // The removal survives a crash.
     let orderer = orderer.kill().start().await;
     orderer
-        .says("Registrar initializing without a system channel")
+        .wait_for_log("Registrar initializing without a system channel")
         .await;
     orderer.join("genesis/fixture1.block").await;
     assert!(differences.is_empty(), "{}", differences.join("\n"));
@@ -264,14 +268,14 @@ async fn a_system_channel_is_joined_and_removed_as_recorded() {
 
 #[tokio::test]
 async fn a_join_of_a_system_channel_survives_a_kill() {
-    let orderer = Node::anywhere(0).start().await;
+    let orderer = Node::on_free_ports(0).start().await;
     orderer.join("genesis/syschannel.block").await;
     let orderer = orderer.kill().start().await;
     orderer
-        .says("Starting system channel 'syschannel' with genesis block hash ")
+        .wait_for_log("Starting system channel 'syschannel' with genesis block hash ")
         .await;
     orderer
-        .says("Raft leader changed: 0 -> 1 channel=syschannel ")
+        .wait_for_log("Raft leader changed: 0 -> 1 channel=syschannel ")
         .await;
     let described = orderer.describe("syschannel").await;
     assert_eq!(described["status"], "active");

@@ -1,20 +1,19 @@
-//! The process as Fabric's scripts and specs meet it: what it says to signals and to a StatsD server, and how it ends
-//! when it cannot start. How it is called, and that its log goes to standard error alone, is in [`Node`] and holds for
-//! every test.
+//! Process behaviour that Fabric's scripts and integration tests rely on: signals, StatsD metrics
+//! and startup errors. [`Node`] checks the invocation and the use of standard error in every test.
 
 use std::fs;
 use std::process::Command;
 
-use quorate_orderer::grpc::Position;
+use quorate_orderer::grpc::SeekTarget;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-use crate::single::{leads, seek};
-use crate::support::{Delivery, Ended, Got, Line, Node, PATIENCE, bytes};
+use crate::single::{seek, wait_until_leader};
+use crate::support::{CallEvent, CallStatus, Delivery, GrpcConnection, Node, TIMEOUT, bytes};
 
-/// The metrics that Fabric's specs, of v2.5 and v3.1, look for at their StatsD server.
+/// The metrics that the integration tests of Fabric v2.5 and v3.1 expect at their StatsD server.
 const AWAITED: &[&str] = &[
     "grpc.server.stream_request_duration.orderer_AtomicBroadcast.Broadcast.OK",
     "grpc.server.stream_request_duration.orderer_AtomicBroadcast.Deliver.",
@@ -31,17 +30,17 @@ const AWAITED: &[&str] = &[
     "participation.consensus_relation",
 ];
 
-fn missing(heard: &[u8]) -> Vec<&'static str> {
-    let heard = String::from_utf8_lossy(heard);
-    let is_missing = |name: &&str| !heard.contains(&format!("ordererorg_orderer.{name}"));
+fn missing(received: &[u8]) -> Vec<&'static str> {
+    let received = String::from_utf8_lossy(received);
+    let is_missing = |name: &&str| !received.contains(&format!("ordererorg_orderer.{name}"));
     AWAITED.iter().copied().filter(is_missing).collect()
 }
 
 #[tokio::test]
-async fn a_statsd_server_hears_what_specs_wait_for_and_a_signal_is_answered() {
+async fn statsd_metrics_and_sigterm_match_fabric() {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = server.local_addr().unwrap().to_string();
-    let orderer = Node::anywhere(0)
+    let orderer = Node::on_free_ports(0)
         .with("ORDERER_METRICS_PROVIDER", "statsd")
         .with("ORDERER_METRICS_STATSD_NETWORK", "tcp")
         .with("ORDERER_METRICS_STATSD_ADDRESS", address)
@@ -50,56 +49,69 @@ async fn a_statsd_server_hears_what_specs_wait_for_and_a_signal_is_answered() {
         .start()
         .await;
     orderer.join("genesis/fixture1.block").await;
-    leads(&orderer, "fixture1").await;
-    // Calls end by themselves after an answer that is not SUCCESS.
-    let line = Line::open(orderer.port(), None).await.unwrap();
+    wait_until_leader(&orderer, "fixture1").await;
+    // The orderer closes a call after any status other than SUCCESS.
+    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
     let mut call = line.broadcast().await;
     call.send(bytes("statuses/requests/b-no-payload.pb"));
-    assert_eq!(call.answer().await.unwrap().0, 400);
-    assert!(matches!(call.next().await, Got::Ended(Ended(0, _))));
+    assert_eq!(call.response().await.unwrap().0, 400);
+    assert!(matches!(
+        call.next().await,
+        CallEvent::Closed(CallStatus(0, _))
+    ));
     let mut call = line.deliver().await;
-    call.send(seek("nowhere", Position::Newest, Position::Newest, 0));
-    let answer = call.delivery().await.unwrap();
-    assert!(matches!(answer, Delivery::Status(404)), "{answer:?}");
-    assert!(matches!(call.next().await, Got::Ended(Ended(0, _))));
+    call.send(seek("nowhere", SeekTarget::Newest, SeekTarget::Newest, 0));
+    let response = call.delivery().await.unwrap();
+    assert!(matches!(response, Delivery::Status(404)), "{response:?}");
+    assert!(matches!(
+        call.next().await,
+        CallEvent::Closed(CallStatus(0, _))
+    ));
 
-    let (mut lines, _) = timeout(PATIENCE, server.accept()).await.unwrap().unwrap();
-    let mut heard = Vec::with_capacity(1 << 20);
+    let (mut lines, _) = timeout(TIMEOUT, server.accept()).await.unwrap().unwrap();
+    let mut received = Vec::with_capacity(1 << 20);
     let listening = async {
-        while !missing(&heard).is_empty() {
-            assert_ne!(lines.read_buf(&mut heard).await.unwrap(), 0, "it hung up");
+        while !missing(&received).is_empty() {
+            assert_ne!(
+                lines.read_buf(&mut received).await.unwrap(),
+                0,
+                "it hung up"
+            );
         }
     };
-    let in_time = timeout(PATIENCE, listening).await.is_ok();
-    assert!(in_time, "never heard of: {:?}", missing(&heard));
+    let in_time = timeout(TIMEOUT, listening).await.is_ok();
+    assert!(in_time, "metrics not received: {:?}", missing(&received));
 
     orderer.signal(Signal::TERM);
-    orderer.says("Received signal: 15 (terminated)").await;
+    orderer
+        .wait_for_log("Received signal: 15 (terminated)")
+        .await;
     orderer.stop().await;
 }
 
 #[tokio::test]
-async fn who_cannot_start_says_why_and_ends() {
+async fn startup_failure_is_reported() {
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = taken.local_addr().unwrap();
-    let node = Node::anywhere(0).with("ORDERER_GENERAL_LISTENPORT", address.port().to_string());
-    let log = node.fails().await;
+    let node =
+        Node::on_free_ports(0).with("ORDERER_GENERAL_LISTENPORT", address.port().to_string());
+    let log = node.expect_failure().await;
     assert!(
         log.contains(&format!("cannot listen on {address}")),
         "{log}"
     );
 
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let unknown = "General: { ListenHost: localhost }";
-    fs::write(folder.path().join("orderer.yaml"), unknown).unwrap();
+    fs::write(dir.path().join("orderer.yaml"), unknown).unwrap();
     let ended = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .arg("orderer")
-        .env("FABRIC_CFG_PATH", folder.path())
+        .env("FABRIC_CFG_PATH", dir.path())
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&ended.stderr);
-    assert_eq!(ended.status.code(), Some(1), "{said}");
-    assert!(said.starts_with("failed to parse config: "), "{said}");
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    assert_eq!(ended.status.code(), Some(1), "{stderr}");
+    assert!(stderr.starts_with("failed to parse config: "), "{stderr}");
     let reason = "'General' has invalid keys: ListenHost";
-    assert!(said.contains(reason), "{said}");
+    assert!(stderr.contains(reason), "{stderr}");
 }

@@ -1,29 +1,31 @@
-//! One orderer, as `statuses.json` has it: every Broadcast and Deliver case of the setups `single`, `mutual-tls` and
-//! `follower`, with restarts in between.
+//! One orderer, as `statuses.json` has it: every Broadcast and Deliver case of the setups `single`,
+//! `mutual-tls` and `follower`, with restarts in between.
 
 use std::future;
 use std::time::SystemTime;
 
 use bytes::Bytes;
 use quorate_fabric::envelope::RawEnvelope;
-use quorate_orderer::grpc::{Position, SeekRequest};
+use quorate_orderer::grpc::{SeekRequest, SeekTarget};
 use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 
 use crate::support::replay::{self, Differences, cases, requests};
 use crate::support::{
-    Delivery, Identity, Line, Node, Orderer, bytes, fixture, fixtures, orderer_admin, text,
+    Delivery, GrpcConnection, Identity, Node, Orderer, bytes, fixture, json_fixture, orderer_admin,
+    text,
 };
 
-/// The window for requests that were made when the recording was.
+/// A time window wide enough to accept the timestamps of the recorded requests.
 pub(crate) const TIME_WINDOW: (&str, &str) =
     ("ORDERER_GENERAL_AUTHENTICATION_TIMEWINDOW", "200000h");
 
-/// A good transaction on `fixture1`; nobody minds the same one twice.
+/// A valid transaction on `fixture1`. The orderer accepts duplicates.
 const TRANSACTION: &str = "statuses/requests/b-ok-endorser-client.pb";
 
-/// Requests by the orderer organisation's admin for these blocks, `shift` away from now.
-pub(crate) fn seek(channel: &str, start: Position, stop: Position, shift: i64) -> Bytes {
+/// Returns a Deliver request signed by the orderer admin, with a timestamp `shift` seconds from
+/// now.
+pub(crate) fn seek(channel: &str, start: SeekTarget, stop: SeekTarget, shift: i64) -> Bytes {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros();
     let request = SeekRequest::new(channel, start, stop)
         .sign(
@@ -36,16 +38,16 @@ pub(crate) fn seek(channel: &str, start: Position, stop: Position, shift: i64) -
 }
 
 /// The envelopes in a block.
-pub(crate) async fn envelopes(line: &Line, channel: &str, number: u64) -> Vec<Bytes> {
+pub(crate) async fn envelopes(line: &GrpcConnection, channel: &str, number: u64) -> Vec<Bytes> {
     let mut call = line.deliver().await;
-    let position = Position::Number(number);
+    let position = SeekTarget::Number(number);
     call.send(seek(channel, position, position, 0));
     call.block().await.block().data.unwrap().data
 }
 
-pub(crate) async fn leads(orderer: &Orderer, channel: &str) {
+pub(crate) async fn wait_until_leader(orderer: &Orderer, channel: &str) {
     orderer
-        .says(&format!("Raft leader changed: 0 -> 1 channel={channel} "))
+        .wait_for_log(&format!("Raft leader changed: 0 -> 1 channel={channel} "))
         .await;
 }
 
@@ -54,16 +56,16 @@ pub(crate) fn none() -> Option<future::Ready<()>> {
 }
 
 #[tokio::test]
-async fn one_orderer_answers_as_recorded() {
-    let recorded = fixtures("statuses/statuses.json");
+async fn single_orderer_responses_match_recording() {
+    let recorded = json_fixture("statuses/statuses.json");
     let mut differences = Differences::new();
     let (key, value) = TIME_WINDOW;
-    let orderer = Node::anywhere(0).with(key, value).start().await;
+    let orderer = Node::on_free_ports(0).with(key, value).start().await;
     for channel in ["fixture1", "fixturecrl"] {
         orderer.join(&format!("genesis/{channel}.block")).await;
-        leads(&orderer, channel).await;
+        wait_until_leader(&orderer, channel).await;
     }
-    let line = Line::open(orderer.port(), None).await.unwrap();
+    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
 
     let broadcasts = cases(&recorded, "broadcast", "single");
     // This one was recorded after access had been withdrawn, below.
@@ -73,10 +75,12 @@ async fn one_orderer_answers_as_recorded() {
     for case in &broadcasts {
         differences.extend(one_broadcast(&line, case).await);
         if let Some(block) = case["block"].as_u64() {
-            orderer.reaches(text(case, "channel"), block + 1).await;
+            orderer
+                .wait_for_height(text(case, "channel"), block + 1)
+                .await;
         }
     }
-    orderer.reaches("fixture1", 38).await;
+    orderer.wait_for_height("fixture1", 38).await;
     for case in broadcasts.iter().filter(|case| case["block"].is_u64()) {
         differences.extend(stored(&line, case).await);
     }
@@ -84,7 +88,7 @@ async fn one_orderer_answers_as_recorded() {
     for case in cases(&recorded, "deliver", "single") {
         let (name, channel) = (text(case, "name"), text(case, "channel"));
         if let Some(height) = case["height_before"].as_u64() {
-            orderer.reaches(channel, height).await;
+            orderer.wait_for_height(channel, height).await;
             assert_eq!(orderer.height(channel).await, height, "before {name}");
         }
         let new = match name {
@@ -93,7 +97,7 @@ async fn one_orderer_answers_as_recorded() {
             _ => 0,
         };
         differences.extend(if text(case, "replay") == "no" {
-            // Their time is what they are about: they come again below.
+            // These cases depend on the current time. `time_window` covers them.
             Differences::new()
         } else if name == "access-withdrawn" {
             let update = bytes("statuses/requests/d-access-withdrawn-config-update.pb");
@@ -103,9 +107,9 @@ async fn one_orderer_answers_as_recorded() {
             let more = async {
                 for _ in 0..new {
                     let height = orderer.height(channel).await;
-                    let answer = line.submit(bytes(TRANSACTION)).await;
-                    assert_eq!(answer, (200, String::new()));
-                    orderer.reaches(channel, height + 1).await;
+                    let response = line.submit(bytes(TRANSACTION)).await;
+                    assert_eq!(response, (200, String::new()));
+                    orderer.wait_for_height(channel, height + 1).await;
                 }
             };
             replay::deliver(&line, case, Some(more)).await
@@ -115,7 +119,7 @@ async fn one_orderer_answers_as_recorded() {
     }
     for case in later {
         differences.extend(one_broadcast(&line, case).await);
-        orderer.reaches("fixturecrl", 4).await;
+        orderer.wait_for_height("fixturecrl", 4).await;
     }
 
     let roots =
@@ -135,7 +139,7 @@ async fn one_orderer_answers_as_recorded() {
     node.set("ORDERER_GENERAL_TLS_CLIENTAUTHREQUIRED", "false");
     node.set(key, "15m");
     let orderer = node.start().await;
-    let line = Line::open(orderer.port(), None).await.unwrap();
+    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
     differences.extend(time_window(&line).await);
     assert_eq!(orderer.height("fixture1").await, 44);
     assert_eq!(orderer.height("fixturecrl").await, 4);
@@ -143,9 +147,10 @@ async fn one_orderer_answers_as_recorded() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-async fn one_broadcast(line: &Line, case: &Value) -> Differences {
+async fn one_broadcast(line: &GrpcConnection, case: &Value) -> Differences {
     match text(case, "name") {
-        // Its request was not kept; this one is as good, and names its own size.
+        // The request was not recorded. Build an equivalent one and adjust the size in the expected
+        // message.
         "size-over-limit-bad-signature" => {
             let large = bytes("statuses/requests/b-size-over-limit.pb");
             let large = RawEnvelope::decode(large).unwrap();
@@ -154,9 +159,9 @@ async fn one_broadcast(line: &Line, case: &Value) -> Differences {
             let info =
                 text(&case["answers"][0], "info").replace("67500", &forged.size().to_string());
             case["answers"][0]["info"] = info.into();
-            replay::broadcast_these(line, &case, vec![forged.encoded().clone()]).await
+            replay::broadcast_requests(line, &case, vec![forged.encoded().clone()]).await
         }
-        // The size of our own signature is in the text, and that varies.
+        // The message contains a size that varies with the orderer's signature.
         "config-update-grows-too-large" => {
             let info = text(&case["answers"][0], "info");
             let (status, got) = line.submit(requests(case)[0].clone()).await;
@@ -179,8 +184,8 @@ fn without_digits(text: &str) -> String {
     text.chars().filter(|c| !c.is_ascii_digit()).collect()
 }
 
-/// What the block of a case holds.
-async fn stored(line: &Line, case: &Value) -> Option<String> {
+/// Compares the contents of a case's block with the recording.
+async fn stored(line: &GrpcConnection, case: &Value) -> Option<String> {
     let recorded = text(case, "stored_envelope");
     let expected = match recorded.strip_prefix("re-encoded: ") {
         Some(file) => bytes(&format!("statuses/{file}")),
@@ -199,27 +204,29 @@ async fn stored(line: &Line, case: &Value) -> Option<String> {
 async fn with_client_certificates(orderer: &Orderer, case: &Value) -> Differences {
     if text(case, "name") != "mtls-no-client-cert" {
         let admin = Identity::admin();
-        let line = Line::open(orderer.port(), Some(&admin)).await.unwrap();
+        let line = GrpcConnection::open(orderer.port(), Some(&admin))
+            .await
+            .unwrap();
         return replay::deliver(&line, case, none()).await;
     }
-    // With TLS 1.3 a client takes the handshake for done before it is refused.
-    let refused = match Line::open(orderer.port(), None).await {
+    // With TLS 1.3 the client completes the handshake before the server rejects it.
+    let rejected = match GrpcConnection::open(orderer.port(), None).await {
         Err(_) => true,
         Ok(line) => line.step().await.is_err(),
     };
-    (!refused)
-        .then(|| "mtls-no-client-cert: a stranger is served".to_owned())
+    (!rejected)
+        .then(|| "mtls-no-client-cert: an unauthenticated client was served".to_owned())
         .into_iter()
         .collect()
 }
 
-/// The cases whose answers depend on the time of the request, made anew.
-async fn time_window(line: &Line) -> Differences {
+/// Runs the cases that depend on the request's timestamp, with fresh requests.
+async fn time_window(line: &GrpcConnection) -> Differences {
     const MINUTE: i64 = 60;
     let mut differences = Differences::new();
     for (minutes, expected) in [(-16, 400), (16, 400), (-14, 200), (14, 200)] {
         let mut call = line.deliver().await;
-        let position = Position::Number(1);
+        let position = SeekTarget::Number(1);
         call.send(seek("fixture1", position, position, minutes * MINUTE));
         let mut got = call.delivery().await;
         if let Ok(Delivery::Block(_)) = got {
@@ -234,14 +241,14 @@ async fn time_window(line: &Line) -> Differences {
 }
 
 #[tokio::test]
-async fn a_follower_answers_as_recorded() {
+async fn follower_responses_match_recording() {
     // The follower dials the recorded ports, and must not find the cluster of another test there.
     let _ports = RecordedPorts::reserve();
-    let recorded = fixtures("statuses/statuses.json");
+    let recorded = json_fixture("statuses/statuses.json");
     let (key, value) = TIME_WINDOW;
-    let orderer = Node::anywhere(3).with(key, value).start().await;
+    let orderer = Node::on_free_ports(3).with(key, value).start().await;
     orderer.join("genesis/fixture.block").await;
-    let line = Line::open(orderer.port(), None).await.unwrap();
+    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
     let mut differences = Differences::new();
     for case in cases(&recorded, "broadcast", "follower") {
         differences.extend(replay::broadcast(&line, case).await);

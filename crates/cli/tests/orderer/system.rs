@@ -1,5 +1,5 @@
-//! One orderer with a system channel: the cases that were recorded there, what stands in its blocks, and bootstrap files that
-//! are no good.
+//! One orderer with a system channel: the recorded cases, block contents and invalid bootstrap
+//! files.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -7,20 +7,20 @@ use quorate_fabric::block;
 use quorate_fabric::config::CreatedChannel;
 use quorate_fabric::proto::common::{Block, ConfigEnvelope};
 use quorate_fabric::proto::etcdraft::Options;
-use quorate_orderer::grpc::Position;
+use quorate_orderer::grpc::SeekTarget;
 use quorate_orderer::store::StoredBlock;
 
-use crate::single::{TIME_WINDOW, envelopes, leads, none, seek};
+use crate::single::{TIME_WINDOW, envelopes, none, seek, wait_until_leader};
 use crate::support::replay::{self, Differences, cases, requests};
-use crate::support::{Line, Node, bytes, fixtures, text};
+use crate::support::{GrpcConnection, Node, bytes, json_fixture, text};
 use crate::system_network::{genesis_block, genesis_config, with_metadata};
 
 const SYSTEM: &str = "syschannel";
 const CREATED: &str = "fixturetx";
 
-/// A block as an orderer has it.
-pub(crate) async fn fetch(line: &Line, channel: &str, number: u64) -> StoredBlock {
-    let position = Position::Number(number);
+/// Fetches one block with Deliver.
+pub(crate) async fn fetch(line: &GrpcConnection, channel: &str, number: u64) -> StoredBlock {
+    let position = SeekTarget::Number(number);
     let request = seek(channel, position, position, 0);
     let (blocks, status) = line.deliver_with_retry(request).await;
     assert_eq!(status, 200, "block {number} of {channel}");
@@ -32,36 +32,36 @@ fn creation(block: &Block) -> CreatedChannel {
 }
 
 #[tokio::test]
-async fn one_orderer_with_a_system_channel_answers_as_recorded() {
-    let recorded = fixtures("statuses/statuses.json");
+async fn system_channel_responses_match_recording() {
+    let recorded = json_fixture("statuses/statuses.json");
     let (key, value) = TIME_WINDOW;
-    let mut node = Node::anywhere(0).with(key, value);
+    let mut node = Node::on_free_ports(0).with(key, value);
     node.bootstrap(&bytes("genesis/syschannel.block"));
     let orderer = node.start().await;
     orderer
-        .says("Initialized the system channel 'syschannel' from bootstrap block")
+        .wait_for_log("Initialized the system channel 'syschannel' from bootstrap block")
         .await;
-    leads(&orderer, SYSTEM).await;
-    let line = Line::open(orderer.port(), None).await.unwrap();
+    wait_until_leader(&orderer, SYSTEM).await;
+    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
     let mut differences = Differences::new();
     for case in cases(&recorded, "broadcast", "system-channel") {
         differences.extend(replay::broadcast(&line, case).await);
         match text(case, "name") {
             "sys-normal-by-orderer" => {
-                orderer.reaches(SYSTEM, 2).await;
+                orderer.wait_for_height(SYSTEM, 2).await;
                 assert_eq!(envelopes(&line, SYSTEM, 1).await, requests(case));
             }
             "sys-create" => {
-                orderer.reaches(SYSTEM, 3).await;
-                // Whoever sees the block finds the channel.
+                orderer.wait_for_height(SYSTEM, 3).await;
+                // The channel exists as soon as its creation block is visible.
                 assert_eq!(orderer.describe(CREATED).await["height"], 1);
                 orderer
-                    .says(&format!("Created and started new channel {CREATED}"))
+                    .wait_for_log(&format!("Created and started new channel {CREATED}"))
                     .await;
-                leads(&orderer, CREATED).await;
+                wait_until_leader(&orderer, CREATED).await;
             }
             "sys-created-channel-transaction" => {
-                orderer.reaches(CREATED, 2).await;
+                orderer.wait_for_height(CREATED, 2).await;
                 assert_eq!(envelopes(&line, CREATED, 1).await, requests(case));
             }
             _ => {}
@@ -79,26 +79,26 @@ async fn one_orderer_with_a_system_channel_answers_as_recorded() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 
     let transaction = fetch(&line, SYSTEM, 2).await.block();
-    as_fabric_made_it(&transaction, &fetch(&line, CREATED, 0).await.block());
+    assert_matches_fabric_blocks(&transaction, &fetch(&line, CREATED, 0).await.block());
 
-    // The file is not looked at any more.
+    // The bootstrap file is ignored once channels exist.
     let mut node = orderer.kill();
     node.bootstrap(b"no block");
     let orderer = node.start().await;
     orderer
-        .says("Not bootstrapping the system channel because of existing channels")
+        .wait_for_log("Not bootstrapping the system channel because of existing channels")
         .await;
-    leads(&orderer, CREATED).await;
-    leads(&orderer, SYSTEM).await;
+    wait_until_leader(&orderer, CREATED).await;
+    wait_until_leader(&orderer, SYSTEM).await;
     assert_eq!(
         (orderer.height(SYSTEM).await, orderer.height(CREATED).await),
         (3, 2)
     );
 }
 
-/// Compares the block that creates the channel, and the block that it begins with, with those that Fabric made of the same
-/// request. The orderer's own nonce and signatures are in both, and with them the hashes.
-fn as_fabric_made_it(transaction: &Block, genesis: &Block) {
+/// Compares the channel creation block and the new genesis block with Fabric's for the same
+/// request. Nonces, signatures and hashes differ.
+fn assert_matches_fabric_blocks(transaction: &Block, genesis: &Block) {
     let read = |path: &str| Block::decode(bytes(path)).unwrap();
     let theirs = read("statuses/system-channel/syschannel-orderer-transaction.block");
     let (ours, created) = (creation(transaction), creation(&theirs));
@@ -117,18 +117,18 @@ fn as_fabric_made_it(transaction: &Block, genesis: &Block) {
     let recorded = read("statuses/system-channel/fixturetx-genesis.block");
     assert_eq!(metadata(genesis), metadata(&recorded));
     assert_eq!(*genesis, ours.genesis);
-    // Fabric's own block follows from its transaction byte by byte, by our rule.
+    // Our derivation reproduces Fabric's genesis block exactly from Fabric's transaction.
     assert_eq!(
         created.genesis.encode_to_vec(),
         bytes("statuses/system-channel/fixturetx-genesis.block")
     );
 }
 
-async fn refused(block: &[u8], words: &str) {
-    let mut node = Node::anywhere(0);
+async fn assert_bootstrap_fails(block: &[u8], expected: &str) {
+    let mut node = Node::on_free_ports(0);
     node.bootstrap(block);
-    let log = node.fails().await;
-    assert!(log.contains(words), "{words}: {log}");
+    let log = node.expect_failure().await;
+    assert!(log.contains(expected), "{expected}: {log}");
 }
 
 /// The system channel's first block with other Raft options.
@@ -150,23 +150,23 @@ fn with_options(change: impl FnOnce(&mut Options)) -> Bytes {
 }
 
 #[tokio::test]
-async fn a_bootstrap_file_that_cannot_be_used_ends_the_process() {
-    refused(b"no block", "it is not a block").await;
-    refused(
+async fn invalid_bootstrap_file_fails_startup() {
+    assert_bootstrap_fails(b"no block", "it is not a block").await;
+    assert_bootstrap_fails(
         &bytes("genesis/fixture1.block"),
         "the block isn't a system channel block because it lacks ConsortiumsConfig",
     )
     .await;
-    let restless = with_options(|options| options.heartbeat_tick = options.election_tick);
-    refused(
-        &restless,
+    let invalid_ticks = with_options(|options| options.heartbeat_tick = options.election_tick);
+    assert_bootstrap_fails(
+        &invalid_ticks,
         "ElectionTick (10) must be greater than HeartbeatTick (10)",
     )
     .await;
     // And without the file.
-    let node = Node::anywhere(0)
+    let node = Node::on_free_ports(0)
         .with("ORDERER_GENERAL_BOOTSTRAPMETHOD", "file")
         .with("ORDERER_GENERAL_BOOTSTRAPFILE", "/nowhere/genesis.block");
-    let log = node.fails().await;
+    let log = node.expect_failure().await;
     assert!(log.contains("cannot read /nowhere/genesis.block"), "{log}");
 }

@@ -1,5 +1,5 @@
-//! Several orderers with a system channel: channels are created while orderers die, by all orderers or by some; an orderer
-//! comes late, is added to a channel, removed while it is away, and added again.
+//! Several orderers with a system channel: channel creation during crashes, and an orderer that
+//! joins late, is removed while it is down, and is added again.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ use quorate_fabric::proto::common::{
 };
 use quorate_fabric::proto::etcdraft::{ConfigMetadata, Consenter};
 use quorate_fabric::proto::orderer::ConsensusType;
-use quorate_orderer::grpc::Position;
+use quorate_orderer::grpc::SeekTarget;
 use quorate_orderer::store::StoredBlock;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::tier;
@@ -25,19 +25,20 @@ use tokio::time::sleep;
 
 use crate::single::seek;
 use crate::support::{
-    Delivery, Door, Line, Node, Orderer, bytes, fixture, orderer_admin, random_delays, until,
+    Delivery, GrpcConnection, HttpClient, Node, Orderer, bytes, fixture, orderer_admin,
+    random_delays, until,
 };
 use crate::system::fetch;
 
 const SYSTEM: &str = "syschannel";
-/// Less than a block that creates a channel has.
+/// Smaller than a channel creation block.
 const SNAPSHOT_BYTES: u32 = 10_000;
-/// More entries than a Raft log keeps behind a snapshot, together with those between two snapshots.
+/// More than the Raft log entries retained behind a snapshot plus those between two snapshots.
 const KEPT_ENTRIES: usize = 15;
 
 fn org1_admin() -> LocalMsp {
-    let folder = fixture("crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp");
-    LocalMsp::load(&folder, "Org1MSP").unwrap()
+    let dir = fixture("crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp");
+    LocalMsp::load(&dir, "Org1MSP").unwrap()
 }
 
 fn nonce() -> [u8; 24] {
@@ -56,7 +57,7 @@ fn message(kind: HeaderType, channel: &str, data: Vec<u8>, signer: &LocalMsp) ->
     sign(&header, data, &nonce(), signer).unwrap()
 }
 
-/// What the recorded system channel begins with.
+/// Returns the genesis configuration of the recorded system channel.
 pub(crate) fn genesis_config() -> ConfigEnvelope {
     let block = Block::decode(bytes("genesis/syschannel.block")).unwrap();
     let envelope = RawEnvelope::decode(block.data.unwrap().data[0].clone()).unwrap();
@@ -77,10 +78,10 @@ fn orderer_group(config: &mut Config) -> &mut ConfigGroup {
 }
 
 /// The value `ConsensusType` with other metadata.
-pub(crate) fn with_metadata(value: &[u8], change: impl FnOnce(&mut ConfigMetadata)) -> Vec<u8> {
+pub(crate) fn with_metadata(value: &[u8], edit: impl FnOnce(&mut ConfigMetadata)) -> Vec<u8> {
     let mut kind = ConsensusType::decode(value).unwrap();
     let mut metadata = ConfigMetadata::decode(kind.metadata.as_slice()).unwrap();
-    change(&mut metadata);
+    edit(&mut metadata);
     kind.metadata = metadata.encode_to_vec();
     kind.encode_to_vec()
 }
@@ -117,21 +118,21 @@ fn consenter(number: usize, port: u16) -> Consenter {
 /// Orderers, some of which run.
 struct Network {
     orderers: Vec<Option<Orderer>>,
-    /// Those that do not.
+    /// The stopped orderers.
     nodes: Vec<Option<Node>>,
     consenters: Vec<Consenter>,
 }
 
 impl Network {
-    /// `total` orderers, of which the first `members` begin a network.
+    /// Creates `total` orderers and bootstraps a network from the first `members`.
     async fn start(total: usize, members: usize) -> Self {
         let all: Vec<usize> = (0..members).collect();
-        Self::begin(total, members, &all).await
+        Self::start_some(total, members, &all).await
     }
 
-    /// The same, but only some of them run.
-    async fn begin(total: usize, members: usize, running: &[usize]) -> Self {
-        let nodes: Vec<Node> = (0..total).map(Node::anywhere).collect();
+    /// Like [`Self::start`], but starts only the orderers in `running`.
+    async fn start_some(total: usize, members: usize, running: &[usize]) -> Self {
+        let nodes: Vec<Node> = (0..total).map(Node::on_free_ports).collect();
         let consenters: Vec<Consenter> = (nodes.iter().enumerate())
             .map(|(number, node)| consenter(number, node.port()))
             .collect();
@@ -159,7 +160,7 @@ impl Network {
             network.run(*number).await;
         }
         for number in running {
-            network.serves(*number, SYSTEM).await;
+            network.wait_until_serving(*number, SYSTEM).await;
         }
         network
     }
@@ -168,8 +169,10 @@ impl Network {
         self.orderers[number].as_ref().unwrap()
     }
 
-    async fn line(&self, number: usize) -> Line {
-        Line::open(self.orderer(number).port(), None).await.unwrap()
+    async fn line(&self, number: usize) -> GrpcConnection {
+        GrpcConnection::open(self.orderer(number).port(), None)
+            .await
+            .unwrap()
     }
 
     async fn run(&mut self, number: usize) {
@@ -183,7 +186,7 @@ impl Network {
     }
 
     /// Waits until an orderer is a consenter of a channel and knows its leader.
-    async fn serves(&self, number: usize, channel: &str) {
+    async fn wait_until_serving(&self, number: usize, channel: &str) {
         let orderer = self.orderer(number);
         until(&format!("orderer{number} serves {channel}"), async || {
             let described = orderer.describe(channel).await;
@@ -202,11 +205,13 @@ impl Network {
         .await;
     }
 
-    /// Sends a message until it is taken: leaders come and go.
+    /// Submits a message, retrying across leader changes until it is accepted.
     async fn submit(&self, through: usize, envelope: &Bytes) {
         let mut last = None;
         until("the message is ordered", async || {
-            let line = Line::open(self.orderer(through).port(), None).await.ok()?;
+            let line = GrpcConnection::open(self.orderer(through).port(), None)
+                .await
+                .ok()?;
             let (status, info) = line.submit(envelope.clone()).await;
             if status != 200 && last.as_ref() != Some(&info) {
                 eprintln!("orderer{through}: {status} {info}");
@@ -237,7 +242,13 @@ impl Network {
     }
 
     /// Changes a channel's consenters, one at a time, and waits for the block on some orderers.
-    async fn change(&self, through: usize, channel: &str, consenters: &[usize], on: &[usize]) {
+    async fn change_consenters(
+        &self,
+        through: usize,
+        channel: &str,
+        consenters: &[usize],
+        on: &[usize],
+    ) {
         let named: Vec<Consenter> = (consenters.iter())
             .map(|number| self.consenters[*number].clone())
             .collect();
@@ -254,15 +265,15 @@ impl Network {
         on: &[usize],
     ) {
         let (current, _) = self.config(through, channel).await;
-        let mut wanted = current.proto().clone();
-        edit(&mut wanted);
-        let update = compute_update(channel, current.proto(), &wanted).unwrap();
+        let mut desired = current.proto().clone();
+        edit(&mut desired);
+        let update = compute_update(channel, current.proto(), &desired).unwrap();
         let signed = signed_update(&update, &[&orderer_admin()]);
         let envelope = message(HeaderType::ConfigUpdate, channel, signed, &orderer_admin());
         self.submit(through, envelope.encoded()).await;
         let goal = current.sequence() + 1;
         for number in on {
-            until("the update is in force", async || {
+            until("the update is in effect", async || {
                 let (now, _) = self.config(*number, channel).await;
                 (now.sequence() >= goal).then_some(())
             })
@@ -270,15 +281,18 @@ impl Network {
         }
     }
 
-    /// Waits until all of these have the same number of blocks, and compares them. That number.
-    async fn same(&self, channel: &str, among: &[usize]) -> u64 {
+    /// Waits until the given orderers reach the same height, compares their blocks and returns the
+    /// height.
+    async fn assert_same_chains(&self, channel: &str, among: &[usize]) -> u64 {
         let mut highest = 0;
         for number in among {
             highest = highest.max(self.orderer(*number).height(channel).await);
         }
         let mut first: Option<Vec<StoredBlock>> = None;
         for number in among {
-            self.orderer(*number).reaches(channel, highest).await;
+            self.orderer(*number)
+                .wait_for_height(channel, highest)
+                .await;
             let chain = self.chain(*number, channel, highest).await;
             let Some(first) = &first else {
                 first = Some(chain);
@@ -298,24 +312,30 @@ impl Network {
     }
 
     async fn chain(&self, number: usize, channel: &str, height: u64) -> Vec<StoredBlock> {
-        let request = seek(channel, Position::Oldest, Position::Number(height - 1), 0);
+        let request = seek(
+            channel,
+            SeekTarget::Oldest,
+            SeekTarget::Number(height - 1),
+            0,
+        );
         let line = self.line(number).await;
         let (chain, status) = line.deliver_with_retry(request).await;
         assert_eq!(status, 200, "{channel} of orderer{number}");
         chain
     }
 
-    /// That an orderer leaves a channel to others, with so many blocks.
-    async fn inactive(&self, number: usize, channel: &str, height: u64) {
+    /// Checks that an orderer tracks `channel` as inactive at `height`, and rejects requests for
+    /// it.
+    async fn assert_inactive(&self, number: usize, channel: &str, height: u64) {
         let orderer = self.orderer(number);
         until(
             &format!("orderer{number} is inactive in {channel}"),
             async || {
                 let described = orderer.describe(channel).await;
-                let as_wanted = described["consensusRelation"] == "config-tracker"
+                let as_expected = described["consensusRelation"] == "config-tracker"
                     && described["status"] == "inactive"
                     && described["height"] == height;
-                as_wanted.then_some(())
+                as_expected.then_some(())
             },
         )
         .await;
@@ -326,16 +346,16 @@ impl Network {
             b"words".to_vec(),
             &org1_admin(),
         );
-        let answer = line.submit(words.encoded().clone()).await;
+        let response = line.submit(words.encoded().clone()).await;
         assert_eq!(
-            answer,
+            response,
             (503, format!("channel {channel} is not serviced by me"))
         );
-        // First what is wrong with the message.
+        // Validation errors take precedence.
         let forged = RawEnvelope::new(words.payload(), b"forged");
         assert_eq!(line.submit(forged.encoded().clone()).await.0, 403);
         let mut call = line.deliver().await;
-        call.send(seek(channel, Position::Newest, Position::Newest, 0));
+        call.send(seek(channel, SeekTarget::Newest, SeekTarget::Newest, 0));
         assert!(matches!(call.delivery().await, Ok(Delivery::Status(503))));
     }
 }
@@ -352,8 +372,8 @@ fn signed_update(update: &ConfigUpdate, signers: &[&LocalMsp]) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// A request for a channel, as configtxgen writes one and an administrator signs it; with consenters of its own if these are
-/// named.
+/// Returns a signed channel creation request like configtxgen's, optionally with its own consenter
+/// set.
 fn creation(channel: &str, consenters: Option<&[Consenter]>) -> Bytes {
     creation_with(channel, consenters, |_| ())
 }
@@ -361,7 +381,7 @@ fn creation(channel: &str, consenters: Option<&[Consenter]>) -> Bytes {
 fn creation_with(
     channel: &str,
     consenters: Option<&[Consenter]>,
-    change: impl FnOnce(&mut ConfigMetadata),
+    edit: impl FnOnce(&mut ConfigMetadata),
 ) -> Bytes {
     let envelope = RawEnvelope::decode(bytes("genesis/fixturetx.pb")).unwrap();
     let data = EnvelopeParts::parse(&envelope).unwrap().data;
@@ -373,7 +393,7 @@ fn creation_with(
         let value = &orderer_group(&mut config).values["ConsensusType"];
         let written = ConfigValue {
             version: 1,
-            value: with_metadata(&with_consenters(&value.value, consenters), change),
+            value: with_metadata(&with_consenters(&value.value, consenters), edit),
             mod_policy: value.mod_policy.clone(),
         };
         let read = update.read_set.get_or_insert_default();
@@ -398,26 +418,26 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     let mut network = Network::start(3, 3).await;
     let all = [0, 1, 2];
 
-    // Through the one that will not serve the second channel.
+    // Submit through the orderer that will not serve the second channel.
     let some = network.consenters[..2].to_vec();
     network.submit(2, &creation("alpha", None)).await;
     network.submit(2, &creation("beta", Some(&some))).await;
     for number in all {
-        network.serves(number, "alpha").await;
+        network.wait_until_serving(number, "alpha").await;
         network.transaction(number, "alpha").await;
     }
     for number in [0, 1] {
-        network.serves(number, "beta").await;
+        network.wait_until_serving(number, "beta").await;
         network.transaction(number, "beta").await;
     }
-    network.inactive(2, "beta", 1).await;
+    network.assert_inactive(2, "beta", 1).await;
 
-    // A channel may only be ordered by those who order the system channel.
-    let stranger = [consenter(4, 7050)];
+    // A channel's consenters must be consenters of the system channel.
+    let non_member = [consenter(4, 7050)];
     let (status, info) = network
         .line(0)
         .await
-        .submit(creation("gamma", Some(&stranger)))
+        .submit(creation("gamma", Some(&non_member)))
         .await;
     assert_eq!(status, 400, "{info}");
     assert!(
@@ -425,32 +445,36 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
         "{info}"
     );
 
-    let restless = creation_with("gamma", Some(&some), |metadata| {
+    let invalid_ticks = creation_with("gamma", Some(&some), |metadata| {
         metadata.options.as_mut().unwrap().heartbeat_tick = 10;
     });
-    let (status, info) = network.line(0).await.submit(restless).await;
+    let (status, info) = network.line(0).await.submit(invalid_ticks).await;
     let words =
         "invalid new config metadata: ElectionTick (10) must be greater than HeartbeatTick (10)";
     assert!(status == 400 && info.contains(words), "{status} {info}");
-    until("the log says it too", async || {
+    until("the error is also logged", async || {
         network.orderer(0).log().contains(words).then_some(())
     })
     .await;
 
-    // Three ask for one channel at the same moment, each another orderer: one of them creates it.
+    // Three concurrent requests for the same channel go to different orderers. Exactly one
+    // succeeds.
     let height = network.orderer(0).height(SYSTEM).await;
     let ask = async |number: usize| {
         let line = network.line(number).await;
         line.submit_with_retry(creation("delta", None)).await
     };
-    let answers = tokio::join!(ask(0), ask(1), ask(2));
-    let answers = [answers.0, answers.1, answers.2];
-    let created = answers.iter().filter(|(status, _)| *status == 200).count();
-    let refused = answers.iter().filter(|(status, info)| {
+    let responses = tokio::join!(ask(0), ask(1), ask(2));
+    let responses = [responses.0, responses.1, responses.2];
+    let created = responses
+        .iter()
+        .filter(|(status, _)| *status == 200)
+        .count();
+    let rejected = responses.iter().filter(|(status, info)| {
         *status == 400 && info.contains("error applying config update to existing channel 'delta'")
     });
-    assert_eq!((created, refused.count()), (1, 2), "{answers:?}");
-    assert_eq!(network.same(SYSTEM, &all).await, height + 1);
+    assert_eq!((created, rejected.count()), (1, 2), "{responses:?}");
+    assert_eq!(network.assert_same_chains(SYSTEM, &all).await, height + 1);
 
     // One orderer after the other dies in the midst of a creation.
     let creations = tier::scale(3, 6);
@@ -463,15 +487,19 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
         call.send(request.clone());
         sleep(delay).await;
         network.kill(dies);
-        let (status, info) = call.answer().await.unwrap_or_default();
+        let (status, info) = call.response().await.unwrap_or_default();
         println!(
-            "{name}: orderer{dies} was killed after {delay:?}; the answer was {status} {info}"
+            "{name}: orderer{dies} was killed after {delay:?}; the response was {status} \
+             {info}"
         );
         let others: Vec<usize> = all.into_iter().filter(|number| *number != dies).collect();
         if status != 200 {
-            // Its fate is unknown. Again: if it exists, that is an update that does not fit.
+            // The outcome is unknown, so retry. If the channel exists, the request fails as an
+            // invalid update.
             until("the channel exists", async || {
-                let line = Line::open(network.orderer(asks).port(), None).await.ok()?;
+                let line = GrpcConnection::open(network.orderer(asks).port(), None)
+                    .await
+                    .ok()?;
                 let (status, info) = line.submit(request.clone()).await;
                 let exists = status == 200
                     || info.contains("error applying config update to existing channel");
@@ -480,15 +508,15 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
             .await;
         }
         for number in others {
-            network.serves(number, &name).await;
+            network.wait_until_serving(number, &name).await;
         }
         network.transaction(asks, &name).await;
         network.run(dies).await;
-        network.serves(dies, &name).await;
+        network.wait_until_serving(dies, &name).await;
         network.transaction(dies, &name).await;
     }
 
-    // All at once, and everything is there again.
+    // All channels survive a crash of all orderers.
     for number in all {
         network.kill(number);
     }
@@ -498,14 +526,14 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     let names = (0..creations).map(|round| format!("round{round}"));
     for channel in names.chain(["alpha".to_owned(), SYSTEM.to_owned()]) {
         for number in all {
-            network.serves(number, &channel).await;
+            network.wait_until_serving(number, &channel).await;
         }
-        network.same(&channel, &all).await;
+        network.assert_same_chains(&channel, &all).await;
     }
-    network.serves(0, "beta").await;
-    network.same("beta", &[0, 1]).await;
-    network.inactive(2, "beta", 1).await;
-    // One block for each, the first one, and none besides.
+    network.wait_until_serving(0, "beta").await;
+    network.assert_same_chains("beta", &[0, 1]).await;
+    network.assert_inactive(2, "beta", 1).await;
+    // The genesis block plus exactly one block per channel.
     assert_eq!(
         network.orderer(0).height(SYSTEM).await,
         4 + creations as u64
@@ -513,20 +541,22 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orderer_that_comes_late_gets_the_channels_that_name_it() {
+async fn late_orderer_replicates_its_channels() {
     let mut network = Network::start(4, 3).await;
     let three = [0, 1, 2];
     for channel in ["alpha", "beta"] {
         network.submit(0, &creation(channel, None)).await;
         for number in three {
-            network.serves(number, channel).await;
+            network.wait_until_serving(number, channel).await;
         }
         network.transaction(1, channel).await;
     }
     for channel in [SYSTEM, "alpha"] {
-        network.change(0, channel, &[0, 1, 2, 3], &three).await;
+        network
+            .change_consenters(0, channel, &[0, 1, 2, 3], &three)
+            .await;
     }
-    // What happens after the block with which it begins.
+    // Changes after the new orderer's bootstrap block.
     let (_, block) = network.config(0, SYSTEM).await;
     network.submit(0, &creation("gamma", None)).await;
     network.transaction(2, "alpha").await;
@@ -537,96 +567,101 @@ async fn an_orderer_that_comes_late_gets_the_channels_that_name_it() {
         .bootstrap(block.encoded());
     network.run(3).await;
     let late = network.orderer(3);
-    late.says("I do not belong to channel beta or am forbidden pulling it (not in the channel), skipping chain retrieval").await;
-    network.serves(3, "alpha").await;
-    network.serves(3, SYSTEM).await;
+    late.wait_for_log("I do not belong to channel beta or am forbidden pulling it (not in the channel), skipping chain retrieval").await;
+    network.wait_until_serving(3, "alpha").await;
+    network.wait_until_serving(3, SYSTEM).await;
     network.transaction(3, "alpha").await;
-    // The template of this one named it, although it was not there.
-    network.serves(3, "gamma").await;
+    // This channel inherited the new consenter from the system channel before that orderer started.
+    network.wait_until_serving(3, "gamma").await;
     network.transaction(3, "gamma").await;
-    network.inactive(3, "beta", 1).await;
+    network.assert_inactive(3, "beta", 1).await;
     for channel in [SYSTEM, "alpha", "gamma"] {
-        network.same(channel, &[0, 1, 2, 3]).await;
+        network.assert_same_chains(channel, &[0, 1, 2, 3]).await;
     }
 
-    // It finds out by itself that it is wanted.
-    late.says("Found 1 inactive chains: [beta]").await;
-    network.change(0, "beta", &[0, 1, 2, 3], &three).await;
-    network.serves(3, "beta").await;
+    // The orderer detects by itself that it was added.
+    late.wait_for_log("Found 1 inactive chains: [beta]").await;
+    network
+        .change_consenters(0, "beta", &[0, 1, 2, 3], &three)
+        .await;
+    network.wait_until_serving(3, "beta").await;
     network.transaction(3, "beta").await;
-    network.same("beta", &[0, 1, 2, 3]).await;
+    network.assert_same_chains("beta", &[0, 1, 2, 3]).await;
     assert!(!late.log().contains(" ERRO "), "{}", late.log());
 
-    // Removed while it is away, it notices; and keeps what it has.
+    // An orderer that is removed while down detects its eviction and keeps its blocks.
     network.kill(3);
-    network.change(0, "beta", &three, &three).await;
+    network.change_consenters(0, "beta", &three, &three).await;
     network.run(3).await;
     let late = network.orderer(3);
-    late.says("Detected our own eviction from the channel in block")
+    late.wait_for_log("Detected our own eviction from the channel in block")
         .await;
-    late.says("Periodic check is stopping. channel=beta").await;
-    late.says("Pulled all blocks up to eviction block. channel=beta")
+    late.wait_for_log("Periodic check is stopping. channel=beta")
+        .await;
+    late.wait_for_log("Pulled all blocks up to eviction block. channel=beta")
         .await;
     for number in three {
         let other = network.orderer(number);
         other
-            .says("certificate extracted from TLS connection isn't authorized")
+            .wait_for_log("certificate extracted from TLS connection isn't authorized")
             .await;
     }
     let height = network.orderer(0).height("beta").await;
-    network.inactive(3, "beta", height).await;
+    network.assert_inactive(3, "beta", height).await;
     network.transaction(0, "beta").await;
     network.kill(3);
     network.run(3).await;
     let late = network.orderer(3);
-    late.says("Found 1 inactive chains").await;
-    late.says("I do not belong to channel beta or am forbidden pulling it")
+    late.wait_for_log("Found 1 inactive chains").await;
+    late.wait_for_log("I do not belong to channel beta or am forbidden pulling it")
         .await;
-    network.inactive(3, "beta", height).await;
+    network.assert_inactive(3, "beta", height).await;
 
-    network.change(0, "beta", &[0, 1, 2, 3], &three).await;
-    network.serves(3, "beta").await;
+    network
+        .change_consenters(0, "beta", &[0, 1, 2, 3], &three)
+        .await;
+    network.wait_until_serving(3, "beta").await;
     network.transaction(3, "beta").await;
-    network.same("beta", &[0, 1, 2, 3]).await;
+    network.assert_same_chains("beta", &[0, 1, 2, 3]).await;
 }
 
 #[tokio::test]
-async fn who_waits_for_others_at_the_start_is_alive_and_not_ready() {
-    // A later block of a system channel whose orderers do not answer.
+async fn onboarding_orderer_is_alive_but_not_ready() {
+    // Bootstrap from a later block of a system channel whose orderers are unreachable.
     let mut config = genesis_config();
-    let nobody = OrdererAddresses {
+    let unreachable_addresses = OrdererAddresses {
         addresses: vec![format!("127.0.0.1:{}", free_port())],
     };
     let groups = &mut orderer_group(config.config.as_mut().unwrap()).groups;
     let organisation = groups.get_mut("OrdererOrg").unwrap();
-    organisation.values.get_mut("Endpoints").unwrap().value = nobody.encode_to_vec();
+    organisation.values.get_mut("Endpoints").unwrap().value = unreachable_addresses.encode_to_vec();
     let mut block = Block::decode(genesis_block(&config)).unwrap();
     block.header.as_mut().unwrap().number = 1;
-    let mut node = Node::anywhere(0);
+    let mut node = Node::on_free_ports(0);
     node.bootstrap(&block.encode_to_vec());
     let orderer = node.spawn();
-    orderer.says("Will now replicate chains").await;
+    orderer.wait_for_log("Will now replicate chains").await;
 
-    let door = Door::plain(orderer.operations_port());
+    let client = HttpClient::plain(orderer.operations_port());
     for (page, status, words) in [
         ("/healthz", 200, r#""status":"OK""#),
         ("/readyz", 503, r#""status":"starting""#),
         ("/healthz/detailed", 200, r#""status":"Starting""#),
     ] {
-        let answer = door.ask("GET", page, &[], b"").await;
-        assert_eq!(answer.status, status, "{page}: {}", answer.body);
-        assert!(answer.body.contains(words), "{page}: {}", answer.body);
+        let response = client.request("GET", page, &[], b"").await;
+        assert_eq!(response.status, status, "{page}: {}", response.body);
+        assert!(response.body.contains(words), "{page}: {}", response.body);
     }
     assert!(!orderer.log().contains("Beginning to serve requests"));
 }
 
 /// The names in the list of channels: the system channel's, and the others'.
 async fn listed(orderer: &Orderer) -> (Option<String>, Vec<String>) {
-    let answer = orderer
+    let response = orderer
         .admin()
-        .ask("GET", "/participation/v1/channels", &[], b"")
+        .request("GET", "/participation/v1/channels", &[], b"")
         .await;
-    let list: serde_json::Value = serde_json::from_str(&answer.body).unwrap();
+    let list: serde_json::Value = serde_json::from_str(&response.body).unwrap();
     let name = |channel: &serde_json::Value| channel["name"].as_str().map(str::to_owned);
     let channels = list["channels"].as_array().into_iter().flatten();
     (
@@ -636,56 +671,57 @@ async fn listed(orderer: &Orderer) -> (Option<String>, Vec<String>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_away_catches_up_and_the_system_channel_goes_in_the_end() {
+async fn catch_up_and_system_channel_removal() {
     let mut network = Network::start(4, 3).await;
     let (two, three, all) = ([0, 1], [0, 1, 2], [0, 1, 2, 3]);
     network.kill(2);
-    network.serves(0, SYSTEM).await;
+    network.wait_until_serving(0, SYSTEM).await;
     let channels = ["alpha", "beta", "gamma"];
     for channel in channels {
         network.submit(0, &creation(channel, None)).await;
         for number in two {
-            network.serves(number, channel).await;
+            network.wait_until_serving(number, channel).await;
         }
         network.transaction(1, channel).await;
     }
-    // The log forgets the creations: whoever was away has to fetch their blocks.
+    // Compact the creations out of the Raft log, so that the stopped orderer must fetch their
+    // blocks.
     for _ in 0..=KEPT_ENTRIES {
         let height = network.orderer(0).height(SYSTEM).await;
         network.transaction(1, SYSTEM).await;
-        network.orderer(0).reaches(SYSTEM, height + 1).await;
+        network.orderer(0).wait_for_height(SYSTEM, height + 1).await;
     }
     network.run(2).await;
     for channel in channels {
-        network.serves(2, channel).await;
+        network.wait_until_serving(2, channel).await;
         network.transaction(2, channel).await;
-        network.same(channel, &three).await;
+        network.assert_same_chains(channel, &three).await;
     }
-    network.same(SYSTEM, &three).await;
+    network.assert_same_chains(SYSTEM, &three).await;
     network
         .orderer(2)
-        .says("Catching up with snapshot taken at block [")
+        .wait_for_log("Catching up with snapshot taken at block [")
         .await;
 
-    // The fourth one is told by the participation API, and dies while it fetches.
+    // The fourth orderer joins through the participation API and is killed while it replicates.
     for channel in [SYSTEM, "alpha"] {
-        network.change(0, channel, &all, &three).await;
+        network.change_consenters(0, channel, &all, &three).await;
     }
     let (_, block) = network.config(1, SYSTEM).await;
     network.run(3).await;
-    let answer = network.orderer(3).admin().join(block.encoded()).await;
-    assert_eq!(answer.status, 201, "{}", answer.body);
+    let response = network.orderer(3).admin().join(block.encoded()).await;
+    assert_eq!(response.status, 201, "{}", response.body);
     assert!(
-        answer
+        response
             .body
             .contains(r#""consensusRelation":"consenter","status":"inactive","height":0"#),
         "{}",
-        answer.body
+        response.body
     );
     network.kill(3);
     for delay in random_delays(tier::scale(2, 4), 256) {
         let node = network.nodes[3].take().unwrap();
-        network.nodes[3] = Some(node.dies_after(delay).await);
+        network.nodes[3] = Some(node.kill_after(delay).await);
     }
     network.run(3).await;
     let (system, mut others) = listed(network.orderer(3)).await;
@@ -695,10 +731,10 @@ async fn who_was_away_catches_up_and_the_system_channel_goes_in_the_end() {
         (Some(SYSTEM), channels.map(str::to_owned).to_vec())
     );
     for channel in [SYSTEM, "alpha"] {
-        network.serves(3, channel).await;
-        network.same(channel, &all).await;
+        network.wait_until_serving(3, channel).await;
+        network.assert_same_chains(channel, &all).await;
     }
-    network.inactive(3, "beta", 1).await;
+    network.assert_inactive(3, "beta", 1).await;
 
     // Maintenance mode: no channels are created.
     let maintenance = |config: &mut Config| {
@@ -720,15 +756,15 @@ async fn who_was_away_catches_up_and_the_system_channel_goes_in_the_end() {
         )
     );
 
-    // The system channel goes. What nobody needs here goes with it; the rest goes on.
+    // Removing the system channel also removes inactive channels. The other channels continue.
     for number in all {
         let path = format!("/participation/v1/channels/{SYSTEM}");
-        let answer = network
+        let response = network
             .orderer(number)
             .admin()
-            .ask("DELETE", &path, &[], b"")
+            .request("DELETE", &path, &[], b"")
             .await;
-        assert_eq!(answer.status, 204, "{}", answer.body);
+        assert_eq!(response.status, 204, "{}", response.body);
         let (system, others) = listed(network.orderer(number)).await;
         assert_eq!(
             (system, others.len()),
@@ -744,9 +780,9 @@ async fn who_was_away_catches_up_and_the_system_channel_goes_in_the_end() {
     for number in all {
         network.transaction(number, "alpha").await;
     }
-    network.same("alpha", &all).await;
-    // From now on, who is removed follows.
-    network.change(0, "beta", &two, &two).await;
+    network.assert_same_chains("alpha", &all).await;
+    // Without a system channel, a removed consenter becomes a follower.
+    network.change_consenters(0, "beta", &two, &two).await;
     until("orderer2 follows", async || {
         let described = network.orderer(2).describe("beta").await;
         (described["consensusRelation"] == "follower").then_some(())
@@ -757,17 +793,19 @@ async fn who_was_away_catches_up_and_the_system_channel_goes_in_the_end() {
     network.run(1).await;
     network
         .orderer(1)
-        .says("Registrar initializing without a system channel, number of application channels: 3")
+        .wait_for_log(
+            "Registrar initializing without a system channel, number of application channels: 3",
+        )
         .await;
-    network.serves(1, "alpha").await;
+    network.wait_until_serving(1, "alpha").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orderer_left_behind_by_changes_of_members_finds_its_way() {
+async fn orderer_catches_up_with_membership_changes() {
     // The fourth is a consenter from the beginning, and has never run.
-    let mut network = Network::begin(5, 4, &[0, 1, 2]).await;
+    let mut network = Network::start_some(5, 4, &[0, 1, 2]).await;
     network
-        .change(0, SYSTEM, &[0, 1, 2, 3, 4], &[0, 1, 2])
+        .change_consenters(0, SYSTEM, &[0, 1, 2, 3, 4], &[0, 1, 2])
         .await;
     let (_, block) = network.config(0, SYSTEM).await;
     network.nodes[4]
@@ -775,26 +813,28 @@ async fn an_orderer_left_behind_by_changes_of_members_finds_its_way() {
         .unwrap()
         .bootstrap(block.encoded());
     network.run(4).await;
-    network.serves(4, SYSTEM).await;
-    // Those whom the fourth knows go, or fall behind: only the fifth can lead, whom it does not know.
+    network.wait_until_serving(4, SYSTEM).await;
+    // The consenters that the fourth orderer knows stop or fall behind. Only the fifth, which it
+    // does not know, can lead.
     let height = network.orderer(0).height(SYSTEM).await;
     network.kill(0);
     network.transaction(4, SYSTEM).await;
-    // The acknowledgement comes before the block. Without the block, orderer0 is not behind and can win the election.
-    network.orderer(4).reaches(SYSTEM, height + 1).await;
-    network.same(SYSTEM, &[1, 2, 4]).await;
+    // The acknowledgement comes before the block. Without the block, orderer0 is not behind and can
+    // win the election.
+    network.orderer(4).wait_for_height(SYSTEM, height + 1).await;
+    network.assert_same_chains(SYSTEM, &[1, 2, 4]).await;
     network.kill(1);
     network.kill(2);
     network.run(3).await;
     network.run(0).await;
     let behind = network.orderer(3);
     behind
-        .says("Suspecting our own eviction from the channel")
+        .wait_for_log("Suspecting our own eviction from the channel")
         .await;
     behind
-        .says("our certificate was found in config block with sequence 1")
+        .wait_for_log("our certificate was found in config block with sequence 1")
         .await;
-    network.serves(3, SYSTEM).await;
+    network.wait_until_serving(3, SYSTEM).await;
     network.transaction(3, SYSTEM).await;
-    network.same(SYSTEM, &[0, 3, 4]).await;
+    network.assert_same_chains(SYSTEM, &[0, 3, 4]).await;
 }

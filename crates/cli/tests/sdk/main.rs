@@ -1,11 +1,11 @@
-//! Clients that nobody here wrote, against a real `quorate orderer`: the npm packages `fabric-common` and
-//! `@hyperledger/fabric-protos` with `@grpc/grpc-js`, Node's own `https`, curl and openssl.
+//! Third-party clients against a real `quorate orderer`: the npm packages `fabric-common` and
+//! `@hyperledger/fabric-protos` with `@grpc/grpc-js`, Node's `https`, curl and openssl.
 //!
-//! The scripts in `tests/sdk/` do what applications and tools do, and tell what they saw; here it is judged. They verify
-//! the chain with Node's cryptography, so that no code of ours vouches for code of ours.
+//! The scripts in `tests/sdk/` report their observations, and these tests check them. The scripts
+//! verify the chain with Node's cryptography, independently of Quorate.
 //!
-//! The tests that need Node.js are in the full tier. The default tier has the openssl test and `newcomer`, which runs the
-//! commands of the guide's first page.
+//! The tests that need Node.js are in the full tier. The default tier has the openssl test and
+//! `tutorial`, which runs the commands of the guide's first page.
 
 #![allow(
     clippy::unwrap_used,
@@ -13,9 +13,9 @@
     reason = "all of this is tests, their helpers included"
 )]
 
-mod newcomer;
 mod node;
 mod orderer;
+mod tutorial;
 
 use std::process::{Command, Stdio};
 
@@ -26,14 +26,14 @@ use serde_json::{Value, json};
 /// Envelopes that a scenario sends; more than one block of the channel holds.
 const COUNT: u64 = 15;
 
-/// A list in what a script saw.
+/// Returns the array at `pointer` in a script's report.
 fn list<'a>(seen: &'a Value, pointer: &str) -> &'a Vec<Value> {
     let found = seen.pointer(pointer).and_then(Value::as_array);
     found.unwrap_or_else(|| panic!("no list {pointer} in {seen}"))
 }
 
-/// A block that follows another one is right in everything that a client can check.
-fn holds_together(block: &Value) {
+/// Checks the hashes and the signature of a block other than the genesis block.
+fn assert_valid_block(block: &Value) {
     assert_eq!(block["dataHash"], true, "{block}");
     assert_eq!(block["previousHash"], true, "{block}");
     let signers = list(block, "/signers");
@@ -47,10 +47,12 @@ fn holds_together(block: &Value) {
 /// The transaction IDs of blocks, in order.
 fn tx_ids(blocks: &[Value]) -> Vec<String> {
     let transactions = blocks.iter().flat_map(|block| list(block, "/transactions"));
-    transactions.map(|one| text(&one["txId"])).collect()
+    transactions
+        .map(|transaction| text(&transaction["txId"]))
+        .collect()
 }
 
-fn joined(orderer: &Orderer) {
+fn join_channel(orderer: &Orderer) {
     let seen = run("participation", orderer, COUNT);
     assert_eq!(seen.pointer("/joined/status"), Some(&json!(201)), "{seen}");
 }
@@ -68,7 +70,7 @@ fn node_joins_a_channel_as_osnadmin_does() {
         r#"{"name":"fixture1","url":"/participation/v1/channels/fixture1","#,
         r#""consensusRelation":"consenter","status":"active","height":1}"#,
     );
-    for (what, status, body) in [
+    for (case, status, body) in [
         ("before", 200, r#"{"systemChannel":null,"channels":null}"#),
         (
             "wrongField",
@@ -89,13 +91,13 @@ fn node_joins_a_channel_as_osnadmin_does() {
         ("info", 200, info),
         ("unknown", 404, r#"{"error":"channel does not exist"}"#),
     ] {
-        let answer = &seen[what];
-        assert_eq!(answer["status"], status, "{what}: {answer}");
-        assert_eq!(text(&answer["body"]).trim_end(), body, "{what}");
-        assert_eq!(answer["type"], "application/json", "{what}");
+        let response = &seen[case];
+        assert_eq!(response["status"], status, "{case}: {response}");
+        assert_eq!(text(&response["body"]).trim_end(), body, "{case}");
+        assert_eq!(response["type"], "application/json", "{case}");
     }
 
-    // A second program over another TLS library, and one that speaks HTTP/1.0 too.
+    // Repeat with curl, which covers HTTP/1.0 and another TLS client.
     let curl = Command::new("curl")
         .args(["--silent", "--show-error", "--max-time", "20", "--cacert"])
         .arg(fixture(
@@ -116,8 +118,8 @@ fn node_joins_a_channel_as_osnadmin_does() {
         ))
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&curl.stdout).into_owned();
-    assert_eq!(said, format!("{info}\n200"), "{curl:?}");
+    let output = String::from_utf8_lossy(&curl.stdout).into_owned();
+    assert_eq!(output, format!("{info}\n200"), "{curl:?}");
 
     let removed = run("remove", &orderer, COUNT);
     assert_eq!(removed["removed"]["status"], 204, "{removed}");
@@ -128,16 +130,17 @@ fn node_joins_a_channel_as_osnadmin_does() {
     );
 }
 
-/// What an application of fabric-common sends is ordered once, and its event service and we read the same chain.
+/// Checks that transactions from fabric-common are ordered exactly once, and that its event service
+/// sees the same chain.
 fn transactions_are_ordered(mutual: bool) {
     let orderer = Orderer::start(mutual);
-    joined(&orderer);
+    join_channel(&orderer);
     let seen = run("transactions", &orderer, COUNT);
 
     let sent = list(&seen, "/sent");
     assert_eq!(sent.len() as u64, 2 * COUNT);
-    for answer in sent {
-        assert_eq!(answer["status"], "SUCCESS", "{answer}");
+    for response in sent {
+        assert_eq!(response["status"], "SUCCESS", "{response}");
     }
     assert_eq!(
         seen["refused"]["status"], "FORBIDDEN",
@@ -154,10 +157,13 @@ fn transactions_are_ordered(mutual: bool) {
     }
     assert_eq!(blocks[0]["dataHash"], true);
     assert_eq!(list(&blocks[0], "/signers").len(), 0, "a genesis block");
-    blocks[1..].iter().for_each(holds_together);
+    blocks[1..].iter().for_each(assert_valid_block);
     let ordered = tx_ids(&blocks[1..]);
-    let given: Vec<String> = sent.iter().map(|answer| text(&answer["txId"])).collect();
-    // One after the other keeps its order; what was sent at once may have any.
+    let given: Vec<String> = sent
+        .iter()
+        .map(|response| text(&response["txId"]))
+        .collect();
+    // Sequential transactions keep their order. Concurrent ones may be in any order.
     let (in_turn, together) = ordered.split_at(COUNT as usize);
     assert_eq!(in_turn, &given[..COUNT as usize]);
     let mut together = together.to_vec();
@@ -177,35 +183,35 @@ fn transactions_are_ordered(mutual: bool) {
 
 #[test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
-fn fabric_common_sends_transactions_and_hears_of_their_blocks() {
+fn fabric_common_broadcasts_and_receives_blocks() {
     transactions_are_ordered(false);
 }
 
 #[test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
-fn fabric_common_does_so_over_mutual_tls() {
+fn fabric_common_works_over_mutual_tls() {
     transactions_are_ordered(true);
 }
 
 #[test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
-fn streams_stay_open_seek_and_refuse_as_clients_expect() {
+fn grpc_streams_behave_as_clients_expect() {
     let orderer = Orderer::start(false);
-    joined(&orderer);
+    join_channel(&orderer);
     let seen = run("streams", &orderer, COUNT);
 
-    // As many answers as envelopes, and the end that the client asked for.
-    let answers = list(&seen, "/answers");
-    let (end, answers) = answers.split_last().unwrap();
+    // One response per envelope, followed by the end of the stream.
+    let responses = list(&seen, "/answers");
+    let (end, responses) = responses.split_last().unwrap();
     assert_eq!(end, &json!({"end": true}));
-    assert_eq!(answers.len() as u64, COUNT);
-    for answer in answers {
-        assert_eq!(answer["status"], "SUCCESS", "{answer}");
+    assert_eq!(responses.len() as u64, COUNT);
+    for response in responses {
+        assert_eq!(response["status"], "SUCCESS", "{response}");
     }
 
-    // The stream that was open before brought them, in their order.
+    // The Deliver stream that was already open received the envelopes in order.
     let live = list(&seen, "/live");
-    live.iter().for_each(holds_together);
+    live.iter().for_each(assert_valid_block);
     assert_eq!(live[0]["number"], seen["height"]);
     let arrived: Vec<String> = tx_ids(live)
         .into_iter()
@@ -229,10 +235,10 @@ fn streams_stay_open_seek_and_refuse_as_clients_expect() {
         ])
     );
 
-    let refusals = &seen["refusals"];
-    for (what, status, info) in [
+    let rejections = &seen["refusals"];
+    for (case, status, info) in [
         ("wrongSignature", "FORBIDDEN", "permission denied"),
-        ("stranger", "FORBIDDEN", "permission denied"),
+        ("outsider", "FORBIDDEN", "permission denied"),
         (
             "unknownChannel",
             "BAD_REQUEST",
@@ -249,24 +255,24 @@ fn streams_stay_open_seek_and_refuse_as_clients_expect() {
             "could not determine channel ID: header not set",
         ),
     ] {
-        let refusal = &refusals[what];
-        assert_eq!(refusal["answer"]["status"], status, "{what}: {refusal}");
+        let rejection = &rejections[case];
+        assert_eq!(rejection["answer"]["status"], status, "{case}: {rejection}");
         assert!(
-            text(&refusal["answer"]["info"]).ends_with(info),
-            "{what}: {refusal}"
+            text(&rejection["answer"]["info"]).ends_with(info),
+            "{case}: {rejection}"
         );
-        // The orderer ends the stream, and calls that no failure.
-        assert_eq!(refusal["after"], json!({"end": true}), "{what}");
+        // The orderer closes the stream with status OK.
+        assert_eq!(rejection["after"], json!({"end": true}), "{case}");
     }
-    for (what, status, blocks) in [
-        ("deliverStranger", "FORBIDDEN", json!([])),
+    for (case, status, blocks) in [
+        ("deliverOutsider", "FORBIDDEN", json!([])),
         ("deliverUnknownChannel", "NOT_FOUND", json!([])),
         ("deliverBackwards", "BAD_REQUEST", json!([])),
         ("deliverTooFar", "NOT_FOUND", json!([])),
         ("deliverNotReady", "NOT_FOUND", json!([tip])),
     ] {
         let expected = json!({"blocks": blocks, "status": status});
-        assert_eq!(refusals[what], expected, "{what}");
+        assert_eq!(rejections[case], expected, "{case}");
     }
 }
 
@@ -274,7 +280,7 @@ fn streams_stay_open_seek_and_refuse_as_clients_expect() {
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
 fn the_configuration_is_read_and_changed() {
     let orderer = Orderer::start(false);
-    joined(&orderer);
+    join_channel(&orderer);
     let seen = run("configuration", &orderer, COUNT);
 
     assert_eq!(
@@ -290,7 +296,7 @@ fn the_configuration_is_read_and_changed() {
         seen["sent"]
     );
     let made = &seen["made"];
-    holds_together(made);
+    assert_valid_block(made);
     assert_eq!(list(made, "/transactions").len(), 1, "{made}");
     assert_eq!(made["lastConfig"], made["number"], "{made}");
     let after = &seen["after"];
@@ -307,25 +313,25 @@ fn the_configuration_is_read_and_changed() {
 
 #[test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
-fn without_its_client_certificate_nobody_is_served() {
+fn mutual_tls_requires_bound_client_certificate() {
     let orderer = Orderer::start(true);
-    joined(&orderer);
+    join_channel(&orderer);
     let seen = run("bindings", &orderer, COUNT);
-    for (who, alert) in [
+    for (client, alert) in [
         ("withoutCertificate", "certificate required"),
         ("foreignCertificate", "bad certificate"),
     ] {
-        assert_eq!(seen[who]["grpc"], 14, "{who}: {}", seen[who]);
+        assert_eq!(seen[client]["grpc"], 14, "{client}: {}", seen[client]);
         assert!(
-            text(&seen[who]["details"]).contains(alert),
-            "{who}: {}",
-            seen[who]
+            text(&seen[client]["details"]).contains(alert),
+            "{client}: {}",
+            seen[client]
         );
     }
     assert_eq!(seen["bound"], json!({"blocks": [0], "status": "SUCCESS"}));
-    for who in ["unbound", "wronglyBound"] {
+    for client in ["unbound", "wronglyBound"] {
         let expected = json!({"blocks": [], "status": "BAD_REQUEST"});
-        assert_eq!(seen[who], expected, "{who}");
+        assert_eq!(seen[client], expected, "{client}");
     }
 }
 
@@ -349,10 +355,10 @@ fn openssl_agrees_on_tls_and_http2() {
             .stdin(Stdio::null())
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&client.stderr).into_owned()
+        let output = String::from_utf8_lossy(&client.stderr).into_owned()
             + &String::from_utf8_lossy(&client.stdout);
-        assert!(client.status.success(), "{version}: {said}");
-        assert!(said.contains("Verification: OK"), "{version}: {said}");
-        assert!(said.contains("ALPN protocol: h2"), "{version}: {said}");
+        assert!(client.status.success(), "{version}: {output}");
+        assert!(output.contains("Verification: OK"), "{version}: {output}");
+        assert!(output.contains("ALPN protocol: h2"), "{version}: {output}");
     }
 }

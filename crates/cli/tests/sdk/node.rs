@@ -1,8 +1,8 @@
-//! Node, and the packages from the npm registry that the scripts need.
+//! Runs the Node.js scripts and installs their npm packages.
 //!
-//! The packages are installed once, by the exact versions and hashes of `tests/sdk/package-lock.json`, into cargo's
-//! folder for the files of tests; the source tree stays as it is. `TEST_SDK_MODULES` names a `node_modules` folder
-//! that has them already, for machines that reach no registry.
+//! The packages pinned in `tests/sdk/package-lock.json` are installed once into cargo's temporary
+//! directory for tests. On hosts without registry access, set `TEST_SDK_MODULES` to an existing
+//! `node_modules` directory.
 
 use std::env;
 use std::fs::{self, File};
@@ -17,24 +17,22 @@ use serde_json::{Value, json};
 
 use crate::orderer::{Orderer, fixture};
 
-/// Within this time the packages are there, also over a slow line.
-const INSTALLATION: Duration = Duration::from_secs(300);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Within this time a scenario has done what it does.
-const SCENARIO: Duration = Duration::from_secs(120);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn scripts() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/sdk"))
 }
 
-/// A text in what a script saw.
+/// Returns a string from a script's report. Panics for any other JSON type.
 pub(crate) fn text(value: &Value) -> String {
     let text = value.as_str();
     text.unwrap_or_else(|| panic!("not a text: {value}"))
         .to_owned()
 }
 
-/// Runs one scenario of the scripts against `orderer`, and gives what it saw.
+/// Runs one scenario against `orderer` and returns its JSON report.
 pub(crate) fn run(scenario: &str, orderer: &Orderer, count: u64) -> Value {
     let fixtures = fixture("").canonicalize().expect("the fixtures are there");
     let settings = json!({
@@ -50,12 +48,12 @@ pub(crate) fn run(scenario: &str, orderer: &Orderer, count: u64) -> Value {
         .arg(scripts().join("run.js"))
         .args([scenario, &settings.to_string()])
         .env("NODE_PATH", packages());
-    let said = within(SCENARIO, &mut command);
-    let last = said.lines().last().unwrap_or_default();
-    serde_json::from_str(last).unwrap_or_else(|error| panic!("{scenario}: {error}: {said}"))
+    let stdout = run_with_timeout(SCENARIO_TIMEOUT, &mut command);
+    let last = stdout.lines().last().unwrap_or_default();
+    serde_json::from_str(last).unwrap_or_else(|error| panic!("{scenario}: {error}: {stdout}"))
 }
 
-/// The folder of the installed packages.
+/// Returns the `node_modules` directory, installing the packages if necessary.
 fn packages() -> &'static Path {
     static PACKAGES: OnceLock<PathBuf> = OnceLock::new();
     PACKAGES.get_or_init(|| {
@@ -63,14 +61,15 @@ fn packages() -> &'static Path {
             return PathBuf::from(given);
         }
         let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("sdk");
-        fs::create_dir_all(&home).expect("cargo's folder for tests can be written");
-        // Two runs at a time install one after the other.
-        let turn = File::create(home.join("lock")).expect("a file to lock");
-        turn.lock().expect("the lock is had");
+        fs::create_dir_all(&home).expect("cargo's temporary directory is writable");
+        // Serialise concurrent installations.
+        let install_lock = File::create(home.join("lock")).expect("a file to lock");
+        install_lock.lock().expect("the lock is had");
         let modules = home.join("node_modules");
         let installed = home.join("installed.json");
-        let wanted = fs::read(scripts().join("package-lock.json")).expect("the list of versions");
-        if fs::read(&installed).is_ok_and(|present| present == wanted) {
+        let lock_file =
+            fs::read(scripts().join("package-lock.json")).expect("the list of versions");
+        if fs::read(&installed).is_ok_and(|present| present == lock_file) {
             return modules;
         }
         for file in ["package.json", "package-lock.json"] {
@@ -82,15 +81,15 @@ fn packages() -> &'static Path {
             .args(["--prefer-offline", "--fetch-retries=3"])
             .arg("--fetch-timeout=60000")
             .current_dir(&home);
-        within(INSTALLATION, &mut command);
+        run_with_timeout(INSTALL_TIMEOUT, &mut command);
         // Written last, so that an interrupted installation is done again.
-        fs::write(installed, wanted).expect("the mark is written");
+        fs::write(installed, lock_file).expect("the mark is written");
         modules
     })
 }
 
-/// The output of a program that must end well, and in time.
-fn within(patience: Duration, command: &mut Command) -> String {
+/// Runs a command that must succeed within `timeout`, and returns its standard output.
+fn run_with_timeout(timeout: Duration, command: &mut Command) -> String {
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -102,21 +101,24 @@ fn within(patience: Duration, command: &mut Command) -> String {
         });
     let mut output = child.stdout.take().expect("the output is piped");
     let reader = thread::spawn(move || {
-        let mut said = String::new();
-        output.read_to_string(&mut said).map(|_| said)
+        let mut stdout = String::new();
+        output.read_to_string(&mut stdout).map(|_| stdout)
     });
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     let status = loop {
         if let Some(status) = child.try_wait().expect("the process can be asked") {
             break status;
         }
         if Instant::now() > deadline {
             child.kill().expect("our process can be killed");
-            panic!("not done within {patience:?}: {command:?}");
+            panic!("not done within {timeout:?}: {command:?}");
         }
         thread::sleep(Duration::from_millis(20));
     };
-    let said = reader.join().expect("the reader ends").expect("a text");
-    assert!(status.success(), "{status}: {command:?}: {said}");
-    said
+    let stdout = reader
+        .join()
+        .expect("the reader does not panic")
+        .expect("the output is UTF-8");
+    assert!(status.success(), "{status}: {command:?}: {stdout}");
+    stdout
 }

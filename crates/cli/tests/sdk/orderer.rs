@@ -10,10 +10,9 @@ use std::time::{Duration, Instant};
 use quorate_testkit::ports::free_port;
 use quorate_testkit::test_dir::TestDir;
 
-/// Within this time an orderer listens.
-const PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A recorded file or folder.
+/// Returns the path of a Fabric fixture.
 pub(crate) fn fixture(path: &str) -> PathBuf {
     Path::new(concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -91,7 +90,7 @@ ChannelParticipation: {{Enabled: true}}
     }
 
     fn await_listeners(&mut self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         for port in [self.port, self.admin] {
             while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
                 let ended = self.child.try_wait().expect("the process can be asked");
@@ -102,12 +101,12 @@ ChannelParticipation: {{Enabled: true}}
         }
     }
 
-    /// Where clients send and read.
+    /// Returns the gRPC address.
     pub(crate) fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Where channels are joined.
+    /// Returns the address of the participation API.
     pub(crate) fn admin(&self) -> String {
         format!("127.0.0.1:{}", self.admin)
     }

@@ -1,4 +1,4 @@
-//! Exit codes and lines of `quorate node health`, as monitoring reads them.
+//! The exit codes and output of `quorate node health`, which monitoring systems parse.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
@@ -7,28 +7,28 @@ use std::thread;
 
 use crate::processes::{BaseDirectory, health_in};
 
-/// A process that answers every question the same, or never.
-fn answering(base: &BaseDirectory, answer: Option<&'static str>) {
+/// Serves the control socket with a fixed response, or never responds if `response` is `None`.
+fn serve_fake_node(base: &BaseDirectory, response: Option<&'static str>) {
     let listener =
         UnixListener::bind(base.path().join("control.sock")).expect("the socket can be opened");
     thread::spawn(move || {
         let mut silent = Vec::new();
         for stream in listener.incoming() {
             let Ok(mut stream) = stream else { break };
-            let Some(answer) = answer else {
+            let Some(response) = response else {
                 silent.push(stream);
                 continue;
             };
-            let mut question = [0; 1024];
-            let _ = stream.read(&mut question);
-            let _ = writeln!(stream, "{answer}");
+            let mut request = [0; 1024];
+            let _ = stream.read(&mut request);
+            let _ = writeln!(stream, "{response}");
         }
     });
 }
 
 #[test]
-fn each_condition_has_its_code() {
-    for (answer, code, line) in [
+fn each_state_has_its_exit_code() {
+    for (response, code, line) in [
         (
             r#"{"ok":true,"message":"flows work","role":"active","report":{}}"#,
             0,
@@ -66,52 +66,52 @@ fn each_condition_has_its_code() {
         ),
     ] {
         let base = BaseDirectory::without_keys("");
-        answering(&base, Some(answer));
+        serve_fake_node(&base, Some(response));
         assert_eq!(base.health(), (code, line.to_owned()));
     }
 }
 
 #[test]
-fn who_does_not_answer_is_critical() {
+fn unresponsive_node_is_critical() {
     let base = BaseDirectory::without_keys("");
     let (code, line) = base.health();
     assert_eq!(code, 2);
     assert!(
-        line.starts_with("QUORATE CRITICAL - Solo: no node answers at "),
+        line.starts_with("QUORATE CRITICAL - Solo: no node responds at "),
         "{line}"
     );
 
-    answering(&base, None);
+    serve_fake_node(&base, None);
     let (code, line) = base.health();
     assert_eq!(code, 2);
-    assert!(line.contains("does not answer within"), "{line}");
+    assert!(line.contains("did not respond within"), "{line}");
 
     let garbled = BaseDirectory::without_keys("");
-    answering(&garbled, Some("what?"));
+    serve_fake_node(&garbled, Some("what?"));
     assert_eq!(garbled.health().0, 2);
 }
 
 #[test]
-fn the_node_is_asked_without_its_secrets() {
+fn health_check_needs_no_secrets() {
     // Monitoring has none of the variables that the node was started with.
     let base = BaseDirectory::without_keys("keyStorePassword = ${KEY_STORE_PASSWORD}");
     let (code, line) = base.health();
     assert_eq!(code, 2, "{line}");
-    assert!(line.contains("no node answers at "), "{line}");
+    assert!(line.contains("no node responds at "), "{line}");
     assert_eq!(line.lines().count(), 1, "{line}");
 
-    answering(
+    serve_fake_node(
         &base,
         Some(
             r#"{"ok":true,"message":"flows work","role":"active","report":{"node":"O=Solo, L=Osaka, C=JP"}}"#,
         ),
     );
-    let told = (0, "QUORATE OK - Solo: active, flows work\n".to_owned());
-    assert_eq!(base.health(), told);
+    let expected = (0, "QUORATE OK - Solo: active, flows work\n".to_owned());
+    assert_eq!(base.health(), expected);
 }
 
 #[test]
-fn without_a_node_s_directory_there_is_nothing_to_tell() {
+fn missing_directory_is_unknown() {
     let (code, line) = health_in(Path::new("/nowhere/at/all"));
     assert_eq!(code, 3);
     assert!(

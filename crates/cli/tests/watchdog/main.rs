@@ -1,8 +1,8 @@
-//! Nodes as processes of their own, and who looks after them: `quorate watchdog`, `quorate node
-//! health`, systemd, and operators with their commands.
+//! Supervision of node processes: `quorate watchdog`, `quorate node health`, systemd and operator
+//! commands.
 //!
-//! All tests are in the default tier. They wait for conditions and can run concurrently with other tests. The output of
-//! every process that they start with `Process` is saved as a log.
+//! All tests are in the default tier. They wait for conditions and can run concurrently with other
+//! tests. The output of every process that they start with `Process` is saved as a log.
 
 #![allow(clippy::panic)]
 
@@ -17,13 +17,13 @@ use std::time::Duration;
 use processes::{BaseDirectory, Process, binary, until};
 use rustix::process::Signal;
 
-/// Options of a watchdog that notices and acts soon.
-const SOON: [&str; 12] = [
+/// Watchdog arguments with short intervals.
+const FAST_WATCHDOG_ARGS: [&str; 12] = [
     "--interval=0.2",
     "--check-timeout=11",
     "--failures=2",
-    "--start-patience=60",
-    "--patience=20",
+    "--start-timeout=60",
+    "--stop-timeout=20",
     "--backoff=0.05",
     "--max-backoff=0.2",
     "--max-restarts=4",
@@ -35,7 +35,7 @@ const SOON: [&str; 12] = [
 
 fn watchdog(base: &BaseDirectory, changed: &[&str]) -> Process {
     let mut arguments: Vec<String> = vec!["watchdog".to_owned()];
-    for option in SOON {
+    for option in FAST_WATCHDOG_ARGS {
         let name = |option: &str| option.split_once('=').map(|(name, _)| name.to_owned());
         let same = |other: &&&str| name(option).is_some() && name(other) == name(option);
         let other = changed.iter().find(same);
@@ -49,8 +49,8 @@ fn watchdog(base: &BaseDirectory, changed: &[&str]) -> Process {
     Process::start(&arguments, &[])
 }
 
-/// The processes that a watchdog says it has started.
-fn started(watchdog: &Process) -> Vec<i32> {
+/// Returns the ids of the processes that the watchdog logged as started.
+fn child_pids(watchdog: &Process) -> Vec<i32> {
     let output = watchdog.output();
     let ids = output
         .lines()
@@ -61,68 +61,68 @@ fn started(watchdog: &Process) -> Vec<i32> {
         .collect()
 }
 
-/// Waits until the watchdog's `nth` child is well.
-fn well(watchdog: &Process, base: &BaseDirectory, nth: usize) -> i32 {
-    until(&format!("child {nth} is well"), || {
+/// Waits until the watchdog's `nth` child is healthy, and returns its process id.
+fn wait_until_healthy(watchdog: &Process, base: &BaseDirectory, nth: usize) -> i32 {
+    until(&format!("child {nth} is healthy"), || {
         let output = watchdog.output();
         assert!(!output.contains("GIVING UP"), "{output}");
-        (output.matches("it is well").count() >= nth).then_some(())
+        (output.matches("the node is healthy").count() >= nth).then_some(())
     });
     assert_eq!(base.health().0, 0);
-    *started(watchdog).last().expect("a child was started")
+    *child_pids(watchdog).last().expect("a child was started")
 }
 
 #[test]
-fn a_killed_node_is_started_again_and_a_stop_is_passed_on() {
+fn killed_node_is_restarted_and_sigterm_is_forwarded() {
     let base = BaseDirectory::new("");
     let mut watchdog = watchdog(&base, &[]);
-    let first = well(&watchdog, &base, 1);
-    processes::send(first, Signal::KILL);
-    let second = well(&watchdog, &base, 2);
+    let first = wait_until_healthy(&watchdog, &base, 1);
+    processes::send_signal(first, Signal::KILL);
+    let second = wait_until_healthy(&watchdog, &base, 2);
     assert_ne!(first, second);
     watchdog.signal(Signal::TERM);
     assert_eq!(watchdog.exit_code(), 0, "{}", watchdog.output());
-    assert!(!processes::runs(second));
+    assert!(!processes::is_running(second));
     assert!(
-        watchdog.output().contains("by signal 9"),
+        watchdog.output().contains("on signal 9"),
         "{}",
         watchdog.output()
     );
 }
 
 #[test]
-fn a_stopped_node_is_asked_then_killed_then_started_again() {
+fn hung_node_is_killed_and_restarted() {
     let base = BaseDirectory::new("");
-    let mut watchdog = watchdog(&base, &["--check-timeout=3", "--patience=1"]);
-    let first = well(&watchdog, &base, 1);
-    processes::send(first, Signal::STOP);
-    let second = well(&watchdog, &base, 2);
-    assert!(!processes::runs(first));
+    let mut watchdog = watchdog(&base, &["--check-timeout=3", "--stop-timeout=1"]);
+    let first = wait_until_healthy(&watchdog, &base, 1);
+    processes::send_signal(first, Signal::STOP);
+    let second = wait_until_healthy(&watchdog, &base, 2);
+    assert!(!processes::is_running(first));
     let output = watchdog.output();
-    for said in [
-        "check 1 of 2 failed: it does not answer within 3s",
-        "it is not well, and is asked to end: it does not answer within 3s",
-        "it has not ended within 1s; killing it",
+    for expected in [
+        "check 1 of 2 failed: the node did not respond within 3s",
+        "the node is unhealthy; stopping it: the node did not respond within 3s",
+        "the node did not exit within 1s; killing it",
     ] {
-        assert!(output.contains(said), "{said} is not in {output}");
+        assert!(output.contains(expected), "{expected} is not in {output}");
     }
     watchdog.signal(Signal::INT);
     assert_eq!(watchdog.exit_code(), 0, "{}", watchdog.output());
-    assert!(!processes::runs(second));
+    assert!(!processes::is_running(second));
 }
 
 #[test]
-fn a_node_that_an_operator_has_ended_stays_ended() {
+fn node_stopped_by_operator_is_not_restarted() {
     let base = BaseDirectory::new("");
     let mut watchdog = watchdog(&base, &[]);
-    let child = well(&watchdog, &base, 1);
-    processes::send(child, Signal::TERM);
+    let child = wait_until_healthy(&watchdog, &base, 1);
+    processes::send_signal(child, Signal::TERM);
     assert_eq!(watchdog.exit_code(), 0, "{}", watchdog.output());
-    assert_eq!(started(&watchdog), [child]);
+    assert_eq!(child_pids(&watchdog), [child]);
 }
 
 #[test]
-fn a_node_that_always_ends_is_given_up_loudly() {
+fn watchdog_gives_up_after_max_restarts() {
     let mut watchdog = Process::start(
         &[
             "watchdog",
@@ -137,7 +137,7 @@ fn a_node_that_always_ends_is_given_up_loudly() {
         &[],
     );
     assert_eq!(watchdog.exit_code(), 69, "{}", watchdog.output());
-    assert_eq!(started(&watchdog).len(), 4);
+    assert_eq!(child_pids(&watchdog).len(), 4);
     assert!(
         watchdog.output().contains("GIVING UP"),
         "{}",
@@ -146,7 +146,7 @@ fn a_node_that_always_ends_is_given_up_loudly() {
 }
 
 #[test]
-fn a_node_whose_trouble_may_pass_is_not_given_up() {
+fn transient_failures_are_retried_indefinitely() {
     let watchdog = Process::start(
         &[
             "watchdog",
@@ -168,17 +168,14 @@ fn a_node_whose_trouble_may_pass_is_not_given_up() {
 }
 
 #[test]
-fn a_wrong_configuration_is_told_from_bad_luck() {
+fn misconfiguration_stops_restarts() {
     let base = BaseDirectory::new("p2pAdress = nonsense");
     let mut watchdog = watchdog(&base, &[]);
     assert_eq!(watchdog.exit_code(), 78, "{}", watchdog.output());
-    assert_eq!(started(&watchdog).len(), 3);
+    assert_eq!(child_pids(&watchdog).len(), 3);
     let output = watchdog.output();
     assert!(output.contains("did you mean `p2pAddress`?"), "{output}");
-    assert!(
-        output.contains("cannot follow its configuration"),
-        "{output}"
-    );
+    assert!(output.contains("because it is misconfigured"), "{output}");
 
     let mut nothing = Process::start(
         &[
@@ -195,11 +192,14 @@ fn a_wrong_configuration_is_told_from_bad_luck() {
 }
 
 #[test]
-fn what_is_not_a_node_is_refused_before_anything_starts() {
+fn non_node_command_is_rejected() {
     for (command, reason) in [
-        (vec!["quorate", "node", "status"], "leave out its verb"),
+        (vec!["quorate", "node", "status"], "omit the subcommand"),
         (vec!["quorate", "demo"], "does not run a node"),
-        (vec!["sh", "run-it"], "give its directory to the watchdog"),
+        (
+            vec!["sh", "run-it"],
+            "pass the node's base directory explicitly",
+        ),
     ] {
         let mut arguments = vec!["watchdog", "--"];
         arguments.extend(command);
@@ -211,21 +211,21 @@ fn what_is_not_a_node_is_refused_before_anything_starts() {
 }
 
 #[test]
-fn a_standby_is_well_and_one_that_shall_not_wait_ends() {
+fn standby_is_healthy_and_when_held_exit_stops_watchdog() {
     let hot = BaseDirectory::new(&exclusion("hot", "WAIT"));
     let mut active = watchdog(&hot, &[]);
-    well(&active, &hot, 1);
+    wait_until_healthy(&active, &hot, 1);
 
-    let cold = hot.second(&exclusion("cold", "WAIT"));
+    let cold = hot.second_instance(&exclusion("cold", "WAIT"));
     let mut standby = watchdog(&cold, &[]);
-    let standby_process = well(&standby, &cold, 1);
+    let standby_process = wait_until_healthy(&standby, &cold, 1);
     let (code, line) = cold.health();
     assert_eq!((code, line.contains("standby")), (0, true), "{line}");
 
-    let third = hot.second(&exclusion("third", "EXIT"));
-    let mut refused = watchdog(&third, &[]);
-    assert_eq!(refused.exit_code(), 75, "{}", refused.output());
-    assert_eq!(started(&refused).len(), 1);
+    let third = hot.second_instance(&exclusion("third", "EXIT"));
+    let mut rejected = watchdog(&third, &[]);
+    assert_eq!(rejected.exit_code(), 75, "{}", rejected.output());
+    assert_eq!(child_pids(&rejected).len(), 1);
 
     active.signal(Signal::TERM);
     assert_eq!(active.exit_code(), 0);
@@ -233,7 +233,7 @@ fn a_standby_is_well_and_one_that_shall_not_wait_ends() {
         cold.health().1.contains("OK - Solo: active").then_some(())
     });
     // The role has changed, the process has not.
-    assert_eq!(started(&standby), [standby_process]);
+    assert_eq!(child_pids(&standby), [standby_process]);
     standby.signal(Signal::TERM);
     assert_eq!(standby.exit_code(), 0);
 }
@@ -245,5 +245,5 @@ fn exclusion(machine: &str, when_held: &str) -> String {
     )
 }
 
-/// How long anything here may take.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// Timeout for every wait in these tests.
+const TIMEOUT: Duration = Duration::from_secs(90);

@@ -1,4 +1,4 @@
-//! The program as processes, and a directory of a node for it.
+//! Helpers for running `quorate` processes and creating node directories.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -6,26 +6,29 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_testkit::folder;
+use quorate_testkit::directory;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::test_dir::TestDir;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, test_kill_process, waitpid};
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 
-/// The program under test.
+/// Returns the path of the `quorate` binary.
 pub(crate) fn binary() -> &'static str {
     env!("CARGO_BIN_EXE_quorate")
 }
 
 /// Waits for a condition.
-pub(crate) fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+pub(crate) fn until<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(value) = condition() {
             return value;
         }
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        assert!(
+            Instant::now() < deadline,
+            "not within {TIMEOUT:?}: {description}"
+        );
         thread::sleep(Duration::from_millis(50));
     }
 }
@@ -34,15 +37,15 @@ fn pid(id: i32) -> Pid {
     Pid::from_raw(id).expect("a process id is not 0")
 }
 
-pub(crate) fn send(id: i32, signal: Signal) {
+pub(crate) fn send_signal(id: i32, signal: Signal) {
     kill_process(pid(id), signal).expect("our process can be signalled");
 }
 
-pub(crate) fn runs(id: i32) -> bool {
+pub(crate) fn is_running(id: i32) -> bool {
     test_kill_process(pid(id)).is_ok()
 }
 
-/// One run of the program; it is killed when dropped, and what it started before that.
+/// A `quorate` process. Dropping it stops the process and its children.
 pub(crate) struct Process {
     child: Child,
     output: PathBuf,
@@ -58,7 +61,7 @@ impl Process {
             .args(arguments.iter().map(AsRef::as_ref))
             .envs(environment.iter().map(|(name, value)| (*name, value)))
             .stdin(Stdio::null())
-            .stdout(file.try_clone().expect("the file twice"))
+            .stdout(file.try_clone().expect("the file handle can be cloned"))
             .stderr(file)
             .spawn()
             .expect("the program starts");
@@ -78,7 +81,7 @@ impl Process {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        send(self.id(), signal);
+        send_signal(self.id(), signal);
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped.
@@ -104,7 +107,7 @@ impl Process {
         });
     }
 
-    /// Waits for the end.
+    /// Waits for the process to exit and returns its exit code, or -1 if a signal killed it.
     pub(crate) fn exit_code(&mut self) -> i32 {
         let child = &mut self.child;
         let status = until("the process ends", || {
@@ -119,7 +122,8 @@ impl Drop for Process {
         if matches!(self.child.try_wait(), Ok(Some(_))) {
             return;
         }
-        // A watchdog passes a stop on, and the second one kills; a stopped child needs the second.
+        // A watchdog forwards the first SIGTERM and kills its child on the second, which a
+        // suspended child needs.
         for _ in 0..2 {
             let _ = kill_process(pid(self.id()), Signal::TERM);
             let deadline = Instant::now() + Duration::from_secs(8);
@@ -135,15 +139,15 @@ impl Drop for Process {
     }
 }
 
-/// The directory of a node that is a network by itself.
+/// The base directory of the only node of a network.
 pub(crate) struct BaseDirectory {
     path: PathBuf,
     _root: TestDir,
 }
 
 impl BaseDirectory {
-    /// A new node; `more` is added to its configuration.
-    pub(crate) fn new(more: &str) -> Self {
+    /// Bootstraps a node and appends `extra_config` to its configuration.
+    pub(crate) fn new(extra_config: &str) -> Self {
         let root = TestDir::new().expect("a directory");
         let directory = root.path().canonicalize().expect("the directory's path");
         fs::write(directory.join("Solo_node.conf"), configuration(""))
@@ -155,36 +159,37 @@ impl BaseDirectory {
             .expect("the program runs");
         assert!(bootstrap.status.success(), "{bootstrap:?}");
         let path = directory.join("Solo");
-        fs::write(path.join("node.conf"), configuration(more))
+        fs::write(path.join("node.conf"), configuration(extra_config))
             .expect("the configuration is written");
         Self { path, _root: root }
     }
 
     /// A directory with only a configuration, for tests that start no node.
-    pub(crate) fn without_keys(more: &str) -> Self {
+    pub(crate) fn without_keys(extra_config: &str) -> Self {
         let root = TestDir::new().expect("a directory");
         let path = root.path().canonicalize().expect("the directory's path");
-        fs::write(path.join("node.conf"), configuration(more))
+        fs::write(path.join("node.conf"), configuration(extra_config))
             .expect("the configuration is written");
         Self { path, _root: root }
     }
 
-    /// The same node on what stands for another machine: the files that the guide says to copy,
-    /// ports of its own, and the same database.
-    pub(crate) fn second(&self, more: &str) -> Self {
+    /// Creates the directory of another instance of this node, with copied keys, its own ports and
+    /// the same database.
+    pub(crate) fn second_instance(&self, extra_config: &str) -> Self {
         let root = TestDir::new().expect("a directory");
         let path = root.path().canonicalize().expect("the directory's path");
         let parameters = "network-parameters";
         fs::copy(self.path.join(parameters), path.join(parameters)).expect("the file is copied");
         for name in ["certificates", "additional-node-infos"] {
-            folder::copy(&self.path.join(name), &path.join(name)).expect("the folder is copied");
+            directory::copy(&self.path.join(name), &path.join(name))
+                .expect("the directory is copied");
         }
         let database = self.path.join("persistence.db");
-        let more = format!(
-            "{more}\ndataSourceProperties.dataSource.url = \"jdbc:sqlite:{}\"",
+        let extra_config = format!(
+            "{extra_config}\ndataSourceProperties.dataSource.url = \"jdbc:sqlite:{}\"",
             database.display()
         );
-        fs::write(path.join("node.conf"), configuration(&more))
+        fs::write(path.join("node.conf"), configuration(&extra_config))
             .expect("the configuration is written");
         Self { path, _root: root }
     }
@@ -193,14 +198,15 @@ impl BaseDirectory {
         &self.path
     }
 
-    /// Where the node answers its users.
     pub(crate) fn rpc_address(&self) -> String {
         let configuration =
             fs::read_to_string(self.path.join("node.conf")).expect("the configuration is there");
         let (_, address) = configuration
             .split_once("rpcSettings.address = \"")
             .expect("an RPC address");
-        let (address, _) = address.split_once('"').expect("its end");
+        let (address, _) = address
+            .split_once('"')
+            .expect("the address has a closing quote");
         address.to_owned()
     }
 
@@ -209,7 +215,7 @@ impl BaseDirectory {
     }
 }
 
-/// Exit code and line of `quorate node health`.
+/// Runs `quorate node health` and returns its exit code and output.
 pub(crate) fn health_in(base: &Path) -> (i32, String) {
     let output = Command::new(binary())
         .args(["node", "health", "-b"])
@@ -220,7 +226,7 @@ pub(crate) fn health_in(base: &Path) -> (i32, String) {
     (output.status.code().unwrap_or(-1), line)
 }
 
-fn configuration(more: &str) -> String {
+fn configuration(extra_config: &str) -> String {
     format!(
         "myLegalName = \"O=Solo, L=Osaka, C=JP\"\n\
          devMode = true\n\
@@ -228,7 +234,7 @@ fn configuration(more: &str) -> String {
          messagingServerAddress = ${{p2pAddress}}\n\
          rpcSettings.address = \"127.0.0.1:{}\"\n\
          notary.validating = false\n\
-         {more}\n",
+         {extra_config}\n",
         free_port(),
         free_port()
     )

@@ -1,4 +1,4 @@
-//! What a node tells systemd, read at the other end of its socket.
+//! The notifications that a node sends to systemd.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
@@ -8,20 +8,20 @@ use quorate_testkit::postgres::{self, Postgres};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 use crate::processes::{BaseDirectory, Process};
 
 /// systemd's watchdog interval. The node sends three heartbeats per interval.
 const WATCHDOG: Duration = Duration::from_millis(900);
 
-/// The end that systemd has.
-struct Manager {
+/// The receiving end of the systemd notification socket.
+struct FakeSystemd {
     socket: UnixDatagram,
     path: PathBuf,
     _directory: TempDir,
 }
 
-impl Manager {
+impl FakeSystemd {
     fn new() -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("notify");
@@ -43,7 +43,7 @@ impl Manager {
         ]
     }
 
-    /// The lines of the next message, if one comes soon.
+    /// Returns the lines of the next message, or `None` after a short timeout.
     fn receive(&self) -> Option<Vec<String>> {
         let mut buffer = [0; 4096];
         let length = self.socket.recv(&mut buffer).ok()?;
@@ -51,17 +51,17 @@ impl Manager {
         Some(text.lines().map(str::to_owned).collect())
     }
 
-    /// Reads on until a message has this line; that message.
-    fn wait_for(&self, wanted: &str) -> Vec<String> {
-        let deadline = Instant::now() + PATIENCE;
+    /// Waits for a message that contains the line `expected`, and returns its lines.
+    fn wait_for(&self, expected: &str) -> Vec<String> {
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             if let Some(lines) = self.receive()
-                && lines.iter().any(|line| line == wanted)
+                && lines.iter().any(|line| line == expected)
             {
                 return lines;
             }
         }
-        panic!("{wanted} did not come");
+        panic!("{expected} did not come");
     }
 }
 
@@ -71,54 +71,54 @@ fn status(lines: &[String]) -> &str {
 }
 
 #[test]
-fn systemd_is_told_of_ready_role_life_and_stop() {
+fn node_notifies_readiness_heartbeats_and_shutdown() {
     let base = BaseDirectory::new("");
-    let manager = Manager::new();
+    let systemd = FakeSystemd::new();
     let mut node = Process::start(
         &["node", "-b", &base.path().display().to_string()],
-        &manager.environment(),
+        &systemd.environment(),
     );
-    let ready = manager.wait_for("READY=1");
+    let ready = systemd.wait_for("READY=1");
     assert!(
         status(&ready).starts_with("active in generation 1: P2P 127.0.0.1:"),
         "{ready:?}"
     );
     for _ in 0..2 {
-        manager.wait_for("WATCHDOG=1");
+        systemd.wait_for("WATCHDOG=1");
     }
-    // A process that does not run gives no sign of life; nor does anybody on its behalf.
+    // No heartbeats are sent while the process is suspended.
     node.suspend();
-    while manager.receive().is_some() {}
+    while systemd.receive().is_some() {}
     let silence = Instant::now();
     while silence.elapsed() < WATCHDOG {
-        assert_eq!(manager.receive(), None);
+        assert_eq!(systemd.receive(), None);
     }
     node.signal(Signal::CONT);
-    manager.wait_for("WATCHDOG=1");
+    systemd.wait_for("WATCHDOG=1");
 
     node.signal(Signal::TERM);
-    let stopping = manager.wait_for("STOPPING=1");
-    assert_eq!(status(&stopping), "stopping: it was asked to by a signal");
+    let stopping = systemd.wait_for("STOPPING=1");
+    assert_eq!(status(&stopping), "stopping: received a termination signal");
     assert_eq!(node.exit_code(), 0);
 }
 
 #[test]
-fn a_standby_is_ready_for_systemd() {
+fn standby_notifies_readiness() {
     let exclusion = "enterpriseConfiguration.mutualExclusionConfiguration { on = true, \
                      updateInterval = 500, waitInterval = 60000, machineName = ";
     let hot = BaseDirectory::new(&format!("{exclusion}hot }}"));
-    let cold = hot.second(&format!("{exclusion}cold }}"));
-    let (first, second) = (Manager::new(), Manager::new());
-    let start = |base: &BaseDirectory, manager: &Manager| {
+    let cold = hot.second_instance(&format!("{exclusion}cold }}"));
+    let (first, second) = (FakeSystemd::new(), FakeSystemd::new());
+    let start = |base: &BaseDirectory, systemd: &FakeSystemd| {
         let directory = base.path().display().to_string();
         let arguments = ["node", "-b", directory.as_str()];
-        Process::start(&arguments, &manager.environment())
+        Process::start(&arguments, &systemd.environment())
     };
     let mut active = start(&hot, &first);
     first.wait_for("READY=1");
     let mut standby = start(&cold, &second);
     let ready = second.wait_for("READY=1");
-    assert!(status(&ready).starts_with("standing by: hot:"), "{ready:?}");
+    assert!(status(&ready).starts_with("standby: hot:"), "{ready:?}");
     second.wait_for("WATCHDOG=1");
     active.signal(Signal::TERM);
     assert_eq!(active.exit_code(), 0);
@@ -131,9 +131,9 @@ fn a_standby_is_ready_for_systemd() {
     assert_eq!(standby.exit_code(), 0);
 }
 
-/// Systemd would end a start that takes too long, again and again, while the node waits for its database.
+/// Otherwise systemd's start timeout would repeatedly kill a node that is waiting for its database.
 #[test]
-fn a_standby_that_cannot_use_its_database_is_ready_for_systemd() {
+fn standby_notifies_readiness_despite_database_failure() {
     let server = Postgres::shared().unwrap();
     server.create_database("full").unwrap();
     let base = BaseDirectory::new(&format!(
@@ -149,11 +149,11 @@ fn a_standby_that_cannot_use_its_database_is_ready_for_systemd() {
         CREATE TRIGGER no_room BEFORE INSERT ON leases FOR EACH ROW EXECUTE FUNCTION no_room()";
     server.psql("full", fill).unwrap();
 
-    let manager = Manager::new();
-    let mut node = Process::start(&["node", "-b", directory.as_str()], &manager.environment());
-    let ready = manager.wait_for("READY=1");
+    let systemd = FakeSystemd::new();
+    let mut node = Process::start(&["node", "-b", directory.as_str()], &systemd.environment());
+    let ready = systemd.wait_for("READY=1");
     assert!(status(&ready).starts_with("cannot serve: "), "{ready:?}");
-    manager.wait_for("WATCHDOG=1");
+    systemd.wait_for("WATCHDOG=1");
     node.signal(Signal::TERM);
     assert_eq!(node.exit_code(), 0, "{}", node.output());
 }

@@ -7,11 +7,11 @@ use std::thread;
 
 use crate::processes::{BaseDirectory, Process, binary, until};
 
-/// With this a program asks a terminal where the cursor is, and so it is answered.
-const WHERE: (&[u8], &[u8]) = (b"\x1b[6n", b"\x1b[1;1R");
+/// The escape sequence that queries the cursor position, and the terminal's response.
+const CURSOR_QUERY: (&[u8], &[u8]) = (b"\x1b[6n", b"\x1b[1;1R");
 
 #[test]
-fn a_shell_ends_with_its_terminal_and_what_was_typed_is_remembered() {
+fn shell_saves_history_and_exits_with_terminal() {
     let base =
         BaseDirectory::new("rpcUsers = [{ user = ops, password = secret, permissions = [ALL] }]");
     let mut node = Process::start(
@@ -27,7 +27,7 @@ fn a_shell_ends_with_its_terminal_and_what_was_typed_is_remembered() {
 
     let history = base.path().join("typed");
     let id = base.path().join("shell.pid");
-    // As under `nohup`: nothing tells the shell that its terminal is gone.
+    // Ignore SIGHUP, as `nohup` does, so that no signal reports the closed terminal.
     let shell = format!(
         "trap '' HUP; echo $$ >{}; exec {} shell --address {address} --user ops --history-file {}",
         id.display(),
@@ -52,9 +52,9 @@ fn a_shell_ends_with_its_terminal_and_what_was_typed_is_remembered() {
             if seen.ends_with(b"Password of RPC user 'ops': ") {
                 keys.write_all(b"secret\r").expect("the terminal is open");
             }
-            if seen.ends_with(WHERE.0) {
-                // The prompt is there.
-                let typed = [WHERE.1, line.take().unwrap_or_default().as_bytes()].concat();
+            if seen.ends_with(CURSOR_QUERY.0) {
+                // The prompt has appeared.
+                let typed = [CURSOR_QUERY.1, line.take().unwrap_or_default().as_bytes()].concat();
                 keys.write_all(&typed).expect("the terminal is open");
             }
         }

@@ -1,15 +1,15 @@
-//! Programs that see another time than the machine's.
+//! Runs child processes with a shifted clock.
 
 use std::process::Command;
 
-/// The library that shows it to them, where Debian's package libfaketime puts it; the loader knows `$LIB`.
-const FAKE_TIME: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
+/// The path of the library in Debian's `libfaketime` package. The dynamic loader expands `$LIB`.
+const LIBFAKETIME_PATH: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
 
-/// Lets the program that `command` starts see a clock that is ahead (`+1h`, `+30d`) or behind (`-1h`), as libfaketime writes
-/// it. Time passes as it does elsewhere.
+/// Shifts the wall clock of the process that `command` starts by `offset`, in libfaketime's
+/// notation (`+1h`, `+30d`, `-1h`). The clock runs at normal speed.
 pub fn shift(command: &mut Command, offset: &str) {
     command
-        .env("LD_PRELOAD", FAKE_TIME)
+        .env("LD_PRELOAD", LIBFAKETIME_PATH)
         .env("FAKETIME", offset)
         .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
 }

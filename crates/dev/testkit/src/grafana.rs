@@ -1,26 +1,26 @@
-//! Grafana's boards, as they lie in `deploy/grafana`.
+//! Inspects the Grafana dashboards in `deploy/grafana`.
 
 use std::collections::BTreeSet;
 
-/// The metrics that a board asks for, by the names under which they are registered. A query about a metric that nobody
-/// has shows an empty panel, and no error.
+/// Returns the registered names of the metrics that a dashboard queries. Tests use this because
+/// Grafana shows an empty panel instead of an error for an unknown metric.
 ///
 /// # Panics
-/// If a query does not say of which job it wants a metric: that is how they are found.
-pub fn metrics_of(board: &str) -> BTreeSet<&str> {
-    let mut before: Vec<&str> = board.split("{job=~").collect();
-    before.pop();
-    let queries = board.matches("\"expr\":").count();
+/// Panics if a query has no `job` selector, which this function relies on to find metric names.
+pub fn queried_metrics(dashboard: &str) -> BTreeSet<&str> {
+    let mut prefixes: Vec<&str> = dashboard.split("{job=~").collect();
+    prefixes.pop();
+    let queries = dashboard.matches("\"expr\":").count();
     assert!(
-        queries > 0 && before.len() >= queries,
-        "of {queries} queries {} name a job",
-        before.len()
+        queries > 0 && prefixes.len() >= queries,
+        "only {} of {queries} queries have a job selector",
+        prefixes.len()
     );
-    let is_other = |letter: char| !letter.is_ascii_alphanumeric() && letter != '_';
-    before
+    let is_separator = |character: char| !character.is_ascii_alphanumeric() && character != '_';
+    prefixes
         .into_iter()
-        .filter_map(|text| text.rsplit(is_other).next())
-        // Of a histogram.
+        .filter_map(|text| text.rsplit(is_separator).next())
+        // A histogram is registered without the `_bucket` suffix.
         .map(|name| name.strip_suffix("_bucket").unwrap_or(name))
         .collect()
 }

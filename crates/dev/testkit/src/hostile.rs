@@ -1,98 +1,109 @@
-//! Bytes as an attacker sends them and a dying disk returns them: made from good samples and a seed.
+//! A seeded mutation fuzzer for decoders, which simulates malicious input and disk corruption.
 //!
-//! [`torment`] hands thousands of forgeries to a decoder and watches: no panic, no time that grows out of proportion, no
-//! memory on behalf of a length that lies. Most forgeries know the shape of what they forge ([`Shape`]): a changed
-//! byte deep inside a message is of no use when the lengths around it no longer fit, because then no decoder gets that
-//! far.
+//! [`fuzz`] passes mutated copies of valid samples to a decoder, and checks that it does not panic
+//! or use excessive CPU time or memory. Most mutations are structure-aware ([`InputFormat`]) and
+//! keep the enclosing length prefixes valid. Otherwise the decoder would reject the input before it
+//! reached the mutated field.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
 use crate::tier;
 
-/// A forgery has at most so many bytes more than its sample.
-pub const MAX_GROWTH: usize = 64 * 1024;
+/// The maximum number of bytes by which one mutation may grow an input.
+pub const MAX_GROWTH_BYTES: usize = 64 * 1024;
 
-/// How much processor time one decoding may take. What else the machine does meanwhile does not count.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+/// The CPU time allowed for decoding one input. Load from other threads and processes does not
+/// count.
+pub const MAX_DECODE_CPU_TIME: Duration = Duration::from_secs(5);
 
-/// What a process of tests may hold in memory, in KiB. Tests of one file run at the same time.
+/// The memory limit of a test process, in KiB. It covers all tests that run concurrently in the
+/// process.
 pub const MAX_RESIDENT_KIB: u64 = 1024 * 1024;
 
-/// How nested messages of a larger one are recognised, so that their lengths are kept right.
+/// The encoding of fuzz inputs, which lets the mutator change nested fields while keeping their
+/// length prefixes valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shape {
-    /// No lengths are known.
+pub enum InputFormat {
+    /// Unstructured bytes without known length fields.
     Plain,
-    /// Tags, lengths, contents.
+    /// The protobuf wire format.
     Protobuf,
-    /// The same in ASN.1's distinguished encoding.
+    /// ASN.1 DER.
     Der,
-    /// Lines with indentation, as in YAML.
+    /// Line-based text with indentation, such as YAML.
     Text,
 }
 
-/// Passes mutated samples to `decode`: `count` of them in the full tier, a tenth of that in the default tier.
+/// Passes mutated samples to `decode`: `count` of them in the full tier, a tenth of that in the
+/// default tier.
 ///
 /// # Panics
-/// When `decode` does, or takes longer than [`PATIENCE`], or the process has grown beyond [`MAX_RESIDENT_KIB`].
-pub fn torment(
-    what: &str,
-    shape: Shape,
+/// Panics if `decode` panics or exceeds [`MAX_DECODE_CPU_TIME`], or if the process's memory exceeds
+/// [`MAX_RESIDENT_KIB`].
+pub fn fuzz(
+    name: &str,
+    format: InputFormat,
     samples: &[Vec<u8>],
     count: usize,
     mut decode: impl FnMut(&[u8]),
 ) {
-    assert!(!samples.is_empty(), "{what}: there are samples");
+    assert!(
+        !samples.is_empty(),
+        "{name}: at least one sample is required"
+    );
     for sample in samples {
         decode(sample);
     }
     let count = tier::scale(count.div_ceil(10), count);
-    let mut forger = Forger::new(seed_of(what) ^ tier::seed(), shape, samples);
-    let (began, mut slowest) = (Instant::now(), (Duration::ZERO, 0));
+    let mut mutator = Mutator::new(seed_from_name(name) ^ tier::seed(), format, samples);
+    let (run_started, mut slowest) = (Instant::now(), (Duration::ZERO, 0));
     for number in 0..count {
-        let forgery = forger.forge();
-        let started = processor_time();
-        let outcome = catch_unwind(AssertUnwindSafe(|| decode(&forgery)));
-        let took = processor_time().saturating_sub(started);
-        let shown = || shown(&forgery);
+        let input = mutator.next_input();
+        let started = thread_cpu_time();
+        let outcome = catch_unwind(AssertUnwindSafe(|| decode(&input)));
+        let cpu_time = thread_cpu_time().saturating_sub(started);
+        let describe_input = || hex_dump(&input);
         if let Err(panic) = outcome {
-            report(&format!("{what}: panic at forgery {number}: {}", shown()));
+            report(&format!(
+                "{name}: panic on input {number}: {}",
+                describe_input()
+            ));
             resume_unwind(panic);
         }
-        slowest = slowest.max((took, number));
+        slowest = slowest.max((cpu_time, number));
         assert!(
-            took < PATIENCE,
-            "{what}: forgery {number} took {took:?}: {}",
-            shown()
+            cpu_time < MAX_DECODE_CPU_TIME,
+            "{name}: input {number} took {cpu_time:?}: {}",
+            describe_input()
         );
         if number % 64 == 0 {
-            let resident = resident_kib();
+            let resident = peak_resident_kib();
             assert!(
                 resident < MAX_RESIDENT_KIB,
-                "{what}: {resident} KiB in memory at forgery {number}: {}",
-                shown()
+                "{name}: {resident} KiB resident after input {number}: {}",
+                describe_input()
             );
         }
     }
     report(&format!(
-        "{what}: {count} forgeries in {:?}; the slowest, number {}, took {:?}",
-        began.elapsed(),
+        "{name}: {count} inputs in {:?}; the slowest, number {}, took {:?}",
+        run_started.elapsed(),
         slowest.1,
         slowest.0
     ));
 }
 
-/// The processor time of this thread so far; none where the system does not say.
-fn processor_time() -> Duration {
+/// Returns the CPU time used by the current thread, or zero if the system does not report it.
+fn thread_cpu_time() -> Duration {
     let spent = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let spent = spent.split(' ').next().and_then(|spent| spent.parse().ok());
     Duration::from_nanos(spent.unwrap_or(0))
 }
 
-/// The most memory that this process ever held, in KiB; 0 where the system does not say.
+/// Returns the peak resident memory of this process in KiB, or 0 if the system does not report it.
 #[must_use]
-pub fn resident_kib() -> u64 {
+pub fn peak_resident_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     status
         .lines()
@@ -102,36 +113,36 @@ pub fn resident_kib() -> u64 {
 }
 
 fn report(line: &str) {
-    // Beside the panic's own message, which is on its way to the same place.
+    // Write to standard error, where the panic message also goes.
     let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("{line}\n").as_bytes());
 }
 
-fn shown(bytes: &[u8]) -> String {
-    const SHOWN: usize = 2048;
+fn hex_dump(bytes: &[u8]) -> String {
+    const MAX_DUMPED_BYTES: usize = 2048;
     let hex: String = bytes
         .iter()
-        .take(SHOWN)
+        .take(MAX_DUMPED_BYTES)
         .map(|byte| format!("{byte:02x}"))
         .collect();
     format!("{} bytes {hex}", bytes.len())
 }
 
-/// A number from a name, so that decoders are not all tried with the same choices.
-fn seed_of(what: &str) -> u64 {
-    what.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+/// Hashes a name into a seed (FNV-1a), so that each decoder gets different mutations.
+fn seed_from_name(name: &str) -> u64 {
+    name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
     })
 }
 
-/// Makes forgeries, the same ones from the same seed.
-pub struct Forger<'a> {
+/// Generates mutated copies of sample inputs. The same seed yields the same sequence.
+pub struct Mutator<'a> {
     state: u64,
-    shape: Shape,
+    format: InputFormat,
     samples: &'a [Vec<u8>],
 }
 
-/// What breaks number formats and counters.
-const NUMBERS: &[u64] = &[
+/// Boundary values that tend to expose bugs in integer decoding and counters.
+const BOUNDARY_NUMBERS: &[u64] = &[
     0,
     1,
     2,
@@ -153,8 +164,8 @@ const NUMBERS: &[u64] = &[
     u64::MAX,
 ];
 
-/// What breaks readers of configuration files.
-const WORDS: &[&str] = &[
+/// Tokens that tend to expose bugs in configuration parsers.
+const YAML_TOKENS: &[&str] = &[
     "- ",
     ": ",
     "{",
@@ -193,18 +204,18 @@ const WORDS: &[&str] = &[
     "",
 ];
 
-impl<'a> Forger<'a> {
-    /// Forges what looks like these samples.
+impl<'a> Mutator<'a> {
+    /// Creates a mutator for `samples`, which are encoded in `format`.
     #[must_use]
-    pub fn new(seed: u64, shape: Shape, samples: &'a [Vec<u8>]) -> Self {
+    pub fn new(seed: u64, format: InputFormat, samples: &'a [Vec<u8>]) -> Self {
         Self {
             state: seed,
-            shape,
+            format,
             samples,
         }
     }
 
-    fn roll(&mut self) -> u64 {
+    fn next_u64(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -212,96 +223,97 @@ impl<'a> Forger<'a> {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`; 0 if that is 0.
+    /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.roll() % (bound.max(1) as u64)).unwrap_or(0)
+        usize::try_from(self.next_u64() % (bound.max(1) as u64)).unwrap_or(0)
     }
 
-    fn number(&mut self) -> u64 {
+    fn interesting_number(&mut self) -> u64 {
         match self.below(3) {
-            0 => self.roll(),
-            _ => NUMBERS[self.below(NUMBERS.len())],
+            0 => self.next_u64(),
+            _ => BOUNDARY_NUMBERS[self.below(BOUNDARY_NUMBERS.len())],
         }
     }
 
-    /// The next forgery.
-    pub fn forge(&mut self) -> Vec<u8> {
+    /// Returns a randomly chosen sample with one to three mutations applied.
+    pub fn next_input(&mut self) -> Vec<u8> {
         let mut bytes = self.samples[self.below(self.samples.len())].clone();
         for _ in 0..=self.below(3) {
-            bytes = match (self.shape, self.below(4)) {
-                (Shape::Protobuf | Shape::Der, 0..3) => self.inside(bytes, 0),
-                (Shape::Text, 0..3) => self.text(bytes),
-                _ => self.damage(bytes),
+            bytes = match (self.format, self.below(4)) {
+                (InputFormat::Protobuf | InputFormat::Der, 0..3) => self.mutate_field(bytes, 0),
+                (InputFormat::Text, 0..3) => self.mutate_text(bytes),
+                _ => self.mutate_bytes(bytes),
             };
         }
         bytes
     }
 
-    /// Changes something at some depth, and lets the lengths around it fit.
-    fn inside(&mut self, bytes: Vec<u8>, depth: usize) -> Vec<u8> {
-        // Deeper than any of our messages; nesting is a mutation of its own.
-        const DEEPEST: usize = 40;
-        let Some(mut fields) = self.split(&bytes).filter(|_| depth < DEEPEST) else {
-            return self.damage(bytes);
+    /// Mutates a field at a random nesting depth and updates the enclosing length prefixes.
+    fn mutate_field(&mut self, bytes: Vec<u8>, depth: usize) -> Vec<u8> {
+        // No real message is nested this deeply. Deep nesting is tested by a separate mutation.
+        const MAX_DEPTH: usize = 40;
+        let Some(mut fields) = self.split_fields(&bytes).filter(|_| depth < MAX_DEPTH) else {
+            return self.mutate_bytes(bytes);
         };
         if fields.is_empty() {
-            return self.damage(bytes);
+            return self.mutate_bytes(bytes);
         }
-        let at = self.below(fields.len());
+        let position = self.below(fields.len());
         match self.below(12) {
             0 => {
-                fields.remove(at);
+                fields.remove(position);
             }
             1 => {
                 let copies = 1 + self.below(20);
-                let room = MAX_GROWTH / fields[at].content.len().max(16);
-                for _ in 0..copies.min(room) {
-                    fields.insert(at, fields[at].clone());
+                let max_copies = MAX_GROWTH_BYTES / fields[position].content.len().max(16);
+                for _ in 0..copies.min(max_copies) {
+                    fields.insert(position, fields[position].clone());
                 }
             }
             2 => {
                 let other = self.below(fields.len());
-                fields.swap(at, other);
+                fields.swap(position, other);
             }
             3 => {
-                let number = self.number();
-                fields[at].tag = match self.shape {
-                    Shape::Der => vec![number as u8],
-                    _ => varint(number),
+                let interesting_number = self.interesting_number();
+                fields[position].tag = match self.format {
+                    InputFormat::Der => vec![interesting_number as u8],
+                    _ => varint(interesting_number),
                 };
             }
             4 => {
-                // A message inside of itself, many times.
+                // Nest the message inside itself many times.
                 for _ in 0..[2, 10, 60, 120, 1000][self.below(5)] {
-                    let whole = join(self.shape, &fields);
-                    if whole.len() > bytes.len() + MAX_GROWTH {
+                    let encoded = encode_fields(self.format, &fields);
+                    if encoded.len() > bytes.len() + MAX_GROWTH_BYTES {
                         break;
                     }
-                    fields[at].content = whole;
-                    fields[at].has_length = true;
+                    fields[position].content = encoded;
+                    fields[position].has_length = true;
                 }
             }
-            _ if fields[at].has_length => {
-                let content = std::mem::take(&mut fields[at].content);
-                fields[at].content = self.inside(content, depth + 1);
+            _ if fields[position].has_length => {
+                let content = std::mem::take(&mut fields[position].content);
+                fields[position].content = self.mutate_field(content, depth + 1);
             }
             _ => {
-                let number = self.number();
-                fields[at].content = varint(number);
+                let interesting_number = self.interesting_number();
+                fields[position].content = varint(interesting_number);
             }
         }
-        join(self.shape, &fields)
+        encode_fields(self.format, &fields)
     }
 
-    /// The fields that a message consists of, if it is one.
-    fn split(&self, bytes: &[u8]) -> Option<Vec<Field>> {
+    /// Splits an encoded message into its fields. Returns `None` if the bytes are not a valid
+    /// message.
+    fn split_fields(&self, bytes: &[u8]) -> Option<Vec<Field>> {
         let mut fields = Vec::new();
         let mut rest = bytes;
         while !rest.is_empty() {
-            let (field, after) = match self.shape {
-                Shape::Protobuf => protobuf_field(rest)?,
-                Shape::Der => der_field(rest)?,
-                Shape::Plain | Shape::Text => return None,
+            let (field, after) = match self.format {
+                InputFormat::Protobuf => protobuf_field(rest)?,
+                InputFormat::Der => der_field(rest)?,
+                InputFormat::Plain | InputFormat::Text => return None,
             };
             fields.push(field);
             rest = after;
@@ -309,101 +321,107 @@ impl<'a> Forger<'a> {
         Some(fields)
     }
 
-    /// Changes bytes without a thought.
-    fn damage(&mut self, mut bytes: Vec<u8>) -> Vec<u8> {
+    /// Applies a random byte-level mutation that ignores the input's structure.
+    fn mutate_bytes(&mut self, mut bytes: Vec<u8>) -> Vec<u8> {
         let length = bytes.len();
-        let at = self.below(length);
+        let position = self.below(length);
         match self.below(10) {
-            0 if length > 0 => bytes[at] ^= 1 << self.below(8),
-            1 if length > 0 => bytes[at] = self.number() as u8,
-            2 => bytes.truncate(at),
+            0 if length > 0 => bytes[position] ^= 1 << self.below(8),
+            1 if length > 0 => bytes[position] = self.interesting_number() as u8,
+            2 => bytes.truncate(position),
             3 => {
-                let end = at + self.below(length - at);
-                bytes.drain(at..end);
+                let end = position + self.below(length - position);
+                bytes.drain(position..end);
             }
             4 => {
                 let count = 1 + self.below(16);
-                let noise: Vec<u8> = (0..count).map(|_| self.roll() as u8).collect();
-                bytes.splice(at..at, noise);
+                let noise: Vec<u8> = (0..count).map(|_| self.next_u64() as u8).collect();
+                bytes.splice(position..position, noise);
             }
             5 => {
-                // A length or a count that lies.
-                let number = self.number();
-                let lie = match self.below(3) {
-                    0 => varint(number),
-                    1 => number.to_le_bytes()[..[4, 8][self.below(2)]].to_vec(),
-                    _ => number.to_be_bytes()[[4, 0][self.below(2)]..].to_vec(),
+                // Overwrite bytes with a false length or count.
+                let interesting_number = self.interesting_number();
+                let false_length = match self.below(3) {
+                    0 => varint(interesting_number),
+                    1 => interesting_number.to_le_bytes()[..[4, 8][self.below(2)]].to_vec(),
+                    _ => interesting_number.to_be_bytes()[[4, 0][self.below(2)]..].to_vec(),
                 };
-                let end = (at + lie.len()).min(length);
-                bytes.splice(at..end, lie);
+                let end = (position + false_length.len()).min(length);
+                bytes.splice(position..end, false_length);
             }
             6 => {
-                let end = at + self.below(length - at).min(256);
-                let piece = bytes[at..end].to_vec();
-                let copies = self.below(MAX_GROWTH / piece.len().max(64));
-                bytes.splice(at..at, piece.repeat(copies));
+                let end = position + self.below(length - position).min(256);
+                let piece = bytes[position..end].to_vec();
+                let copies = self.below(MAX_GROWTH_BYTES / piece.len().max(64));
+                bytes.splice(position..position, piece.repeat(copies));
             }
             7 => {
                 let other = &self.samples[self.below(self.samples.len())];
                 let from = self.below(other.len());
-                bytes.truncate(at);
+                bytes.truncate(position);
                 bytes.extend_from_slice(&other[from..]);
             }
             8 if length > 0 => {
-                let end = (at + 1 + self.below(64)).min(length);
-                let fill = self.number() as u8;
-                bytes[at..end].fill(fill);
+                let end = (position + 1 + self.below(64)).min(length);
+                let fill = self.interesting_number() as u8;
+                bytes[position..end].fill(fill);
             }
             _ => {
-                let noise: Vec<u8> = (0..self.below(64)).map(|_| self.roll() as u8).collect();
+                let noise: Vec<u8> = (0..self.below(64)).map(|_| self.next_u64() as u8).collect();
                 bytes.extend(noise);
             }
         }
         bytes
     }
 
-    /// Changes lines and words.
-    fn text(&mut self, bytes: Vec<u8>) -> Vec<u8> {
+    /// Applies a random line-level or token-level mutation to text.
+    fn mutate_text(&mut self, bytes: Vec<u8>) -> Vec<u8> {
         let Ok(text) = String::from_utf8(bytes) else {
             return vec![b'x'; self.below(64)];
         };
         let mut lines: Vec<String> = text.split('\n').map(str::to_owned).collect();
-        let at = self.below(lines.len());
+        let position = self.below(lines.len());
         match self.below(7) {
             0 => {
-                lines.remove(at);
+                lines.remove(position);
             }
             1 => {
-                let line = lines[at].clone();
-                lines.insert(at, line);
+                let line = lines[position].clone();
+                lines.insert(position, line);
             }
-            2 => lines[at].insert_str(0, &" ".repeat(1 + self.below(4))),
+            2 => lines[position].insert_str(0, &" ".repeat(1 + self.below(4))),
             3 => {
-                let (word, line) = (WORDS[self.below(WORDS.len())], lines[at].clone());
+                let (word, line) = (
+                    YAML_TOKENS[self.below(YAML_TOKENS.len())],
+                    lines[position].clone(),
+                );
                 let key = line.split_once(':').map_or("", |(key, _)| key);
-                lines[at] = format!("{key}: {word}");
+                lines[position] = format!("{key}: {word}");
             }
             4 => {
-                let word = WORDS[self.below(WORDS.len())];
-                let places: Vec<usize> = lines[at].char_indices().map(|(place, _)| place).collect();
-                let place = places.get(self.below(places.len())).copied().unwrap_or(0);
-                lines[at].insert_str(place, word);
+                let word = YAML_TOKENS[self.below(YAML_TOKENS.len())];
+                let offsets: Vec<usize> = lines[position]
+                    .char_indices()
+                    .map(|(offset, _)| offset)
+                    .collect();
+                let offset = offsets.get(self.below(offsets.len())).copied().unwrap_or(0);
+                lines[position].insert_str(offset, word);
             }
             5 => {
-                // Nesting without end.
+                // Extremely deep nesting.
                 let depth = [10, 200, 5000][self.below(3)];
                 let open = ["[", "{a: ", "- "][self.below(3)];
-                lines[at] = format!("{}{}", lines[at], open.repeat(depth));
+                lines[position] = format!("{}{}", lines[position], open.repeat(depth));
             }
             _ => {
-                // Aliases of aliases.
+                // A "billion laughs" expansion of YAML aliases.
                 let mut bomb = vec!["a0: &a0 [x, x, x, x, x, x, x, x]".to_owned()];
                 for level in 1..[3, 9, 30][self.below(3)] {
                     let before = level - 1;
                     let uses = vec![format!("*a{before}"); 8].join(", ");
                     bomb.push(format!("a{level}: &a{level} [{uses}]"));
                 }
-                lines.splice(at..at, bomb);
+                lines.splice(position..position, bomb);
             }
         }
         lines.join("\n").into_bytes()
@@ -417,13 +435,13 @@ struct Field {
     content: Vec<u8>,
 }
 
-fn join(shape: Shape, fields: &[Field]) -> Vec<u8> {
+fn encode_fields(format: InputFormat, fields: &[Field]) -> Vec<u8> {
     let mut out = Vec::new();
     for field in fields {
         out.extend_from_slice(&field.tag);
         if field.has_length {
-            out.extend(match shape {
-                Shape::Der => der_length(field.content.len()),
+            out.extend(match format {
+                InputFormat::Der => der_length(field.content.len()),
                 _ => varint(field.content.len() as u64),
             });
         }
@@ -442,37 +460,38 @@ fn varint(mut value: u64) -> Vec<u8> {
     out
 }
 
-/// The length of the varint at the beginning and its value.
+/// Decodes the varint at the start of `bytes`. Returns its value and its length in bytes.
 fn read_varint(bytes: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0_u64;
-    for (at, byte) in bytes.iter().take(9).enumerate() {
-        value |= u64::from(byte & 0x7f) << (7 * at);
+    for (position, byte) in bytes.iter().take(9).enumerate() {
+        value |= u64::from(byte & 0x7f) << (7 * position);
         if byte & 0x80 == 0 {
-            return Some((value, at + 1));
+            return Some((value, position + 1));
         }
     }
     None
 }
 
 fn protobuf_field(bytes: &[u8]) -> Option<(Field, &[u8])> {
-    let (tag, at) = read_varint(bytes)?;
-    // Text begins with letters, which look like tags of wire types that nobody uses or of high numbers.
+    let (tag, position) = read_varint(bytes)?;
+    // Reject implausible field numbers, so that strings are less often mistaken for nested
+    // messages.
     if tag >> 3 == 0 || tag >> 3 > 1000 {
         return None;
     }
     let (start, length) = match tag & 7 {
-        0 => (at, read_varint(&bytes[at..])?.1),
-        1 => (at, 8),
+        0 => (position, read_varint(&bytes[position..])?.1),
+        1 => (position, 8),
         2 => {
-            let (length, prefix) = read_varint(&bytes[at..])?;
-            (at + prefix, usize::try_from(length).ok()?)
+            let (length, prefix) = read_varint(&bytes[position..])?;
+            (position + prefix, usize::try_from(length).ok()?)
         }
-        5 => (at, 4),
+        5 => (position, 4),
         _ => return None,
     };
     let content = bytes.get(start..start.checked_add(length)?)?;
     let field = Field {
-        tag: bytes[..at].to_vec(),
+        tag: bytes[..position].to_vec(),
         has_length: tag & 7 == 2,
         content: content.to_vec(),
     };
@@ -515,28 +534,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forgeries_are_repeatable_and_reach_the_inside() {
-        // A message of a text in a message in a message.
+    fn mutations_are_deterministic_and_reach_nested_fields() {
+        // A string field nested two messages deep.
         let inner = [&[0x0a, 5][..], b"hello"].concat();
         let middle = [&[0x12, inner.len() as u8][..], &inner].concat();
         let sample = [&[0x1a, middle.len() as u8][..], &middle].concat();
         let samples = [sample];
-        let make = || {
-            let mut forger = Forger::new(7, Shape::Protobuf, &samples);
-            (0..500).map(|_| forger.forge()).collect::<Vec<_>>()
+        let generate = || {
+            let mut mutator = Mutator::new(7, InputFormat::Protobuf, &samples);
+            (0..500).map(|_| mutator.next_input()).collect::<Vec<_>>()
         };
-        let forgeries = make();
-        assert_eq!(forgeries, make());
-        let forger = Forger::new(0, Shape::Protobuf, &samples);
-        let changed_inside = forgeries.iter().filter(|forgery| {
-            let outer = forger.split(forgery).unwrap_or_default();
-            outer.len() == 1 && forger.split(&outer[0].content).is_some() && **forgery != samples[0]
+        let inputs = generate();
+        assert_eq!(inputs, generate());
+        let mutator = Mutator::new(0, InputFormat::Protobuf, &samples);
+        let changed_inside = inputs.iter().filter(|input| {
+            let outer = mutator.split_fields(input).unwrap_or_default();
+            outer.len() == 1
+                && mutator.split_fields(&outer[0].content).is_some()
+                && **input != samples[0]
         });
         assert!(changed_inside.count() > 100);
     }
 
     #[test]
-    fn lengths_are_written_as_they_are_read() {
+    fn der_lengths_round_trip() {
         for length in [0, 1, 127, 128, 255, 256, 65_536] {
             let content = vec![5; length];
             let field = Field {
@@ -544,7 +565,7 @@ mod tests {
                 has_length: true,
                 content,
             };
-            let der = join(Shape::Der, std::slice::from_ref(&field));
+            let der = encode_fields(InputFormat::Der, std::slice::from_ref(&field));
             assert_eq!(
                 der_field(&der).map(|(field, rest)| (field.content.len(), rest.len())),
                 Some((length, 0))

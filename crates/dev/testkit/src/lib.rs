@@ -2,20 +2,22 @@
 //!
 //! * [`tier`]: test parameters and seeds of the default and the full tier.
 //! * [`machine`], [`ports`]: sharing CPUs and TCP ports between tests that run at the same time.
-//! * [`test_dir`]: a working directory whose logs are kept; [`folder`]: copying a directory.
-//! * [`logs`]: showing the log of in-process code; [`own_process`]: running a test in a child process.
+//! * [`test_dir`]: a working directory whose logs are kept; [`directory`]: copying a directory.
+//! * [`logs`]: showing the log of in-process code; [`own_process`]: running a test in a child
+//!   process.
 //! * [`postgres`]: private PostgreSQL servers; [`softhsm`]: private hardware security modules.
-//! * [`clock`]: running a process with a wrong clock; [`paused`]: tokio's paused clock with real sockets.
-//! * [`hostile`]: seeded mutation of valid input; [`ear`]: capturing what the code under test logs.
+//! * [`clock`]: running a process with a wrong clock; [`paused`]: tokio's paused clock with real
+//!   sockets.
+//! * [`hostile`]: seeded mutation of valid input; [`log_capture`]: capturing what the code under test logs.
 //! * [`grafana`]: the metrics that a dashboard queries.
 
 use std::path::PathBuf;
 
 pub mod clock;
-pub mod ear;
-pub mod folder;
+pub mod directory;
 pub mod grafana;
 pub mod hostile;
+pub mod log_capture;
 pub mod logs;
 pub mod machine;
 pub mod own_process;
@@ -26,7 +28,8 @@ pub mod softhsm;
 pub mod test_dir;
 pub mod tier;
 
-/// Cargo's target directory, if this process is a test binary (`<target>/<profile>/deps/<name>`).
+/// Returns Cargo's target directory if this process is a test binary
+/// (`<target>/<profile>/deps/<name>`).
 fn target_dir() -> Option<PathBuf> {
     let binary = std::env::current_exe().ok()?;
     let deps = binary.parent().filter(|parent| parent.ends_with("deps"))?;

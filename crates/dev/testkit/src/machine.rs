@@ -1,40 +1,44 @@
 //! Shares the machine between tests that start real processes.
 //!
-//! Most of these tests wait for conditions and can run beside each other. A test that asserts a tight upper bound on a real
-//! duration needs the CPUs to itself: it holds [`exclusive`], and the other tests of its binary hold [`shared`].
+//! Most of these tests wait for conditions and can run beside each other. A test that asserts a
+//! tight upper bound on a real duration needs the CPUs to itself: it holds [`exclusive`], and the
+//! other tests of its binary hold [`shared`].
 //!
-//! `cargo test` runs one test binary at a time with a thread per test, so a lock in the process is enough. nextest runs each
-//! test in its own process and schedules them by the test group `exclusive` in `.config/nextest.toml`. [`exclusive`] checks that
-//! the test is in that group, so the code and the configuration cannot drift apart.
+//! `cargo test` runs one test binary at a time with a thread per test, so a lock in the process is
+//! enough. nextest runs each test in its own process and schedules them by the test group
+//! `exclusive` in `.config/nextest.toml`. [`exclusive`] checks that the test is in that group, so
+//! the code and the configuration cannot drift apart.
 
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 static MACHINE: RwLock<()> = RwLock::new(());
 
-/// Keeps exclusive tests from running until it is dropped.
+/// A guard that keeps exclusive tests from running until it is dropped.
 #[derive(Debug)]
-#[must_use = "bind it for the whole test"]
+#[must_use = "keep the guard alive for the whole test"]
 pub struct Shared {
     _guard: RwLockReadGuard<'static, ()>,
 }
 
-/// Keeps other process tests from running until it is dropped.
+/// A guard that keeps other process tests from running until it is dropped.
 #[derive(Debug)]
-#[must_use = "bind it for the whole test"]
+#[must_use = "keep the guard alive for the whole test"]
 pub struct Exclusive {
     _guard: RwLockWriteGuard<'static, ()>,
 }
 
-/// Blocks while an exclusive test runs. Call it once, at the start of the test: the lock is not reentrant.
+/// Blocks while an exclusive test runs. Call it once, at the start of the test: the lock is not
+/// reentrant.
 pub fn shared() -> Shared {
     let guard = MACHINE.read().unwrap_or_else(PoisonError::into_inner);
     Shared { _guard: guard }
 }
 
-/// Blocks until no other process test runs. Call it once, at the start of the test: the lock is not reentrant.
+/// Blocks until no other process test runs. Call it once, at the start of the test: the lock is not
+/// reentrant.
 ///
 /// # Panics
-/// Under nextest, if the test is not in the test group `exclusive`.
+/// Panics under nextest if the test is not in the test group `exclusive`.
 pub fn exclusive() -> Exclusive {
     if let Ok(group) = std::env::var("NEXTEST_TEST_GROUP") {
         assert_eq!(

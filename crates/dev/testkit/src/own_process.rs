@@ -1,43 +1,47 @@
-//! Runs a test in a process of its own, for tests that depend on process-wide state. `cargo test` otherwise runs all tests
-//! of a binary in one process.
+//! Runs a test in a process of its own, for tests that depend on process-wide state. `cargo test`
+//! otherwise runs all tests of a binary in one process.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// Set only in the child: the directory that it shares with its parent.
+/// The environment variable, set only in the child process, that names the directory shared with
+/// the parent.
 const DIRECTORY_VARIABLE: &str = "TEST_CHILD_DIRECTORY";
 
-/// The child creates this file after the test. Its exit status is not enough: a run that selects no test also succeeds.
-const PASSED: &str = "passed";
+/// The child creates this file after the test. Its exit status is not enough: a run that selects no
+/// test also succeeds.
+const PASSED_MARKER: &str = "passed";
 
-/// Starts the calling test again in a child process, and calls `test` there. Must be the only statement of the test.
+/// Starts the calling test again in a child process, and calls `test` there. Must be the only
+/// statement of the test.
 ///
 /// # Panics
-/// If the test fails in the child, or the child does not run it.
+/// Panics if the test fails in the child, or the child does not run it.
 pub fn run(test: impl FnOnce()) {
     run_prepared(|_, _| (), |_| test());
 }
 
-/// Like [`run`]. The parent first calls `prepare` with the child's command. Both functions get the same temporary directory.
+/// Like [`run`]. The parent first calls `prepare` with the child's command. Both functions get the
+/// same temporary directory.
 pub(crate) fn run_prepared(prepare: impl FnOnce(&Path, &mut Command), test: impl FnOnce(&Path)) {
-    if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
-        let directory = Path::new(&directory);
-        test(directory);
-        fs::write(directory.join(PASSED), "").expect("the parent's directory is writable");
+    if let Some(dir) = std::env::var_os(DIRECTORY_VARIABLE) {
+        let dir = Path::new(&dir);
+        test(dir);
+        fs::write(dir.join(PASSED_MARKER), "").expect("the parent's directory is writable");
         return;
     }
     // The test harness names each test's thread after the test.
     let thread = std::thread::current();
     let name = thread.name().expect("this is the test's own thread");
-    let directory = tempfile::tempdir().expect("the temporary directory is writable");
+    let dir = tempfile::tempdir().expect("the temporary directory is writable");
     let mut child = Command::new(std::env::current_exe().expect("the test binary has a path"));
     child.args(["--exact", name, "--include-ignored"]);
-    child.env(DIRECTORY_VARIABLE, directory.path());
-    prepare(directory.path(), &mut child);
+    child.env(DIRECTORY_VARIABLE, dir.path());
+    prepare(dir.path(), &mut child);
     let output = child.output().expect("the test binary starts");
     assert!(
-        output.status.success() && directory.path().join(PASSED).exists(),
+        output.status.success() && dir.path().join(PASSED_MARKER).exists(),
         "{name} did not pass in a child process ({}):\n{}{}",
         output.status,
         String::from_utf8_lossy(&output.stdout),

@@ -1,20 +1,22 @@
 //! Tokio's paused clock in tests that use loopback sockets.
 //!
-//! A paused clock jumps to the next timer whenever the runtime is idle, even if a socket is about to become readable. Without
-//! a nearer timer, every network round trip would expire a timeout.
+//! A paused clock jumps to the next timer whenever the runtime is idle, even if a socket is about
+//! to become readable. Without a nearer timer, every network round trip would expire a timeout.
 
 use std::time::Duration;
 
 /// The largest jump of the paused clock.
 const STEP: Duration = Duration::from_millis(5);
 
-/// Real time per step, in which the kernel delivers what was sent.
+/// The real time to sleep per clock step, so that the kernel can deliver data sent over loopback
+/// sockets.
 const REAL_TIME_PER_STEP: Duration = Duration::from_millis(1);
 
 /// Makes the paused clock advance in small steps for the rest of the test.
 ///
-/// Timeouts then count idle turns of the runtime, so a slow or busy machine cannot expire them early. Call it at the start of a
-/// `#[tokio::test(start_paused = true)]` whose clients and servers all run on the test's runtime.
+/// Timeouts then count idle turns of the runtime, so a slow or busy machine cannot expire them
+/// early. Call it at the start of a `#[tokio::test(start_paused = true)]` whose clients and servers
+/// all run on the test's runtime.
 pub fn pace_clock() {
     tokio::spawn(async {
         loop {

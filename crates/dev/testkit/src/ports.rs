@@ -1,17 +1,19 @@
 //! TCP ports for the servers that a test starts.
 //!
-//! A test chooses a port long before its server binds it, and the port is unbound again while that server is down. So a port
-//! that is free now is not enough: it must be reserved against other test processes. A process reserves a block of TCP ports
-//! by binding the *UDP* port with the block's first number. The kernel grants that to one process at a time, whatever its user
-//! or checkout, and releases it when the process dies.
+//! A test chooses a port long before its server binds it, and the port is unbound again while that
+//! server is down. So a port that is free now is not enough: it must be reserved against other test
+//! processes. A process reserves a block of TCP ports by binding the *UDP* port with the block's
+//! first number. The kernel grants that to one process at a time, whatever its user or checkout,
+//! and releases it when the process dies.
 
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Below Linux's ephemeral range, so that no outgoing connection takes the port of a stopped server, and above the ports of
-/// the recorded channels in `fixtures/fabric`.
+/// The range of test ports. It is below Linux's ephemeral range, so that no outgoing connection
+/// takes the port of a stopped server, and above the ports of the recorded channels in
+/// `fixtures/fabric`.
 const PORTS: Range<u16> = 22_000..32_000;
 
 /// Ports per reservation. Each reservation costs one file descriptor.
@@ -26,7 +28,8 @@ struct Reserved {
 impl Reserved {
     fn reserve_block(&mut self) {
         let blocks = PORTS.step_by(BLOCK_SIZE.into());
-        // Starting at a different block in each process delays the reuse of ports that a finished test has just closed.
+        // Starting at a different block in each process delays the reuse of ports that a finished
+        // test has just closed.
         let skip = std::process::id() as usize % blocks.len();
         let (first, lock) = (blocks.clone().skip(skip))
             .chain(blocks.take(skip))
@@ -37,10 +40,11 @@ impl Reserved {
     }
 }
 
-/// Returns an unused TCP port of 127.0.0.1. No other call, in this process or another, returns it until this process exits.
+/// Returns an unused TCP port of 127.0.0.1. No other call, in this process or another, returns it
+/// until this process exits.
 ///
 /// # Panics
-/// If all 10,000 ports are reserved or in use.
+/// Panics if all 10,000 ports are reserved or in use.
 #[must_use]
 pub fn free_port() -> u16 {
     static RESERVED: Mutex<Reserved> = Mutex::new(Reserved {
@@ -57,25 +61,26 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// Whether no other program listens on `port`.
+/// Returns whether no process listens on `port`.
 ///
-/// Probing with `bind` would be a race: a child that another thread forks at that moment inherits the probe's socket, and
-/// holds the port until it calls `exec`.
+/// Probing with `bind` would be a race: a child that another thread forks at that moment inherits
+/// the probe's socket, and holds the port until it calls `exec`.
 fn is_unused(port: u16) -> bool {
     TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err()
 }
 
-/// Exclusive use of the fixed ports in `fixtures/fabric` (21050 and up), until it is dropped.
+/// A guard that reserves the fixed ports in `fixtures/fabric` (21050 and up) until it is dropped.
 #[derive(Debug)]
 pub struct RecordedPorts {
     _lock: UdpSocket,
 }
 
 impl RecordedPorts {
-    /// Blocks until no other test on this machine uses these ports.
+    /// Blocks until no other test on the host uses the fixture ports, and reserves them.
     ///
     /// # Panics
-    /// If the loopback interface refuses the reservation for another reason.
+    /// Panics if binding the reservation socket fails for a reason other than the port being in
+    /// use.
     #[must_use]
     pub fn reserve() -> Self {
         loop {

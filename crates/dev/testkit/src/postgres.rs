@@ -1,10 +1,11 @@
-//! A private PostgreSQL server from the installed binaries, for tests and benchmarks.
+//! Runs a private PostgreSQL server from the installed binaries, for tests and benchmarks.
 //!
-//! [`Postgres::start`] makes a cluster in a temporary directory, runs it on a free port as an unprivileged user
-//! (PostgreSQL refuses root) and stops it when the value is dropped. The server also stops when this process dies in
-//! any other way: it hangs on a pipe whose other end only this process holds.
+//! [`Postgres::start`] creates a cluster in a temporary directory and runs it on a free port as an
+//! unprivileged user, because PostgreSQL does not run as root. The server stops when the value is
+//! dropped. It also stops if this process dies, because a supervising shell watches a pipe that
+//! only this process holds open.
 //!
-//! It knows the server and nothing of what is stored in it. Start reading at [`Postgres`].
+//! This module manages only the server, not the data in it. Start reading at [`Postgres`].
 
 use std::fs;
 use std::io;
@@ -18,82 +19,85 @@ use std::time::{Duration, Instant};
 use crate::ports::free_port;
 use crate::test_dir::{TestDir, create_log};
 
-/// How long a server may take until it answers, or until it has gone.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for the PostgreSQL server to start or stop.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Pause between two looks at a condition.
-const POLL: Duration = Duration::from_millis(10);
+/// The poll interval while waiting for the server to start or stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The superuser of the private cluster; it needs no password from this machine.
+/// The superuser of the private cluster. Local connections need no password.
 pub const USER: &str = "quorate";
 
-/// Why there is no server.
+/// An error from starting or controlling the private PostgreSQL server.
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
-    /// No binaries.
+    /// The PostgreSQL server binaries were not found.
     #[error(
-        "PostgreSQL's server binaries (initdb, postgres, psql) are not installed: looked in {looked_in}. \
-         Install them (Debian, Ubuntu: apt-get install postgresql)"
+        "cannot find the PostgreSQL server binaries (initdb, postgres, psql) in {searched}; \
+         install them (Debian, Ubuntu: apt-get install postgresql)"
     )]
     NotInstalled {
-        /// The directories that were tried.
-        looked_in: String,
+        /// The directories that were searched.
+        searched: String,
     },
-    /// We are root and there is nobody to run it as.
+    /// This process runs as root, and there is no unprivileged account for the server.
     #[error(
-        "PostgreSQL does not run as root, and this machine has neither a user 'postgres' nor 'nobody' to run it as"
+        "PostgreSQL cannot run as root, and neither the user 'postgres' nor the user \
+         'nobody' exists"
     )]
     NoUnprivilegedUser,
-    /// A program could not be run.
+    /// An external command could not be started.
     #[error("cannot run {program}")]
     Run {
-        /// Which.
+        /// The name of the command.
         program: String,
-        /// Why.
+        /// The I/O error from starting the command.
         #[source]
         source: io::Error,
     },
-    /// A program failed.
+    /// An external command exited with a failure status.
     #[error("{program} failed: {output}")]
     Failed {
-        /// Which.
+        /// The name of the command.
         program: String,
-        /// What it said.
+        /// The command's standard error and standard output.
         output: String,
     },
-    /// A file of the cluster could not be made or read.
+    /// A file or directory of the cluster could not be created or read.
     #[error("cannot prepare {path}")]
     File {
-        /// Which.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// Why.
+        /// The I/O error from accessing the path.
         #[source]
         source: io::Error,
     },
-    /// The server did not come up.
+    /// The server did not become ready.
     #[error(
-        "the PostgreSQL server on port {port} did not answer within {PATIENCE:?}; its log says: {log}"
+        "the PostgreSQL server on port {port} did not become ready within {TIMEOUT:?}; \
+         server log: {log}"
     )]
     NotReady {
-        /// Its port.
+        /// The TCP port of the server.
         port: u16,
-        /// The end of its log.
+        /// The server's log since its last start.
         log: String,
     },
-    /// The server did not go away.
-    #[error("the PostgreSQL server with process id {pid} did not stop within {PATIENCE:?}")]
+    /// The server did not stop within the timeout.
+    #[error("the PostgreSQL server with process id {pid} did not stop within {TIMEOUT:?}")]
     NotStopped {
-        /// Its process.
+        /// The process id of the shell that supervises the server.
         pid: u32,
     },
 }
 
-/// What kind of server is wanted.
+/// The settings of a private PostgreSQL server.
 #[derive(Debug, Clone)]
 pub struct PostgresOptions {
-    /// Commits reach the disk. Off for tests, which is faster; a benchmark needs it on.
+    /// Whether commits are synced to disk. Tests disable this for speed, and benchmarks need it
+    /// enabled.
     pub durable: bool,
-    /// Further settings for `postgresql.conf`, such as `("max_connections", "300")`.
+    /// Additional `postgresql.conf` settings, such as `("max_connections", "300")`.
     pub settings: Vec<(String, String)>,
 }
 
@@ -106,19 +110,21 @@ impl Default for PostgresOptions {
     }
 }
 
-/// A running server, stopped when dropped. Its functions block: call them from a thread that may wait.
+/// A private PostgreSQL server, which is stopped when dropped. Its methods block the calling
+/// thread.
 #[derive(Debug)]
 pub struct Postgres {
-    binaries: PathBuf,
+    bin_dir: PathBuf,
     account: Option<Account>,
-    directory: tempfile::TempDir,
-    /// In a test, holds the server's log so that it is saved and shown. Demos and benchmarks keep the log in `directory`.
+    dir: tempfile::TempDir,
+    /// In a test, holds the server's log so that it is saved and shown. Demos and benchmarks keep
+    /// the log in `dir`.
     logs: Option<TestDir>,
     port: u16,
-    running: Mutex<Option<Running>>,
+    running: Mutex<Option<ServerProcess>>,
 }
 
-/// The unprivileged user under which root runs the server.
+/// The unprivileged account that runs the server if this process runs as root.
 #[derive(Debug, Clone)]
 struct Account {
     user: u32,
@@ -126,18 +132,19 @@ struct Account {
 }
 
 #[derive(Debug)]
-struct Running {
-    /// Waits for the end of its input and then stops the server.
-    guard: Child,
-    input: Option<ChildStdin>,
+struct ServerProcess {
+    /// A shell that runs the server and stops it when a line or end of file arrives on its standard
+    /// input.
+    supervisor: Child,
+    stdin: Option<ChildStdin>,
 }
 
 impl Postgres {
-    /// Makes a new cluster and starts its server.
+    /// Creates a new cluster and starts its server.
     pub fn start(options: &PostgresOptions) -> Result<Self, PostgresError> {
-        let binaries = find_binaries()?;
+        let bin_dir = find_binaries()?;
         let account = unprivileged_account()?;
-        let directory = tempfile::Builder::new()
+        let dir = tempfile::Builder::new()
             .prefix("quorate-postgres-")
             .tempdir()
             .map_err(|source| PostgresError::File {
@@ -145,9 +152,9 @@ impl Postgres {
                 source,
             })?;
         if let Some(account) = &account {
-            chown(directory.path(), Some(account.user), Some(account.group)).map_err(|source| {
+            chown(dir.path(), Some(account.user), Some(account.group)).map_err(|source| {
                 PostgresError::File {
-                    path: directory.path().to_owned(),
+                    path: dir.path().to_owned(),
                     source,
                 }
             })?;
@@ -158,20 +165,20 @@ impl Postgres {
             source,
         })?;
         let server = Self {
-            binaries,
+            bin_dir,
             account,
-            directory,
+            dir,
             logs,
             port: free_port(),
             running: Mutex::new(None),
         };
         server.initialise(options)?;
-        server.start_again()?;
+        server.ensure_running()?;
         Ok(server)
     }
 
-    /// The server that all tests of this process share: made by the first who asks, stopped when the last lets go.
-    /// It does not wait for the disk.
+    /// Returns a server that all tests in this process share. The first call starts it, and
+    /// dropping the last reference stops it. The server runs with `fsync` disabled.
     pub fn shared() -> Result<Arc<Self>, PostgresError> {
         static SHARED: Mutex<Weak<Postgres>> = Mutex::new(Weak::new());
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -188,35 +195,37 @@ impl Postgres {
 
     fn initdb(&self) -> Result<(), PostgresError> {
         let mut initdb = self.command("initdb");
-        initdb.arg("-D").arg(self.data());
+        initdb.arg("-D").arg(self.data_dir());
         initdb.args(["-U", USER, "-A", "trust", "-E", "UTF8", "--locale=C"]);
         initdb.args(["--no-sync", "--no-instructions", "--wal-segsize=4"]);
-        finish("initdb", initdb.output()).map(drop)
+        check_output("initdb", initdb.output()).map(drop)
     }
 
-    /// Where test processes cache the output of `initdb`. Under nextest each test starts its own server, and a copy takes a
-    /// sixth of the CPU time of `initdb`. The name changes when PostgreSQL is upgraded.
-    fn template(&self) -> Option<PathBuf> {
-        let initdb = fs::metadata(self.binaries.join("initdb")).ok()?;
-        let owner = fs::metadata(self.directory.path()).ok()?.uid();
+    /// Returns the directory in which test processes cache the output of `initdb`. Under nextest
+    /// each test starts its own server, and a copy takes a sixth of the CPU time of `initdb`. The
+    /// name changes when PostgreSQL is upgraded.
+    fn template_dir(&self) -> Option<PathBuf> {
+        let initdb = fs::metadata(self.bin_dir.join("initdb")).ok()?;
+        let owner = fs::metadata(self.dir.path()).ok()?.uid();
         let name = format!("postgres-{owner}-{}-{}", initdb.ino(), initdb.mtime());
         Some(crate::target_dir()?.join("tmp").join(name))
     }
 
-    fn create_data_directory(&self) -> Result<(), PostgresError> {
+    fn create_data_dir(&self) -> Result<(), PostgresError> {
         let copy = |from: &Path, to: &Path| {
-            finish("cp", Command::new("cp").arg("-a").args([from, to]).output()).map(drop)
+            check_output("cp", Command::new("cp").arg("-a").args([from, to]).output()).map(drop)
         };
-        match self.template() {
+        match self.template_dir() {
             None => self.initdb(),
-            Some(template) if template.exists() => copy(&template, &self.data()),
-            Some(template) => {
+            Some(template_dir) if template_dir.exists() => copy(&template_dir, &self.data_dir()),
+            Some(template_dir) => {
                 self.initdb()?;
-                // The rename publishes only a complete copy. It fails if another test was faster, which is harmless.
-                if let Ok(staging) = tempfile::tempdir_in(template.with_file_name("")) {
+                // The rename publishes only a complete copy. It fails if another test was faster,
+                // which is harmless.
+                if let Ok(staging) = tempfile::tempdir_in(template_dir.with_file_name("")) {
                     let staged = staging.path().join("data");
-                    copy(&self.data(), &staged)?;
-                    let _ = fs::rename(staged, template);
+                    copy(&self.data_dir(), &staged)?;
+                    let _ = fs::rename(staged, template_dir);
                 }
                 Ok(())
             }
@@ -224,23 +233,23 @@ impl Postgres {
     }
 
     fn initialise(&self, options: &PostgresOptions) -> Result<(), PostgresError> {
-        self.create_data_directory()?;
-        let switch = if options.durable { "on" } else { "off" };
+        self.create_data_dir()?;
+        let durability = if options.durable { "on" } else { "off" };
         let mut settings = format!(
             "listen_addresses = '127.0.0.1'\nunix_socket_directories = ''\nmax_connections = 200\n\
-             fsync = {switch}\nsynchronous_commit = on\nfull_page_writes = {switch}\n"
+             fsync = {durability}\nsynchronous_commit = on\nfull_page_writes = {durability}\n"
         );
         for (name, value) in &options.settings {
             settings.push_str(&format!("{name} = '{}'\n", value.replace('\'', "''")));
         }
-        // Included last, so that it wins over what initdb wrote.
-        let path = self.data().join("postgresql.auto.conf");
+        // PostgreSQL reads this file last, so it overrides the settings from `initdb`.
+        let path = self.data_dir().join("postgresql.auto.conf");
         fs::write(&path, settings).map_err(|source| PostgresError::File { path, source })
     }
 
-    /// Starts the server again after [`stop`](Self::stop) or [`kill`](Self::kill), on the same port with the same
-    /// data. Does nothing if it runs.
-    pub fn start_again(&self) -> Result<(), PostgresError> {
+    /// Restarts the server after [`stop`](Self::stop) or [`kill`](Self::kill), with the same port
+    /// and data. Does nothing if the server is running.
+    pub fn ensure_running(&self) -> Result<(), PostgresError> {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if running.is_some() {
             return Ok(());
@@ -249,40 +258,40 @@ impl Postgres {
             path: self.log_path(),
             source,
         })?;
-        // `read` returns when the pipe's other end, which only we hold, is closed by us or by our death.
+        // `read` returns when this process writes a signal name, closes the pipe or dies.
         let script = r#""$0" "$@" </dev/null & server=$!; read -r line; kill -"${line:-QUIT}" $server; wait $server"#;
-        let mut guard = self.unprivileged("sh");
-        guard
+        let mut supervisor = self.unprivileged_command("sh");
+        supervisor
             .args(["-c", script])
-            .arg(self.binaries.join("postgres"));
-        guard
+            .arg(self.bin_dir.join("postgres"));
+        supervisor
             .arg("-D")
-            .arg(self.data())
+            .arg(self.data_dir())
             .args(["-p", &self.port.to_string()]);
-        let errors = log.try_clone().map_err(|source| PostgresError::File {
+        let stderr = log.try_clone().map_err(|source| PostgresError::File {
             path: self.log_path(),
             source,
         })?;
-        let mut guard = guard
-            .current_dir(self.directory.path())
+        let mut supervisor = supervisor
+            .current_dir(self.dir.path())
             .stdin(Stdio::piped())
             .stdout(log)
-            .stderr(errors)
+            .stderr(stderr)
             .spawn()
             .map_err(|source| PostgresError::Run {
                 program: "postgres".into(),
                 source,
             })?;
-        let input = guard.stdin.take();
-        *running = Some(Running { guard, input });
+        let stdin = supervisor.stdin.take();
+        *running = Some(ServerProcess { supervisor, stdin });
         drop(running);
         self.wait_until_ready()
     }
 
     fn wait_until_ready(&self) -> Result<(), PostgresError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
-            // The pid file's last line is the postmaster's own word for its state.
+            // The postmaster writes its status to the eighth line of the pid file.
             let state = fs::read_to_string(self.pid_path()).unwrap_or_default();
             if state
                 .lines()
@@ -292,15 +301,16 @@ impl Postgres {
                 return Ok(());
             }
             let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-            let ended = running
+            let has_exited = running
                 .as_mut()
-                .is_some_and(|r| matches!(r.guard.try_wait(), Ok(Some(_))));
-            // The guard outlives a server that could not bind its port, but the log knows.
-            if ended || self.log().contains("could not bind") {
+                .is_some_and(|r| matches!(r.supervisor.try_wait(), Ok(Some(_))));
+            // The supervisor keeps running if the server cannot bind its port, so check the log
+            // too.
+            if has_exited || self.log().contains("could not bind") {
                 break;
             }
             drop(running);
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
         Err(PostgresError::NotReady {
             port: self.port,
@@ -308,49 +318,50 @@ impl Postgres {
         })
     }
 
-    /// Stops the server in an orderly way: open connections are ended, nothing needs recovery.
+    /// Shuts the server down cleanly. Open connections are closed, and the next start needs no
+    /// crash recovery.
     pub fn stop(&self) -> Result<(), PostgresError> {
-        self.end("INT")
+        self.stop_with_signal("INT")
     }
 
-    /// Ends the server at once, as a crash does; the next start recovers from the log.
+    /// Stops the server immediately to simulate a crash. The next start runs crash recovery.
     pub fn kill(&self) -> Result<(), PostgresError> {
-        self.end("QUIT")
+        self.stop_with_signal("QUIT")
     }
 
-    fn end(&self, signal: &str) -> Result<(), PostgresError> {
+    fn stop_with_signal(&self, signal: &str) -> Result<(), PostgresError> {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(mut process) = running.take() else {
             return Ok(());
         };
-        if let Some(mut input) = process.input.take() {
-            // A guard that has already gone needs no word.
-            let _ = io::Write::write_all(&mut input, format!("{signal}\n").as_bytes());
+        if let Some(mut stdin) = process.stdin.take() {
+            // The write fails if the supervisor has already exited, which is harmless.
+            let _ = io::Write::write_all(&mut stdin, format!("{signal}\n").as_bytes());
         }
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
-            if matches!(process.guard.try_wait(), Ok(Some(_))) {
+            if matches!(process.supervisor.try_wait(), Ok(Some(_))) {
                 return Ok(());
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
-        let pid = process.guard.id();
-        let _ = process.guard.kill();
+        let pid = process.supervisor.id();
+        let _ = process.supervisor.kill();
         Err(PostgresError::NotStopped { pid })
     }
 
-    /// The TCP port on 127.0.0.1.
+    /// Returns the server's TCP port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The id of the server's first process, whose children are all others; `None` if it does not run.
-    pub fn process(&self) -> Option<u32> {
+    /// Returns the process id of the postmaster, or `None` if the server is not running.
+    pub fn pid(&self) -> Option<u32> {
         let text = fs::read_to_string(self.pid_path()).ok()?;
         text.lines().next()?.trim().parse().ok()
     }
 
-    /// The URL of a database of this server.
+    /// Returns the connection URL of `database` on this server.
     pub fn url(&self, database: &str) -> String {
         format!("postgres://{USER}@127.0.0.1:{}/{database}", self.port)
     }
@@ -367,9 +378,10 @@ impl Postgres {
         Ok(self.url(name))
     }
 
-    /// Runs SQL as the superuser in `database` and returns what `psql` prints, rows without decoration.
+    /// Runs SQL as the superuser in `database`, and returns the output of `psql` without headers or
+    /// alignment.
     pub fn psql(&self, database: &str, sql: &str) -> Result<String, PostgresError> {
-        let mut psql = Command::new(self.binaries.join("psql"));
+        let mut psql = Command::new(self.bin_dir.join("psql"));
         psql.args([
             "-X",
             "-q",
@@ -383,38 +395,37 @@ impl Postgres {
             USER,
         ]);
         psql.args(["-p", &self.port.to_string(), "-d", database, "-c", sql]);
-        finish("psql", psql.stdin(Stdio::null()).output())
+        check_output("psql", psql.stdin(Stdio::null()).output())
     }
 
-    /// The server's log since its last start.
+    /// Returns the server's log since its last start.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
-    fn data(&self) -> PathBuf {
-        self.directory.path().join("data")
+    fn data_dir(&self) -> PathBuf {
+        self.dir.path().join("data")
     }
 
     fn log_path(&self) -> PathBuf {
         let logs = self.logs.as_ref();
-        let directory = logs.map_or(self.directory.path(), TestDir::path);
-        directory.join("postgres.log")
+        let dir = logs.map_or(self.dir.path(), TestDir::path);
+        dir.join("postgres.log")
     }
 
     fn pid_path(&self) -> PathBuf {
-        self.data().join("postmaster.pid")
+        self.data_dir().join("postmaster.pid")
     }
 
     fn command(&self, program: &str) -> Command {
-        let mut command = self.unprivileged(self.binaries.join(program));
-        command
-            .current_dir(self.directory.path())
-            .stdin(Stdio::null());
+        let mut command = self.unprivileged_command(self.bin_dir.join(program));
+        command.current_dir(self.dir.path()).stdin(Stdio::null());
         command
     }
 
-    /// `program`, to be run as the unprivileged user when we are root.
-    fn unprivileged(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
+    /// Builds a command for `program` that runs as the unprivileged account if this process runs as
+    /// root.
+    fn unprivileged_command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = match &self.account {
             None => return Command::new(program),
             Some(account) => {
@@ -435,12 +446,12 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        // Nothing of the data is wanted any more, so the quick way is the right one.
+        // The data is about to be deleted, so a clean shutdown is unnecessary.
         let _ = self.kill();
     }
 }
 
-fn finish(program: &str, output: io::Result<Output>) -> Result<String, PostgresError> {
+fn check_output(program: &str, output: io::Result<Output>) -> Result<String, PostgresError> {
     let output = output.map_err(|source| PostgresError::Run {
         program: program.into(),
         source,
@@ -451,14 +462,15 @@ fn finish(program: &str, output: io::Result<Output>) -> Result<String, PostgresE
     if output.status.success() {
         return Ok(text);
     }
-    let errors = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     Err(PostgresError::Failed {
         program: program.into(),
-        output: format!("{}{text}", errors.trim_end()),
+        output: format!("{}{text}", stderr.trim_end()),
     })
 }
 
-/// The directory that holds `initdb`, `postgres` and `psql`: the newest of Debian's, what `pg_config` names, or PATH.
+/// Finds the directory that contains `initdb`, `postgres` and `psql`. Searches Debian's
+/// installations (newest first), then `pg_config --bindir`, then `PATH`.
 fn find_binaries() -> Result<PathBuf, PostgresError> {
     let mut candidates: Vec<(u32, PathBuf)> = fs::read_dir("/usr/lib/postgresql")
         .into_iter()
@@ -472,38 +484,38 @@ fn find_binaries() -> Result<PathBuf, PostgresError> {
         })
         .collect();
     candidates.sort_by(|a, b| b.cmp(a));
-    let mut directories: Vec<PathBuf> = candidates.into_iter().map(|(_, path)| path).collect();
+    let mut dirs: Vec<PathBuf> = candidates.into_iter().map(|(_, path)| path).collect();
     if let Ok(output) = Command::new("pg_config").arg("--bindir").output() {
-        directories.push(PathBuf::from(
+        dirs.push(PathBuf::from(
             String::from_utf8_lossy(&output.stdout).trim(),
         ));
     }
-    directories.extend(std::env::split_paths(
+    dirs.extend(std::env::split_paths(
         &std::env::var_os("PATH").unwrap_or_default(),
     ));
-    let complete = |path: &&PathBuf| {
+    let has_all_binaries = |path: &&PathBuf| {
         ["initdb", "postgres", "psql"]
             .iter()
             .all(|name| path.join(name).is_file())
     };
-    directories
-        .iter()
-        .find(complete)
+    dirs.iter()
+        .find(has_all_binaries)
         .cloned()
         .ok_or_else(|| PostgresError::NotInstalled {
-            looked_in: format!(
+            searched: format!(
                 "/usr/lib/postgresql/*/bin, pg_config --bindir and PATH ({} directories)",
-                directories.len()
+                dirs.len()
             ),
         })
 }
 
-/// Nobody if we are not root: then the server runs as ourselves.
+/// Returns the account that should run the server, or `None` if this process is not root and can
+/// run the server itself.
 fn unprivileged_account() -> Result<Option<Account>, PostgresError> {
-    let own = Path::new("/proc/self");
-    let user = fs::metadata(own)
+    let proc_self = Path::new("/proc/self");
+    let user = fs::metadata(proc_self)
         .map_err(|source| PostgresError::File {
-            path: own.to_owned(),
+            path: proc_self.to_owned(),
             source,
         })?
         .uid();
@@ -511,11 +523,11 @@ fn unprivileged_account() -> Result<Option<Account>, PostgresError> {
         return Ok(None);
     }
     let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let find = |wanted: &str| {
+    let find = |account_name: &str| {
         accounts.lines().find_map(|line| {
             let fields: Vec<&str> = line.split(':').collect();
             match fields[..] {
-                [name, _, user, group, ..] if name == wanted => Some(Account {
+                [name, _, user, group, ..] if name == account_name => Some(Account {
                     user: user.parse().ok()?,
                     group: group.parse().ok()?,
                 }),
@@ -534,18 +546,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_starts_keeps_its_data_over_a_crash_and_stops() {
-        let server =
-            Postgres::start(&PostgresOptions::default()).expect("a private PostgreSQL server");
+    fn server_survives_crash_and_stops_on_drop() {
+        let server = Postgres::start(&PostgresOptions::default())
+            .expect("the private PostgreSQL server starts");
         server.create_database("one").unwrap();
         server
             .psql("one", "CREATE TABLE t (x bigint); INSERT INTO t VALUES (7)")
             .unwrap();
         server.kill().unwrap();
         assert!(server.psql("one", "SELECT 1").is_err());
-        server.start_again().unwrap();
+        server.ensure_running().unwrap();
         assert_eq!(server.psql("one", "SELECT x FROM t").unwrap(), "7");
-        let pid = server.process().unwrap();
+        let pid = server.pid().unwrap();
         drop(server);
         assert!(!Path::new(&format!("/proc/{pid}")).exists());
     }

@@ -6,21 +6,24 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-/// Names the directory in which logs are saved. `./scripts/test` sets it, and deletes it if every test passes.
+/// Names the directory in which logs are saved. `./scripts/test` sets it, and deletes it if every
+/// test passes.
 const LOGS_VARIABLE: &str = "TEST_LOGS";
 
-/// Lines of each log that go into the test's output.
+/// The number of lines from the end of each log that are printed in the test's output.
 const TAIL_LINES: usize = 20;
 
-/// A temporary directory for the processes that a test starts. Dropping it saves its log files. It is then deleted,
-/// unless the thread is panicking: the databases and ledgers of a failed test may be the only evidence.
+/// A temporary directory for the processes that a test starts. Dropping it saves its log files. It
+/// is then deleted, unless the thread is panicking: the databases and ledgers of a failed test may
+/// be the only evidence.
 ///
-/// Log files are those named `log` or `*.log`, at any depth. They are copied to `$TEST_LOGS/<test>/`, by default
-/// `target/test-logs/<test>/`, and their last lines are printed. That happens whatever the result, because a destructor cannot
-/// know whether the test will return an error; the test runner shows the output only for a failed test.
+/// Log files are those named `log` or `*.log`, at any depth. They are copied to
+/// `$TEST_LOGS/<test>/`, by default `target/test-logs/<test>/`, and their last lines are printed.
+/// That happens whatever the result, because a destructor cannot know whether the test will return
+/// an error; the test runner shows the output only for a failed test.
 #[derive(Debug)]
 pub struct TestDir {
-    directory: TempDir,
+    dir: TempDir,
     test: String,
     keep: bool,
 }
@@ -29,39 +32,39 @@ impl TestDir {
     /// Creates an empty directory.
     ///
     /// # Errors
-    /// If the system's temporary directory is not writable.
+    /// Returns an error if the system's temporary directory is not writable.
     #[expect(
         clippy::print_stdout,
         reason = "the test runner captures only `print!`"
     )]
     pub fn new() -> io::Result<Self> {
-        let directory = tempfile::Builder::new().prefix("quorate-").tempdir()?;
+        let dir = tempfile::Builder::new().prefix("quorate-").tempdir()?;
         // A test that is killed at its timeout runs no destructor. Its logs stay here.
-        println!("working directory: {}", directory.path().display());
+        println!("working directory: {}", dir.path().display());
         let thread = std::thread::current();
         let test = std::env::var("NEXTEST_TEST_NAME")
             .unwrap_or_else(|_| thread.name().unwrap_or("unnamed").to_owned());
         let test = test.replace("::", ".");
         Ok(Self {
-            directory,
+            dir,
             test,
             keep: false,
         })
     }
 
-    /// Sets whether the directory is kept even without a panic. A test that can fail by returning an error sets this at its
-    /// start and clears it at its end.
+    /// Sets whether the directory is kept even without a panic. A test that can fail by returning
+    /// an error sets this at its start and clears it at its end.
     pub fn set_keep(&mut self, keep: bool) {
         self.keep = keep;
     }
 
-    /// The absolute path.
+    /// Returns the absolute path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
-        self.directory.path()
+        self.dir.path()
     }
 
-    /// Where the logs are saved.
+    /// Returns the directory to which the log files are copied.
     fn destination(&self) -> PathBuf {
         let root = std::env::var_os(LOGS_VARIABLE).map_or_else(
             || {
@@ -85,16 +88,16 @@ impl AsRef<Path> for TestDir {
 impl Drop for TestDir {
     fn drop(&mut self) {
         save_logs(self.path(), &self.destination());
-        self.directory
+        self.dir
             .disable_cleanup(self.keep || std::thread::panicking());
     }
 }
 
-/// Creates the log file `path` for a process that is about to start. A log of an earlier start is kept beside it, as
-/// `<stem>.1.log`, `<stem>.2.log` and so on.
+/// Creates the log file `path` for a process that is about to start. A log of an earlier start is
+/// kept beside it, as `<stem>.1.log`, `<stem>.2.log` and so on.
 ///
 /// # Errors
-/// If the directory is not writable.
+/// Returns an error if the directory is not writable.
 pub fn create_log(path: &Path) -> io::Result<File> {
     if path.exists() {
         let mut names = (1_u32..).map(|start| path.with_extension(format!("{start}.log")));
@@ -105,7 +108,8 @@ pub fn create_log(path: &Path) -> io::Result<File> {
     File::create(path)
 }
 
-/// Copies the log files below `from` to the same relative paths below `to`, and prints the end of each.
+/// Copies the log files below `from` to the same relative paths below `to`, and prints the end of
+/// each.
 #[expect(
     clippy::print_stdout,
     reason = "the test runner captures only `print!`"
@@ -140,8 +144,8 @@ mod tests {
 
     #[test]
     fn logs_of_every_start_survive_a_panic() {
-        let directory = TestDir::new().unwrap();
-        let (path, saved) = (directory.path().to_owned(), directory.destination());
+        let dir = TestDir::new().unwrap();
+        let (path, saved) = (dir.path().to_owned(), dir.destination());
         fs::create_dir(path.join("node")).unwrap();
         fs::write(path.join("node/database"), "not a log").unwrap();
         for start in ["first", "second"] {
@@ -150,7 +154,7 @@ mod tests {
         }
 
         let test = std::thread::spawn(move || {
-            let _directory = directory;
+            let _dir = dir;
             panic!("the test fails");
         });
         assert!(test.join().is_err());

@@ -1,9 +1,11 @@
 //! The two test tiers, and the seeds of randomised tests.
 //!
-//! The default tier runs small parameters with fixed seeds. The full tier (`./scripts/test --full`, or `TEST_TIER=full`) runs
-//! large parameters with fresh seeds. A test that belongs only to the full tier is marked `#[ignore = "full tier: <reason>"]`.
+//! The default tier runs small parameters with fixed seeds. The full tier (`./scripts/test --full`,
+//! or `TEST_TIER=full`) runs large parameters with fresh seeds. A test that belongs only to the
+//! full tier is marked `#[ignore = "full tier: <reason>"]`.
 //!
-//! The variables do not start with `QUORATE_`, because a node reads such variables as configuration overrides.
+//! The variables do not start with `QUORATE_`, because a node reads such variables as configuration
+//! overrides.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
@@ -12,10 +14,10 @@ use std::sync::OnceLock;
 const TIER_VARIABLE: &str = "TEST_TIER";
 const SEED_VARIABLE: &str = "TEST_SEED";
 
-/// Whether this run is in the full tier.
+/// Returns whether this test run is in the full tier.
 ///
 /// # Panics
-/// If `TEST_TIER` is set to anything but `full` or `default`.
+/// Panics if `TEST_TIER` is set to anything but `full` or `default`.
 #[must_use]
 pub fn is_full() -> bool {
     let tier = std::env::var(TIER_VARIABLE).unwrap_or_else(|_| "default".to_owned());
@@ -32,12 +34,14 @@ pub fn scale<T>(default: T, full: T) -> T {
     if is_full() { full } else { default }
 }
 
-/// The seed of this run: `TEST_SEED` if it is set, otherwise 0 in the default tier and a fresh number in the full tier.
+/// Returns the seed of this run: `TEST_SEED` if it is set, otherwise 0 in the default tier and a
+/// random number in the full tier.
 ///
-/// Prints the variables that repeat the run. The test runner shows that line only if the test fails.
+/// Prints the variables that repeat the run. The test runner shows that line only if the test
+/// fails.
 ///
 /// # Panics
-/// If `TEST_SEED` is not a number.
+/// Panics if `TEST_SEED` is not a number.
 #[must_use]
 #[expect(
     clippy::print_stdout,
@@ -53,17 +57,18 @@ pub fn seed() -> u64 {
     seed
 }
 
-/// Consecutive seeds starting at [`seed`]: `default` many in the default tier, `full` many in the full tier.
+/// Returns consecutive seeds starting at [`seed`]. The count is `default` in the default tier and
+/// `full` in the full tier.
 #[must_use]
 pub fn seeds(default: u64, full: u64) -> Range<u64> {
     let first = seed();
     first..first + scale(default, full)
 }
 
-/// The seed for a `replay_seed` test, which runs one schedule of a simulation.
+/// Returns the seed for a `replay_seed` test, which runs one schedule of a simulation.
 ///
 /// # Panics
-/// If `TEST_SEED` is not set to a number, so that such a test never passes without running.
+/// Panics if `TEST_SEED` is not set to a number, so that such a test never passes without running.
 #[must_use]
 pub fn replay_seed() -> u64 {
     given_seed().expect("TEST_SEED must be set to the seed to replay")

@@ -6,27 +6,45 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../../..")
         .canonicalize()
-        .expect("the workspace is there")
+        .expect("the workspace root exists")
 }
 
-/// Every crate of the workspace by folder name, with its manifest.
-fn manifests() -> BTreeMap<String, String> {
+/// Returns the directory of every workspace crate, keyed by its package name without `quorate-`.
+fn crate_dirs() -> BTreeMap<String, PathBuf> {
     let mut found = BTreeMap::new();
-    for folder in ["crates", "apps"] {
-        for entry in fs::read_dir(root().join(folder)).unwrap() {
-            let path = entry.unwrap().path();
-            let name = path.file_name().unwrap().to_string_lossy().into_owned();
-            found.insert(name, fs::read_to_string(path.join("Cargo.toml")).unwrap());
+    let mut dirs = vec![
+        workspace_root().join("crates"),
+        workspace_root().join("apps"),
+    ];
+    while let Some(dir) = dirs.pop() {
+        if let Ok(manifest) = fs::read_to_string(dir.join("Cargo.toml")) {
+            let (_, rest) = manifest.split_once("name = \"quorate-").unwrap();
+            let (name, _) = rest.split_once('"').unwrap();
+            found.insert(name.to_owned(), dir);
+        } else if dir.is_dir() {
+            dirs.extend(
+                fs::read_dir(dir)
+                    .unwrap()
+                    .map(|entry| entry.unwrap().path()),
+            );
         }
     }
     found
 }
 
-/// The normal dependencies of a manifest, including the platform-specific ones.
+/// Returns the manifest of every workspace crate, with the same keys as [`crate_dirs`].
+fn manifests() -> BTreeMap<String, String> {
+    crate_dirs()
+        .into_iter()
+        .map(|(name, dir)| (name, fs::read_to_string(dir.join("Cargo.toml")).unwrap()))
+        .collect()
+}
+
+/// Returns the normal dependencies of a manifest, including the platform-specific ones.
 fn dependencies(manifest: &str) -> Vec<String> {
     manifest
         .split("\n[")
@@ -37,24 +55,23 @@ fn dependencies(manifest: &str) -> Vec<String> {
         .flat_map(str::lines)
         .filter_map(|line| {
             let name = line.split(['.', ' ', '=']).next()?;
-            let known = name
+            let is_crate_name = name
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
-            (known && !name.is_empty()).then(|| name.to_owned())
+            (is_crate_name && !name.is_empty()).then(|| name.to_owned())
         })
         .collect()
 }
 
-/// The path and text of every Rust file in `src/` of the crate `name`.
+/// Returns the path and text of every Rust file in `src/` of the crate `name`.
 fn sources(name: &str) -> Vec<(PathBuf, String)> {
     let mut all = Vec::new();
-    let candidates = ["crates", "apps"].map(|parent| root().join(parent).join(name).join("src"));
-    let mut folders = vec![candidates.into_iter().find(|path| path.is_dir()).unwrap()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).unwrap() {
+    let mut dirs = vec![crate_dirs()[name].join("src")];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let text = fs::read_to_string(&path).unwrap();
                 all.push((path, text));
@@ -73,7 +90,7 @@ fn only_storage_has_sql() {
 }
 
 #[test]
-fn pure_crates_have_neither_runtime_nor_input_and_output() {
+fn pure_crates_have_no_runtime_or_io() {
     const IMPURE: [&str; 6] = ["tokio", "sqlx", "tonic", "axum", "rand", "fe2o3-amqp"];
     for (name, manifest) in manifests() {
         if ["identity", "ledger", "flow", "fabric", "cash"].contains(&name.as_str()) {
@@ -103,19 +120,17 @@ fn pure_crates_have_neither_runtime_nor_input_and_output() {
 }
 
 #[test]
-fn crates_import_what_the_table_says() {
-    let page = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
+fn crate_dependencies_match_architecture_table() {
+    let page = fs::read_to_string(workspace_root().join("ARCHITECTURE.md")).unwrap();
+    let crates = crate_dirs();
     let table: BTreeMap<String, String> = page
         .lines()
         .filter(|line| line.starts_with("| `"))
         .filter_map(|line| {
             let columns: Vec<&str> = line.split('|').map(str::trim).collect();
-            let name = columns
-                .get(1)?
-                .trim_matches('`')
-                .rsplit('/')
-                .next()?
-                .to_owned();
+            let dir = columns.get(1)?.trim_matches('`');
+            let (name, _) = crates.iter().find(|(_, path)| path.ends_with(dir))?;
+            let name = name.clone();
             Some((name, (*columns.get(3)?).to_owned()))
         })
         .collect();
@@ -128,9 +143,12 @@ fn crates_import_what_the_table_says() {
             continue;
         }
         for dependency in dependencies(&manifest) {
-            if let Some(ours) = dependency.strip_prefix("quorate-") {
-                let known = allowed.split(", ").any(|word| word == ours);
-                assert!(known, "{name} imports {ours}, the table allows: {allowed}");
+            if let Some(workspace_crate) = dependency.strip_prefix("quorate-") {
+                let is_allowed = allowed.split(", ").any(|word| word == workspace_crate);
+                assert!(
+                    is_allowed,
+                    "{name} imports {workspace_crate}, the table allows: {allowed}"
+                );
             }
         }
     }
@@ -138,7 +156,8 @@ fn crates_import_what_the_table_says() {
 
 #[test]
 fn only_runtime_spawns_tasks() {
-    // The client of the API is used by programs that have no `runtime`; its one task ends with it.
+    // The RPC client runs in applications that do not use the `runtime` crate. Its single task
+    // stops when the client is dropped.
     const EXEMPT: [&str; 3] = ["runtime", "rpc", "testkit"];
     const SPAWNING: [&str; 6] = [
         "tokio::spawn",
@@ -154,13 +173,14 @@ fn only_runtime_spawns_tasks() {
     {
         for (path, text) in sources(&name) {
             let spawns = SPAWNING.iter().any(|pattern| text.contains(pattern));
-            let own_tests = path.file_name().is_some_and(|file| file == "tests.rs");
-            // Demos and benchmarks are not servers. Their tasks end when their `JoinSet` is dropped.
+            let is_test_file = path.file_name().is_some_and(|file| file == "tests.rs");
+            // Demos and benchmarks are not servers. Their tasks end when their `JoinSet` is
+            // dropped.
             let tool = ["demo", "bench"]
                 .iter()
-                .any(|tool| path.starts_with(root().join("crates/cli/src").join(tool)));
+                .any(|tool| path.starts_with(workspace_root().join("crates/cli/src").join(tool)));
             assert!(
-                !spawns || own_tests || tool,
+                !spawns || is_test_file || tool,
                 "{} spawns a task of its own",
                 path.display()
             );

@@ -1,42 +1,46 @@
-//! Which arguments of a flow are legal names, so that people may be spared to type them in full.
+//! Detects which arguments of a flow are legal names, so that users can abbreviate them.
 //!
-//! The types of the flow's fields say it, and nobody has to write it down once more: a field that is a legal name refuses
-//! what is none, in the words of [`X500Name`].
+//! No annotation is needed. Each field is probed with an invalid name, and counts as a legal name
+//! if deserialisation fails with the parse error of [`X500Name`].
 
 use quorate_identity::X500Name;
 use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor, value};
 use serde::forward_to_deserialize_any;
 use serde_json::json;
 
-/// No legal name.
-const NO_NAME: &str = "?";
+/// A string that is not a valid X.500 name.
+const INVALID_NAME: &str = "?";
 
-/// The fields of `F` that are legal names, or lists of them.
-pub(crate) fn legal_names<F: DeserializeOwned>() -> Vec<&'static str> {
-    let Err(refusal) = NO_NAME.parse::<X500Name>() else {
+/// Returns the names of the fields of `F` whose type is a legal name or a list of legal names.
+pub(crate) fn legal_name_fields<F: DeserializeOwned>() -> Vec<&'static str> {
+    let Err(name_error) = INVALID_NAME.parse::<X500Name>() else {
         return Vec::new();
     };
-    let refusal = refusal.to_string();
+    let name_error = name_error.to_string();
     let mut fields: &[&str] = &[];
-    // No flow comes of it, but the names of its fields are told.
+    // Deserialisation fails, but captures the field names first.
     let _ = F::deserialize(FieldNames(&mut fields));
     let is_name = |field: &&str| {
-        [json!(NO_NAME), json!([NO_NAME])].into_iter().any(|value| {
-            serde_json::from_value::<F>(json!({ (*field): value }))
-                .is_err_and(|error| error.to_string() == refusal)
-        })
+        [json!(INVALID_NAME), json!([INVALID_NAME])]
+            .into_iter()
+            .any(|value| {
+                serde_json::from_value::<F>(json!({ (*field): value }))
+                    .is_err_and(|error| error.to_string() == name_error)
+            })
     };
     fields.iter().copied().filter(is_name).collect()
 }
 
-/// Learns the names of a struct's fields, and has no values for them.
+/// A deserialiser that captures the field names of a struct and then fails.
 struct FieldNames<'a>(&'a mut &'static [&'static str]);
 
 impl<'de> Deserializer<'de> for FieldNames<'_> {
     type Error = value::Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Self::Error> {
-        Err(value::Error::custom("there are no values"))
+        Err(value::Error::custom(
+            "this deserialiser only captures field names",
+        ))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -63,7 +67,7 @@ mod tests {
 
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase", deny_unknown_fields)]
-    #[allow(dead_code, reason = "only its types matter")]
+    #[allow(dead_code, reason = "only the field types are used")]
     struct Invite {
         text: String,
         host_name: X500Name,
@@ -75,12 +79,15 @@ mod tests {
     }
 
     #[derive(Deserialize)]
-    #[allow(dead_code, reason = "only its type matters")]
-    struct Nothing;
+    #[allow(dead_code, reason = "only the type is used")]
+    struct NoArguments;
 
     #[test]
-    fn types_say_which_arguments_are_legal_names() {
-        assert_eq!(legal_names::<Invite>(), ["hostName", "notary", "guests"]);
-        assert!(legal_names::<Nothing>().is_empty());
+    fn legal_name_fields_are_detected_by_type() {
+        assert_eq!(
+            legal_name_fields::<Invite>(),
+            ["hostName", "notary", "guests"]
+        );
+        assert!(legal_name_fields::<NoArguments>().is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! What one step of a flow leaves behind, as plain data for the store.
+//! The durable output of a flow step, as plain data for the store.
 
 use quorate_identity::X500Name;
 use quorate_ledger::{Attachment, SignedTransaction, Timestamp};
@@ -7,27 +7,28 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{ClientId, FlowId};
 use crate::message::Envelope;
 
-/// Where a flow stands. The names are those that operators read.
+/// The lifecycle status of a flow. The names are shown to operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum FlowStatus {
-    /// Working, or about to.
+    /// The flow is running or ready to run.
     Runnable,
-    /// Waiting for a message or a time.
+    /// The flow is waiting for a message or a timer.
     Suspended,
-    /// Stopped by something unexpected; waits under observation for a retry or a kill.
+    /// The flow hit an unexpected error and is held in the flow hospital until it is retried or
+    /// killed.
     Hospitalised,
-    /// Stopped by an operator.
+    /// An operator paused the flow.
     Paused,
-    /// Ended with a result.
+    /// The flow finished with a result.
     Completed,
-    /// Ended with an error.
+    /// The flow finished with an error.
     Failed,
-    /// Ended by an operator.
+    /// An operator killed the flow.
     Killed,
 }
 
 impl FlowStatus {
-    /// Every status, in the order of a flow's life.
+    /// All statuses, in lifecycle order.
     pub const ALL: [Self; 7] = [
         Self::Runnable,
         Self::Suspended,
@@ -38,12 +39,12 @@ impl FlowStatus {
         Self::Killed,
     ];
 
-    /// Whether the flow has ended.
-    pub const fn ended(self) -> bool {
+    /// Returns true if a flow with this status has finished: it completed, failed or was killed.
+    pub const fn is_terminal(self) -> bool {
         matches!(self, Self::Completed | Self::Failed | Self::Killed)
     }
 
-    /// The name that is stored and shown.
+    /// Returns the upper-case name under which the status is stored and displayed.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Runnable => "RUNNABLE",
@@ -56,148 +57,152 @@ impl FlowStatus {
         }
     }
 
-    /// The status with this name.
+    /// Parses a status from its upper-case name.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|status| status.name() == name)
     }
 }
 
-/// Who asked for a flow.
+/// The source of the request that started a flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// A client, as this user.
+    /// An RPC client started the flow.
     Rpc {
-        /// The RPC user's name.
+        /// The name of the RPC user.
         user: String,
     },
-    /// Another party's flow.
+    /// The flow is a responder, started by another party's flow.
     Peer {
-        /// That party.
+        /// The legal name of the initiating party.
         name: X500Name,
     },
-    /// The node itself or an application's service.
+    /// The node itself or an application service started the flow.
     Service,
 }
 
-/// A flow's first record.
+/// The parameters with which a flow was started. They are stored with its first commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FlowStart {
-    /// The flow's registered name.
+    /// The registered name of the flow.
     pub class: String,
-    /// Its arguments, JSON.
+    /// The flow's arguments, as JSON.
     pub arguments: String,
-    /// The client's name for the request.
+    /// The idempotency key that the client supplied with the start request.
     pub client_id: Option<ClientId>,
-    /// Who asked.
+    /// The client, peer or service that started the flow.
     pub origin: Origin,
-    /// When, by the node's clock.
+    /// The start time, according to the node's clock.
     pub started_at: Timestamp,
 }
 
-/// Which of a transaction's states the vault keeps.
+/// Selects which output states of a recorded transaction are added to the vault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum StatesToRecord {
-    /// None: the transaction is kept only as part of a history.
+    /// No states. The transaction is stored only as part of a backchain.
     None,
-    /// Those in which one of our keys participates.
+    /// The states that have one of this node's keys as a participant.
     OnlyRelevant,
-    /// All of them, as an observer does.
+    /// All states, as on an observer node.
     AllVisible,
 }
 
-/// Whether a transaction is final.
+/// The finality status with which a transaction is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Finality {
-    /// Known before it is notarised, so that neither side can be left with a notarised
-    /// transaction that it has not seen. Does not touch the vault.
+    /// The transaction is stored before notarisation, so that it cannot be notarised without every
+    /// participant having a copy. The vault is not updated.
     InFlight,
-    /// Notarised, or in no need of a notary.
+    /// The transaction is notarised or does not need a notary.
     Final,
-    /// It will never be notarised: what was kept of it in flight goes, but for its history and attachments, which others may
-    /// have come to need. A final transaction stays.
+    /// The transaction will never be notarised, so its in-flight record is deleted. Its backchain
+    /// and attachments are kept, because other transactions may depend on them. A transaction that
+    /// is already final is not affected.
     Void,
 }
 
-/// A transaction to record.
+/// A request to record a transaction in the store.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Recording {
-    /// The transaction.
+    /// The transaction to record.
     pub transaction: SignedTransaction,
-    /// Which of its states the vault keeps.
+    /// The output states to add to the vault.
     pub states: StatesToRecord,
-    /// Whether it is final.
+    /// The finality status to record.
     pub finality: Finality,
 }
 
-/// A received message in the inbox: the sender and the number that its queue gave it.
+/// Identifies a message in the inbox by its sender and its sequence number in the sender's queue.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct InboxId {
-    /// The sending party.
+    /// The legal name of the sending party.
     pub peer: X500Name,
-    /// The message's number in that party's queue to us.
+    /// The message's sequence number in the sender's queue to this node.
     pub sequence: u64,
 }
 
-/// How a flow ended.
+/// The outcome of a finished flow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FlowOutcome {
-    /// With this result, JSON.
+    /// The flow returned a result.
     Completed {
-        /// The result, JSON.
+        /// The flow's result, as JSON.
         result: String,
     },
-    /// With this error, JSON of [`FlowError`](crate::FlowError).
+    /// The flow returned an error.
     Failed {
-        /// The error, JSON.
+        /// The [`FlowError`](crate::FlowError), as JSON.
         error: String,
     },
-    /// Killed by an operator.
+    /// An operator killed the flow.
     Killed,
 }
 
-/// Everything that one step of a flow changes: it becomes durable whole or not at all.
+/// All changes made by one step of a flow. The store commits them atomically.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StepCommit {
-    /// The flow.
+    /// The ID of the flow.
     pub flow: FlowId,
-    /// Present in a flow's first commit.
+    /// The start parameters. Present only in the flow's first commit.
     pub start: Option<FlowStart>,
-    /// Where the flow stands after this step.
+    /// The status of the flow after this step.
     pub status: FlowStatus,
-    /// The flow's header (sessions, pending operation), versioned bytes; replaces the former.
+    /// The flow's versioned, encoded header (sessions and pending operation). It replaces the
+    /// previous header.
     pub checkpoint: Vec<u8>,
-    /// The progress step that the flow reached, if it named a new one.
+    /// The new progress step, if the flow reported one during this step.
     pub progress: Option<String>,
-    /// Journal entries to append: number and versioned bytes.
+    /// The journal entries to append, each as a sequence number and versioned bytes.
     pub entries: Vec<(u32, Vec<u8>)>,
-    /// Inbox messages that this step has taken.
+    /// The inbox messages that this step consumed.
     pub consumed: Vec<InboxId>,
-    /// Messages to send.
+    /// The messages to send once the step is durable.
     pub outgoing: Vec<Envelope>,
-    /// Transactions to record.
+    /// The transactions to record.
     pub recordings: Vec<Recording>,
-    /// Attachments that those name and peers have delivered.
+    /// The attachments that peers have sent and that the recorded transactions reference.
     pub attachments: Vec<Attachment>,
-    /// Present in a flow's last commit. Its journal and its soft locks go in the same commit.
+    /// The flow's outcome. Present only in the last commit, which also deletes the flow's journal
+    /// and releases its soft locks.
     pub outcome: Option<FlowOutcome>,
 }
 
-/// A flow as it is stored, to continue it.
+/// The stored state of a flow, from which the flow can be resumed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Checkpoint {
-    /// The flow.
+    /// The ID of the flow.
     pub flow: FlowId,
-    /// Its first record.
+    /// The parameters with which the flow was started.
     pub start: FlowStart,
-    /// Where it stood.
+    /// The status of the flow at its last commit.
     pub status: FlowStatus,
-    /// Its header.
+    /// The flow's versioned, encoded header (sessions and pending operation).
     pub header: Vec<u8>,
-    /// The progress step it had reached.
+    /// The last progress step that the flow reported.
     pub progress: Option<String>,
-    /// Its journal, in order.
+    /// The flow's journal entries, ordered by sequence number.
     pub entries: Vec<(u32, Vec<u8>)>,
-    /// What of it cannot be read; the other fields are what could be. Such a flow waits for an operator, and what is
-    /// stored of it is left as it is.
+    /// Describes the corruption if part of the checkpoint is unreadable. The other fields then hold
+    /// the readable parts. Such a flow waits for an operator, and its stored data is left
+    /// unchanged.
     pub damage: Option<String>,
 }

@@ -1,6 +1,7 @@
-//! What a flow's body sees: operations to await, and sessions with other parties.
+//! The API available to a flow body: operations to await and sessions with other parties.
 //!
-//! Nothing happens here: each operation is a request to the flow's [`Cell`], put into words.
+//! This module only builds requests and decodes their replies. The flow's [`FlowState`] performs or
+//! replays each request.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,65 +10,66 @@ use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{Criteria, Page, VaultQuery};
 use quorate_ledger::{
-    Attachment, AttachmentId, ContractRef, NotarisationAnswer, NotarisationMessage,
-    NotarisationRequest, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
+    Attachment, AttachmentId, ContractRef, NotarisationMessage, NotarisationRequest,
+    NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
     TransactionSignature, TxId,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cell::{Cell, Operation};
 use crate::commit::{Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
 use crate::ids::{FlowId, SessionId};
-use crate::journal::{HostRequest, Hurry, LockTarget, Reply, Request, SignaturePolicy};
+use crate::journal::{FailoverWait, HostRequest, LockTarget, Reply, Request, SignaturePolicy};
 use crate::registry::Flow;
+use crate::state::{FlowState, Operation};
 
-/// A flow's access to everything that is not computation.
+/// A flow's handle to the node. All non-deterministic work, such as messaging, storage, signing and
+/// reading the clock, goes through it.
 #[derive(Clone)]
 pub struct Context {
-    pub(crate) cell: Arc<Mutex<Cell>>,
-    /// The name under which sessions are initiated.
+    pub(crate) state: Arc<Mutex<FlowState>>,
+    /// The flow name under which this context initiates sessions.
     pub(crate) flow: &'static str,
 }
 
-/// A conversation with a flow of another party (or of this node).
+/// A two-way message channel to a flow on another node or on this node.
 #[derive(Clone)]
 pub struct Session {
     ctx: Context,
     id: SessionId,
     peer: X500Name,
-    /// How to wait, if the other side is one of several nodes that provide a service.
-    service: Option<Service>,
-    /// How long to wait for each message, if not for ever.
-    patience: Option<Duration>,
+    /// The failover state, if the peer is one of several nodes that provide a service.
+    service: Option<ServiceFailover>,
+    /// The timeout for each receive. `None` waits indefinitely.
+    timeout: Option<Duration>,
 }
 
-/// The service that a session is with, for waiting.
+/// The failover state of a session with a service that several nodes provide.
 #[derive(Clone)]
-struct Service {
+struct ServiceFailover {
     name: X500Name,
-    hurry: Hurry,
+    failover: FailoverWait,
 }
 
 impl Context {
-    /// This flow's id.
+    /// Returns the ID of this flow.
     pub fn flow_id(&self) -> FlowId {
         self.lock().flow
     }
 
-    /// The party that this node acts for.
+    /// Returns the party on whose behalf this node runs the flow.
     pub fn me(&self) -> Party {
         self.lock().me.clone()
     }
 
-    /// Opens a session with `peer`. Nothing is sent until the first send or receive; the peer
-    /// answers with the responder registered for the flow whose context this is.
+    /// Opens a session with `peer`, which runs the responder registered for the current flow.
+    /// Nothing is sent until the first send or receive.
     pub async fn session(&self, peer: &X500Name) -> Result<Session, FlowError> {
         self.session_for(peer, self.flow).await
     }
 
-    /// Opens a session that the peer answers with the responder registered for `flow`.
+    /// Opens a session with `peer`, which runs the responder registered for the flow named `flow`.
     pub async fn session_for(&self, peer: &X500Name, flow: &str) -> Result<Session, FlowError> {
         let request = Request::OpenSession {
             peer: peer.clone(),
@@ -75,123 +77,125 @@ impl Context {
         };
         match self.operation(request).await? {
             Reply::Session(id) => {
-                // For a service it is one of its nodes.
+                // If the peer is a service, the session is with one of the service's nodes.
                 let chosen = self
                     .lock()
                     .sessions
                     .get(&id)
                     .map(|session| session.peer.clone());
-                Ok(self.answering(id, chosen.unwrap_or_else(|| peer.clone())))
+                Ok(self.attach_session(id, chosen.unwrap_or_else(|| peer.clone())))
             }
-            other => Err(unexpected("a session", &other)),
+            other => Err(unexpected_reply("a session", &other)),
         }
     }
 
-    /// The node's time. It never runs backwards within a flow.
+    /// Returns the node's current time. The time never decreases within a flow.
     pub async fn now(&self) -> Result<Timestamp, FlowError> {
         match self.operation(Request::Now).await? {
             Reply::Time(now) => Ok(now),
-            other => Err(unexpected("a time", &other)),
+            other => Err(unexpected_reply("a time", &other)),
         }
     }
 
-    /// Waits; a crash in between does not lengthen the wait.
+    /// Suspends the flow for `duration`. A crash and restart does not extend the sleep.
     pub async fn sleep(&self, duration: Duration) -> Result<(), FlowError> {
-        self.done(Request::Sleep { duration }).await
+        self.perform(Request::Sleep { duration }).await
     }
 
-    /// 32 bytes that nobody else can predict.
+    /// Returns 32 unpredictable bytes. A replay of the flow returns the same bytes.
     pub async fn entropy(&self) -> Result<[u8; 32], FlowError> {
         match self.operation(Request::Entropy).await? {
             Reply::Entropy(bytes) => Ok(*bytes.as_bytes()),
-            other => Err(unexpected("entropy", &other)),
+            other => Err(unexpected_reply("entropy", &other)),
         }
     }
 
-    /// Names the step that the flow has reached, for whoever watches it.
+    /// Reports the flow's current progress step to clients and operators.
     pub fn progress(&self, step: &str) {
         self.lock().set_progress(step);
     }
 
-    /// Runs another flow as a part of this one. Sessions that it opens are answered by the
-    /// responder registered for it.
+    /// Runs another flow as a sub-flow of this flow. Peers handle the sub-flow's sessions with the
+    /// responder registered for the sub-flow.
     pub async fn sub_flow<F: Flow>(&self, flow: F) -> Result<F::Output, FlowError> {
-        self.done(Request::Enter { flow: F::NAME }).await?;
+        self.perform(Request::EnterSubFlow { flow: F::NAME })
+            .await?;
         let ctx = Self {
-            cell: Arc::clone(&self.cell),
+            state: Arc::clone(&self.state),
             flow: F::NAME,
         };
         flow.call(ctx).await
     }
 
-    /// The party with this legal name, if it is in the network map.
+    /// Looks up a party in the network map by its legal name.
     pub async fn party(&self, name: &X500Name) -> Result<Party, FlowError> {
         match self
             .operation(Request::Party { name: name.clone() })
             .await?
         {
             Reply::Party(party) => Ok(party),
-            other => Err(unexpected("a party", &other)),
+            other => Err(unexpected_reply("a party", &other)),
         }
     }
 
-    /// The party whose identity key this is, if it is in the network map.
+    /// Looks up a party in the network map by its identity key.
     pub async fn party_of_key(&self, key: &PublicKey) -> Result<Party, FlowError> {
         match self
             .operation(Request::PartyOfKey { key: key.clone() })
             .await?
         {
             Reply::Party(party) => Ok(party),
-            other => Err(unexpected("a party", &other)),
+            other => Err(unexpected_reply("a party", &other)),
         }
     }
 
-    /// The network's notaries.
+    /// Returns the notaries of the network.
     pub async fn notaries(&self) -> Result<Vec<NotaryInfo>, FlowError> {
         match self.operation(Request::Notaries).await? {
             Reply::Notaries(notaries) => Ok(notaries),
-            other => Err(unexpected("notaries", &other)),
+            other => Err(unexpected_reply("notaries", &other)),
         }
     }
 
-    /// The legal names of the nodes that answer for a party: for a service all that provide it.
+    /// Returns the legal names of the nodes that act for `party`. For a service, these are all the
+    /// nodes that provide it.
     pub async fn nodes_of(&self, party: &X500Name) -> Result<Vec<X500Name>, FlowError> {
         let party = party.clone();
-        match self.operation(Request::Answering { party }).await? {
+        match self.operation(Request::NodesOf { party }).await? {
             Reply::Names(names) => Ok(names),
-            other => Err(unexpected("names", &other)),
+            other => Err(unexpected_reply("names", &other)),
         }
     }
 
-    /// The names of the services that this node provides besides its own identity.
+    /// Returns the names of the services that this node provides in addition to its own identity.
     pub(crate) async fn services(&self) -> Result<Vec<X500Name>, FlowError> {
         match self.operation(Request::Services).await? {
             Reply::Names(names) => Ok(names),
-            other => Err(unexpected("names", &other)),
+            other => Err(unexpected_reply("names", &other)),
         }
     }
 
-    /// The hash of the network parameters in force, if the network has parameters.
+    /// Returns the hash of the current network parameters, or `None` if the network has none.
     pub async fn network_parameters(&self) -> Result<Option<SecureHash>, FlowError> {
         match self.operation(Request::Parameters).await? {
             Reply::Hash(hash) => Ok(hash),
-            other => Err(unexpected("a hash", &other)),
+            other => Err(unexpected_reply("a hash", &other)),
         }
     }
 
-    /// The installed contract of this name, with the hash of its code.
+    /// Returns the name and code hash of the installed contract called `name`.
     pub async fn contract(&self, name: &str) -> Result<ContractRef, FlowError> {
         let request = Request::Contract {
             name: name.to_owned(),
         };
         match self.operation(request).await? {
             Reply::Contract(contract) => Ok(contract),
-            other => Err(unexpected("a contract", &other)),
+            other => Err(unexpected_reply("a contract", &other)),
         }
     }
 
-    /// Records transactions: durable together with everything else of this step, and with the
-    /// attachments that came with them.
+    /// Records transactions, along with the attachments that were received for them. They are
+    /// committed atomically with the rest of the current step.
     pub async fn record(
         &self,
         transactions: Vec<SignedTransaction>,
@@ -200,7 +204,9 @@ impl Context {
     ) -> Result<(), FlowError> {
         let attachments = match finality {
             Finality::Void => Vec::new(),
-            Finality::InFlight | Finality::Final => self.lock().hand_over(&transactions),
+            Finality::InFlight | Finality::Final => {
+                self.lock().take_received_attachments(&transactions)
+            }
         };
         let recordings = transactions
             .into_iter()
@@ -214,49 +220,52 @@ impl Context {
             recordings,
             attachments,
         };
-        self.done(request).await
+        self.perform(request).await
     }
 
-    /// Signs a transaction with those of our keys.
+    /// Signs the transaction `id` with each key in `by`. This node must hold all of the keys.
     pub async fn sign(
         &self,
         id: TxId,
         by: Vec<PublicKey>,
     ) -> Result<Vec<TransactionSignature>, FlowError> {
-        match self.host(HostRequest::Sign { id, by }).await? {
+        match self.host_request(HostRequest::Sign { id, by }).await? {
             Reply::Signatures(signatures) => Ok(signatures),
-            other => Err(unexpected("signatures", &other)),
+            other => Err(unexpected_reply("signatures", &other)),
         }
     }
 
-    /// Signs a request to a notary.
+    /// Signs a notarisation request with this node's legal identity key.
     pub(crate) async fn sign_notarisation(
         &self,
         request: NotarisationRequest,
     ) -> Result<RequestSignature, FlowError> {
-        match self.host(HostRequest::SignNotarisation { request }).await? {
+        match self
+            .host_request(HostRequest::SignNotarisation { request })
+            .await?
+        {
             Reply::RequestSignature(signature) => Ok(signature),
-            other => Err(unexpected("a signature", &other)),
+            other => Err(unexpected_reply("a signature", &other)),
         }
     }
 
-    /// On a notary: checks a request and commits its states.
+    /// Validates a notarisation request and commits its input states. Available only on a notary.
     pub(crate) async fn commit_as_notary(
         &self,
         requester: Party,
         message: NotarisationMessage,
-    ) -> Result<NotarisationAnswer, FlowError> {
+    ) -> Result<NotarisationResponse, FlowError> {
         let message = Box::new(message);
         match self
-            .host(HostRequest::Notarise { requester, message })
+            .host_request(HostRequest::Notarise { requester, message })
             .await?
         {
-            Reply::NotaryAnswer(answer) => Ok(answer),
-            other => Err(unexpected("a notary's answer", &other)),
+            Reply::NotaryAnswer(response) => Ok(response),
+            other => Err(unexpected_reply("a notarisation response", &other)),
         }
     }
 
-    /// Verifies a transaction: signatures, history, contracts.
+    /// Verifies a transaction's signatures, backchain and contracts.
     pub async fn verify(
         &self,
         transaction: &SignedTransaction,
@@ -265,8 +274,8 @@ impl Context {
         self.verify_with(transaction, Vec::new(), signatures).await
     }
 
-    /// Verifies a transaction together with those that it needs and the store has not, which
-    /// must be in topological order.
+    /// Verifies a transaction together with `dependencies`, the part of its backchain that is not
+    /// in the store. The dependencies must be in topological order.
     pub async fn verify_with(
         &self,
         transaction: &SignedTransaction,
@@ -274,81 +283,89 @@ impl Context {
         signatures: SignaturePolicy,
     ) -> Result<(), FlowError> {
         let all = dependencies.iter().chain(std::iter::once(transaction));
-        let attachments = self.lock().delivered_for(all);
+        let attachments = self.lock().received_attachments_for(all);
         let request = HostRequest::Verify {
             transaction: transaction.clone(),
             dependencies,
             attachments,
             signatures,
         };
-        self.done(Request::Host(request)).await
+        self.perform(Request::Host(request)).await
     }
 
-    /// Those of `ids` that the store does not hold as final transactions.
-    pub async fn missing(&self, ids: Vec<TxId>) -> Result<Vec<TxId>, FlowError> {
-        match self.host(HostRequest::Missing { ids }).await? {
+    /// Returns the IDs in `ids` for which the store has no final transaction.
+    pub async fn missing_transactions(&self, ids: Vec<TxId>) -> Result<Vec<TxId>, FlowError> {
+        match self
+            .host_request(HostRequest::MissingTransactions { ids })
+            .await?
+        {
             Reply::TxIds(ids) => Ok(ids),
-            other => Err(unexpected("transaction ids", &other)),
+            other => Err(unexpected_reply("transaction ids", &other)),
         }
     }
 
-    /// Final transactions of the store; unknown ones are left out.
+    /// Loads final transactions from the store. Unknown IDs are skipped.
     pub async fn transactions(&self, ids: Vec<TxId>) -> Result<Vec<SignedTransaction>, FlowError> {
         self.transactions_within(ids, usize::MAX).await
     }
 
-    /// The first of them, as many as have room in so many bytes, but one in any case.
+    /// Loads as many of the given final transactions as fit in `max_bytes`. The first transaction
+    /// is returned even if it exceeds the limit.
     pub(crate) async fn transactions_within(
         &self,
         ids: Vec<TxId>,
         max_bytes: usize,
     ) -> Result<Vec<SignedTransaction>, FlowError> {
         let request = HostRequest::Transactions { ids, max_bytes };
-        match self.host(request).await? {
+        match self.host_request(request).await? {
             Reply::Transactions(transactions) => Ok(transactions),
-            other => Err(unexpected("transactions", &other)),
+            other => Err(unexpected_reply("transactions", &other)),
         }
     }
 
-    /// Transactions that the store holds in flight since before a time: the one with this id, or the first of all.
-    pub(crate) async fn in_flight(
+    /// Loads transactions that were recorded as in flight earlier than `before`: the one with the
+    /// given `id`, or the first batch if `id` is `None`.
+    pub(crate) async fn in_flight_transactions(
         &self,
         id: Option<TxId>,
         before: Timestamp,
     ) -> Result<Vec<SignedTransaction>, FlowError> {
-        match self.host(HostRequest::InFlight { id, before }).await? {
+        match self
+            .host_request(HostRequest::InFlight { id, before })
+            .await?
+        {
             Reply::Transactions(transactions) => Ok(transactions),
-            other => Err(unexpected("transactions", &other)),
+            other => Err(unexpected_reply("transactions", &other)),
         }
     }
 
-    /// Lets the vault know of states that others' transactions have consumed, or ours that it has lost.
-    pub(crate) async fn note_consumed(
+    /// Marks vault states as consumed by transactions that this node does not have, either because
+    /// they belong to other parties or because the node lost them.
+    pub(crate) async fn mark_consumed(
         &self,
         states: Vec<(StateRef, TxId)>,
     ) -> Result<(), FlowError> {
-        self.done(Request::Host(HostRequest::NoteConsumed { states }))
+        self.perform(Request::Host(HostRequest::MarkConsumed { states }))
             .await
     }
 
-    /// Outputs of stored transactions; an unknown one is an error.
+    /// Loads output states of stored transactions. Returns an error if any reference is unknown.
     pub async fn states(&self, refs: Vec<StateRef>) -> Result<Vec<StateAndRef>, FlowError> {
-        match self.host(HostRequest::States { refs }).await? {
+        match self.host_request(HostRequest::States { refs }).await? {
             Reply::States(states) => Ok(states),
-            other => Err(unexpected("states", &other)),
+            other => Err(unexpected_reply("states", &other)),
         }
     }
 
-    /// A page of the vault.
+    /// Queries the vault and returns one page of states.
     pub async fn query(&self, query: VaultQuery) -> Result<Page, FlowError> {
-        match self.host(HostRequest::Query(query)).await? {
+        match self.host_request(HostRequest::Query(query)).await? {
             Reply::Page(page) => Ok(page),
-            other => Err(unexpected("a page of states", &other)),
+            other => Err(unexpected_reply("a page of states", &other)),
         }
     }
 
-    /// Takes unconsumed states that no flow has locked, and keeps them from other flows until
-    /// this flow ends.
+    /// Selects unconsumed, unlocked vault states and soft-locks them until this flow finishes.
     pub async fn lock_states(
         &self,
         criteria: Criteria,
@@ -360,158 +377,175 @@ impl Context {
             target,
             max_states,
         };
-        match self.host(request).await? {
+        match self.host_request(request).await? {
             Reply::States(states) => Ok(states),
-            other => Err(unexpected("states", &other)),
+            other => Err(unexpected_reply("states", &other)),
         }
     }
 
-    /// Those of `ids` that neither the store holds nor a peer has delivered to this flow.
+    /// Returns the IDs in `ids` of the attachments that are neither in the store nor already
+    /// received by this flow.
     pub async fn missing_attachments(
         &self,
         ids: Vec<AttachmentId>,
     ) -> Result<Vec<AttachmentId>, FlowError> {
-        match self.host(HostRequest::MissingAttachments { ids }).await? {
+        match self
+            .host_request(HostRequest::MissingAttachments { ids })
+            .await?
+        {
             Reply::Attachments(mut ids) => {
-                let cell = self.lock();
-                ids.retain(|id| !cell.delivered.contains_key(id));
+                let state = self.lock();
+                ids.retain(|id| !state.received_attachments.contains_key(id));
                 Ok(ids)
             }
-            other => Err(unexpected("attachment ids", &other)),
+            other => Err(unexpected_reply("attachment ids", &other)),
         }
     }
 
-    /// Keeps an attachment that a peer has delivered for as long as this flow goes on. The store
-    /// gets it with the first transaction recorded that names it: whoever sends transactions that
-    /// come to nothing leaves nothing there.
-    pub(crate) fn keep_delivered(&self, attachment: Attachment) {
-        self.lock().delivered.insert(attachment.id(), attachment);
+    /// Holds an attachment received from a peer for the lifetime of this flow.
+    ///
+    /// The attachment is stored only when a transaction that references it is recorded, so a peer
+    /// cannot fill the store by sending transactions that are never recorded.
+    pub(crate) fn hold_attachment(&self, attachment: Attachment) {
+        self.lock()
+            .received_attachments
+            .insert(attachment.id(), attachment);
     }
 
-    /// An attachment's bytes.
+    /// Returns the content of an attachment.
     pub async fn attachment(&self, id: AttachmentId) -> Result<Vec<u8>, FlowError> {
-        let delivered = self.lock().delivered.get(&id).cloned();
-        if let Some(attachment) = delivered {
+        let held = self.lock().received_attachments.get(&id).cloned();
+        if let Some(attachment) = held {
             return Ok(attachment.content().to_vec());
         }
-        match self.host(HostRequest::Attachment { id }).await? {
+        match self.host_request(HostRequest::Attachment { id }).await? {
             Reply::Payload(data) => Ok(data),
-            other => Err(unexpected("an attachment", &other)),
+            other => Err(unexpected_reply("an attachment", &other)),
         }
     }
 
-    /// Keeps an attachment for good, whether or not a transaction will name it.
+    /// Stores an attachment permanently, whether or not a transaction references it.
     pub async fn store_attachment(&self, data: Vec<u8>) -> Result<(), FlowError> {
-        self.done(Request::Host(HostRequest::StoreAttachment { data }))
+        self.perform(Request::Host(HostRequest::StoreAttachment { data }))
             .await
     }
 
-    /// Performs an application's side effect and records its result.
+    /// Runs the application side effect called `name` and records its result in the journal.
     pub async fn side_effect<A: Serialize, R: DeserializeOwned>(
         &self,
         name: &str,
         arguments: &A,
     ) -> Result<R, FlowError> {
-        let arguments = serde_json::to_string(arguments)
-            .map_err(|e| FlowError::internal(format!("arguments of side effect {name}: {e}")))?;
+        let arguments = serde_json::to_string(arguments).map_err(|e| {
+            FlowError::internal(format!(
+                "cannot serialise the arguments of side effect {name}: {e}"
+            ))
+        })?;
         let request = HostRequest::SideEffect {
             name: name.to_owned(),
             arguments,
         };
-        match self.host(request).await? {
-            Reply::Json(json) => serde_json::from_str(&json)
-                .map_err(|e| FlowError::internal(format!("result of side effect {name}: {e}"))),
-            other => Err(unexpected("a side effect's result", &other)),
+        match self.host_request(request).await? {
+            Reply::Json(json) => serde_json::from_str(&json).map_err(|e| {
+                FlowError::internal(format!(
+                    "cannot deserialise the result of side effect {name}: {e}"
+                ))
+            }),
+            other => Err(unexpected_reply("the result of a side effect", &other)),
         }
     }
 
-    /// The session that a responder was started for.
-    pub(crate) fn answering(&self, id: SessionId, peer: X500Name) -> Session {
+    /// Creates a [`Session`] handle for an existing session of this flow.
+    pub(crate) fn attach_session(&self, id: SessionId, peer: X500Name) -> Session {
         Session {
             ctx: self.clone(),
             id,
             peer,
             service: None,
-            patience: None,
+            timeout: None,
         }
     }
 
-    async fn host(&self, request: HostRequest) -> Result<Reply, FlowError> {
+    async fn host_request(&self, request: HostRequest) -> Result<Reply, FlowError> {
         self.operation(Request::Host(request)).await
     }
 
-    async fn done(&self, request: Request) -> Result<(), FlowError> {
+    async fn perform(&self, request: Request) -> Result<(), FlowError> {
         match self.operation(request).await? {
             Reply::Done => Ok(()),
-            other => Err(unexpected("nothing", &other)),
+            other => Err(unexpected_reply("an empty reply", &other)),
         }
     }
 
     async fn operation(&self, request: Request) -> Result<Reply, FlowError> {
-        match Operation::new(&self.cell, request).await {
+        match Operation::new(&self.state, request).await {
             Reply::Failed(error) => Err(error),
             reply => Ok(reply),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Cell> {
-        self.cell.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, FlowState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Session {
-    /// The other side.
+    /// Returns the legal name of the peer.
     pub fn counterparty(&self) -> &X500Name {
         &self.peer
     }
 
-    /// Sends bytes. They leave when the step is durable.
+    /// Sends raw bytes to the peer. The message leaves the node once the current step is durable.
     pub async fn send_bytes(&self, payload: Vec<u8>) -> Result<(), FlowError> {
         let request = Request::Send {
             session: self.id,
             payload,
         };
-        self.ctx.done(request).await
+        self.ctx.perform(request).await
     }
 
     pub(crate) fn id(&self) -> SessionId {
         self.id
     }
 
-    /// This session, with one of the nodes that provide `service`, not to be waited in for ever: when the configured
-    /// time has passed and another node of the service could be asked instead, receiving ends with
-    /// [`FlowError::TimedOut`]. `attempt` says how often that has happened before; what the sessions `earlier` bring
-    /// now is received as well.
-    pub(crate) fn in_a_hurry(
+    /// Returns a copy of this session that can fail over between the nodes that provide `service`.
+    ///
+    /// A receive fails with [`FlowError::TimedOut`] if the configured timeout expires and the
+    /// service has another node to try. `attempt` is the number of previous timeouts. Late payloads
+    /// from the `earlier` sessions are also accepted.
+    pub(crate) fn with_failover(
         &self,
         service: &X500Name,
         attempt: u32,
         earlier: Vec<SessionId>,
     ) -> Self {
         Self {
-            service: Some(Service {
+            service: Some(ServiceFailover {
                 name: service.clone(),
-                hurry: Hurry { attempt, earlier },
+                failover: FailoverWait { attempt, earlier },
             }),
             ..self.clone()
         }
     }
 
-    /// This session, in which nothing is waited for longer than that: receiving ends with [`FlowError::TimedOut`].
-    pub(crate) fn with_patience(&self, patience: Duration) -> Self {
+    /// Returns a copy of this session in which each receive fails with [`FlowError::TimedOut`]
+    /// after `timeout`.
+    pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
         Self {
-            patience: Some(patience),
+            timeout: Some(timeout),
             ..self.clone()
         }
     }
 
-    /// Waits for bytes.
+    /// Waits for the next message from the peer and returns its raw bytes.
     pub async fn receive_bytes(&self) -> Result<Vec<u8>, FlowError> {
         let Some(mut service) = self.service.clone() else {
-            return self.receive_bytes_within(self.patience).await;
+            return self.receive_bytes_within(self.timeout).await;
         };
         loop {
-            let received = self.take(None, Some(service.hurry.clone())).await;
+            let received = self
+                .receive_payload(None, Some(service.failover.clone()))
+                .await;
             let Err(FlowError::TimedOut { .. }) = &received else {
                 return received;
             };
@@ -519,58 +553,61 @@ impl Session {
             if nodes.iter().any(|node| *node != self.peer) {
                 return received;
             }
-            // There is nobody else, and the request is kept until this one answers.
-            service.hurry.attempt = service.hurry.attempt.saturating_add(1);
+            // There is no other node to fail over to. The request is durable, so keep waiting.
+            service.failover.attempt = service.failover.attempt.saturating_add(1);
         }
     }
 
-    /// Waits for bytes, at the most `within`; then [`FlowError::TimedOut`].
+    /// Waits for the next message from the peer and returns its raw bytes. Fails with
+    /// [`FlowError::TimedOut`] if `timeout` expires first.
     pub async fn receive_bytes_within(
         &self,
-        within: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<Vec<u8>, FlowError> {
-        self.take(within, None).await
+        self.receive_payload(timeout, None).await
     }
 
-    async fn take(
+    async fn receive_payload(
         &self,
-        within: Option<Duration>,
-        hurry: Option<Hurry>,
+        timeout: Option<Duration>,
+        failover: Option<FailoverWait>,
     ) -> Result<Vec<u8>, FlowError> {
         let request = Request::Receive {
             session: self.id,
-            within,
-            hurry,
+            timeout,
+            failover,
         };
         match self.ctx.operation(request).await? {
             Reply::Payload(payload) => Ok(payload),
-            other => Err(unexpected("a payload", &other)),
+            other => Err(unexpected_reply("a payload", &other)),
         }
     }
 
-    /// Sends a value as JSON.
+    /// Sends a value to the peer, encoded as JSON.
     pub async fn send<T: Serialize>(&self, value: &T) -> Result<(), FlowError> {
-        let payload = serde_json::to_vec(value)
-            .map_err(|e| FlowError::internal(format!("a message to {}: {e}", self.peer)))?;
+        let payload = serde_json::to_vec(value).map_err(|e| {
+            FlowError::internal(format!("cannot serialise a message to {}: {e}", self.peer))
+        })?;
         self.send_bytes(payload).await
     }
 
-    /// Waits for a value as JSON.
+    /// Waits for the next message from the peer and decodes it from JSON.
     pub async fn receive<T: DeserializeOwned>(&self) -> Result<T, FlowError> {
         let payload = self.receive_bytes().await?;
-        self.read(&payload)
+        self.decode_json(&payload)
     }
 
-    /// Waits for a value, at the most `within`; then [`FlowError::TimedOut`].
+    /// Waits for the next message from the peer and decodes it from JSON. Fails with
+    /// [`FlowError::TimedOut`] if `timeout` expires first.
     pub async fn receive_within<T: DeserializeOwned>(
         &self,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<T, FlowError> {
-        let payload = self.receive_bytes_within(Some(within)).await?;
-        self.read(&payload)
+        let payload = self.receive_bytes_within(Some(timeout)).await?;
+        self.decode_json(&payload)
     }
 
-    /// Sends a value and waits for one.
+    /// Sends a value to the peer and waits for the response. Both are encoded as JSON.
     pub async fn send_and_receive<T: Serialize, R: DeserializeOwned>(
         &self,
         value: &T,
@@ -579,12 +616,13 @@ impl Session {
         self.receive().await
     }
 
-    /// Ends the session before the flow ends.
+    /// Closes the session without waiting for the flow to finish.
     pub async fn close(&self) -> Result<(), FlowError> {
-        self.ctx.done(Request::Close { session: self.id }).await
+        self.ctx.perform(Request::Close { session: self.id }).await
     }
 
-    /// An error for a payload of this session that is not what it should be.
+    /// Builds the error for an invalid message from this session's peer. `expected` describes what
+    /// the peer should have sent.
     pub fn malformed(&self, expected: &str, reason: impl std::fmt::Display) -> FlowError {
         FlowError::Malformed {
             peer: self.peer.clone(),
@@ -593,16 +631,17 @@ impl Session {
         }
     }
 
-    fn read<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, FlowError> {
+    fn decode_json<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, FlowError> {
         serde_json::from_slice(payload)
             .map_err(|error| self.malformed(std::any::type_name::<T>(), error))
     }
 }
 
-/// The journal's fingerprint has matched, so this is an answer of the wrong kind by the host.
-fn unexpected(wanted: &str, reply: &Reply) -> FlowError {
-    FlowError::NeedsCare(format!(
-        "the node did not answer with {wanted} but with {}",
+/// Builds the error for a reply of the wrong type. The journal fingerprint has already matched, so
+/// the host is at fault.
+fn unexpected_reply(expected: &str, reply: &Reply) -> FlowError {
+    FlowError::NeedsOperator(format!(
+        "the node returned the wrong type of reply: expected {expected}, got {}",
         reply.kind()
     ))
 }

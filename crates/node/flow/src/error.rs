@@ -1,4 +1,4 @@
-//! What can go wrong in a flow, as values that are journaled and shown.
+//! Flow errors, as values that can be journalled and displayed.
 
 use quorate_identity::X500Name;
 use quorate_ledger::{NotaryError, TxId};
@@ -6,171 +6,180 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::FlowId;
 
-/// An error that a flow's body sees, and may end with.
+/// An error that a flow body receives from an operation, or returns as its result.
 ///
-/// It is recorded in the journal, so that a replay sees the same one.
+/// Errors are recorded in the journal, so a replay receives the same error.
 ///
-/// When a flow ends with it, the flows on the other side of its open sessions are told. They hear what the application says
-/// ([`Failed`](Self::Failed)), what is wrong with a transaction ([`Verification`](Self::Verification),
-/// [`Notary`](Self::Notary)), and what is wrong with what they have said themselves. Everything else is between this node, its
-/// clients and its operator: what is in the vault, what is the matter with the store or the keys, whom else the flow has
-/// talked to. Of that they hear the flow's id, under which the operator finds it in the log.
+/// When a flow fails, the peers of its open sessions are notified. A peer receives the text of
+/// application errors ([`Failed`](Self::Failed)), of transaction errors
+/// ([`Verification`](Self::Verification), [`Notary`](Self::Notary)) and of errors about that peer's
+/// own messages. All other errors are private to this node, its clients and its operator, because
+/// they can reveal vault contents, storage or key failures, or the flow's other counterparties. For
+/// those, the peer receives only the flow ID, which the operator can look up in the log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 pub enum FlowError {
-    /// The application says no. Other parties hear it.
+    /// An application error. Its text is sent to counterparties.
     #[error("{0}")]
     Failed(String),
-    /// This node cannot do what the flow asks of it. No other party hears why.
+    /// A failure local to this node. Its text is not sent to counterparties.
     #[error("{0}")]
     Internal(String),
-    /// The flow on the other side ended with an error.
-    #[error("{peer} answered with an error: {message}")]
+    /// The counterparty's flow failed with an error.
+    #[error("counterparty {peer} reported an error: {message}")]
     Counterparty {
-        /// The other side.
+        /// The legal name of the counterparty.
         peer: X500Name,
-        /// Its error's text.
+        /// The error text that the counterparty sent.
         message: String,
     },
-    /// The other side would not start a flow to answer ours.
-    #[error("{peer} refused the session: {reason}")]
+    /// The counterparty declined to start a responder flow for the session.
+    #[error("{peer} rejected the session: {reason}")]
     Rejected {
-        /// The other side.
+        /// The legal name of the counterparty.
         peer: X500Name,
-        /// Why.
+        /// The reason that the counterparty gave.
         reason: String,
     },
-    /// The flow on the other side ended, and we still expected a message.
-    #[error("the flow of {peer} ended while this flow waited for a message from it")]
+    /// The counterparty's flow finished while this flow was still expecting a message.
+    #[error("the flow of {peer} ended while this flow was waiting for a message from it")]
     SessionEnded {
-        /// The other side.
+        /// The legal name of the counterparty.
         peer: X500Name,
     },
-    /// Nothing came in the time that the flow allowed.
-    #[error("{peer} did not answer within {milliseconds} ms")]
+    /// No message arrived before the receive timeout expired.
+    #[error("{peer} did not respond within {milliseconds} ms")]
     TimedOut {
-        /// The other side.
+        /// The legal name of the counterparty.
         peer: X500Name,
-        /// The time allowed, in milliseconds.
+        /// The timeout, in milliseconds.
         milliseconds: u64,
     },
-    /// A payload was not what the flow expected.
-    #[error("{peer} sent something that is not {expected}: {reason}")]
+    /// The counterparty sent a message that the flow did not expect or could not decode.
+    #[error("invalid message from {peer}: expected {expected}: {reason}")]
     Malformed {
-        /// The other side.
+        /// The legal name of the counterparty.
         peer: X500Name,
-        /// What was expected.
+        /// A description of the expected message.
         expected: String,
-        /// What the decoder said.
+        /// The reason why the message is invalid.
         reason: String,
     },
-    /// A payload is larger than one message can carry. How much that is depends on the network's parameters.
-    #[error("a message of {bytes} bytes exceeds the {most} that one can carry; send it in parts")]
+    /// A payload exceeds the maximum message size, which depends on the network parameters.
+    #[error("a message of {bytes} bytes exceeds the limit of {most} bytes; send it in parts")]
     TooLarge {
-        /// Its length.
+        /// The size of the payload, in bytes.
         bytes: usize,
-        /// The longest possible.
+        /// The maximum payload size, in bytes.
         most: usize,
     },
-    /// A transaction's contracts or signatures do not hold.
+    /// A transaction failed contract or signature verification.
     #[error("transaction {tx} is not valid: {reason}")]
     Verification {
-        /// The transaction.
+        /// The ID of the invalid transaction.
         tx: TxId,
-        /// What does not hold.
+        /// The reason why verification failed.
         reason: String,
     },
-    /// The notary refused.
-    #[error("notary refused transaction {tx}: {error}")]
+    /// The notary rejected the transaction.
+    #[error("the notary rejected transaction {tx}: {error}")]
     Notary {
-        /// The transaction.
+        /// The ID of the rejected transaction.
         tx: TxId,
-        /// Its reason.
+        /// The error that the notary returned.
         error: NotaryError,
     },
-    /// The vault has not enough states that are neither consumed nor locked.
-    /// If what is available would do, it is spread over more states than the request allows.
+    /// The vault does not have enough unconsumed, unlocked states. If `available` is at least
+    /// `wanted`, the amount is spread over more states than the request allows.
     ///
-    /// The numbers are in the unit of the column that was summed. An application whose users know another one tells them in
-    /// that, as a [`FlowError::Internal`].
-    #[error("{}", insufficient(*wanted, *available))]
+    /// The amounts are in the unit of the summed column. An application that shows users a
+    /// different unit should convert this error into a [`FlowError::Internal`] in that unit.
+    #[error("{}", insufficient_message(*wanted, *available))]
     Insufficient {
-        /// What was asked for.
+        /// The amount that the flow requested.
         wanted: i64,
-        /// What unlocked states amount to, as far as they were looked at.
+        /// The total of the unlocked states that were examined.
         available: i64,
     },
-    /// A party, contract, transaction or state that this node does not know.
+    /// This node does not know a party, contract, transaction or state.
     #[error("{what} is not known to this node")]
     Unknown {
-        /// What.
+        /// A description of the unknown item.
         what: String,
     },
-    /// Do not end the flow, keep it under observation: an operator must look at it.
-    #[error("this flow needs an operator: {0}")]
-    NeedsCare(String),
+    /// Sends the flow to the flow hospital for an operator to inspect, instead of failing it.
+    #[error("this flow needs operator attention: {0}")]
+    NeedsOperator(String),
 }
 
 impl FlowError {
-    /// The application says no, for this reason, which other parties hear.
+    /// Creates an application error whose text is sent to counterparties.
     pub fn failed(reason: impl Into<String>) -> Self {
         Self::Failed(reason.into())
     }
 
-    /// This node cannot do it, for this reason, which no other party hears.
+    /// Creates a local error whose text is not sent to counterparties.
     pub fn internal(reason: impl Into<String>) -> Self {
         Self::Internal(reason.into())
     }
 
-    /// A thing that this node does not know.
+    /// Creates an error for an item, described by `what`, that this node does not know.
     pub fn unknown(what: impl std::fmt::Display) -> Self {
         Self::Unknown {
             what: what.to_string(),
         }
     }
 
-    /// What the flow of `peer` is told when ours, `flow`, ends with this error.
-    pub(crate) fn told_to(&self, peer: &X500Name, flow: FlowId) -> String {
-        let concerns_peer = match self {
+    /// Returns the text that `peer` receives when the local flow `flow` fails with this error.
+    /// Private errors are replaced by a generic message.
+    pub(crate) fn message_for_peer(&self, peer: &X500Name, flow: FlowId) -> String {
+        let may_disclose = match self {
             Self::Failed(_) | Self::Verification { .. } | Self::Notary { .. } => true,
-            Self::Counterparty { peer: about, .. }
-            | Self::Rejected { peer: about, .. }
-            | Self::SessionEnded { peer: about }
-            | Self::TimedOut { peer: about, .. }
-            | Self::Malformed { peer: about, .. } => about == peer,
+            Self::Counterparty { peer: subject, .. }
+            | Self::Rejected { peer: subject, .. }
+            | Self::SessionEnded { peer: subject }
+            | Self::TimedOut { peer: subject, .. }
+            | Self::Malformed { peer: subject, .. } => subject == peer,
             Self::Internal(_)
             | Self::TooLarge { .. }
             | Self::Insufficient { .. }
             | Self::Unknown { .. }
-            | Self::NeedsCare(_) => false,
+            | Self::NeedsOperator(_) => false,
         };
-        match concerns_peer {
+        match may_disclose {
             true => self.to_string(),
-            false => format!("its flow {flow} has failed; its operator can see why"),
+            false => format!(
+                "flow {flow} failed with an internal error; ask the operator of its node for \
+                 details"
+            ),
         }
     }
 }
 
-fn insufficient(wanted: i64, available: i64) -> String {
-    if available < wanted {
-        return format!("not enough in the vault: {wanted} wanted, {available} available");
+fn insufficient_message(requested: i64, available: i64) -> String {
+    if available < requested {
+        return format!(
+            "insufficient balance in the vault: {requested} requested, {available} available"
+        );
     }
     format!(
-        "no few states of the vault amount to {wanted}: {available} are available, but spread \
-         over more states than one transaction takes; merge states first, by moving smaller \
-         sums to yourself"
+        "cannot select {requested} from the vault: {available} is available, but it is \
+         spread over more states than one transaction can consume; merge states first by \
+         moving smaller amounts to yourself"
     )
 }
 
-/// Why a [`HostRequest`](crate::HostRequest) could not be answered.
+/// The reason why the node could not complete a [`HostRequest`](crate::HostRequest).
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum HostError {
-    /// It may succeed later: the machine tries again with back-off, then the hospital takes over.
+    /// A transient failure. The request is retried with backoff, and the flow is hospitalised if
+    /// all attempts fail.
     #[error("{0}")]
     Transient(String),
-    /// The device that keeps a private key is out of reach. Tried again as [`SigningRetries`](crate::SigningRetries) says.
+    /// The HSM that holds a private key is unreachable. The request is retried according to
+    /// [`SigningRetries`](crate::SigningRetries).
     #[error("{0}")]
     KeyUnavailable(String),
-    /// It will not: the flow's body gets the error.
+    /// A permanent failure. The error is returned to the flow body.
     #[error(transparent)]
     Failed(#[from] FlowError),
 }
@@ -180,13 +189,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn crumbs_are_not_called_missing() {
+    fn insufficient_message_distinguishes_shortfall_from_fragmentation() {
         let text = |wanted, available| FlowError::Insufficient { wanted, available }.to_string();
-        assert_eq!(text(5, 3), "not enough in the vault: 5 wanted, 3 available");
+        assert_eq!(
+            text(5, 3),
+            "insufficient balance in the vault: 5 requested, 3 available"
+        );
         for available in [5, 6] {
             let text = text(5, available);
             assert!(
-                text.contains("more states than one transaction takes"),
+                text.contains("more states than one transaction can consume"),
                 "{text}"
             );
         }

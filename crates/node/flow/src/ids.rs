@@ -1,4 +1,4 @@
-//! Names of flows, sessions and clients' requests.
+//! Identifiers of flows, sessions and client requests.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,18 +7,21 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{SecureHash, X500Name};
 use serde::{Deserialize, Serialize};
 
-/// Longest client id that a caller may choose, in bytes.
+/// Maximum length of a client ID, in bytes.
 pub const MAX_CLIENT_ID_BYTES: usize = 128;
 
-/// An identifier was not in its text form.
+/// An error from parsing a flow ID, session ID or client ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdError {
-    /// Not a UUID-like text.
+    /// The text is not in UUID format.
     #[error("'{0}' is not an id of the form xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx")]
-    NotAnId(String),
-    /// Empty, too long, or with control characters.
-    #[error("a client id has 1 to {MAX_CLIENT_ID_BYTES} bytes and no control characters")]
-    BadClientId,
+    InvalidFormat(String),
+    /// The client ID is empty, is too long, or contains control characters.
+    #[error(
+        "a client id must be 1 to {MAX_CLIENT_ID_BYTES} bytes long and contain no control \
+         characters"
+    )]
+    InvalidClientId,
 }
 
 macro_rules! sixteen_byte_id {
@@ -30,12 +33,12 @@ macro_rules! sixteen_byte_id {
         pub struct $name([u8; 16]);
 
         impl $name {
-            /// The id with these bytes.
+            /// Creates an ID from its 16 bytes.
             pub const fn from_bytes(bytes: [u8; 16]) -> Self {
                 Self(bytes)
             }
 
-            /// The id's bytes.
+            /// Returns the 16 bytes of the ID.
             pub const fn as_bytes(&self) -> &[u8; 16] {
                 &self.0
             }
@@ -69,7 +72,7 @@ macro_rules! sixteen_byte_id {
             type Err = IdError;
 
             fn from_str(text: &str) -> Result<Self, IdError> {
-                let refused = || IdError::NotAnId(text.chars().take(64).collect());
+                let refused = || IdError::InvalidFormat(text.chars().take(64).collect());
                 let mut bytes = [0; 16];
                 let mut digits = text.bytes().filter(|b| *b != b'-');
                 for byte in &mut bytes {
@@ -101,20 +104,21 @@ macro_rules! sixteen_byte_id {
 }
 
 sixteen_byte_id! {
-    /// One run of a flow on one node.
+    /// Identifies one execution of a flow on one node.
     FlowId
 }
 
 sixteen_byte_id! {
-    /// A conversation between two flows. The initiator draws it; both sides use the same id.
+    /// Identifies a session between two flows. The initiator generates the ID and both sides use
+    /// it.
     SessionId
 }
 
 impl FlowId {
-    /// The id of the flow that answers a session: the same however often the session's first
-    /// message arrives, so that a repeated delivery cannot start a second flow.
-    pub fn of_responder(initiator: &X500Name, session: SessionId) -> Self {
-        Self::of_hash(&SecureHash::of_parts(&[
+    /// Derives the ID of the responder flow for a session. The ID is deterministic, so a duplicate
+    /// of the session's first message cannot start a second flow.
+    pub fn for_responder(initiator: &X500Name, session: SessionId) -> Self {
+        Self::of_hash(&SecureHash::sha256_parts(&[
             b"quorate responder",
             initiator.to_string().as_bytes(),
             session.as_bytes(),
@@ -123,9 +127,9 @@ impl FlowId {
 }
 
 impl SessionId {
-    /// The id of the `index`-th session that `flow` opens on the node of `me`.
+    /// Derives the ID of session number `index` that `flow` opens on behalf of the party `me`.
     pub fn opened_by(me: &X500Name, flow: FlowId, index: u32) -> Self {
-        Self::of_hash(&SecureHash::of_parts(&[
+        Self::of_hash(&SecureHash::sha256_parts(&[
             b"quorate session",
             me.to_string().as_bytes(),
             flow.as_bytes(),
@@ -134,24 +138,25 @@ impl SessionId {
     }
 }
 
-/// A name that a client gives to its request to start a flow: asking again under the same name
-/// re-attaches to the same flow.
+/// An idempotency key that a client supplies when it starts a flow. A repeated request with the
+/// same key re-attaches to the existing flow.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ClientId(String);
 
 impl ClientId {
-    /// A client id: 1 to [`MAX_CLIENT_ID_BYTES`] bytes without control characters.
+    /// Creates a client ID, which must be 1 to [`MAX_CLIENT_ID_BYTES`] bytes long and contain no
+    /// control characters.
     pub fn new(text: impl Into<String>) -> Result<Self, IdError> {
         let text = text.into();
         if text.is_empty() || text.len() > MAX_CLIENT_ID_BYTES || text.chars().any(char::is_control)
         {
-            return Err(IdError::BadClientId);
+            return Err(IdError::InvalidClientId);
         }
         Ok(Self(text))
     }
 
-    /// The text.
+    /// Returns the client ID as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }

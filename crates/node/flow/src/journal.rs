@@ -1,8 +1,8 @@
-//! The journal: what a flow asked for, and what it was told.
+//! The flow journal: the requests that a flow makes and the replies that it receives.
 //!
-//! An entry keeps the kind and a fingerprint of the request, to notice a body that asks for
-//! something else when it runs again, and the reply in full, to give it again. Entries are JSON
-//! behind a version number, so that an operator can read them in the shell.
+//! Each entry stores the kind and a fingerprint of the request, to detect non-determinism during
+//! replay, and the complete reply, to return it again. Entries are versioned JSON, so operators can
+//! read them in the shell.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{Criteria, Page, VaultQuery};
 use quorate_ledger::{
-    Attachment, AttachmentId, ContractRef, NotarisationAnswer, NotarisationMessage,
-    NotarisationRequest, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
+    Attachment, AttachmentId, ContractRef, NotarisationMessage, NotarisationRequest,
+    NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
     TransactionSignature, TxId,
 };
 use serde::de::DeserializeOwned;
@@ -23,153 +23,162 @@ use crate::commit::{Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
 use crate::ids::SessionId;
 
-/// The version that this program writes before every journal entry and flow header.
+/// The format version that is written into every journal entry and flow header.
 pub const ENTRY_VERSION: u32 = 1;
 
-/// Which of a transaction's required signatures must be there.
+/// Specifies which of a transaction's required signatures must be present for verification to pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SignaturePolicy {
-    /// All, the notary's included.
+    /// All signatures must be present, including the notary's.
     All,
-    /// All but the notary's: before notarisation.
+    /// All signatures except the notary's must be present. Used before notarisation.
     AllButNotary,
-    /// All but those of these keys, and the notary's.
+    /// All signatures must be present, except the notary's and those of the listed keys.
     AllBut(Vec<PublicKey>),
 }
 
-/// What to lock in the vault.
+/// Specifies which vault states a flow soft-locks.
 #[derive(Debug, Clone, PartialEq)]
 pub enum LockTarget {
-    /// States until this column of an application's schema adds up to an amount.
+    /// Locks states until the sum of a column in an application schema reaches an amount.
     Sum {
-        /// The schema's name.
+        /// The name of the application schema.
         schema: String,
-        /// A BigInt column of it.
+        /// The name of the `BigInt` column to sum.
         column: String,
-        /// The least sum.
+        /// The minimum sum that the locked states must reach.
         at_least: i64,
     },
-    /// Exactly these states.
+    /// Locks exactly the listed states.
     References(Vec<StateRef>),
-    /// This many states.
+    /// Locks the given number of states.
     Count(u32),
 }
 
-/// A request that somebody outside the machine answers. It may be performed twice.
+/// A request from a flow that the host (the node around the flow machine) performs. A request may
+/// be performed more than once.
 #[derive(Debug, Clone, PartialEq)]
 pub enum HostRequest {
-    /// Sign a transaction with our keys. → [`Reply::Signatures`]
+    /// Signs a transaction with this node's keys. The reply is [`Reply::Signatures`].
     Sign {
-        /// The transaction's id.
+        /// The ID of the transaction to sign.
         id: TxId,
-        /// The keys; the host must hold each.
+        /// The keys to sign with. The host must hold all of them.
         by: Vec<PublicKey>,
     },
-    /// Sign a request to a notary with our legal identity's key. → [`Reply::RequestSignature`]
+    /// Signs a notarisation request with this node's legal identity key. The reply is
+    /// [`Reply::RequestSignature`].
     SignNotarisation {
-        /// The request.
+        /// The notarisation request to sign.
         request: NotarisationRequest,
     },
-    /// On a notary: check the request and commit the states. → [`Reply::NotaryAnswer`]
+    /// Validates a notarisation request and commits its input states. Available only on a notary.
+    /// The reply is [`Reply::NotaryAnswer`].
     Notarise {
-        /// Who asks.
+        /// The party that requests notarisation.
         requester: Party,
-        /// The request, whose transaction this node has verified if its notary is validating.
+        /// The notarisation request. A validating notary has already verified the transaction in
+        /// it.
         message: Box<NotarisationMessage>,
     },
-    /// Verify signatures, history and contracts of `transaction`; `dependencies` are
-    /// transactions that it needs and the store has not, in topological order, which are
-    /// verified too (with all their signatures). → [`Reply::Done`]
+    /// Verifies the signatures, backchain and contracts of `transaction`. The `dependencies` are
+    /// verified too, with all their signatures required. The reply is [`Reply::Done`].
     Verify {
-        /// The transaction.
+        /// The transaction to verify.
         transaction: SignedTransaction,
-        /// What it needs beyond the store.
+        /// The backchain transactions that are not in the store, in topological order.
         dependencies: Vec<SignedTransaction>,
-        /// What all of them name beyond the store.
+        /// The attachments that the transaction and its dependencies reference and that are not in
+        /// the store.
         attachments: Vec<Attachment>,
-        /// The signatures that must be there.
+        /// The signatures that must be present on the transaction.
         signatures: SignaturePolicy,
     },
-    /// Which of these transactions are not in the store as final. → [`Reply::TxIds`]
-    Missing {
-        /// The ids.
+    /// Finds which of the given transactions are not stored as final. The reply is
+    /// [`Reply::TxIds`].
+    MissingTransactions {
+        /// The IDs of the transactions to look for.
         ids: Vec<TxId>,
     },
-    /// Final transactions of the store, each once, in the order of their ids. Unknown ones are left out. →
-    /// [`Reply::Transactions`]
+    /// Loads final transactions from the store, without duplicates and ordered by ID. Unknown IDs
+    /// are skipped. The reply is [`Reply::Transactions`].
     Transactions {
-        /// The ids.
+        /// The IDs of the transactions to load.
         ids: Vec<TxId>,
-        /// The reply ends before the transaction with which it would have more bytes than this; the first is there in any
-        /// case. What a flow was told it is told again, so this is no part of the fingerprint.
+        /// The size limit of the reply, in bytes. The first transaction is included even if it
+        /// exceeds the limit. A replay returns the recorded reply, so the limit is not part of the
+        /// request's fingerprint.
         max_bytes: usize,
     },
-    /// Transactions of the store that are in flight: this one, or the first of those that have been since before a time.
-    /// → [`Reply::Transactions`]
+    /// Loads in-flight transactions from the store: a specific one, or the first batch of those
+    /// recorded before a given time. The reply is [`Reply::Transactions`].
     InFlight {
-        /// The id; none for all.
+        /// The ID of the transaction to load, or `None` to match any in-flight transaction.
         id: Option<TxId>,
-        /// Since when at the latest.
+        /// Only transactions that were already in flight at this time are returned.
         before: Timestamp,
     },
-    /// Let the vault know that these states were consumed by transactions that the store may never see. → [`Reply::Done`]
-    NoteConsumed {
-        /// The states, each with the transaction that has consumed it.
+    /// Marks vault states as consumed by transactions that this node may never receive. The reply
+    /// is [`Reply::Done`].
+    MarkConsumed {
+        /// The consumed states, each with the ID of the transaction that consumed it.
         states: Vec<(StateRef, TxId)>,
     },
-    /// Outputs of stored transactions, all of them. → [`Reply::States`]
+    /// Loads output states of stored transactions. All of the states must exist. The reply is
+    /// [`Reply::States`].
     States {
-        /// The references.
+        /// The references of the states to load.
         refs: Vec<StateRef>,
     },
-    /// Vault states. → [`Reply::Page`]
+    /// Queries the vault. The reply is [`Reply::Page`].
     Query(VaultQuery),
-    /// Soft-lock vault states for this flow until it ends. → [`Reply::States`], or
-    /// [`FlowError::Insufficient`]
+    /// Soft-locks vault states until the flow finishes. The reply is [`Reply::States`] or
+    /// [`FlowError::Insufficient`].
     Lock {
-        /// Which states may be taken.
+        /// The criteria that candidate states must match.
         criteria: Criteria,
-        /// How many.
+        /// The amount, number or exact set of states to lock.
         target: LockTarget,
-        /// At the most this many states.
+        /// The maximum number of states to lock.
         max_states: u32,
     },
-    /// Which of these attachments the store has not. → [`Reply::Attachments`]
+    /// Finds which of the given attachments are not in the store. The reply is
+    /// [`Reply::Attachments`].
     MissingAttachments {
-        /// The ids.
+        /// The IDs of the attachments to look for.
         ids: Vec<AttachmentId>,
     },
-    /// An attachment's bytes. → [`Reply::Payload`]
+    /// Loads the content of an attachment. The reply is [`Reply::Payload`].
     Attachment {
-        /// The id.
+        /// The ID of the attachment to load.
         id: AttachmentId,
     },
-    /// Keep attachments. → [`Reply::Done`]
+    /// Stores an attachment. The reply is [`Reply::Done`].
     StoreAttachment {
-        /// The bytes.
+        /// The content of the attachment.
         data: Vec<u8>,
     },
-    /// An application's side effect. → [`Reply::Json`]
+    /// Runs an application side effect. The reply is [`Reply::Json`].
     SideEffect {
-        /// Its name.
+        /// The registered name of the side effect.
         name: String,
-        /// Its arguments, JSON.
+        /// The arguments of the side effect, as JSON.
         arguments: String,
     },
 }
 
 impl HostRequest {
-    /// What kind of request it is, for people and metrics.
+    /// Returns the name of the request type, for display and for metric labels.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Sign { .. } => "sign",
             Self::SignNotarisation { .. } => "sign-notarisation",
             Self::Notarise { .. } => "notarise",
             Self::Verify { .. } => "verify",
-            Self::Missing { .. } => "missing",
+            Self::MissingTransactions { .. } => "missing",
             Self::Transactions { .. } => "transactions",
             Self::InFlight { .. } => "in flight",
-            Self::NoteConsumed { .. } => "note-consumed",
+            Self::MarkConsumed { .. } => "note-consumed",
             Self::States { .. } => "states",
             Self::Query(_) => "query",
             Self::Lock { .. } => "lock",
@@ -180,70 +189,72 @@ impl HostRequest {
         }
     }
 
-    /// Whether the request reads what the step before it may have written, so that the step
-    /// must be committed first.
+    /// Returns true if the request may read data written by the current step, in which case the
+    /// step must be committed first.
     pub(crate) fn reads_store(&self) -> bool {
         !matches!(self, Self::Sign { .. } | Self::SignNotarisation { .. })
     }
 
-    /// Whether the request changes something that is known by the flow's id and the operation's
-    /// number. The flow must be durable first, and everything that it has drawn before (entropy,
-    /// time, mail): a repetition under the same name must ask for the same.
-    pub(crate) fn has_effect(&self) -> bool {
+    /// Returns true if the request has an effect that is keyed by the flow ID and the operation's
+    /// sequence number.
+    ///
+    /// The flow and all its earlier inputs (entropy, time and messages) must be durable first, so
+    /// that a retry with the same key makes the same request.
+    pub(crate) fn has_side_effect(&self) -> bool {
         matches!(self, Self::SideEffect { .. } | Self::Lock { .. })
     }
 }
 
-/// The answer to an operation.
+/// The result of a flow operation, as recorded in the journal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Done.
+    /// The operation succeeded and has no return value.
     Done,
-    /// A new session.
+    /// The ID of a newly opened session.
     Session(SessionId),
-    /// Bytes.
+    /// The bytes of a received message or of an attachment.
     Payload(#[serde(with = "base64_bytes")] Vec<u8>),
-    /// The time.
+    /// The node's current time.
     Time(Timestamp),
     /// 32 unpredictable bytes.
     Entropy(SecureHash),
-    /// A party.
+    /// A party from the network map.
     Party(Party),
-    /// The network's notaries.
+    /// The notaries of the network.
     Notaries(Vec<NotaryInfo>),
-    /// Legal names.
+    /// The legal names of nodes or services.
     Names(Vec<X500Name>),
-    /// A hash.
+    /// The hash of the network parameters, if the network has any.
     Hash(Option<SecureHash>),
-    /// A contract.
+    /// The name and code hash of an installed contract.
     Contract(ContractRef),
-    /// A signature over a request to a notary.
+    /// A signature over a notarisation request.
     RequestSignature(RequestSignature),
-    /// What a notary answers.
-    NotaryAnswer(NotarisationAnswer),
+    /// The notary's response to a notarisation request.
+    NotaryAnswer(NotarisationResponse),
     /// Signatures over a transaction.
     Signatures(#[serde(with = "borsh_base64")] Vec<TransactionSignature>),
-    /// Transaction ids.
+    /// The IDs of transactions that are missing from the store.
     TxIds(Vec<TxId>),
-    /// Transactions.
+    /// Transactions loaded from the store.
     Transactions(Vec<SignedTransaction>),
-    /// States.
+    /// States that were loaded or soft-locked.
     States(#[serde(with = "borsh_base64")] Vec<StateAndRef>),
-    /// Attachment ids.
+    /// The IDs of attachments that are missing from the store.
     Attachments(#[serde(with = "borsh_base64")] Vec<AttachmentId>),
-    /// A page of the vault.
+    /// One page of a vault query result.
     Page(Page),
-    /// JSON.
+    /// The result of a side effect, as JSON.
     Json(String),
-    /// The operation failed.
+    /// The operation failed with this error.
     Failed(FlowError),
 }
 
 impl Reply {
-    /// What kind of reply it is, for people.
+    /// Returns a description of the reply type, for error messages.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
-            Self::Done => "nothing",
+            Self::Done => "an empty reply",
             Self::Session(_) => "a session",
             Self::Payload(_) => "bytes",
             Self::Time(_) => "a time",
@@ -253,8 +264,8 @@ impl Reply {
             Self::Names(_) => "names",
             Self::Hash(_) => "a hash",
             Self::Contract(_) => "a contract",
-            Self::RequestSignature(_) => "a signature over a request",
-            Self::NotaryAnswer(_) => "a notary's answer",
+            Self::RequestSignature(_) => "a request signature",
+            Self::NotaryAnswer(_) => "a notarisation response",
             Self::Signatures(_) => "signatures",
             Self::TxIds(_) => "transaction ids",
             Self::Transactions(_) => "transactions",
@@ -267,16 +278,17 @@ impl Reply {
     }
 }
 
-/// How a flow waits for a service that has several nodes.
+/// The failover state of a receive from a service that several nodes provide.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Hurry {
-    /// How often it has waited before.
+pub(crate) struct FailoverWait {
+    /// The number of earlier attempts that timed out.
     pub(crate) attempt: u32,
-    /// Sessions with other nodes that were asked before: what they say now is as good.
+    /// Sessions with the nodes that were tried earlier. A late response from one of them is also
+    /// accepted.
     pub(crate) earlier: Vec<SessionId>,
 }
 
-/// What a flow's body asks for.
+/// An operation that a flow body requests.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Request {
     OpenSession {
@@ -289,10 +301,10 @@ pub(crate) enum Request {
     },
     Receive {
         session: SessionId,
-        within: Option<Duration>,
-        /// Present if somebody else may be asked instead. It says nothing about what is received, so it is no part of
-        /// the fingerprint.
-        hurry: Option<Hurry>,
+        timeout: Option<Duration>,
+        /// Present if the flow can fail over to another node. It does not affect what is received,
+        /// so it is not part of the fingerprint.
+        failover: Option<FailoverWait>,
     },
     Close {
         session: SessionId,
@@ -302,12 +314,12 @@ pub(crate) enum Request {
     },
     Now,
     Entropy,
-    Enter {
+    EnterSubFlow {
         flow: &'static str,
     },
     Record {
         recordings: Vec<Recording>,
-        /// What they name and peers have delivered.
+        /// The attachments that peers have sent and that the recorded transactions reference.
         attachments: Vec<Attachment>,
     },
     Party {
@@ -317,11 +329,11 @@ pub(crate) enum Request {
         key: PublicKey,
     },
     Notaries,
-    /// The nodes that answer for a party.
-    Answering {
+    /// Looks up the nodes that act for a party.
+    NodesOf {
         party: X500Name,
     },
-    /// The names of the services that this node provides.
+    /// Looks up the names of the services that this node provides.
     Services,
     Parameters,
     Contract {
@@ -340,12 +352,12 @@ impl Request {
             Self::Sleep { .. } => "sleep",
             Self::Now => "now",
             Self::Entropy => "entropy",
-            Self::Enter { .. } => "enter",
+            Self::EnterSubFlow { .. } => "enter",
             Self::Record { .. } => "record",
             Self::Party { .. } => "party",
             Self::PartyOfKey { .. } => "party-of-key",
             Self::Notaries => "notaries",
-            Self::Answering { .. } => "answering",
+            Self::NodesOf { .. } => "answering",
             Self::Services => "services",
             Self::Parameters => "parameters",
             Self::Contract { .. } => "contract",
@@ -353,32 +365,32 @@ impl Request {
         }
     }
 
-    /// A fingerprint of the request's content. It names what identifies the request (ids,
-    /// hashes, amounts) and nothing that may change form between versions of this program.
+    /// Returns a fingerprint of the request's content. It covers the values that identify the
+    /// request (IDs, hashes and amounts), and nothing whose encoding may change between releases.
     pub(crate) fn tag(&self) -> u64 {
-        let mut print = Fingerprint::new(self.kind());
+        let mut fingerprint = Fingerprint::new(self.kind());
         match self {
-            Self::OpenSession { peer, flow } => print.text(peer).text(flow),
-            Self::Send { session, payload } => print.bytes(session.as_bytes()).bytes(payload),
+            Self::OpenSession { peer, flow } => fingerprint.text(peer).text(flow),
+            Self::Send { session, payload } => fingerprint.bytes(session.as_bytes()).bytes(payload),
             Self::Receive {
-                session, within, ..
+                session, timeout, ..
             } => {
-                print.bytes(session.as_bytes());
-                match within {
-                    None => print.text("for ever"),
-                    Some(within) => print.text(within.as_micros()),
+                fingerprint.bytes(session.as_bytes());
+                match timeout {
+                    None => fingerprint.text("for ever"),
+                    Some(timeout) => fingerprint.text(timeout.as_micros()),
                 }
             }
-            Self::Close { session } => print.bytes(session.as_bytes()),
-            Self::Sleep { duration } => print.text(duration.as_micros()),
+            Self::Close { session } => fingerprint.bytes(session.as_bytes()),
+            Self::Sleep { duration } => fingerprint.text(duration.as_micros()),
             Self::Now | Self::Entropy | Self::Notaries | Self::Services | Self::Parameters => {
-                &mut print
+                &mut fingerprint
             }
-            Self::Answering { party } => print.text(party),
-            Self::Enter { flow } => print.text(flow),
+            Self::NodesOf { party } => fingerprint.text(party),
+            Self::EnterSubFlow { flow } => fingerprint.text(flow),
             Self::Record { recordings, .. } => {
                 for recording in recordings {
-                    print
+                    fingerprint
                         .text(recording.transaction.id())
                         .text(match recording.states {
                             StatesToRecord::None => "none",
@@ -391,27 +403,27 @@ impl Request {
                             Finality::Void => "void",
                         });
                 }
-                &mut print
+                &mut fingerprint
             }
-            Self::Party { name } => print.text(name),
-            Self::PartyOfKey { key } => print.text(key),
-            Self::Contract { name } => print.text(name),
-            Self::Host(request) => request.fingerprint(&mut print),
+            Self::Party { name } => fingerprint.text(name),
+            Self::PartyOfKey { key } => fingerprint.text(key),
+            Self::Contract { name } => fingerprint.text(name),
+            Self::Host(request) => request.fingerprint(&mut fingerprint),
         };
-        print.finish()
+        fingerprint.finish()
     }
 }
 
 impl HostRequest {
-    fn fingerprint<'a>(&self, print: &'a mut Fingerprint) -> &'a mut Fingerprint {
+    fn fingerprint<'a>(&self, fingerprint: &'a mut Fingerprint) -> &'a mut Fingerprint {
         match self {
             Self::Sign { id, by } => {
-                print.text(id);
-                print.texts(by)
+                fingerprint.text(id);
+                fingerprint.texts(by)
             }
-            Self::SignNotarisation { request } => print.bytes(&request.encode()),
+            Self::SignNotarisation { request } => fingerprint.bytes(&request.encode()),
             Self::Notarise { requester, message } => {
-                print.text(&requester.name).bytes(&message.encode())
+                fingerprint.text(&requester.name).bytes(&message.encode())
             }
             Self::Verify {
                 transaction,
@@ -419,59 +431,67 @@ impl HostRequest {
                 signatures,
                 ..
             } => {
-                print.text(transaction.id());
-                print.texts(dependencies.iter().map(SignedTransaction::id));
+                fingerprint.text(transaction.id());
+                fingerprint.texts(dependencies.iter().map(SignedTransaction::id));
                 match signatures {
-                    SignaturePolicy::All => print.text("all"),
-                    SignaturePolicy::AllButNotary => print.text("all but notary"),
-                    SignaturePolicy::AllBut(keys) => print.text("all but").texts(keys),
+                    SignaturePolicy::All => fingerprint.text("all"),
+                    SignaturePolicy::AllButNotary => fingerprint.text("all but notary"),
+                    SignaturePolicy::AllBut(keys) => fingerprint.text("all but").texts(keys),
                 }
             }
-            Self::Missing { ids } | Self::Transactions { ids, .. } => print.texts(ids),
-            Self::InFlight { id, before } => {
-                print.texts(id);
-                print.text(before)
+            Self::MissingTransactions { ids } | Self::Transactions { ids, .. } => {
+                fingerprint.texts(ids)
             }
-            Self::NoteConsumed { states } => print.texts(states.iter().map(|(state, _)| state)),
-            Self::States { refs } => print.texts(refs),
-            Self::Query(query) => print.json(query),
+            Self::InFlight { id, before } => {
+                fingerprint.texts(id);
+                fingerprint.text(before)
+            }
+            Self::MarkConsumed { states } => {
+                fingerprint.texts(states.iter().map(|(state, _)| state))
+            }
+            Self::States { refs } => fingerprint.texts(refs),
+            Self::Query(query) => fingerprint.json(query),
             Self::Lock {
                 criteria,
                 target,
                 max_states,
             } => {
-                print.json(criteria).text(max_states);
+                fingerprint.json(criteria).text(max_states);
                 match target {
                     LockTarget::Sum {
                         schema,
                         column,
                         at_least,
-                    } => print.text("sum").text(schema).text(column).text(at_least),
-                    LockTarget::References(refs) => print.text("references").texts(refs),
-                    LockTarget::Count(count) => print.text("count").text(count),
+                    } => fingerprint
+                        .text("sum")
+                        .text(schema)
+                        .text(column)
+                        .text(at_least),
+                    LockTarget::References(refs) => fingerprint.text("references").texts(refs),
+                    LockTarget::Count(count) => fingerprint.text("count").text(count),
                 }
             }
             Self::MissingAttachments { ids } => {
                 for id in ids {
-                    print.borsh(id);
+                    fingerprint.borsh(id);
                 }
-                print
+                fingerprint
             }
-            Self::Attachment { id } => print.borsh(id),
-            Self::StoreAttachment { data } => print.bytes(data),
-            Self::SideEffect { name, arguments } => print.text(name).text(arguments),
+            Self::Attachment { id } => fingerprint.borsh(id),
+            Self::StoreAttachment { data } => fingerprint.bytes(data),
+            Self::SideEffect { name, arguments } => fingerprint.text(name).text(arguments),
         }
     }
 }
 
-/// Collects length-prefixed parts and hashes them.
+/// Accumulates length-prefixed values and hashes them into a 64-bit fingerprint.
 struct Fingerprint(Vec<u8>);
 
 impl Fingerprint {
     fn new(kind: &str) -> Self {
-        let mut print = Self(Vec::with_capacity(128));
-        print.bytes(kind.as_bytes());
-        print
+        let mut fingerprint = Self(Vec::with_capacity(128));
+        fingerprint.bytes(kind.as_bytes());
+        fingerprint
     }
 
     fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
@@ -493,7 +513,7 @@ impl Fingerprint {
     }
 
     fn json(&mut self, value: &impl Serialize) -> &mut Self {
-        let bytes = serde_json::to_vec(value).expect("plain data becomes JSON");
+        let bytes = serde_json::to_vec(value).expect("plain data always serialises to JSON");
         self.bytes(&bytes)
     }
 
@@ -503,14 +523,14 @@ impl Fingerprint {
     }
 
     fn finish(&self) -> u64 {
-        let hash = SecureHash::of(&self.0);
+        let hash = SecureHash::sha256(&self.0);
         let mut bytes = [0; 8];
         bytes.copy_from_slice(&hash.as_bytes()[..8]);
         u64::from_be_bytes(bytes)
     }
 }
 
-/// One operation and its reply.
+/// A decoded journal entry: one operation and its reply.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Entry {
     pub(crate) kind: String,
@@ -519,7 +539,7 @@ pub(crate) struct Entry {
 }
 
 #[derive(Serialize)]
-struct StoredRef<'a> {
+struct StoredEntryRef<'a> {
     version: u32,
     op: &'a str,
     tag: String,
@@ -527,27 +547,27 @@ struct StoredRef<'a> {
 }
 
 #[derive(Deserialize)]
-struct Stored {
+struct StoredEntry {
     version: u32,
     op: String,
     tag: String,
     reply: Reply,
 }
 
-/// The bytes of an entry.
+/// Encodes a journal entry as versioned JSON.
 pub(crate) fn encode_entry(kind: &str, tag: u64, reply: &Reply) -> Vec<u8> {
-    serde_json::to_vec(&StoredRef {
+    serde_json::to_vec(&StoredEntryRef {
         version: ENTRY_VERSION,
         op: kind,
         tag: format!("{tag:016x}"),
         reply,
     })
-    .expect("a reply is plain data and becomes JSON")
+    .expect("a reply always serialises to JSON")
 }
 
-/// Reads the bytes of an entry, or says why it cannot.
+/// Decodes a journal entry.
 pub(crate) fn decode_entry(bytes: &[u8]) -> Result<Entry, String> {
-    let stored: Stored = decode_versioned(bytes, |stored: &Stored| stored.version)?;
+    let stored: StoredEntry = decode_versioned(bytes, |stored: &StoredEntry| stored.version)?;
     let tag = u64::from_str_radix(&stored.tag, 16).map_err(|e| e.to_string())?;
     Ok(Entry {
         kind: stored.op,
@@ -556,77 +576,79 @@ pub(crate) fn decode_entry(bytes: &[u8]) -> Result<Entry, String> {
     })
 }
 
-/// Reads JSON with a version in it. Bytes that cannot be read are asked for their version all the
-/// same, so that what a newer program wrote is not called damaged.
+/// Decodes versioned JSON. If decoding fails, the version field is still checked, so that data from
+/// a newer release is reported as a version mismatch and not as corruption.
 pub(crate) fn decode_versioned<T: DeserializeOwned>(
     bytes: &[u8],
     version_of: fn(&T) -> u32,
 ) -> Result<T, String> {
     #[derive(Deserialize)]
-    struct Probe {
+    struct VersionProbe {
         version: u32,
     }
     let version = match serde_json::from_slice::<T>(bytes) {
         Ok(value) if version_of(&value) == ENTRY_VERSION => return Ok(value),
         Ok(value) => version_of(&value),
-        Err(error) => match serde_json::from_slice::<Probe>(bytes) {
-            Ok(Probe { version }) if version != ENTRY_VERSION => version,
+        Err(error) => match serde_json::from_slice::<VersionProbe>(bytes) {
+            Ok(VersionProbe { version }) if version != ENTRY_VERSION => version,
             _ => return Err(error.to_string()),
         },
     };
     Err(format!(
-        "it has version {version}, this program reads version {ENTRY_VERSION}"
+        "unsupported format version {version}; this release reads version {ENTRY_VERSION}"
     ))
 }
 
-/// What an entry records, for people: the operation and a shortened reply.
+/// Summarises an encoded journal entry for display, as its operation and a truncated reply.
 pub fn describe_entry(bytes: &[u8]) -> BTreeMap<&'static str, String> {
-    const SHOWN: usize = 160;
+    const MAX_REPLY_CHARS: usize = 160;
     match decode_entry(bytes) {
         Ok(entry) => {
             let reply = serde_json::to_string(&entry.reply).unwrap_or_default();
             BTreeMap::from([
                 ("operation", entry.kind),
-                ("reply", reply.chars().take(SHOWN).collect()),
+                ("reply", reply.chars().take(MAX_REPLY_CHARS).collect()),
             ])
         }
         Err(reason) => BTreeMap::from([("unreadable", reason)]),
     }
 }
 
-/// Bytes in JSON as base64 text.
+/// A serde adapter that encodes bytes as a base64 string.
 pub(crate) mod base64_bytes {
     use base64::Engine;
     use base64::engine::general_purpose::STANDARD;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(crate) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&STANDARD.encode(bytes))
+    pub(crate) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(bytes))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
-        let text = String::deserialize(from)?;
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Vec<u8>, D::Error> {
+        let text = String::deserialize(deserializer)?;
         STANDARD.decode(text).map_err(serde::de::Error::custom)
     }
 }
 
-/// A value in JSON as the base64 text of its canonical bytes.
+/// A serde adapter that encodes a value as the base64 string of its Borsh encoding.
 pub(crate) mod borsh_base64 {
     use borsh::{BorshDeserialize, BorshSerialize};
     use serde::{Deserializer, Serializer};
 
     pub(crate) fn serialize<T: BorshSerialize, S: Serializer>(
         value: &T,
-        to: S,
+        serializer: S,
     ) -> Result<S::Ok, S::Error> {
         let bytes = borsh::to_vec(value).map_err(serde::ser::Error::custom)?;
-        super::base64_bytes::serialize(&bytes, to)
+        super::base64_bytes::serialize(&bytes, serializer)
     }
 
     pub(crate) fn deserialize<'de, T: BorshDeserialize, D: Deserializer<'de>>(
-        from: D,
+        deserializer: D,
     ) -> Result<T, D::Error> {
-        let bytes = super::base64_bytes::deserialize(from)?;
+        let bytes = super::base64_bytes::deserialize(deserializer)?;
         borsh::from_slice(&bytes).map_err(serde::de::Error::custom)
     }
 }

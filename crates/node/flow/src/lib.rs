@@ -1,32 +1,32 @@
-//! Durable flows: business processes between parties that survive any crash.
+//! Durable flows: multi-party business processes that survive crashes.
 //!
-//! A flow is an ordinary async function whose every contact with the outside is an *operation*
-//! recorded in a journal. After a crash it runs again from the top and reads the results of its
-//! operations from the journal instead of performing them, until it reaches the point where it
-//! was. Nothing of the function's memory is ever serialised.
+//! A flow is an ordinary async function. Each of its interactions with the outside world is an
+//! *operation* that is recorded in a journal. After a crash, the flow is replayed from the start,
+//! and takes the results of its operations from the journal until it reaches the point where it
+//! stopped. The function's memory is never serialised.
 //!
-//! This crate is pure: no async runtime, no input or output, no clock, no randomness. The
-//! [`Machine`] turns events (a message came, a commit is done, a time has come) into actions
-//! (commit this step, perform this request), and somebody else performs them; the simulator runs
-//! the same machine as the node. What it leaves to others: making a [`StepCommit`] durable
-//! (`storage`), carrying an [`Envelope`] (`messaging`), answering a [`HostRequest`] (`node`).
+//! This crate is pure: it uses no async runtime, I/O, clock or randomness. The [`Machine`] turns
+//! events (a message arrived, a commit completed, a timer fired) into actions (commit this step,
+//! perform this request), which the caller carries out. The simulator therefore runs the same code
+//! as the node. Other crates make a [`StepCommit`] durable (`storage`), deliver an [`Envelope`]
+//! (`messaging`) and perform a [`HostRequest`] (`node`).
 //!
-//! An application's author starts with [`Flow`], [`Responder`], [`Context`] and [`App`], and
-//! composes the flows in [`standard`]; a reader of the machine starts with [`Machine`].
+//! To write an application, start with [`Flow`], [`Responder`], [`Context`] and [`App`], and
+//! compose the flows in [`standard`]. To understand how flows are executed, start with [`Machine`].
 
 mod arguments;
-mod cell;
+mod budget;
 mod commit;
 mod context;
 mod error;
 mod ids;
 mod journal;
 mod machine;
-mod mail;
 mod message;
+mod messages;
 mod registry;
-mod room;
 pub mod standard;
+mod state;
 mod trace;
 
 pub use commit::{
@@ -38,8 +38,8 @@ pub use error::{FlowError, HostError};
 pub use ids::{ClientId, FlowId, IdError, MAX_CLIENT_ID_BYTES, SessionId};
 pub use journal::{ENTRY_VERSION, HostRequest, LockTarget, Reply, SignaturePolicy, describe_entry};
 pub use machine::{
-    Action, Event, FlowTimeout, FlowView, Limits, Machine, RetryPolicy, Setback, SigningRetries,
-    StartRefused, Surroundings,
+    Action, Event, FlowStartError, FlowTimeout, FlowView, Limits, Machine, NetworkView,
+    RetryPolicy, SigningRetries, TransientFailure,
 };
 pub use message::{Envelope, MessageError, Owner, SessionMessage};
 pub use registry::{App, Flow, FlowRegistry, RegistryError, Responder, SideEffect};

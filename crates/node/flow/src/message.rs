@@ -1,8 +1,8 @@
-//! What travels between two flows: an envelope made to last, around a message of a session.
+//! The wire format of messages between flows: a versioned envelope around a session message.
 //!
-//! The envelope carries from its first version what later ways of high availability need (shard
-//! key, owner and generation of the sending instance), because a field cannot be added to
-//! messages that are already under way.
+//! The envelope already carries the fields that future high-availability modes need (the shard key,
+//! and the sending instance and its lease generation), because fields cannot be added to messages
+//! that are already in transit.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{SecureHash, X500Name};
@@ -10,84 +10,86 @@ use quorate_identity::{SecureHash, X500Name};
 use crate::ids::SessionId;
 use crate::trace::TraceContext;
 
-/// The largest encoded envelope that will be read, in bytes.
+/// Maximum size of an encoded envelope that is accepted, in bytes.
 const MAX_ENVELOPE_BYTES: usize = quorate_ledger::MAX_MESSAGE_BYTES;
 
-/// The longest text of an error or a refusal that is sent to a peer, in characters.
+/// Maximum length of an error or rejection text that is sent to a peer, in characters.
 pub(crate) const MAX_REASON_CHARS: usize = 2_000;
 
-/// Which instance of the sending node wrote a message, and under which lease generation.
+/// Identifies the instance of the sending node that wrote a message, and the lease generation that
+/// it held.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Owner {
-    /// The instance: machine name and base directory.
+    /// The instance's host name and base directory.
     pub instance: String,
-    /// The generation of its lease.
+    /// The instance's lease generation (the fencing token).
     pub generation: u64,
 }
 
-/// A message of a session.
+/// A message within a flow session.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum SessionMessage {
-    /// Opens the session, and may carry its first payload.
+    /// Opens the session, optionally with its first payload.
     Initiate {
-        /// The initiating flow's name; the peer looks for the responder registered for it.
+        /// The name of the initiating flow, which the peer uses to select a responder.
         flow: String,
-        /// The version of the application that holds the initiating flow.
+        /// The version of the application that contains the initiating flow.
         app_version: u32,
-        /// The first payload.
+        /// The first payload of the session, if any.
         first: Option<Vec<u8>>,
     },
-    /// The peer has started its responder (sent only if its first step sends nothing else).
+    /// Confirms that the responder has started. Sent only if the responder's first step sends no
+    /// other message.
     Confirm,
-    /// The peer will not start a responder.
+    /// Reports that no responder will be started for the session.
     Reject {
-        /// Why, for the initiator's operator.
+        /// The reason for the rejection, for the initiator's operator.
         reason: String,
     },
-    /// A payload.
+    /// Carries a payload.
     Data {
         /// The bytes that the other flow receives.
         payload: Vec<u8>,
-        /// The sender's flow ended with this message.
+        /// True if the sender ends the session with this message.
         last: bool,
     },
-    /// The sender's flow ended well.
+    /// Reports that the sender ended the session normally.
     End,
-    /// The sender's flow ended with an error.
+    /// Reports that the sender's flow failed.
     Error {
-        /// What the other side may know of it.
+        /// The part of the error that may be disclosed to the peer.
         message: String,
     },
 }
 
-/// A session's message with all that is needed to carry and recognise it.
+/// A session message with the metadata needed to route and deduplicate it.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Envelope {
-    /// The sending party; messaging checks it against the TLS certificate.
+    /// The sending party. The messaging layer checks it against the sender's TLS certificate.
     pub sender: X500Name,
     /// The receiving party.
     pub recipient: X500Name,
-    /// The session.
+    /// The session to which the message belongs.
     pub session: SessionId,
-    /// Whether the sender is the side that initiated the session.
+    /// True if the sender initiated the session.
     pub from_initiator: bool,
-    /// Position among the sender's messages of this session, from 0.
+    /// The zero-based position of the message among the sender's messages in this session.
     pub sequence: u64,
-    /// Identity of this message: repeated deliveries carry the same.
+    /// The deduplication ID, which is the same in every delivery of this message.
     pub dedup: SecureHash,
-    /// Spreads sessions over the instances of a node.
+    /// A key for distributing sessions across the instances of a node.
     pub shard_key: u64,
-    /// The instance that wrote it.
+    /// The node instance that wrote the message.
     pub owner: Owner,
-    /// The message.
+    /// The session message that the envelope carries.
     pub body: SessionMessage,
-    /// The span that sent it, if somebody draws traces.
+    /// The span that sent the message, if tracing is enabled.
     #[borsh(skip)]
     pub trace: Option<TraceContext>,
 }
 
 impl SessionMessage {
-    /// Its length in memory, roughly, in bytes.
+    /// Returns the approximate size of the message in memory, in bytes.
     pub fn size(&self) -> usize {
         match self {
             Self::Initiate { flow, first, .. } => flow.len() + first.as_ref().map_or(0, Vec::len),
@@ -98,24 +100,24 @@ impl SessionMessage {
     }
 }
 
-/// An envelope could not be read.
+/// An error from decoding an envelope.
 #[derive(Debug, thiserror::Error)]
 pub enum MessageError {
-    /// Larger than this node reads.
-    #[error("a message of {size} bytes exceeds the limit of {MAX_ENVELOPE_BYTES}")]
+    /// The encoded envelope exceeds the size limit.
+    #[error("a message of {size} bytes exceeds the limit of {MAX_ENVELOPE_BYTES} bytes")]
     TooLarge {
-        /// Its size in bytes.
+        /// The size of the encoded envelope, in bytes.
         size: usize,
     },
-    /// Not an envelope, or of a version that this program does not know.
-    #[error("the message is not an envelope of a version that this node knows (1 and 2)")]
+    /// The bytes are not an envelope, or have an unsupported version.
+    #[error("the message is not a valid envelope of a supported version (1 or 2)")]
     Malformed(#[source] std::io::Error),
 }
 
 #[derive(BorshSerialize, BorshDeserialize)]
 enum Versioned {
     V1(Envelope),
-    /// With a trace, and so only where somebody has asked for traces.
+    /// Adds a trace context. Used only when tracing is enabled.
     V2(Envelope, TraceContext),
 }
 
@@ -126,7 +128,7 @@ enum VersionedRef<'a> {
 }
 
 impl Envelope {
-    /// Wraps `body` as the `sequence`-th message of `session` from `sender` to `recipient`.
+    /// Wraps `body` as message number `sequence` of `session`, from `sender` to `recipient`.
     pub fn new(
         sender: X500Name,
         recipient: X500Name,
@@ -135,7 +137,7 @@ impl Envelope {
         owner: Owner,
         body: SessionMessage,
     ) -> Self {
-        let dedup = SecureHash::of_parts(&[
+        let dedup = SecureHash::sha256_parts(&[
             b"quorate message",
             sender.to_string().as_bytes(),
             session.as_bytes(),
@@ -158,19 +160,29 @@ impl Envelope {
         }
     }
 
-    /// What is said instead of this message if it can never be delivered, for that reason: an error in its place, and
-    /// one that the flow which sent it takes for the recipient's answer. Each of them ends the session.
-    pub fn undeliverable(self, why: &str) -> (Self, Self) {
+    /// Converts a message that can never be delivered into two error messages with the text
+    /// `cause`, each of which ends the session.
+    ///
+    /// The first replaces the original message to the recipient. The second goes back to the
+    /// sending flow as if the recipient had sent it.
+    pub fn undeliverable(self, cause: &str) -> (Self, Self) {
         let body = SessionMessage::Error {
-            message: reason(why),
+            message: truncate_reason(cause),
         };
         let (sender, recipient) = (self.recipient.clone(), self.sender.clone());
-        let ends = (self.session, !self.from_initiator);
-        let answer = Self::new(sender, recipient, ends, 0, self.owner.clone(), body.clone());
-        (Self { body, ..self }, answer)
+        let reply_session = (self.session, !self.from_initiator);
+        let reply = Self::new(
+            sender,
+            recipient,
+            reply_session,
+            0,
+            self.owner.clone(),
+            body.clone(),
+        );
+        (Self { body, ..self }, reply)
     }
 
-    /// The versioned bytes.
+    /// Encodes the envelope in its versioned wire format.
     pub fn encode(&self) -> Vec<u8> {
         let versioned = match self.trace {
             None => VersionedRef::V1(self),
@@ -179,7 +191,8 @@ impl Envelope {
         borsh::to_vec(&versioned).expect("writing to memory cannot fail")
     }
 
-    /// Reads versioned bytes; refuses what is too large, unknown or followed by more bytes.
+    /// Decodes an envelope. Rejects input that is too large, has an unknown version or has trailing
+    /// bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, MessageError> {
         if bytes.len() > MAX_ENVELOPE_BYTES {
             return Err(MessageError::TooLarge { size: bytes.len() });
@@ -196,7 +209,7 @@ impl Envelope {
     }
 }
 
-/// Cuts a reason to the length that is sent to peers.
-pub(crate) fn reason(text: &str) -> String {
+/// Truncates an error text to the maximum length that is exchanged with peers.
+pub(crate) fn truncate_reason(text: &str) -> String {
     text.chars().take(MAX_REASON_CHARS).collect()
 }

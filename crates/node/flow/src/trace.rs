@@ -1,8 +1,8 @@
-//! Which trace a flow belongs to: what telemetry draws across nodes.
+//! Trace context for following flows across nodes with distributed tracing.
 //!
-//! A flow's own ids follow from its flow id, so that a flow that is taken up again after a crash is still the same span.
-//! What caused it came with the call or the message that started it, and is kept with its checkpoint. Nothing here
-//! measures anything, and no decision depends on it.
+//! A flow's span ID is derived from its flow ID, so the flow keeps the same span after a crash. The
+//! parent span comes from the RPC call or message that started the flow, and is stored in the
+//! checkpoint. This module only propagates IDs, and flow behaviour never depends on them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,21 +13,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::FlowId;
 
-/// A span in a trace, as it is passed on: the two ids of W3C's `traceparent`.
+/// The trace ID and span ID that are propagated between processes, as in the W3C `traceparent`
+/// header.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
 )]
 #[serde(try_from = "String", into = "String")]
 pub struct TraceContext {
-    /// The trace: everything that has one beginning.
+    /// The trace ID, shared by all spans with the same root.
     pub trace: [u8; 16],
-    /// The span in it.
+    /// The ID of the span within the trace.
     pub span: [u8; 8],
 }
 
-/// Not a `traceparent`.
+/// The error returned when a string is not a valid W3C `traceparent`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("not a traceparent (00-<32 hex digits>-<16 hex digits>-<2 hex digits>)")]
+#[error("invalid traceparent: expected 00-<32 hex digits>-<16 hex digits>-<2 hex digits>")]
 pub struct TraceContextError;
 
 impl fmt::Display for TraceContext {
@@ -55,7 +56,7 @@ impl FromStr for TraceContext {
                 let digits = std::str::from_utf8(digits).ok()?;
                 *byte = u8::from_str_radix(digits, 16).ok()?;
             }
-            // All zeros stand for nothing.
+            // An all-zero ID is invalid.
             (bytes != [0; N]).then_some(bytes)
         }
         let mut parts = text.split('-');
@@ -84,20 +85,21 @@ impl TryFrom<String> for TraceContext {
     }
 }
 
-/// A flow's place in a trace.
+/// The span of a flow and its parent span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowTrace {
-    /// The flow itself.
+    /// The flow's own span.
     pub own: TraceContext,
-    /// What caused it.
+    /// The span of the RPC call or flow that started this flow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<TraceContext>,
 }
 
 impl FlowTrace {
-    /// That of a flow which `parent` caused; without one it begins a trace.
-    pub fn of(flow: FlowId, parent: Option<TraceContext>) -> Self {
-        let hash = SecureHash::of_parts(&[b"quorate span", flow.as_bytes()]);
+    /// Derives the span of `flow` as a child of `parent`. Without a parent, the flow starts a new
+    /// trace.
+    pub fn new(flow: FlowId, parent: Option<TraceContext>) -> Self {
+        let hash = SecureHash::sha256_parts(&[b"quorate span", flow.as_bytes()]);
         let mut span = [0; 8];
         span.copy_from_slice(&hash.as_bytes()[..8]);
         let trace = parent.map_or(*flow.as_bytes(), |parent| parent.trace);
@@ -113,12 +115,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_traceparent_is_read_and_written() {
+    fn traceparent_round_trips() {
         let text = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let context: TraceContext = text.parse().unwrap();
         assert_eq!(context.to_string(), text);
         let zeros = "00-00000000000000000000000000000000-00f067aa0ba902b7-01";
-        for wrong in [
+        for invalid in [
             "",
             "00",
             "00-x-y-01",
@@ -126,7 +128,7 @@ mod tests {
             "ff-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
             "00-4bf92f3577b34da6a3ce929d0e0e47é-00f067aa0ba902b7-01",
         ] {
-            assert!(wrong.parse::<TraceContext>().is_err(), "{wrong}");
+            assert!(invalid.parse::<TraceContext>().is_err(), "{invalid}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Putting a transaction together: [`TransactionBuilder`].
+//! Provides [`TransactionBuilder`], which assembles and validates a transaction.
 
 use quorate_identity::{Party, SecureHash};
 
@@ -6,14 +6,17 @@ use crate::{
     reference::{AttachmentId, StateRef},
     state::{StateAndRef, TransactionState},
     time::TimeWindow,
-    transaction::{BuildError, Command, Parts, WireTransaction},
+    transaction::{BuildError, Command, TransactionParts, WireTransaction},
 };
 
-/// Collects the parts of a transaction. Order of inputs, outputs and commands is kept.
+/// Assembles a transaction. Inputs, outputs and commands keep the order in which they are added.
 ///
 /// ```
 /// use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, X500Name};
-/// use quorate_ledger::{Command, ContractRef, SignedTransaction, StateRef, TransactionBuilder, TransactionState, TxId};
+/// use quorate_ledger::{
+///     Command, ContractRef, SignedTransaction, StateRef, TransactionBuilder, TransactionState,
+///     TxId,
+/// };
 ///
 /// let alice = KeyPair::generate(SignatureScheme::Ed25519);
 /// let notary_key = KeyPair::generate(SignatureScheme::Ed25519);
@@ -21,18 +24,21 @@ use crate::{
 /// let notary = Party::new(name, notary_key.public().clone());
 ///
 /// let deed = TransactionState {
-///     contract: ContractRef { name: "deeds.Deed".into(), code: SecureHash::of(b"the contract's code") },
+///     contract: ContractRef {
+///         name: "deeds.Deed".into(),
+///         code: SecureHash::sha256(b"the contract's code"),
+///     },
 ///     state_type: "deeds.Deed.State".into(),
 ///     data: b"12 Acacia Avenue".to_vec(),
 ///     participants: vec![alice.public().clone()],
 ///     notary: notary.clone(),
 /// };
-/// let earlier = StateRef::new(TxId::new(SecureHash::of(b"the transaction before")), 0);
+/// let input = StateRef::new(TxId::new(SecureHash::sha256(b"previous transaction")), 0);
 /// let wire = TransactionBuilder::new(notary)
-///     .add_input(earlier)
+///     .add_input(input)
 ///     .add_output(deed)
 ///     .add_command(Command::new("deeds.Transfer", [alice.public().clone()]))
-///     .build([0x5a; 32])?; // in earnest: 32 random bytes, used once
+///     .build([0x5a; 32])?; // In production, use 32 fresh random bytes.
 ///
 /// let signed = SignedTransaction::unsigned(wire).sign(&alice)?;
 /// assert_eq!(signed.missing_signers(), [notary_key.public().clone()].into());
@@ -41,23 +47,24 @@ use crate::{
 /// ```
 #[derive(Clone, Debug)]
 pub struct TransactionBuilder {
-    parts: Parts,
+    parts: TransactionParts,
 }
 
 impl TransactionBuilder {
-    /// A transaction that `notary` will notarise, if it turns out to need one.
+    /// Creates a builder for a transaction that `notary` notarises if notarisation is required.
     pub fn new(notary: Party) -> Self {
         Self::with_notary(Some(notary))
     }
 
-    /// A transaction that needs no notary: it consumes nothing and may happen at any time.
+    /// Creates a builder for a transaction without a notary. Such a transaction cannot have inputs,
+    /// reference states or a time window.
     pub fn without_notary() -> Self {
         Self::with_notary(None)
     }
 
     fn with_notary(notary: Option<Party>) -> Self {
         Self {
-            parts: Parts {
+            parts: TransactionParts {
                 salt: [0; 32],
                 inputs: Vec::new(),
                 outputs: Vec::new(),
@@ -71,28 +78,28 @@ impl TransactionBuilder {
         }
     }
 
-    /// Consumes a state.
+    /// Adds an input state, which the transaction consumes.
     #[must_use]
     pub fn add_input(mut self, input: impl Into<StateRef>) -> Self {
         self.parts.inputs.push(input.into());
         self
     }
 
-    /// Reads a state without consuming it.
+    /// Adds a reference state, which the transaction reads without consuming it.
     #[must_use]
     pub fn add_reference(mut self, reference: impl Into<StateRef>) -> Self {
         self.parts.references.push(reference.into());
         self
     }
 
-    /// Produces a state.
+    /// Adds an output state.
     #[must_use]
     pub fn add_output(mut self, output: TransactionState) -> Self {
         self.parts.outputs.push(output);
         self
     }
 
-    /// Adds a command.
+    /// Adds a command, after sorting and deduplicating its signers.
     #[must_use]
     pub fn add_command(mut self, mut command: Command) -> Self {
         command.signers.sort();
@@ -101,34 +108,36 @@ impl TransactionBuilder {
         self
     }
 
-    /// Adds an attachment by its id.
+    /// Adds an attachment by its ID.
     #[must_use]
     pub fn add_attachment(mut self, attachment: AttachmentId) -> Self {
         self.parts.attachments.push(attachment);
         self
     }
 
-    /// Sets when the transaction may be notarised.
+    /// Sets the time window in which the transaction may be notarised.
     #[must_use]
     pub fn time_window(mut self, window: TimeWindow) -> Self {
         self.parts.time_window = Some(window);
         self
     }
 
-    /// Sets the hash of the network parameters in force.
+    /// Sets the hash of the current network parameters.
     #[must_use]
     pub fn parameters(mut self, hash: SecureHash) -> Self {
         self.parts.parameters = Some(hash);
         self
     }
 
-    /// The finished transaction. `salt` must come from a good source of randomness and be used once: it keeps
-    /// torn-off components secret. In a flow, take it from the flow's entropy.
+    /// Validates and builds the transaction.
+    ///
+    /// `salt` keeps the hidden components of a tear-off secret, so it must be cryptographically
+    /// random and used only once. In a flow, take it from the flow's entropy.
     ///
     /// # Errors
-    /// The first rule that the parts break.
+    /// Returns the first structural rule that the transaction violates.
     pub fn build(self, salt: [u8; 32]) -> Result<WireTransaction, BuildError> {
-        WireTransaction::new(Parts { salt, ..self.parts })
+        WireTransaction::new(TransactionParts { salt, ..self.parts })
     }
 }
 

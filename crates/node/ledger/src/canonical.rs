@@ -1,58 +1,61 @@
-//! Canonical bytes: the one way in which this crate's values become bytes and come back.
+//! The canonical binary encoding of ledger values.
 //!
-//! Values are [borsh](https://borsh.io): little-endian, length-prefixed, no choices. A value that is stored, sent, hashed
-//! or signed on its own begins with the tag of a versioned enum, so that a later format can stand beside this one.
-//! [`decode`] accepts exactly what [`encode`] produces: a value has one encoding, therefore one hash.
-//! It refuses bytes that go on after the value, and encodings that mean something but are not what we would have written
-//! (a set out of order, a name in another spelling). Memory use is proportional to the bytes given, whatever lengths
-//! they claim: borsh allocates as it reads.
+//! Values are encoded with [Borsh](https://borsh.io), which is little-endian, length-prefixed and
+//! deterministic. A value that is stored, sent, hashed or signed on its own starts with a version
+//! tag, so that later formats can coexist with this one.
+//!
+//! [`decode`] accepts exactly the bytes that [`encode`] produces, so each value has one encoding
+//! and one hash. It rejects trailing bytes and non-canonical encodings, such as an unsorted set or
+//! a differently spelled name. Memory use is proportional to the input size, whatever lengths the
+//! input declares, because Borsh allocates as it reads.
 
 use std::io::{self, Read, Write};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-/// Why bytes are not a value.
+/// An error from decoding a value from its canonical encoding.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// More bytes than this kind of value may have.
-    #[error("{what}: {size} bytes, at most {max} are accepted")]
+    /// The input exceeds the size limit for this type of value.
+    #[error("{what}: {size} bytes exceed the limit of {max}")]
     TooLarge {
-        /// The kind of value.
+        /// The type of value being decoded.
         what: &'static str,
-        /// Bytes given.
+        /// The size of the input, in bytes.
         size: usize,
-        /// Bytes allowed.
+        /// The size limit, in bytes.
         max: usize,
     },
-    /// The bytes end early, claim impossible lengths, name an unknown version or hold an invalid part.
-    #[error("{what}: malformed bytes; they are damaged, or come from a newer version")]
+    /// The input is truncated, declares an impossible length, has an unknown version or contains an
+    /// invalid field.
+    #[error("{what}: malformed encoding; the data is corrupt or was written by a newer version")]
     Malformed {
-        /// The kind of value.
+        /// The type of value being decoded.
         what: &'static str,
-        /// What the decoder met.
+        /// The underlying decoder error.
         #[source]
         source: io::Error,
     },
-    /// The value is followed by other bytes.
+    /// The input continues after the end of the value.
     #[error("{what}: {count} bytes follow the end of the value")]
-    Trailing {
-        /// The kind of value.
+    TrailingBytes {
+        /// The type of value being decoded.
         what: &'static str,
-        /// Bytes left over.
+        /// The number of trailing bytes.
         count: usize,
     },
-    /// The bytes can be read, but are not the one encoding of what they say.
+    /// The input can be decoded, but is not the canonical encoding of the value.
     #[error("{what}: not in canonical form")]
     NotCanonical {
-        /// The kind of value.
+        /// The type of value being decoded.
         what: &'static str,
     },
-    /// The value has the right form but breaks a rule of its kind.
+    /// The value is well formed but violates a rule of its type.
     #[error("{what}: {reason}")]
     Invalid {
-        /// The kind of value.
+        /// The type of value being decoded.
         what: &'static str,
-        /// The rule.
+        /// A description of the violated rule.
         reason: String,
     },
 }
@@ -66,19 +69,22 @@ impl DecodeError {
     }
 }
 
-/// The canonical bytes of `value`.
+/// Returns the canonical encoding of `value`.
 ///
 /// # Panics
-/// If a list inside is longer than 2³² − 1; the constructors of this crate's values refuse far smaller ones.
+/// Panics if the value contains a list with more than 2³² − 1 elements. The constructors in this
+/// crate enforce much lower limits.
 pub fn encode<T: BorshSerialize + ?Sized>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(256);
-    value
-        .serialize(&mut bytes)
-        .expect("writing to memory fails only for lists beyond 2^32, which no constructor admits");
+    value.serialize(&mut bytes).expect(
+        "encoding to memory fails only for lists of 2^32 or more elements, which \
+             constructors reject",
+    );
     bytes
 }
 
-/// Reads a value back from its canonical bytes. `what` names the kind of value in errors; `max` bounds the bytes.
+/// Decodes a value from its canonical encoding. `what` names the type of value in errors, and `max`
+/// is the maximum input size in bytes.
 pub fn decode<T: BorshSerialize + BorshDeserialize>(
     what: &'static str,
     bytes: &[u8],
@@ -93,30 +99,31 @@ pub fn decode<T: BorshSerialize + BorshDeserialize>(
     }
     let mut rest = bytes;
     let value = T::deserialize(&mut rest).map_err(|source| {
-        // A value inside that breaks a rule of its kind is not damaged, and has said which rule.
+        // Preserve the specific error of a nested value instead of reporting corruption.
         source
             .downcast::<DecodeError>()
             .unwrap_or_else(|source| DecodeError::Malformed { what, source })
     })?;
     if !rest.is_empty() {
-        return Err(DecodeError::Trailing {
+        return Err(DecodeError::TrailingBytes {
             what,
             count: rest.len(),
         });
     }
-    let mut same = Comparing { expected: bytes };
-    match value.serialize(&mut same) {
-        Ok(()) if same.expected.is_empty() => Ok(value),
+    let mut comparer = ComparingWriter { expected: bytes };
+    match value.serialize(&mut comparer) {
+        Ok(()) if comparer.expected.is_empty() => Ok(value),
         _ => Err(DecodeError::NotCanonical { what }),
     }
 }
 
-/// Compares what is written with what is expected, so that the check for canonical form needs no second copy.
-struct Comparing<'a> {
+/// A writer that compares its input with the expected bytes, so that the canonical-form check does
+/// not need a second buffer.
+struct ComparingWriter<'a> {
     expected: &'a [u8],
 }
 
-impl Write for Comparing<'_> {
+impl Write for ComparingWriter<'_> {
     fn write(&mut self, written: &[u8]) -> io::Result<usize> {
         match self.expected.strip_prefix(written) {
             Some(rest) => {
@@ -132,12 +139,13 @@ impl Write for Comparing<'_> {
     }
 }
 
-/// An error inside a borsh implementation of ours.
-pub(crate) fn refuse(reason: impl ToString) -> io::Error {
+/// Creates an `InvalidData` I/O error, for use in hand-written Borsh implementations.
+pub(crate) fn invalid_data(reason: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
 }
 
-/// Implements `serde` for a type with `encode` and `decode`: a base64 string of its canonical bytes.
+/// Implements `serde` for a type that has `encode` and `decode` methods, as a base64 string of its
+/// canonical encoding.
 macro_rules! serde_as_base64 {
     ($type:ty) => {
         impl serde::Serialize for $type {
@@ -150,7 +158,7 @@ macro_rules! serde_as_base64 {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 let bytes = $crate::canonical::base64_bytes::deserialize(deserializer)?;
                 <$type>::decode(&bytes).map_err(|error| {
-                    // serde has no sources, so the causes must be told in the message.
+                    // Serde errors have no source chain, so include the cause in the message.
                     let cause = std::error::Error::source(&error)
                         .map(|cause| format!(": {cause}"))
                         .unwrap_or_default();
@@ -161,8 +169,8 @@ macro_rules! serde_as_base64 {
     };
 }
 
-/// Implements `borsh` for a type with `encode` and `decode`: its canonical bytes with their length in front, so that a
-/// value keeps its own version inside others.
+/// Implements `borsh` for a type that has `encode` and `decode` methods, as its length-prefixed
+/// canonical encoding. A nested value thereby keeps its own version tag.
 macro_rules! borsh_as_bytes {
     ($type:ty, $max:expr) => {
         impl borsh::BorshSerialize for $type {
@@ -183,15 +191,15 @@ macro_rules! borsh_as_bytes {
 
 pub(crate) use {borsh_as_bytes, serde_as_base64};
 
-/// Reads a length and so many bytes, refusing lengths above `max` before reading.
+/// Reads a length-prefixed byte string. Rejects a length above `max` before reading the content.
 pub(crate) fn read_bounded<R: io::Read>(reader: &mut R, max: usize) -> io::Result<Vec<u8>> {
     let length = u32::deserialize_reader(reader)? as usize;
     if length > max {
-        return Err(refuse(format!(
-            "{length} bytes, at most {max} are accepted"
+        return Err(invalid_data(format!(
+            "{length} bytes exceed the limit of {max}"
         )));
     }
-    // Not `with_capacity(length)`: the length is a claim until the bytes are here.
+    // Do not preallocate, because the length is untrusted.
     let mut bytes = Vec::new();
     Read::take(reader, length as u64).read_to_end(&mut bytes)?;
     if bytes.len() < length {
@@ -200,7 +208,7 @@ pub(crate) fn read_bounded<R: io::Read>(reader: &mut R, max: usize) -> io::Resul
     Ok(bytes)
 }
 
-/// `#[serde(with)]`: bytes as a base64 string.
+/// A serde adapter that encodes bytes as a base64 string.
 pub(crate) mod base64_bytes {
     use base64::{Engine as _, engine::general_purpose::STANDARD};
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
@@ -223,20 +231,20 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn only_the_one_encoding_is_accepted() {
+    fn decode_accepts_only_canonical_encoding() {
         let set = BTreeSet::from([1u8, 2, 3]);
         let bytes = encode(&set);
         assert_eq!(decode::<BTreeSet<u8>>("set", &bytes, 100).unwrap(), set);
 
         let unsorted = encode(&vec![2u8, 1, 3]);
         assert!(decode::<BTreeSet<u8>>("set", &unsorted, 100).is_err());
-        let doubled = encode(&vec![1u8, 1, 3]);
-        assert!(decode::<BTreeSet<u8>>("set", &doubled, 100).is_err());
+        let duplicated = encode(&vec![1u8, 1, 3]);
+        assert!(decode::<BTreeSet<u8>>("set", &duplicated, 100).is_err());
         let mut long = bytes.clone();
         long.push(0);
         assert!(matches!(
             decode::<BTreeSet<u8>>("set", &long, 100),
-            Err(DecodeError::Trailing { count: 1, .. })
+            Err(DecodeError::TrailingBytes { count: 1, .. })
         ));
         assert!(matches!(
             decode::<BTreeSet<u8>>("set", &bytes, 6),
@@ -245,12 +253,12 @@ mod tests {
     }
 
     #[test]
-    fn a_lying_length_allocates_nothing() {
-        // Four gigabytes of promise, four bytes of content; the test would be killed if anyone believed it.
-        let lie = [0xff, 0xff, 0xff, 0xff, 1, 2, 3, 4];
-        assert!(decode::<Vec<u8>>("bytes", &lie, 100).is_err());
-        assert!(decode::<Vec<[u8; 32]>>("hashes", &lie, 100).is_err());
-        assert!(read_bounded(&mut lie.as_slice(), usize::MAX).is_err());
-        assert!(read_bounded(&mut lie.as_slice(), 10).is_err());
+    fn forged_length_does_not_allocate() {
+        // The input declares 4 GiB but contains 4 bytes. Preallocating would exhaust memory.
+        let forged = [0xff, 0xff, 0xff, 0xff, 1, 2, 3, 4];
+        assert!(decode::<Vec<u8>>("bytes", &forged, 100).is_err());
+        assert!(decode::<Vec<[u8; 32]>>("hashes", &forged, 100).is_err());
+        assert!(read_bounded(&mut forged.as_slice(), usize::MAX).is_err());
+        assert!(read_bounded(&mut forged.as_slice(), 10).is_err());
     }
 }

@@ -1,9 +1,9 @@
-//! The components of a transaction, their groups, and how they are hashed into its id.
+//! The components of a transaction, their groups, and the computation of the transaction ID.
 //!
-//! A transaction is nine groups of components (Corda's, with Corda's numbers). Each component is hashed with a nonce
-//! that only the holders of the transaction's salt can compute, so that a hidden component cannot be guessed from its
-//! hash. The leaves of a group form a Merkle tree; the roots of the nine groups form the tree whose root is the
-//! transaction's id. Numbers in hashes are big-endian.
+//! A transaction consists of nine component groups, numbered as in Corda. Each component is hashed
+//! with a nonce derived from the transaction's salt, so a hidden component cannot be guessed from
+//! its hash. The leaves of each group form a Merkle tree. The nine group roots form another tree,
+//! whose root is the transaction ID. Integers in hashes are big-endian.
 //!
 //! ```text
 //! nonce = SHA-256d(salt ‖ group: u32 ‖ index: u32)     leaf = SHA-256d(nonce ‖ component)
@@ -23,10 +23,11 @@ use crate::{
     time::TimeWindow,
 };
 
-/// How many groups there are.
-pub const GROUPS: usize = 9;
+/// The number of component groups in a transaction.
+pub const GROUP_COUNT: usize = 9;
 
-/// The groups of components, numbered as in Corda. The numbers are part of the transaction id.
+/// The component groups of a transaction, numbered as in Corda. The numbers are hashed into the
+/// transaction ID.
 #[derive(
     Clone,
     Copy,
@@ -45,13 +46,13 @@ pub const GROUPS: usize = 9;
 #[serde(rename_all = "camelCase")]
 #[repr(u8)]
 pub enum ComponentGroup {
-    /// References of consumed states.
+    /// The references of the input states.
     Inputs = 0,
-    /// Produced states.
+    /// The output states.
     Outputs = 1,
-    /// Commands without their signers.
+    /// The commands, without their signers.
     Commands = 2,
-    /// Ids of attachments.
+    /// The IDs of the attachments.
     Attachments = 3,
     /// The notary, if any.
     Notary = 4,
@@ -59,15 +60,15 @@ pub enum ComponentGroup {
     TimeWindow = 5,
     /// The signers of each command, in the order of the commands.
     Signers = 6,
-    /// References of states that are read and not consumed.
+    /// The reference states, which are read but not consumed.
     References = 7,
     /// The hash of the network parameters, if any.
     Parameters = 8,
 }
 
 impl ComponentGroup {
-    /// All groups, in order of their numbers.
-    pub const ALL: [Self; GROUPS] = [
+    /// All component groups, in numerical order.
+    pub const ALL: [Self; GROUP_COUNT] = [
         Self::Inputs,
         Self::Outputs,
         Self::Commands,
@@ -79,12 +80,12 @@ impl ComponentGroup {
         Self::Parameters,
     ];
 
-    /// The number of the group.
+    /// Returns the number of the group.
     pub const fn number(self) -> usize {
         self as usize
     }
 
-    /// How many components the group may have.
+    /// Returns the maximum number of components in the group.
     pub const fn limit(self) -> usize {
         match self {
             Self::Inputs => limits::MAX_INPUTS,
@@ -96,7 +97,7 @@ impl ComponentGroup {
         }
     }
 
-    pub(crate) const fn what(self) -> &'static str {
+    pub(crate) const fn component_name(self) -> &'static str {
         match self {
             Self::Inputs => "input",
             Self::Outputs => "output",
@@ -111,7 +112,7 @@ impl ComponentGroup {
     }
 }
 
-/// What a command says, without who must sign it: the component of group [`ComponentGroup::Commands`].
+/// A command without its signers, as stored in the group [`ComponentGroup::Commands`].
 #[derive(
     Clone,
     PartialEq,
@@ -129,36 +130,36 @@ impl ComponentGroup {
 pub struct CommandData {
     /// The kind of command, e.g. `cash.Move`.
     pub kind: String,
-    /// The canonical bytes of the command's own data (base64 in JSON).
+    /// The canonical encoding of the command's data (base64 in JSON).
     #[serde(with = "canonical::base64_bytes")]
     pub data: Vec<u8>,
 }
 
-/// One component of a transaction.
+/// A single component of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Component {
-    /// A consumed state.
+    /// The reference of an input state.
     Input(StateRef),
-    /// A produced state.
+    /// An output state.
     Output(TransactionState),
-    /// A command.
+    /// A command, without its signers.
     Command(CommandData),
-    /// An attachment.
+    /// The ID of an attachment.
     Attachment(AttachmentId),
-    /// The notary.
+    /// The transaction's notary.
     Notary(Party),
-    /// The time window.
+    /// The transaction's time window.
     TimeWindow(TimeWindow),
     /// The signers of the command with the same index.
     Signers(Vec<PublicKey>),
-    /// A state that is read and not consumed.
+    /// A reference state, which is read but not consumed.
     Reference(StateRef),
-    /// The network parameters in force.
+    /// The hash of the network parameters under which the transaction was built.
     Parameters(SecureHash),
 }
 
 impl Component {
-    /// The group that such components form.
+    /// Returns the group to which this component belongs.
     pub fn group(&self) -> ComponentGroup {
         match self {
             Self::Input(_) => ComponentGroup::Inputs,
@@ -173,13 +174,13 @@ impl Component {
         }
     }
 
-    /// Reads the canonical bytes of a component of `group`.
+    /// Decodes a component of `group` from its canonical encoding.
     pub(crate) fn decode(group: ComponentGroup, bytes: &[u8]) -> Result<Self, DecodeError> {
         fn read<T: BorshSerialize + BorshDeserialize>(
             group: ComponentGroup,
             bytes: &[u8],
         ) -> Result<T, DecodeError> {
-            canonical::decode(group.what(), bytes, MAX_WIRE_BYTES)
+            canonical::decode(group.component_name(), bytes, MAX_WIRE_BYTES)
         }
         Ok(match group {
             ComponentGroup::Inputs => Self::Input(read(group, bytes)?),
@@ -195,25 +196,27 @@ impl Component {
     }
 }
 
-/// The bytes of the components of each group, by the group's number: what is hashed.
-pub(crate) type Groups = [Vec<Vec<u8>>; GROUPS];
+/// The encoded components of each group, indexed by group number. These bytes are hashed into the
+/// transaction ID.
+pub(crate) type EncodedGroups = [Vec<Vec<u8>>; GROUP_COUNT];
 
-/// One group as it is written. Empty groups are not written; the others ascend.
+/// The wire form of a component group. Empty groups are omitted, and the others appear in ascending
+/// order.
 #[derive(BorshSerialize, BorshDeserialize)]
 pub(crate) struct RawGroup {
     group: u8,
     components: Vec<Vec<u8>>,
 }
 
-/// A transaction as it is written.
+/// The wire form of a transaction: its salt and its encoded component groups.
 #[derive(BorshSerialize, BorshDeserialize)]
-pub(crate) struct Raw {
+pub(crate) struct RawTransaction {
     salt: [u8; 32],
     groups: Vec<RawGroup>,
 }
 
-impl Raw {
-    pub(crate) fn new(salt: [u8; 32], groups: Groups) -> Self {
+impl RawTransaction {
+    pub(crate) fn new(salt: [u8; 32], groups: EncodedGroups) -> Self {
         let groups = (0u8..)
             .zip(groups)
             .filter(|(_, components)| !components.is_empty());
@@ -225,12 +228,13 @@ impl Raw {
         }
     }
 
-    /// The salt and the groups; refuses unknown, empty, repeated, unordered and overfull groups.
-    pub(crate) fn open(self) -> Result<([u8; 32], Groups), String> {
-        let mut groups = Groups::default();
+    /// Returns the salt and the component groups. Rejects groups that are unknown, empty,
+    /// duplicated, out of order or too large.
+    pub(crate) fn into_groups(self) -> Result<([u8; 32], EncodedGroups), String> {
+        let mut groups = EncodedGroups::default();
         let mut last = None;
         for RawGroup { group, components } in self.groups {
-            let known = ComponentGroup::ALL.get(usize::from(group)).ok_or_else(|| {
+            let kind = ComponentGroup::ALL.get(usize::from(group)).ok_or_else(|| {
                 format!("component group {group} is unknown; it may come from a newer version")
             })?;
             if last.is_some_and(|last| last >= group) || components.is_empty() {
@@ -238,47 +242,47 @@ impl Raw {
                     "component group {group} is empty, repeated or out of order"
                 ));
             }
-            if components.len() > known.limit() {
+            if components.len() > kind.limit() {
                 return Err(format!(
-                    "component group {group} has {} components, at most {} are possible",
+                    "component group {group} has {} components, but the limit is {}",
                     components.len(),
-                    known.limit()
+                    kind.limit()
                 ));
             }
             last = Some(group);
-            groups[known.number()] = components;
+            groups[kind.number()] = components;
         }
         Ok((self.salt, groups))
     }
 }
 
-/// The secret that keeps one component from being guessed.
+/// Derives the nonce that prevents a hidden component from being guessed from its hash.
 pub(crate) fn nonce(salt: &[u8; 32], group: usize, index: usize) -> SecureHash {
     let mut preimage = [0; 40];
     preimage[..32].copy_from_slice(salt);
-    // Both are bounded far below 2^32.
+    // Both values are far below 2^32.
     preimage[32..36].copy_from_slice(&(group as u32).to_be_bytes());
     preimage[36..].copy_from_slice(&(index as u32).to_be_bytes());
-    SecureHash::twice(&preimage)
+    SecureHash::double_hash(&preimage)
 }
 
-/// The leaf of one component.
+/// Returns the Merkle leaf hash of a component.
 pub(crate) fn leaf(nonce: &SecureHash, component: &[u8]) -> SecureHash {
-    SecureHash::of(SecureHash::of_parts(&[nonce.as_bytes(), component]).as_bytes())
+    SecureHash::sha256(SecureHash::sha256_parts(&[nonce.as_bytes(), component]).as_bytes())
 }
 
-/// The leaves of one group.
+/// Returns the Merkle leaf hashes of a group's components.
 pub(crate) fn leaves(salt: &[u8; 32], group: usize, components: &[Vec<u8>]) -> Vec<SecureHash> {
     let leaf = |(index, bytes): (usize, &Vec<u8>)| leaf(&nonce(salt, group, index), bytes);
     components.iter().enumerate().map(leaf).collect()
 }
 
-/// The roots of all groups.
-pub(crate) fn group_hashes(salt: &[u8; 32], groups: &Groups) -> [SecureHash; GROUPS] {
+/// Returns the Merkle root of each component group.
+pub(crate) fn group_hashes(salt: &[u8; 32], groups: &EncodedGroups) -> [SecureHash; GROUP_COUNT] {
     std::array::from_fn(|group| merkle::root(&leaves(salt, group, &groups[group])))
 }
 
-/// The id of the transaction with these group roots.
-pub(crate) fn id_of(group_hashes: &[SecureHash; GROUPS]) -> TxId {
+/// Computes the transaction ID from the Merkle roots of the component groups.
+pub(crate) fn transaction_id(group_hashes: &[SecureHash; GROUP_COUNT]) -> TxId {
     TxId::new(merkle::root(group_hashes))
 }

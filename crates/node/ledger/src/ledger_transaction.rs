@@ -1,9 +1,10 @@
-//! A transaction with everything looked up, and its verification by contracts.
+//! Resolved transactions and their verification by contracts.
 //!
-//! A [`Contract`] is a pure function of a [`LedgerTransaction`]: it sees no vault, no clock, no network, and therefore
-//! answers the same on every node and at any time. [`LedgerTransaction::verify`] asks every contract that an input or an
-//! output names, after the rules that hold for all transactions.
-//! Signatures are another matter: see [`SignedTransaction`](crate::SignedTransaction).
+//! A [`Contract`] is a pure function of a [`LedgerTransaction`]. It has no access to the vault, a
+//! clock or the network, so it returns the same result on every node at any time.
+//! [`LedgerTransaction::verify`] checks the platform rules and then runs every contract that an
+//! input or output names. Signatures are verified separately by
+//! [`SignedTransaction`](crate::SignedTransaction).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,20 +23,21 @@ use crate::{
     transaction::{Command, WireTransaction},
 };
 
-/// What judges states. Implementations must be deterministic: no clock, no randomness, no state of their own.
+/// The rules that a transaction must satisfy to consume or create certain states. Implementations
+/// must be deterministic and stateless, and must not use clocks or randomness.
 pub trait Contract: Send + Sync {
-    /// The name by which states refer to it, e.g. `cash.Cash`.
+    /// Returns the name by which states refer to the contract, e.g. `cash.Cash`.
     fn name(&self) -> &str;
-    /// The hash of its code, by which states pin it.
+    /// Returns the hash of the contract's code, which states use to pin the contract version.
     fn code(&self) -> SecureHash;
-    /// Accepts or refuses a transaction.
+    /// Verifies that a transaction satisfies the contract.
     ///
     /// # Errors
-    /// The rule that the transaction breaks, in words that help its author.
+    /// Returns the rule that the transaction violates, worded to help the transaction's author.
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation>;
 }
 
-/// A rule of a contract that a transaction breaks.
+/// The error returned when a transaction violates a contract rule.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{rule}")]
 pub struct ContractViolation {
@@ -43,13 +45,14 @@ pub struct ContractViolation {
 }
 
 impl ContractViolation {
-    /// A violation of this rule, said as the rule ("the sum of outputs must equal the sum of inputs").
+    /// Creates a violation from the text of the rule, such as "the sum of outputs must equal the
+    /// sum of inputs".
     pub fn new(rule: impl Into<String>) -> Self {
         Self { rule: rule.into() }
     }
 
-    /// Nothing if `condition` holds, otherwise a violation of `rule`.
-    pub fn unless(condition: bool, rule: &str) -> Result<(), Self> {
+    /// Returns `Ok` if `condition` is true, and a violation of `rule` otherwise.
+    pub fn require(condition: bool, rule: &str) -> Result<(), Self> {
         if condition {
             Ok(())
         } else {
@@ -60,7 +63,7 @@ impl ContractViolation {
 
 impl From<StateError> for ContractViolation {
     fn from(error: StateError) -> Self {
-        // The causes go into the text: a violation travels to other parties as words.
+        // Include the cause, because a violation is sent to other parties as plain text.
         let cause = std::error::Error::source(&error)
             .map(|cause| format!(": {cause}"))
             .unwrap_or_default();
@@ -74,50 +77,50 @@ impl From<crate::DecodeError> for ContractViolation {
     }
 }
 
-/// The contracts that a node knows: by name, and under each name by the hash of the code. Several versions of a contract
-/// may stand side by side while states of the older one are still about.
+/// The contracts installed on a node, keyed by name and code hash. Several versions of a contract
+/// can coexist while states of an older version remain on the ledger.
 #[derive(Clone, Default)]
-pub struct Contracts {
+pub struct ContractRegistry {
     by_name: BTreeMap<String, BTreeMap<SecureHash, Arc<dyn Contract>>>,
 }
 
-/// Two contracts with the same name and the same code hash.
+/// The error returned when two contracts have the same name and code hash.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("contract {} with code {} is registered twice; two applications must not share a contract's name and code", .0.name, .0.code)]
-pub struct DuplicateContract(pub ContractRef);
+pub struct DuplicateContractError(pub ContractRef);
 
-impl Contracts {
-    /// No contracts.
+impl ContractRegistry {
+    /// Creates an empty contract registry.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a contract.
+    /// Registers a contract.
     ///
     /// # Errors
-    /// If one with the same name and code is there already.
-    pub fn register(&mut self, contract: Arc<dyn Contract>) -> Result<(), DuplicateContract> {
+    /// Returns an error if a contract with the same name and code hash is already registered.
+    pub fn register(&mut self, contract: Arc<dyn Contract>) -> Result<(), DuplicateContractError> {
         let (name, code) = (contract.name().to_owned(), contract.code());
         let versions = self.by_name.entry(name.clone()).or_default();
         if versions.contains_key(&code) {
-            return Err(DuplicateContract(ContractRef { name, code }));
+            return Err(DuplicateContractError(ContractRef { name, code }));
         }
         versions.insert(code, contract);
         Ok(())
     }
 
-    /// The contract with this name and code.
+    /// Returns the contract with the given name and code hash.
     pub fn get(&self, contract: &ContractRef) -> Option<&Arc<dyn Contract>> {
         self.by_name.get(&contract.name)?.get(&contract.code)
     }
 
-    /// All contracts, by name and code.
+    /// Iterates over all contracts, ordered by name and code hash.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<dyn Contract>> {
         self.by_name.values().flat_map(BTreeMap::values)
     }
 }
 
-impl fmt::Debug for Contracts {
+impl fmt::Debug for ContractRegistry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map()
             .entries(
@@ -129,7 +132,7 @@ impl fmt::Debug for Contracts {
     }
 }
 
-/// A file that a transaction refers to by its hash.
+/// A file that a transaction references by its hash.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Attachment {
     id: AttachmentId,
@@ -137,14 +140,14 @@ pub struct Attachment {
 }
 
 impl Attachment {
-    /// An attachment with this content.
+    /// Creates an attachment from its content.
     ///
     /// # Errors
-    /// If it is larger than [`MAX_ATTACHMENT_BYTES`].
-    pub fn new(content: impl Into<Arc<[u8]>>) -> Result<Self, AttachmentTooLarge> {
+    /// Returns an error if the content is larger than [`MAX_ATTACHMENT_BYTES`].
+    pub fn new(content: impl Into<Arc<[u8]>>) -> Result<Self, AttachmentTooLargeError> {
         let content = content.into();
         if content.len() > MAX_ATTACHMENT_BYTES {
-            return Err(AttachmentTooLarge {
+            return Err(AttachmentTooLargeError {
                 size: content.len(),
             });
         }
@@ -154,12 +157,12 @@ impl Attachment {
         })
     }
 
-    /// The hash of the content.
+    /// Returns the attachment's ID, which is the hash of its content.
     pub fn id(&self) -> AttachmentId {
         self.id
     }
 
-    /// The content.
+    /// Returns the attachment's content.
     pub fn content(&self) -> &[u8] {
         &self.content
     }
@@ -171,14 +174,15 @@ impl fmt::Debug for Attachment {
     }
 }
 
-/// A file too large to be sent.
+/// The error returned when an attachment is too large to be sent in a message.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("an attachment of {size} bytes, at most {MAX_ATTACHMENT_BYTES} are possible")]
-pub struct AttachmentTooLarge {
+#[error("an attachment of {size} bytes exceeds the limit of {MAX_ATTACHMENT_BYTES} bytes")]
+pub struct AttachmentTooLargeError {
     size: usize,
 }
 
-/// A transaction whose inputs, references and attachments are at hand. All that a contract sees.
+/// A transaction with its input states, reference states and attachments resolved. This is the only
+/// data that a contract sees.
 #[derive(Clone, Debug)]
 pub struct LedgerTransaction {
     wire: Arc<WireTransaction>,
@@ -187,80 +191,87 @@ pub struct LedgerTransaction {
     attachments: Vec<Attachment>,
 }
 
-/// Something that a transaction refers to and that is not at hand.
+/// The error returned when states or attachments that a transaction references cannot be found.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResolutionError {
-    /// States whose transactions are unknown, or have fewer outputs.
+    /// Some states cannot be found, because their transactions are unknown or have no output at
+    /// that index.
     #[error("transaction {tx} refers to {} unknown states, the first is {}", missing.len(), missing[0])]
     States {
-        /// The transaction.
+        /// The ID of the transaction being resolved.
         tx: TxId,
-        /// The states; at least one.
+        /// The states that were not found. Never empty.
         missing: Vec<StateRef>,
     },
-    /// Attachments that are unknown.
+    /// Some attachments cannot be found.
     #[error("transaction {tx} refers to {} unknown attachments, the first is {}", missing.len(), missing[0])]
     Attachments {
-        /// The transaction.
+        /// The ID of the transaction being resolved.
         tx: TxId,
-        /// The attachments; at least one.
+        /// The attachments that were not found. Never empty.
         missing: Vec<AttachmentId>,
     },
 }
 
-/// A transaction that is not valid, whoever signs it.
+/// The reason why a transaction failed verification, independently of its signatures.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum VerificationError {
-    /// A contract that this node does not have.
-    #[error("contract {name} is unknown here; install the application that brings it")]
+    /// The transaction uses a contract that is not installed on this node.
+    #[error(
+        "contract {name} is not installed on this node; install the application that \
+         provides it"
+    )]
     UnknownContract {
-        /// The contract.
+        /// The name of the contract.
         name: String,
     },
-    /// A contract that this node has with other code only.
+    /// The contract is installed, but not with the code hash that the state requires.
     #[error(
-        "contract {name} with code {code} is unknown here, the code at hand is {}; install the version of the application that made the state",
-        list(known)
+        "contract {name} with code hash {code} is not installed on this node (installed: \
+         {}); install the application version that created the state",
+        join_hashes(known)
     )]
-    OtherCode {
-        /// The contract.
+    CodeMismatch {
+        /// The name of the contract.
         name: String,
-        /// The code that the state names.
+        /// The code hash that the state requires.
         code: SecureHash,
-        /// The code that is here.
+        /// The code hashes of the installed versions.
         known: Vec<SecureHash>,
     },
-    /// A contract says no.
-    #[error("contract {contract} refuses transaction {tx}")]
-    Refused {
-        /// The contract.
+    /// A contract rejected the transaction.
+    #[error("contract {contract} rejected transaction {tx}")]
+    ContractRejected {
+        /// The name of the contract.
         contract: String,
-        /// The transaction.
+        /// The ID of the rejected transaction.
         tx: TxId,
-        /// The rule that is broken.
+        /// The contract rule that the transaction violates.
         #[source]
         source: ContractViolation,
     },
-    /// An input or a reference is guarded by another notary than the transaction's.
+    /// An input or reference state has a different notary from the transaction.
     #[error(
-        "state {state} is guarded by notary {found}, the transaction is for {expected}; change its notary first"
+        "state {state} has notary {found}, but the transaction has notary {expected}; change \
+         the state's notary first"
     )]
-    ForeignNotary {
-        /// The state.
+    NotaryMismatch {
+        /// The reference of the state.
         state: StateRef,
-        /// Its notary.
+        /// The notary of the state.
         found: Party,
         /// The notary of the transaction.
         expected: Party,
     },
-    /// A notary change that changes more, or without somebody's consent.
+    /// A notary change modifies more than the notary, or does not list every participant as a
+    /// signer.
     #[error("not a valid notary change: {0}")]
     NotaryChange(String),
 }
 
-fn list(hashes: &[SecureHash]) -> String {
+fn join_hashes(hashes: &[SecureHash]) -> String {
     hashes
         .iter()
         .map(ToString::to_string)
@@ -269,10 +280,12 @@ fn list(hashes: &[SecureHash]) -> String {
 }
 
 impl LedgerTransaction {
-    /// Looks up what `wire` refers to. The lookups are trusted: they must answer from verified transactions.
+    /// Resolves the states and attachments that `wire` references. The lookup functions are trusted
+    /// and must return data from verified transactions only.
     ///
     /// # Errors
-    /// All states, or all attachments, that the lookups do not know.
+    /// Returns an error that lists all states that were not found or, if all states were found, all
+    /// missing attachments.
     pub fn resolve(
         wire: impl Into<Arc<WireTransaction>>,
         mut state: impl FnMut(&StateRef) -> Option<TransactionState>,
@@ -314,9 +327,12 @@ impl LedgerTransaction {
         })
     }
 
-    /// Checks that the transaction is valid, whoever signs it. Whether its notary is one of the network's is not known
-    /// here: ask [`NetworkParameters::is_or_was_notary`](crate::network::NetworkParameters::is_or_was_notary).
-    pub fn verify(&self, contracts: &Contracts) -> Result<(), VerificationError> {
+    /// Verifies the platform rules and the contracts of the transaction, but not its signatures.
+    ///
+    /// This does not check that the notary belongs to the network. Use
+    /// [`NetworkParameters::is_or_was_notary`](crate::network::NetworkParameters::is_or_was_notary)
+    /// for that.
+    pub fn verify(&self, contracts: &ContractRegistry) -> Result<(), VerificationError> {
         self.check_notary()?;
         if self.wire.is_notary_change() {
             return notary_change::verify(self);
@@ -328,12 +344,12 @@ impl LedgerTransaction {
             .chain(self.outputs());
         let named: BTreeSet<&ContractRef> = states.map(|state| &state.contract).collect();
         for contract in named {
-            let Some(judge) = contracts.get(contract) else {
-                return Err(contracts.unknown(contract));
+            let Some(implementation) = contracts.get(contract) else {
+                return Err(contracts.unknown_contract_error(contract));
             };
-            judge
+            implementation
                 .verify(self)
-                .map_err(|source| VerificationError::Refused {
+                .map_err(|source| VerificationError::ContractRejected {
                     contract: contract.name.clone(),
                     tx: self.id(),
                     source,
@@ -352,84 +368,84 @@ impl LedgerTransaction {
             .chain(&self.references)
             .find(|state| state.state.notary != *expected)
         {
-            Some(stray) => Err(VerificationError::ForeignNotary {
-                state: stray.reference,
-                found: stray.state.notary.clone(),
+            Some(mismatch) => Err(VerificationError::NotaryMismatch {
+                state: mismatch.reference,
+                found: mismatch.state.notary.clone(),
                 expected: expected.clone(),
             }),
             None => Ok(()),
         }
     }
 
-    /// The transaction's id.
+    /// Returns the transaction ID.
     pub fn id(&self) -> TxId {
         self.wire.id()
     }
 
-    /// The transaction by reference.
+    /// Returns the underlying unresolved transaction.
     pub fn wire(&self) -> &Arc<WireTransaction> {
         &self.wire
     }
 
-    /// The consumed states.
+    /// Returns the input states.
     pub fn inputs(&self) -> &[StateAndRef] {
         &self.inputs
     }
 
-    /// The states that are read and not consumed.
+    /// Returns the reference states, which are read but not consumed.
     pub fn references(&self) -> &[StateAndRef] {
         &self.references
     }
 
-    /// The produced states.
+    /// Returns the output states.
     pub fn outputs(&self) -> &[TransactionState] {
         self.wire.outputs()
     }
 
-    /// The produced states with their names.
+    /// Returns the output states with their state references.
     pub fn outputs_with_refs(&self) -> Vec<StateAndRef> {
         self.wire.outputs_with_refs()
     }
 
-    /// The commands.
+    /// Returns the transaction's commands.
     pub fn commands(&self) -> &[Command] {
         self.wire.commands()
     }
 
-    /// The attachments.
+    /// Returns the transaction's attachments.
     pub fn attachments(&self) -> &[Attachment] {
         &self.attachments
     }
 
-    /// The notary.
+    /// Returns the transaction's notary, if it has one.
     pub fn notary(&self) -> Option<&Party> {
         self.wire.notary()
     }
 
-    /// The time window.
+    /// Returns the transaction's time window, if it has one.
     pub fn time_window(&self) -> Option<TimeWindow> {
         self.wire.time_window()
     }
 
-    /// The consumed states of type `S` with the application's values. States of other types are left out.
+    /// Decodes the input states of type `S`, skipping states of other types.
     ///
     /// # Errors
-    /// If a state claims to be an `S` and cannot be read.
+    /// Returns an error if a state is labelled as an `S` but cannot be decoded.
     pub fn inputs_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
         values_of(self.inputs.iter().map(|input| &input.state))
     }
 
-    /// The referenced states of type `S`, see [`inputs_of`](Self::inputs_of).
+    /// Decodes the reference states of type `S`. See [`inputs_of`](Self::inputs_of).
     pub fn references_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
         values_of(self.references.iter().map(|reference| &reference.state))
     }
 
-    /// The produced states of type `S`, see [`inputs_of`](Self::inputs_of).
+    /// Decodes the output states of type `S`. See [`inputs_of`](Self::inputs_of).
     pub fn outputs_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
         values_of(self.outputs())
     }
 
-    /// The commands of this kind.
+    /// Returns the commands of the given kind.
     pub fn commands_of(&self, kind: &str) -> Vec<&Command> {
         self.commands()
             .iter()
@@ -437,7 +453,7 @@ impl LedgerTransaction {
             .collect()
     }
 
-    /// The commands whose kind begins with `prefix`, e.g. `cash.`.
+    /// Returns the commands whose kind starts with `prefix`, e.g. `cash.`.
     pub fn commands_starting_with(&self, prefix: &str) -> Vec<&Command> {
         self.commands()
             .iter()
@@ -445,23 +461,23 @@ impl LedgerTransaction {
             .collect()
     }
 
-    /// The only command of this kind.
+    /// Returns the only command of the given kind.
     ///
     /// # Errors
-    /// If there is none, or more than one.
+    /// Returns an error unless the transaction has exactly one such command.
     pub fn single_command(&self, kind: &str) -> Result<&Command, ContractViolation> {
         match self.commands_of(kind).as_slice() {
             [command] => Ok(command),
             commands => {
                 let count = commands.len();
                 Err(ContractViolation::new(format!(
-                    "there must be exactly one command {kind}, there are {count}"
+                    "there must be exactly one command {kind}, but there are {count}"
                 )))
             }
         }
     }
 
-    /// Everybody whom a command of this kind asks to sign.
+    /// Returns the required signers of all commands of the given kind.
     pub fn signers_of(&self, kind: &str) -> BTreeSet<&PublicKey> {
         self.commands_of(kind)
             .into_iter()
@@ -480,14 +496,14 @@ fn values_of<'a, S: ContractState>(
         .collect()
 }
 
-impl Contracts {
-    fn unknown(&self, contract: &ContractRef) -> VerificationError {
+impl ContractRegistry {
+    fn unknown_contract_error(&self, contract: &ContractRef) -> VerificationError {
         let name = contract.name.clone();
         match self.by_name.get(&name) {
             None => VerificationError::UnknownContract { name },
             Some(versions) => {
                 let known = versions.keys().copied().collect();
-                VerificationError::OtherCode {
+                VerificationError::CodeMismatch {
                     name,
                     code: contract.code,
                     known,

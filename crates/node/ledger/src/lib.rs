@@ -1,13 +1,15 @@
-//! The ledger's truth as values: states, transactions, signatures, tear-offs, contract verification, notarisation.
+//! The ledger data model: states, transactions, signatures, tear-offs, contract verification and
+//! notarisation.
 //!
-//! This crate is pure: no I/O, no clock, no randomness, no order that depends on a hash map. The same bytes give the same
-//! answer on every node. It leaves keys and certificates to `quorate-identity`, the collecting of signatures and the
-//! talking to notaries to flows, and keeping things to storage.
+//! This crate is pure: it has no I/O, clock, randomness or dependence on hash map order, so the
+//! same bytes give the same result on every node. Keys and certificates are in `quorate-identity`.
+//! Flows collect signatures and contact notaries, and the storage layer persists the values.
 //!
-//! Where to start reading: [`WireTransaction`] and how [`component`] makes its id; [`SignedTransaction`], which is what
-//! is recorded and sent; [`LedgerTransaction`], which contracts see; [`canonical`] for the bytes and [`limits`] for the
-//! bounds. [`vault`] and [`schema`] are the words in which nodes and applications ask about recorded states;
-//! [`network`] is what nodes must know of each other.
+//! Start with [`WireTransaction`], and [`component`] for how its ID is computed.
+//! [`SignedTransaction`] is the form that is recorded and sent, and [`LedgerTransaction`] is the
+//! form that contracts verify. [`canonical`] defines the encoding and [`limits`] the size limits.
+//! [`vault`] and [`schema`] define queries over recorded states, and [`network`] defines node infos
+//! and network parameters.
 
 mod builder;
 pub mod canonical;
@@ -33,14 +35,14 @@ pub use builder::TransactionBuilder;
 pub use canonical::DecodeError;
 pub use component::{CommandData, Component, ComponentGroup};
 pub use ledger_transaction::{
-    Attachment, AttachmentTooLarge, Contract, ContractViolation, Contracts, DuplicateContract,
-    LedgerTransaction, ResolutionError, VerificationError,
+    Attachment, AttachmentTooLargeError, Contract, ContractRegistry, ContractViolation,
+    DuplicateContractError, LedgerTransaction, ResolutionError, VerificationError,
 };
 pub use limits::{MAX_MESSAGE_BYTES, PLATFORM_VERSION};
 pub use merkle::{MerkleProof, ProofError};
 pub use notarisation::{
-    ConsumingTx, NotarisationAnswer, NotarisationMessage, NotarisationPayload, NotarisationRequest,
-    NotaryError, RequestSignature,
+    ConsumingTx, NotarisationMessage, NotarisationPayload, NotarisationRequest,
+    NotarisationResponse, NotaryError, RequestSignature,
 };
 pub use reference::{AttachmentId, ReferenceError, StateRef, TxId, UniqueId};
 pub use signature::{

@@ -1,8 +1,9 @@
-//! Every bound of the ledger's values, in one place, with the relations between them checked when the crate is compiled.
+//! The size and count limits of ledger values. The relations between the limits are checked at
+//! compile time.
 //!
-//! A bound is enforced twice: when a value is built (so that nobody signs what others must refuse) and when bytes are
-//! decoded (so that a stranger's lengths cost no more than the bytes that he sent).
-//! Network parameters may set lower limits for a network; they cannot raise these.
+//! Each limit is enforced when a value is built, so that a node never signs what other nodes must
+//! reject. It is enforced again when a value is decoded, so that untrusted input costs no more than
+//! its actual size. Network parameters can lower these limits but cannot raise them.
 
 use quorate_identity::{
     certificate::{MAX_CERTIFICATE_BYTES, MAX_PATH_CERTIFICATES},
@@ -10,134 +11,150 @@ use quorate_identity::{
     name::MAX_NAME_BYTES,
 };
 
-/// The version of the ledger's rules and formats that this build speaks. Networks name the least version they accept.
+/// The version of the ledger rules and formats that this build implements. Network parameters
+/// specify the minimum accepted version.
 pub const PLATFORM_VERSION: u32 = 1;
 
-/// Largest message between nodes, in bytes, envelope included.
+/// Maximum size of a message between nodes, including its envelope, in bytes.
 pub const MAX_MESSAGE_BYTES: usize = 10_485_760;
 
-/// What a message's envelope and the JSON around a value may take of [`MAX_MESSAGE_BYTES`].
-pub const ENVELOPE_ROOM: usize = 64 * 1024;
+/// The part of [`MAX_MESSAGE_BYTES`] that is reserved for the envelope and the JSON around a value,
+/// in bytes.
+pub const ENVELOPE_OVERHEAD_BYTES: usize = 64 * 1024;
 
-/// The least `max_message_size` that network parameters may ask for: half of such a message can still say something.
-pub const MIN_MESSAGE_BYTES: usize = 2 * ENVELOPE_ROOM;
+/// The smallest `max_message_size` that network parameters may specify. It leaves half of a message
+/// for the payload.
+pub const MIN_MESSAGE_BYTES: usize = 2 * ENVELOPE_OVERHEAD_BYTES;
 
-/// Largest encoded value that travels: a signed transaction, a tear-off, a notarisation request with its dependencies.
+/// Maximum size of an encoded value sent between nodes, such as a signed transaction, a tear-off or
+/// a notarisation request with its dependencies, in bytes.
 ///
-/// It is smaller than a message because flows send values as JSON, where bytes are base64 and grow by a third.
+/// It is smaller than the message limit because flows send values as JSON, where base64 encoding
+/// adds a third.
 pub const MAX_VALUE_BYTES: usize = 7 * 1024 * 1024;
 
-/// Largest encoded [`SignedTransaction`](crate::SignedTransaction), in bytes; also the greatest
-/// `max_transaction_size` that network parameters may ask for.
+/// Maximum size of an encoded [`SignedTransaction`](crate::SignedTransaction), in bytes. This is
+/// also the largest `max_transaction_size` that network parameters may specify.
 ///
-/// (Corda's default of 524,288,000 would promise what no message can carry: a transaction is sent whole.)
-pub const MAX_TRANSACTION_BYTES: usize = MAX_VALUE_BYTES - ENVELOPE_ROOM;
+/// Corda's default of 524,288,000 is not supported, because a transaction must fit in a single
+/// message.
+pub const MAX_TRANSACTION_BYTES: usize = MAX_VALUE_BYTES - ENVELOPE_OVERHEAD_BYTES;
 
-/// Largest encoded [`WireTransaction`](crate::WireTransaction): what can be built can also be signed by all, torn off in
-/// full, and sent.
+/// Maximum size of an encoded [`WireTransaction`](crate::WireTransaction), in bytes. Any
+/// transaction within the limit can still be sent with all its signatures, or as a tear-off that
+/// reveals every component.
 pub const MAX_WIRE_BYTES: usize = MAX_TRANSACTION_BYTES - 1024 * 1024;
 
-/// Consumed states in one transaction.
+/// Maximum number of input states in a transaction.
 pub const MAX_INPUTS: usize = 4_096;
-/// Reference states in one transaction.
+/// Maximum number of reference states in a transaction.
 pub const MAX_REFERENCES: usize = 4_096;
-/// Produced states in one transaction.
+/// Maximum number of output states in a transaction.
 pub const MAX_OUTPUTS: usize = 4_096;
-/// Commands in one transaction.
+/// Maximum number of commands in a transaction.
 pub const MAX_COMMANDS: usize = 256;
-/// Attachments of one transaction.
+/// Maximum number of attachments in a transaction.
 pub const MAX_ATTACHMENTS: usize = 64;
-/// Keys that one command asks to sign.
+/// Maximum number of signers of a command.
 pub const MAX_SIGNERS_PER_COMMAND: usize = 256;
-/// Participants of one state.
+/// Maximum number of participants of a state.
 pub const MAX_PARTICIPANTS: usize = 256;
-/// Signatures on one transaction; also how many different keys a transaction may ask for.
+/// Maximum number of signatures on a transaction, and of distinct required signers.
 pub const MAX_SIGNATURES: usize = 512;
-/// Largest attachment, in bytes (base64 of it still fits into a message).
-pub const MAX_ATTACHMENT_BYTES: usize = MAX_VALUE_BYTES - ENVELOPE_ROOM;
-/// Bytes in the name of a contract, a state type or a command.
+/// Maximum size of an attachment, in bytes. Its base64 encoding still fits in a message.
+pub const MAX_ATTACHMENT_BYTES: usize = MAX_VALUE_BYTES - ENVELOPE_OVERHEAD_BYTES;
+/// Maximum length of a contract name, state type or command kind, in bytes.
 pub const MAX_TYPE_NAME_BYTES: usize = 128;
 
-/// Transaction ids under one batch signature.
+/// Maximum number of transaction IDs covered by one batch signature.
 pub const MAX_BATCH: usize = 1 << MAX_MERKLE_DEPTH;
-/// Levels of a Merkle proof: a tree has at most two to this power leaves.
+/// Maximum depth of a Merkle proof. A tree has at most `2^MAX_MERKLE_DEPTH` leaves.
 pub const MAX_MERKLE_DEPTH: u8 = 16;
-/// Largest encoding of one [`TransactionSignature`](crate::TransactionSignature): key (34), signature (64), metadata (5),
-/// and a proof of one leaf at the greatest depth (14 + 32 per level), rounded up.
+/// Maximum size of an encoded [`TransactionSignature`](crate::TransactionSignature), in bytes. It
+/// covers the key (34), the signature (64), the metadata (5) and a single-leaf proof of maximum
+/// depth (14, plus 32 per level), rounded up.
 pub const MAX_SIGNATURE_BYTES: usize = 160 + 32 * MAX_MERKLE_DEPTH as usize;
 
-/// Transactions that a validating notary accepts with a request.
+/// Maximum number of dependency transactions in a request to a validating notary.
 pub const MAX_NOTARISATION_DEPENDENCIES: usize = 8_192;
-/// Bytes of a reason in an answer from another party.
+/// Maximum length of the error text in a response from another party, in bytes.
 pub const MAX_REASON_BYTES: usize = 4_096;
 
-/// States on one page of a vault query.
+/// Maximum number of states on one page of a vault query.
 pub const MAX_PAGE_SIZE: u32 = 1_000;
-/// States on one page of a vault query that does not say.
+/// The number of states per page for a vault query that does not specify a page size.
 pub const DEFAULT_PAGE_SIZE: u32 = 200;
-/// Leaves and connectives in the criteria of one vault query.
+/// Maximum number of conditions and logical operators in the criteria of a vault query.
 pub const MAX_CRITERIA: usize = 256;
-/// Nesting of criteria in one vault query.
+/// Maximum nesting depth of the criteria of a vault query.
 pub const MAX_CRITERIA_DEPTH: usize = 16;
-/// Values in one list of a criterion (references, types, notaries, participants).
+/// Maximum number of values (references, types, notaries or participants) in one vault query
+/// criterion.
 pub const MAX_CRITERION_VALUES: usize = 1_000;
-/// Sort keys of one vault query.
+/// Maximum number of sort keys in a vault query.
 pub const MAX_SORT_KEYS: usize = 8;
 
-/// Bytes of an identifier that an application's schema declares, so that `<table>_<index>` fits PostgreSQL's 63.
+/// Maximum length of an identifier in an application schema, in bytes. It leaves space for
+/// `<table>_<index>` within PostgreSQL's limit of 63 bytes.
 pub const MAX_IDENTIFIER_BYTES: usize = 41;
-/// Columns of one table that an application's schema declares.
+/// Maximum number of columns in a table of an application schema.
 pub const MAX_COLUMNS: usize = 64;
-/// Bytes of one text or binary column value.
+/// Maximum size of a text or binary column value, in bytes.
 pub const MAX_COLUMN_VALUE_BYTES: usize = 64 * 1024;
 
-/// Addresses of one node.
+/// Maximum number of addresses in a node info.
 pub const MAX_ADDRESSES: usize = 16;
-/// Legal identities of one node.
+/// Maximum number of legal identities in a node info.
 pub const MAX_IDENTITIES: usize = 8;
-/// Notaries of one network, and as many former ones.
+/// Maximum number of notaries in a network. The same limit applies separately to former notaries.
 pub const MAX_NOTARIES: usize = 256;
-/// Bytes of the words in which new network parameters are proposed.
+/// Maximum length of the description of a network parameters update, in bytes.
 pub const MAX_DESCRIPTION_BYTES: usize = 4_096;
-/// Largest encoded node info or network parameters, signatures and certificates included.
+/// Maximum size of an encoded node info or network parameters file, including signatures and
+/// certificates, in bytes.
 pub const MAX_NETWORK_FILE_BYTES: usize = 2 * 1024 * 1024;
-/// Characters of a host name.
+/// Maximum length of a host name, in bytes.
 pub const MAX_HOST_BYTES: usize = 253;
 
-/// Leaves of the largest transaction: the notary, the time window and the network parameters are the last three.
+/// Maximum number of components in a transaction. The final 3 are the notary, the time window and
+/// the network parameters hash.
 pub(crate) const MAX_COMPONENTS: usize =
     MAX_INPUTS + MAX_REFERENCES + MAX_OUTPUTS + 2 * MAX_COMMANDS + MAX_ATTACHMENTS + 3;
 
-// A value fits into a message as base64 inside JSON inside an envelope.
-const _: () = assert!(MAX_VALUE_BYTES.div_ceil(3) * 4 + ENVELOPE_ROOM <= MAX_MESSAGE_BYTES);
-const _: () = assert!(MAX_ATTACHMENT_BYTES.div_ceil(3) * 4 + ENVELOPE_ROOM <= MAX_MESSAGE_BYTES);
-// Whatever can be built can be signed by everybody whom it asks.
+// A value fits in a message as base64 inside JSON inside an envelope.
+const _: () =
+    assert!(MAX_VALUE_BYTES.div_ceil(3) * 4 + ENVELOPE_OVERHEAD_BYTES <= MAX_MESSAGE_BYTES);
+const _: () =
+    assert!(MAX_ATTACHMENT_BYTES.div_ceil(3) * 4 + ENVELOPE_OVERHEAD_BYTES <= MAX_MESSAGE_BYTES);
+// The largest transaction still fits its limit with the maximum number of signatures.
 const _: () =
     assert!(MAX_WIRE_BYTES + MAX_SIGNATURES * MAX_SIGNATURE_BYTES + 64 <= MAX_TRANSACTION_BYTES);
-// Whatever can be built can be torn off in full: each revealed component adds a nonce, a position and two lengths.
-const _: () =
-    assert!(MAX_WIRE_BYTES + MAX_COMPONENTS * 48 + 4096 <= MAX_VALUE_BYTES - ENVELOPE_ROOM);
-// The whole of a group is provable.
+// A tear-off that reveals every component fits its limit. Each component adds a nonce, a position
+// and two lengths.
+const _: () = assert!(
+    MAX_WIRE_BYTES + MAX_COMPONENTS * 48 + 4096 <= MAX_VALUE_BYTES - ENVELOPE_OVERHEAD_BYTES
+);
+// Every component group fits in a Merkle tree of the maximum depth.
 const _: () = assert!(MAX_INPUTS <= 1 << MAX_MERKLE_DEPTH);
 const _: () = assert!(MAX_REFERENCES <= 1 << MAX_MERKLE_DEPTH);
 const _: () = assert!(MAX_OUTPUTS <= 1 << MAX_MERKLE_DEPTH);
-// One command can be satisfied, and the notary as well.
+// A transaction can hold the signatures of the largest command and the notary's signature.
 const _: () = assert!(MAX_SIGNERS_PER_COMMAND < MAX_SIGNATURES);
 const _: () = assert!(DEFAULT_PAGE_SIZE <= MAX_PAGE_SIZE);
-// A page of references can be asked for again by reference.
+// All states of one page can be queried again by reference.
 const _: () = assert!(MAX_PAGE_SIZE as usize <= MAX_CRITERION_VALUES);
-// The largest node info and the largest network parameters fit into their files.
+// The largest node info and the largest network parameters fit the file size limit.
 const _: () = assert!(
     MAX_IDENTITIES * MAX_PATH_CERTIFICATES * (MAX_CERTIFICATE_BYTES + 4)
         + MAX_ADDRESSES * (MAX_HOST_BYTES + 6)
         + MAX_IDENTITIES * SIGNATURE_BYTES
-        + ENVELOPE_ROOM
+        + ENVELOPE_OVERHEAD_BYTES
         <= MAX_NETWORK_FILE_BYTES
 );
 const _: () = assert!(
     2 * MAX_NOTARIES * (MAX_NAME_BYTES + 64)
         + MAX_DESCRIPTION_BYTES
         + MAX_PATH_CERTIFICATES * (MAX_CERTIFICATE_BYTES + 4)
-        + ENVELOPE_ROOM
+        + ENVELOPE_OVERHEAD_BYTES
         <= MAX_NETWORK_FILE_BYTES
 );

@@ -1,8 +1,9 @@
-//! Merkle trees over hashes, and proofs that some leaves are in a tree.
+//! Merkle trees and inclusion proofs.
 //!
-//! The leaves are padded with [`SecureHash::ZERO`] to a power of two; an inner node is the SHA-256 of its two children.
-//! Callers make leaves by double SHA-256 of something that is not two hashes, so that neither a leaf can be taken for
-//! an inner node nor the other way round, and a proof cannot shift levels.
+//! The leaves are padded to a power of two with [`SecureHash::ZERO`], and an inner node is the
+//! SHA-256 of its two children. Callers compute leaves as the double SHA-256 of data that is not a
+//! pair of hashes. This keeps leaves and inner nodes distinct, so a proof cannot be shifted to
+//! another level.
 
 use std::{io, io::Read};
 
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{canonical, limits::MAX_MERKLE_DEPTH};
 
-/// The root of the tree over `leaves`; [`SecureHash::ALL_ONES`] stands for a tree without leaves.
+/// Returns the Merkle root of `leaves`, or [`SecureHash::ALL_ONES`] if there are no leaves.
 pub fn root(leaves: &[SecureHash]) -> SecureHash {
     if leaves.is_empty() {
         return SecureHash::ALL_ONES;
@@ -33,92 +34,96 @@ fn padded(leaves: &[SecureHash]) -> Vec<SecureHash> {
     level
 }
 
-/// Levels above the leaves of a tree with `leaves` of them.
+/// Returns the number of levels above the leaves in a tree with the given number of leaves.
 pub(crate) fn depth_of(leaves: usize) -> u32 {
     leaves.next_power_of_two().trailing_zeros()
 }
 
-/// Proves that certain leaves stand at certain positions of a tree with a certain root.
+/// A proof that a set of leaves is at specific positions in a Merkle tree.
 ///
-/// The number of leaves is not proved, only the depth: what is hidden may be leaves or padding.
+/// The proof establishes the depth of the tree but not the number of leaves, because hidden nodes
+/// may be leaves or padding.
 #[derive(
     Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, Serialize, Deserialize,
 )]
-#[serde(try_from = "Claim", rename_all = "camelCase")]
+#[serde(try_from = "UncheckedProof", rename_all = "camelCase")]
 pub struct MerkleProof {
     depth: u8,
     positions: Vec<u32>,
-    /// The nodes that the proved leaves do not determine, level by level from the leaves up, left to right.
+    /// The sibling hashes that cannot be computed from the proved leaves, ordered bottom-up and
+    /// left to right.
     hashes: Vec<SecureHash>,
 }
 
-/// A proof before its positions and depth are checked.
+/// A deserialised proof whose depth and positions have not been validated.
 #[derive(BorshDeserialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Claim {
+struct UncheckedProof {
     depth: u8,
     positions: Vec<u32>,
     hashes: Vec<SecureHash>,
 }
 
-/// A proof that proves nothing.
+/// The reason why a Merkle proof is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProofError {
-    /// Deeper than any tree of ours.
-    #[error("the proof has {depth} levels, at most {MAX_MERKLE_DEPTH} are accepted")]
+    /// The proof exceeds the maximum tree depth.
+    #[error("the proof has {depth} levels, but the limit is {MAX_MERKLE_DEPTH}")]
     TooDeep {
-        /// Levels claimed.
+        /// The depth that the proof declares.
         depth: u8,
     },
-    /// No positions, positions out of order, or beyond the tree.
-    #[error("the positions in the proof are missing, out of order or outside of the tree")]
-    Positions,
-    /// More or fewer leaves than positions.
-    #[error("the proof is for {expected} leaves, {given} were given")]
-    Leaves {
-        /// Positions in the proof.
+    /// The leaf positions are missing, out of order or outside the tree.
+    #[error("the positions in the proof are missing, out of order or outside the tree")]
+    InvalidPositions,
+    /// The number of leaves differs from the number of positions in the proof.
+    #[error("the proof is for {expected} leaves, but {given} were given")]
+    LeafCount {
+        /// The number of positions in the proof.
         expected: usize,
-        /// Leaves given.
+        /// The number of leaves supplied.
         given: usize,
     },
-    /// More or fewer hashes than the positions require.
+    /// The proof has more or fewer sibling hashes than its positions require.
     #[error("the proof has too many or too few hashes")]
-    Hashes,
+    HashCount,
 }
 
 impl MerkleProof {
-    /// Proves the leaves at `positions`, which must be in ascending order, of the tree over `leaves`.
+    /// Builds a proof for the leaves at `positions`, which must be in ascending order, in the tree
+    /// over `leaves`.
     ///
     /// # Errors
-    /// If there are no positions, or they are unordered or outside of the tree, or the tree is too deep.
+    /// Returns an error if `positions` is empty, unordered or out of range, or if the tree is too
+    /// deep.
     pub fn new(leaves: &[SecureHash], positions: &[u32]) -> Result<Self, ProofError> {
         let depth = u8::try_from(depth_of(leaves.len())).unwrap_or(u8::MAX);
-        let claim = Claim {
+        let unchecked = UncheckedProof {
             depth,
             positions: positions.to_vec(),
             hashes: Vec::new(),
         };
-        let mut proof = Self::try_from(claim)?;
+        let mut proof = Self::try_from(unchecked)?;
         if positions
             .iter()
             .any(|&position| position as usize >= leaves.len())
         {
-            return Err(ProofError::Positions);
+            return Err(ProofError::InvalidPositions);
         }
         let mut level = padded(leaves);
         let mut known = positions.to_vec();
         while level.len() > 1 {
             let mut parents = Vec::with_capacity(known.len());
-            let mut at = 0;
-            while let Some(&position) = known.get(at) {
+            let mut index = 0;
+            while let Some(&position) = known.get(index) {
                 let sibling = position ^ 1;
-                if known.get(at + 1) == Some(&sibling) {
-                    at += 1;
+                if known.get(index + 1) == Some(&sibling) {
+                    index += 1;
                 } else {
                     proof.hashes.push(level[sibling as usize]);
                 }
                 parents.push(position / 2);
-                at += 1;
+                index += 1;
             }
             known = parents;
             level = level
@@ -129,11 +134,11 @@ impl MerkleProof {
         Ok(proof)
     }
 
-    /// The proof of each leaf by itself, in order. One pass over the tree instead of one for each leaf.
-    pub(crate) fn each(leaves: &[SecureHash]) -> Vec<Self> {
+    /// Builds a separate proof for each leaf, in leaf order, in a single pass over the tree.
+    pub(crate) fn for_each_leaf(leaves: &[SecureHash]) -> Vec<Self> {
         let depth = u8::try_from(depth_of(leaves.len())).unwrap_or(u8::MAX);
-        debug_assert!(depth <= MAX_MERKLE_DEPTH, "callers bound the batch");
-        let positions = 0..u32::try_from(leaves.len()).expect("callers bound the batch");
+        debug_assert!(depth <= MAX_MERKLE_DEPTH, "callers limit the batch size");
+        let positions = 0..u32::try_from(leaves.len()).expect("callers limit the batch size");
         let mut proofs: Vec<Self> = positions
             .map(|position| Self {
                 depth,
@@ -154,29 +159,29 @@ impl MerkleProof {
         proofs
     }
 
-    /// Whether this is the path of a single leaf.
-    pub(crate) fn is_of_one_leaf(&self) -> bool {
+    /// Returns true if the proof covers exactly one leaf and has one sibling hash per level.
+    pub(crate) fn is_single_leaf(&self) -> bool {
         self.positions.len() == 1 && self.hashes.len() == usize::from(self.depth)
     }
 
-    /// Where the proved leaves stand, ascending.
+    /// Returns the positions of the proved leaves, in ascending order.
     pub fn positions(&self) -> &[u32] {
         &self.positions
     }
 
-    /// Levels above the leaves.
+    /// Returns the number of tree levels above the leaves.
     pub fn depth(&self) -> u8 {
         self.depth
     }
 
-    /// The root of every tree in which `leaves` stand at this proof's positions. The caller compares it with the root
-    /// that it trusts.
+    /// Computes the Merkle root, given the `leaves` at this proof's positions. The caller must
+    /// compare the result with a trusted root.
     ///
     /// # Errors
-    /// If there are not as many leaves as positions, or not as many hashes as needed.
+    /// Returns an error if the number of leaves or of sibling hashes does not match the positions.
     pub fn root(&self, leaves: &[SecureHash]) -> Result<SecureHash, ProofError> {
         if leaves.len() != self.positions.len() {
-            return Err(ProofError::Leaves {
+            return Err(ProofError::LeafCount {
                 expected: self.positions.len(),
                 given: leaves.len(),
             });
@@ -194,7 +199,7 @@ impl MerkleProof {
             while let Some((position, hash)) = nodes.next() {
                 let sibling = match nodes.next_if(|(next, _)| *next == position ^ 1) {
                     Some((_, sibling)) => sibling,
-                    None => *hashes.next().ok_or(ProofError::Hashes)?,
+                    None => *hashes.next().ok_or(ProofError::HashCount)?,
                 };
                 let parent = if position % 2 == 0 {
                     hash.concat(&sibling)
@@ -207,20 +212,20 @@ impl MerkleProof {
         }
         match (level.as_slice(), hashes.next()) {
             ([(0, root)], None) => Ok(*root),
-            _ => Err(ProofError::Hashes),
+            _ => Err(ProofError::HashCount),
         }
     }
 }
 
-impl TryFrom<Claim> for MerkleProof {
+impl TryFrom<UncheckedProof> for MerkleProof {
     type Error = ProofError;
 
     fn try_from(
-        Claim {
+        UncheckedProof {
             depth,
             positions,
             hashes,
-        }: Claim,
+        }: UncheckedProof,
     ) -> Result<Self, ProofError> {
         if depth > MAX_MERKLE_DEPTH {
             return Err(ProofError::TooDeep { depth });
@@ -228,7 +233,7 @@ impl TryFrom<Claim> for MerkleProof {
         let ascending = positions.windows(2).all(|pair| pair[0] < pair[1]);
         let inside = positions.last().is_some_and(|&last| last < 1 << depth);
         if !ascending || !inside {
-            return Err(ProofError::Positions);
+            return Err(ProofError::InvalidPositions);
         }
         Ok(Self {
             depth,
@@ -240,9 +245,9 @@ impl TryFrom<Claim> for MerkleProof {
 
 impl BorshDeserialize for MerkleProof {
     fn deserialize_reader<R: Read>(reader: &mut R) -> io::Result<Self> {
-        Claim::deserialize_reader(reader)?
+        UncheckedProof::deserialize_reader(reader)?
             .try_into()
-            .map_err(canonical::refuse)
+            .map_err(canonical::invalid_data)
     }
 }
 
@@ -253,12 +258,12 @@ mod tests {
 
     fn leaves(count: usize) -> Vec<SecureHash> {
         (0..count)
-            .map(|n| SecureHash::twice(&n.to_be_bytes()))
+            .map(|n| SecureHash::double_hash(&n.to_be_bytes()))
             .collect()
     }
 
     #[test]
-    fn shapes() {
+    fn root_and_depth_of_small_trees() {
         let leaf = leaves(3);
         assert_eq!(root(&[]), SecureHash::ALL_ONES);
         assert_eq!(root(&leaf[..1]), leaf[0]);
@@ -273,12 +278,24 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_proved() {
+    fn invalid_proofs_are_rejected() {
         let leaf = leaves(3);
-        assert_eq!(MerkleProof::new(&leaf, &[]), Err(ProofError::Positions));
-        assert_eq!(MerkleProof::new(&leaf, &[3]), Err(ProofError::Positions));
-        assert_eq!(MerkleProof::new(&leaf, &[1, 0]), Err(ProofError::Positions));
-        assert_eq!(MerkleProof::new(&leaf, &[1, 1]), Err(ProofError::Positions));
+        assert_eq!(
+            MerkleProof::new(&leaf, &[]),
+            Err(ProofError::InvalidPositions)
+        );
+        assert_eq!(
+            MerkleProof::new(&leaf, &[3]),
+            Err(ProofError::InvalidPositions)
+        );
+        assert_eq!(
+            MerkleProof::new(&leaf, &[1, 0]),
+            Err(ProofError::InvalidPositions)
+        );
+        assert_eq!(
+            MerkleProof::new(&leaf, &[1, 1]),
+            Err(ProofError::InvalidPositions)
+        );
         let deep = MerkleProof {
             depth: 200,
             positions: vec![0],
@@ -292,7 +309,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_choice_of_leaves_is_proved_and_nothing_else(
+        fn proof_verifies_only_chosen_leaves(
             count in 1usize..40,
             choice in proptest::collection::vec(any::<bool>(), 40),
             at: proptest::sample::Index,
@@ -305,10 +322,10 @@ mod tests {
             let proof = MerkleProof::new(&leaf, &positions).unwrap();
             prop_assert_eq!(proof.root(&shown), Ok(root(&leaf)));
             let one = MerkleProof::new(&leaf, &positions[..1]).unwrap();
-            prop_assert_eq!(&one, &MerkleProof::each(&leaf)[positions[0] as usize]);
+            prop_assert_eq!(&one, &MerkleProof::for_each_leaf(&leaf)[positions[0] as usize]);
             prop_assert_eq!(&borsh::from_slice::<MerkleProof>(&borsh::to_vec(&proof).unwrap()).unwrap(), &proof);
 
-            // One flipped bit anywhere, in the leaves or in the proof, must not lead to the same root.
+            // Flipping any bit in the leaves or the proof must change the root.
             let mut other = shown.clone();
             let victim = at.index(other.len());
             let mut bytes = *other[victim].as_bytes();

@@ -1,8 +1,10 @@
-//! What nodes must know of each other: signed node infos and signed network parameters.
+//! Signed node infos and signed network parameters.
 //!
-//! Both travel as files and are worth nothing until [`SignedNodeInfo::verify`] or [`SignedNetworkParameters::verify`]
-//! has led their certificates to the trust root. Verification looks at the bytes that were signed; only then are they
-//! read. The present time is an argument. New parameters may be proposed before they are in force: [`ParametersUpdate`].
+//! Both are distributed as files. They must not be trusted until [`SignedNodeInfo::verify`] or
+//! [`SignedNetworkParameters::verify`] has checked their signatures and validated their certificate
+//! paths against the trust root. Signatures are checked over the exact bytes that were signed, and
+//! the caller supplies the current time. New parameters can be proposed in advance with a
+//! [`ParametersUpdate`].
 
 use std::{collections::BTreeSet, fmt, str::FromStr, time::Duration};
 
@@ -20,18 +22,19 @@ use crate::{
         MAX_NETWORK_FILE_BYTES, MAX_NOTARIES, MAX_TRANSACTION_BYTES, MIN_MESSAGE_BYTES,
         PLATFORM_VERSION,
     },
-    signature::Purpose,
+    signature::SignaturePurpose,
     time::Timestamp,
 };
 
-/// A host (name, IPv4 or IPv6 address) and a TCP port. Text and JSON are `host:port`, with IPv6 in brackets.
+/// A host (a name, an IPv4 address or an IPv6 address) and a TCP port. The text and JSON form is
+/// `host:port`, with IPv6 addresses in brackets.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize)]
 pub struct NetworkHostAndPort {
     host: String,
     port: u16,
 }
 
-/// Not an address.
+/// The error returned for an invalid `host:port` address.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not a network address: {text:?}; expected host:port, as in node.example.com:10002")]
 pub struct AddressError {
@@ -39,16 +42,17 @@ pub struct AddressError {
 }
 
 impl NetworkHostAndPort {
-    /// An address.
+    /// Creates an address from a host and a port.
     ///
     /// # Errors
-    /// If the host is neither a host name nor an IP address, or the port is 0.
+    /// Returns an error if the host is neither a host name nor an IP address, or if the port is 0.
     pub fn new(host: &str, port: u16) -> Result<Self, AddressError> {
         let is_name = (1..=MAX_HOST_BYTES).contains(&host.len())
             && host.split('.').all(|label| {
-                let inner = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+                let is_label_byte =
+                    |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
                 (1..=63).contains(&label.len())
-                    && label.bytes().all(inner)
+                    && label.bytes().all(is_label_byte)
                     && !label.starts_with('-')
             });
         if port == 0 || !(is_name || host.parse::<std::net::Ipv6Addr>().is_ok()) {
@@ -63,12 +67,12 @@ impl NetworkHostAndPort {
         })
     }
 
-    /// The host, IPv6 without brackets.
+    /// Returns the host. An IPv6 address is returned without brackets.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// The port.
+    /// Returns the TCP port.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -115,14 +119,14 @@ impl FromStr for NetworkHostAndPort {
 impl BorshDeserialize for NetworkHostAndPort {
     fn deserialize_reader<R: std::io::Read>(reader: &mut R) -> std::io::Result<Self> {
         let host = canonical::read_bounded(reader, MAX_HOST_BYTES)?;
-        let host = String::from_utf8(host).map_err(canonical::refuse)?;
-        Self::new(&host, u16::deserialize_reader(reader)?).map_err(canonical::refuse)
+        let host = String::from_utf8(host).map_err(canonical::invalid_data)?;
+        Self::new(&host, u16::deserialize_reader(reader)?).map_err(canonical::invalid_data)
     }
 }
 
 crate::reference::serde_as_text!(NetworkHostAndPort);
 
-/// A party with the certificates that prove it.
+/// A party together with the certificate path that proves its identity.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PartyAndCertificate {
@@ -130,32 +134,33 @@ pub struct PartyAndCertificate {
 }
 
 impl PartyAndCertificate {
-    /// The party that the first certificate of the path names.
+    /// Creates the party that the leaf certificate of `path` identifies.
     pub fn new(path: CertificatePath) -> Self {
         Self { path }
     }
 
-    /// Name and key, as the certificate claims.
+    /// Returns the name and key from the leaf certificate, without validating the path.
     pub fn party(&self) -> Party {
         Party::new(self.name().clone(), self.owning_key().clone())
     }
 
-    /// The name.
+    /// Returns the party's legal name.
     pub fn name(&self) -> &X500Name {
         self.path.leaf().subject()
     }
 
-    /// The key.
+    /// Returns the party's public key.
     pub fn owning_key(&self) -> &PublicKey {
         self.path.leaf().public_key()
     }
 
-    /// The certificates.
+    /// Returns the party's certificate path.
     pub fn path(&self) -> &CertificatePath {
         &self.path
     }
 
-    /// Leads the certificates to the trust root, in one of the roles that sign on the ledger.
+    /// Validates the certificate path against the trust root. The leaf must have the legal identity
+    /// role or, if `may_be_service` is true, the service identity role.
     fn validate(
         &self,
         trust_root: &Certificate,
@@ -176,17 +181,19 @@ impl From<&Identity> for PartyAndCertificate {
     }
 }
 
-/// Where a node is reached and for whom it speaks.
+/// The network addresses and identities of a node.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NodeInfo {
-    /// Where its peers connect, in the order in which to try.
+    /// The addresses to which peers connect, in order of preference.
     pub addresses: Vec<NetworkHostAndPort>,
-    /// For whom it speaks: its legal identity first, then services that it provides, such as a notary.
+    /// The node's identities: its legal identity first, followed by any services that it provides,
+    /// such as a notary.
     pub identities: Vec<PartyAndCertificate>,
-    /// The platform version that it runs.
+    /// The platform version that the node runs.
     pub platform_version: u32,
-    /// Grows with every new info of the node; the greatest counts. By habit the milliseconds since 1970.
+    /// The version of this node info. The highest serial supersedes the others. By convention, it
+    /// is the time in milliseconds since the Unix epoch.
     pub serial: u64,
 }
 
@@ -196,41 +203,41 @@ enum Versioned<T> {
 }
 
 impl NodeInfo {
-    /// The node's own identity, by which peers address it.
+    /// Returns the node's own legal identity, by which peers address it.
     pub fn legal_identity(&self) -> Option<&PartyAndCertificate> {
         self.identities.first()
     }
 
-    /// Everybody for whom the node speaks.
+    /// Returns all parties for which the node acts.
     pub fn parties(&self) -> impl Iterator<Item = Party> {
         self.identities.iter().map(PartyAndCertificate::party)
     }
 
-    /// The canonical bytes, versioned: what is signed.
+    /// Returns the versioned canonical encoding of the node info, which its identities sign.
     pub fn encode(&self) -> Vec<u8> {
         canonical::encode(&Versioned::V1(self))
     }
 
-    /// Reads canonical bytes. Nothing is verified but the form.
+    /// Decodes a node info and checks its structure. Certificates are not verified.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "node info";
         let Versioned::V1(info) =
             canonical::decode::<Versioned<Self>>(WHAT, bytes, MAX_NETWORK_FILE_BYTES)?;
-        info.check()
+        info.validate_fields()
             .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         Ok(info)
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn validate_fields(&self) -> Result<(), String> {
         if !(1..=MAX_ADDRESSES).contains(&self.addresses.len()) {
             return Err(format!(
-                "{} addresses; 1 to {MAX_ADDRESSES} are possible",
+                "{} addresses are listed; expected 1 to {MAX_ADDRESSES}",
                 self.addresses.len()
             ));
         }
         if !(1..=MAX_IDENTITIES).contains(&self.identities.len()) {
             return Err(format!(
-                "{} identities; 1 to {MAX_IDENTITIES} are possible",
+                "{} identities are listed; expected 1 to {MAX_IDENTITIES}",
                 self.identities.len()
             ));
         }
@@ -246,80 +253,83 @@ impl NodeInfo {
     }
 }
 
-/// A node info as it was signed, with one signature by each of its identities. The file form is
-/// [`encode`](Self::encode); JSON is base64 of it.
+/// An encoded node info with one signature from each of its identities. Files contain the output of
+/// [`encode`](Self::encode), and JSON contains its base64 form.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SignedNodeInfo {
     raw: Vec<u8>,
     signatures: Vec<Signature>,
 }
 
-/// A node info or network parameters that are not believed.
+/// An error from signing or verifying a node info or network parameters.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworkError {
-    /// The signed bytes cannot be read.
-    #[error("the signed content cannot be read")]
+    /// The signed content cannot be decoded.
+    #[error("cannot decode the signed content")]
     Content(#[from] DecodeError),
-    /// The node info breaks a rule.
+    /// The node info to be signed is invalid.
     #[error("the node info cannot be signed: {0}")]
     NodeInfo(String),
-    /// The network parameters break a rule.
-    #[error("the network parameters are not possible: {0}")]
+    /// The network parameters to be signed are invalid.
+    #[error("invalid network parameters: {0}")]
     Parameters(String),
-    /// Fewer or more signatures than identities.
+    /// The number of signatures differs from the number of identities in the node info.
     #[error("the node info of {name} has {signatures} signatures for {identities} identities")]
     Signatures {
-        /// The node.
+        /// The legal name of the node.
         name: X500Name,
-        /// How many signatures.
+        /// The number of signatures.
         signatures: usize,
-        /// How many identities.
+        /// The number of identities.
         identities: usize,
     },
-    /// A key that an identity has and the signer lacks, or the other way round.
+    /// The signing keys do not match the identities in the node info.
     #[error(
-        "the node info of {0} must be signed with the key of each of its identities, in their order"
+        "the node info of {0} must be signed with the key of each of its identities, in the \
+         same order"
     )]
     Keys(X500Name),
-    /// A device that keeps a key did not sign.
-    #[error("a signature could not be made")]
+    /// The HSM that holds a key failed to sign.
+    #[error("cannot create a signature")]
     Signing(#[source] SigningError),
-    /// A signature does not hold.
+    /// A signature is invalid.
     #[error("the signature of {name} is not valid")]
     Signature {
-        /// Whose signature.
+        /// The legal name of the signer.
         name: X500Name,
-        /// What the key says.
+        /// The signature verification error.
         #[source]
         source: SignatureError,
     },
-    /// Certificates do not prove what is claimed.
-    #[error("the certificates of {name} are not accepted")]
+    /// A certificate path failed validation.
+    #[error("the certificate path of {name} is not valid")]
     Path {
-        /// Whose certificates.
+        /// The subject of the leaf certificate.
         name: X500Name,
-        /// The reason.
+        /// The path validation error.
         #[source]
         source: PathError,
     },
-    /// The network asks for a later platform than this.
+    /// The network requires a newer platform version than this node implements.
     #[error(
-        "the network asks for platform version {wanted}, this is {PLATFORM_VERSION}; upgrade this node"
+        "the network requires platform version {required}, but this node has version \
+         {PLATFORM_VERSION}; upgrade this node"
     )]
     PlatformVersion {
-        /// The version that the network asks for.
-        wanted: u32,
+        /// The minimum platform version of the network.
+        required: u32,
     },
 }
 
 impl SignedNodeInfo {
-    /// Signs `info` with the keys of its identities, in their order.
+    /// Signs `info` with the keys of its identities, which must be given in the same order.
     ///
     /// # Errors
-    /// If the info breaks a rule, the keys are not those of the identities, or a device that keeps one does not sign.
+    /// Returns an error if the node info is invalid, the keys do not match its identities, or an
+    /// HSM fails to sign.
     pub fn sign(info: &NodeInfo, keys: &[&SigningKey]) -> Result<Self, NetworkError> {
-        info.check().map_err(NetworkError::NodeInfo)?;
+        info.validate_fields().map_err(NetworkError::NodeInfo)?;
         let matching = info
             .identities
             .iter()
@@ -329,7 +339,7 @@ impl SignedNodeInfo {
             return Err(NetworkError::Keys(info.identities[0].name().clone()));
         }
         let raw = info.encode();
-        let message = Purpose::NodeInfo.message(&raw);
+        let message = SignaturePurpose::NodeInfo.message(&raw);
         let signatures = keys
             .iter()
             .map(|key| key.sign(&message))
@@ -338,10 +348,12 @@ impl SignedNodeInfo {
         Ok(Self { raw, signatures })
     }
 
-    /// The info, if every identity has signed it and is certified under `trust_root` at `now`.
+    /// Verifies that every identity has signed the node info and is certified under `trust_root` at
+    /// time `now`, and returns the node info.
     ///
     /// # Errors
-    /// What is not to be believed. Nothing of the info should be used then.
+    /// Returns an error if the content, a signature or a certificate path is invalid. No part of
+    /// the node info may be used in that case.
     pub fn verify(
         &self,
         trust_root: &Certificate,
@@ -355,11 +367,11 @@ impl SignedNodeInfo {
                 identities: info.identities.len(),
             });
         }
-        let message = Purpose::NodeInfo.message(&self.raw);
+        let message = SignaturePurpose::NodeInfo.message(&self.raw);
         for (index, (identity, signature)) in
             info.identities.iter().zip(&self.signatures).enumerate()
         {
-            // The first identity is the organisation's own; services follow.
+            // The first identity must be a legal identity. The others may be service identities.
             let name = || identity.name().clone();
             identity
                 .validate(trust_root, now, index > 0)
@@ -378,17 +390,18 @@ impl SignedNodeInfo {
         Ok(info)
     }
 
-    /// The hash of the signed bytes: the name of this info in lists and file names.
+    /// Returns the hash of the signed bytes, which identifies the node info in lists and file
+    /// names.
     pub fn hash(&self) -> SecureHash {
-        SecureHash::of(&self.raw)
+        SecureHash::sha256(&self.raw)
     }
 
-    /// The canonical bytes, versioned: the content of a `nodeInfo-…` file.
+    /// Returns the versioned canonical encoding, which is the content of a `nodeInfo-…` file.
     pub fn encode(&self) -> Vec<u8> {
         canonical::encode(&Versioned::V1(self))
     }
 
-    /// Reads canonical bytes. Nothing is verified.
+    /// Decodes a signed node info without verifying it.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "signed node info";
         let Versioned::V1(signed) =
@@ -399,7 +412,7 @@ impl SignedNodeInfo {
 
 serde_as_base64!(SignedNodeInfo);
 
-/// A notary of the network.
+/// A notary listed in the network parameters.
 #[derive(
     Clone,
     PartialEq,
@@ -415,39 +428,42 @@ serde_as_base64!(SignedNodeInfo);
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NotaryInfo {
-    /// The notary's identity, possibly shared by several nodes.
+    /// The notary's identity, which several nodes may share.
     pub identity: Party,
-    /// Whether it wants to see, and checks, whole transactions.
+    /// True if the notary receives and verifies whole transactions instead of tear-offs.
     pub validating: bool,
 }
 
-/// What all nodes of a network must agree on.
+/// The settings on which all nodes of a network must agree.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NetworkParameters {
-    /// The oldest platform version that may take part.
+    /// The oldest platform version that a node in the network may run.
     pub minimum_platform_version: u32,
-    /// The notaries.
+    /// The current notaries of the network.
     pub notaries: Vec<NotaryInfo>,
-    /// Largest message in bytes, from [`MIN_MESSAGE_BYTES`] to [`MAX_MESSAGE_BYTES`].
+    /// The maximum message size in bytes, between [`MIN_MESSAGE_BYTES`] and [`MAX_MESSAGE_BYTES`].
     pub max_message_size: u64,
-    /// Largest encoded signed transaction in bytes, at most [`MAX_TRANSACTION_BYTES`].
+    /// The maximum size of an encoded signed transaction in bytes, at most
+    /// [`MAX_TRANSACTION_BYTES`].
     pub max_transaction_size: u64,
-    /// When these parameters were made.
+    /// The time at which these parameters were created.
     pub modified_time: Timestamp,
-    /// Grows with every change, from 1.
+    /// The version of the parameters. It starts at 1 and increases with every change.
     pub epoch: u32,
-    /// For how many days nodes still recognise repeated messages of a peer that has begun its queues anew, on top of what
-    /// they are configured to. No node is forgotten for being silent.
+    /// The number of days, in addition to their configured period, for which nodes still detect
+    /// duplicate messages from a peer that has reset its queues. Inactive nodes are never removed
+    /// because of this setting.
     pub event_horizon_days: u32,
-    /// Parties that were notaries. What they have signed stays valid; nothing new is made under them.
+    /// Parties that used to be notaries. Their past signatures remain valid, but new transactions
+    /// cannot use them.
     #[borsh(skip)]
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_notaries: BTreeSet<Party>,
 }
 
-/// Version 2 has the former notaries as well. It is written only if there are any: what version 1 can say keeps the hash
-/// that it has there.
+/// The versioned encoding of network parameters. Version 2 adds the former notaries and is used
+/// only if there are any, so that other parameters keep their version 1 hash.
 #[derive(BorshSerialize, BorshDeserialize)]
 enum VersionedParameters<P, F> {
     V1(P),
@@ -455,8 +471,9 @@ enum VersionedParameters<P, F> {
 }
 
 impl NetworkParameters {
-    /// The first parameters of a network with these notaries and otherwise the defaults.
-    pub fn first(notaries: Vec<NotaryInfo>, modified_time: Timestamp) -> Self {
+    /// Creates the initial parameters of a network, with the given notaries and default values for
+    /// the other fields.
+    pub fn initial(notaries: Vec<NotaryInfo>, modified_time: Timestamp) -> Self {
         Self {
             minimum_platform_version: PLATFORM_VERSION,
             notaries,
@@ -469,34 +486,35 @@ impl NetworkParameters {
         }
     }
 
-    /// The hash by which transactions refer to these parameters.
+    /// Returns the hash by which transactions refer to these parameters.
     pub fn hash(&self) -> SecureHash {
-        SecureHash::of(&self.encode())
+        SecureHash::sha256(&self.encode())
     }
 
-    /// The notary with this name.
+    /// Returns the current notary with the given legal name.
     pub fn notary(&self, name: &X500Name) -> Option<&NotaryInfo> {
         self.notaries
             .iter()
             .find(|notary| notary.identity.name == *name)
     }
 
-    /// Whether this party, with this key, is a notary of the network.
+    /// Returns true if `party` matches a current notary in both name and key.
     pub fn is_notary(&self, party: &Party) -> bool {
         self.notaries.iter().any(|notary| notary.identity == *party)
     }
 
-    /// Whether this party, with this key, is a notary of the network or was one, so that its signatures count.
+    /// Returns true if `party` matches a current or former notary in both name and key, so that its
+    /// notary signatures are valid.
     pub fn is_or_was_notary(&self, party: &Party) -> bool {
         self.is_notary(party) || self.former_notaries.contains(party)
     }
 
-    /// The event horizon.
+    /// Returns `event_horizon_days` as a duration.
     pub fn event_horizon(&self) -> Duration {
         Duration::from_secs(u64::from(self.event_horizon_days) * 86_400)
     }
 
-    /// The canonical bytes, versioned: what is signed and hashed.
+    /// Returns the versioned canonical encoding of the parameters, which is signed and hashed.
     pub fn encode(&self) -> Vec<u8> {
         let versioned = match self.former_notaries.is_empty() {
             true => VersionedParameters::V1(self),
@@ -505,7 +523,7 @@ impl NetworkParameters {
         canonical::encode(&versioned)
     }
 
-    /// Reads canonical bytes.
+    /// Decodes and validates network parameters.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "network parameters";
         type Stored = VersionedParameters<NetworkParameters, BTreeSet<Party>>;
@@ -520,18 +538,18 @@ impl NetworkParameters {
             },
         };
         parameters
-            .check()
+            .validate_fields()
             .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         Ok(parameters)
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn validate_fields(&self) -> Result<(), String> {
         if self.epoch == 0 || self.minimum_platform_version == 0 {
-            return Err("epochs and platform versions are counted from 1".to_owned());
+            return Err("the epoch and the minimum platform version must be at least 1".to_owned());
         }
         if self.notaries.len() > MAX_NOTARIES {
             return Err(format!(
-                "{} notaries, at most {MAX_NOTARIES} are possible",
+                "{} notaries exceed the limit of {MAX_NOTARIES}",
                 self.notaries.len()
             ));
         }
@@ -545,12 +563,18 @@ impl NetworkParameters {
         }
         if self.former_notaries.len() > MAX_NOTARIES {
             return Err(format!(
-                "{} former notaries, at most {MAX_NOTARIES} are possible",
+                "{} former notaries exceed the limit of {MAX_NOTARIES}",
                 self.former_notaries.len()
             ));
         }
-        if let Some(both) = self.former_notaries.iter().find(|it| self.is_notary(it)) {
-            return Err(format!("{both} is a notary and a former one at once"));
+        if let Some(duplicate) = self
+            .former_notaries
+            .iter()
+            .find(|party| self.is_notary(party))
+        {
+            return Err(format!(
+                "{duplicate} is listed as both a current and a former notary"
+            ));
         }
         for (name, value, min, max) in [
             (
@@ -567,17 +591,15 @@ impl NetworkParameters {
             ),
         ] {
             if value < min as u64 || value > max as u64 {
-                return Err(format!(
-                    "{name} is {value} bytes; {min} to {max} are possible"
-                ));
+                return Err(format!("{name} is {value} bytes; expected {min} to {max}"));
             }
         }
         Ok(())
     }
 }
 
-/// Network parameters as they were signed, with the certificates of the signer: the `network-parameters` file. JSON is
-/// base64 of [`encode`](Self::encode).
+/// Encoded network parameters with a signature and the signer's certificate path, as stored in the
+/// `network-parameters` file. JSON contains the base64 form of [`encode`](Self::encode).
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SignedNetworkParameters {
     raw: Vec<u8>,
@@ -586,16 +608,19 @@ pub struct SignedNetworkParameters {
 }
 
 impl SignedNetworkParameters {
-    /// Signs with the network's authority for the network map or for network parameters.
+    /// Signs the parameters. `signer` should have the network map or network parameters certificate
+    /// role.
     ///
     /// # Errors
-    /// If the parameters break a rule.
+    /// Returns an error if the parameters are invalid or signing fails.
     pub fn sign(parameters: &NetworkParameters, signer: &Identity) -> Result<Self, NetworkError> {
-        parameters.check().map_err(NetworkError::Parameters)?;
+        parameters
+            .validate_fields()
+            .map_err(NetworkError::Parameters)?;
         let raw = parameters.encode();
         let signature = signer
             .key()
-            .sign(&Purpose::NetworkParameters.message(&raw))
+            .sign(&SignaturePurpose::NetworkParameters.message(&raw))
             .map_err(NetworkError::Signing)?;
         Ok(Self {
             raw,
@@ -604,11 +629,12 @@ impl SignedNetworkParameters {
         })
     }
 
-    /// The parameters, if they are signed by an authority certified for it under `trust_root` at `now`, and ask for no
-    /// later platform than this one.
+    /// Verifies the signature and the signer's certificate role and path against `trust_root` at
+    /// time `now`, and returns the parameters.
     ///
     /// # Errors
-    /// What is not to be believed. The parameters must not be used then.
+    /// Returns an error if the content, signature or certificate path is invalid, or if the
+    /// parameters require a newer platform version. The parameters must not be used in that case.
     pub fn verify(
         &self,
         trust_root: &Certificate,
@@ -629,7 +655,7 @@ impl SignedNetworkParameters {
         signer
             .public_key()
             .verify(
-                &Purpose::NetworkParameters.message(&self.raw),
+                &SignaturePurpose::NetworkParameters.message(&self.raw),
                 &self.signature,
             )
             .map_err(|source| NetworkError::Signature {
@@ -639,23 +665,24 @@ impl SignedNetworkParameters {
         let parameters = NetworkParameters::decode(&self.raw)?;
         if parameters.minimum_platform_version > PLATFORM_VERSION {
             return Err(NetworkError::PlatformVersion {
-                wanted: parameters.minimum_platform_version,
+                required: parameters.minimum_platform_version,
             });
         }
         Ok(parameters)
     }
 
-    /// The hash by which transactions refer to the parameters.
+    /// Returns the hash by which transactions refer to the parameters.
     pub fn hash(&self) -> SecureHash {
-        SecureHash::of(&self.raw)
+        SecureHash::sha256(&self.raw)
     }
 
-    /// The canonical bytes, versioned: the content of the `network-parameters` file.
+    /// Returns the versioned canonical encoding, which is the content of the `network-parameters`
+    /// file.
     pub fn encode(&self) -> Vec<u8> {
         canonical::encode(&Versioned::V1(self))
     }
 
-    /// Reads canonical bytes. Nothing is verified.
+    /// Decodes signed network parameters without verifying them.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "signed network parameters";
         let Versioned::V1(signed) =
@@ -666,30 +693,31 @@ impl SignedNetworkParameters {
 
 serde_as_base64!(SignedNetworkParameters);
 
-/// New network parameters that are proposed to the members of a network, who accept them or not.
+/// A proposal of new network parameters, which each member of the network can accept.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct ParametersUpdate {
-    /// What is proposed.
+    /// The proposed network parameters.
     pub parameters: SignedNetworkParameters,
-    /// What changes and why, for those who decide; at most [`MAX_DESCRIPTION_BYTES`].
+    /// An explanation of the change for node operators, at most [`MAX_DESCRIPTION_BYTES`] long.
     pub description: String,
-    /// Until when it should be accepted, and when it comes into force for whoever has accepted it.
+    /// The deadline for accepting the update. At this time it takes effect on the nodes that have
+    /// accepted it.
     pub update_deadline: Timestamp,
 }
 
 impl ParametersUpdate {
-    fn check(&self) -> Result<(), String> {
+    fn validate_fields(&self) -> Result<(), String> {
         match self.description.len() {
             size if size > MAX_DESCRIPTION_BYTES => Err(format!(
-                "the description has {size} bytes, at most {MAX_DESCRIPTION_BYTES} are possible"
+                "the description has {size} bytes, but the limit is {MAX_DESCRIPTION_BYTES}"
             )),
             _ => Ok(()),
         }
     }
 }
 
-/// A proposal as the network's authority signed it: the `network-parameters-update` file. JSON is base64 of
-/// [`encode`](Self::encode).
+/// A parameters update signed by the network operator, as stored in the `network-parameters-update`
+/// file. JSON contains the base64 form of [`encode`](Self::encode).
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SignedParametersUpdate {
     raw: Vec<u8>,
@@ -697,22 +725,24 @@ pub struct SignedParametersUpdate {
 }
 
 impl SignedParametersUpdate {
-    /// Signs with the authority that has signed the proposed parameters.
+    /// Signs the update. `signer` must be the identity that signed the proposed parameters.
     ///
     /// # Errors
-    /// If the description is too long, or the authority does not sign.
+    /// Returns an error if the description is too long or signing fails.
     pub fn sign(update: &ParametersUpdate, signer: &Identity) -> Result<Self, NetworkError> {
-        update.check().map_err(NetworkError::Parameters)?;
+        update.validate_fields().map_err(NetworkError::Parameters)?;
         let raw = canonical::encode(&Versioned::V1(update));
-        let message = Purpose::ParametersUpdate.message(&raw);
+        let message = SignaturePurpose::ParametersUpdate.message(&raw);
         let signature = signer.key().sign(&message).map_err(NetworkError::Signing)?;
         Ok(Self { raw, signature })
     }
 
-    /// The proposal and what it proposes, if the parameters are to be believed and their signer has signed the rest too.
+    /// Verifies the proposed parameters and checks that their signer also signed the update.
+    /// Returns the update and the decoded parameters.
     ///
     /// # Errors
-    /// What is not to be believed, as [`SignedNetworkParameters::verify`].
+    /// Returns an error if the update or its signature is invalid, or if
+    /// [`SignedNetworkParameters::verify`] fails.
     pub fn verify(
         &self,
         trust_root: &Certificate,
@@ -725,7 +755,7 @@ impl SignedParametersUpdate {
             MAX_NETWORK_FILE_BYTES,
         )?;
         let signer = update.parameters.path.leaf();
-        let message = Purpose::ParametersUpdate.message(&self.raw);
+        let message = SignaturePurpose::ParametersUpdate.message(&self.raw);
         signer
             .public_key()
             .verify(&message, &self.signature)
@@ -735,17 +765,18 @@ impl SignedParametersUpdate {
             })?;
         let parameters = update.parameters.verify(trust_root, now)?;
         update
-            .check()
+            .validate_fields()
             .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         Ok((update, parameters))
     }
 
-    /// The canonical bytes, versioned: the content of the `network-parameters-update` file.
+    /// Returns the versioned canonical encoding, which is the content of the
+    /// `network-parameters-update` file.
     pub fn encode(&self) -> Vec<u8> {
         canonical::encode(&Versioned::V1(self))
     }
 
-    /// Reads canonical bytes. Nothing is verified.
+    /// Decodes a signed parameters update without verifying it.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "signed parameters update";
         let Versioned::V1(signed) =

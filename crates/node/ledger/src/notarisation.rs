@@ -1,8 +1,9 @@
-//! What is asked of a notary, and what it answers.
+//! The requests and responses of the notarisation protocol.
 //!
-//! The requester sends a [`NotarisationMessage`]: a tear-off (to a non-validating notary) or the transaction with its
-//! dependencies (to a validating one), and a signature by which the notary can later prove who asked. The answer is a
-//! signature, or a reason that says whether asking again makes sense.
+//! The requester sends a [`NotarisationMessage`]. It contains a tear-off for a non-validating
+//! notary, or the transaction and its dependencies for a validating notary, plus a signature with
+//! which the notary can later prove who made the request. The response is either a signature or an
+//! error that indicates whether a retry can succeed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,22 +24,23 @@ use crate::{
         MAX_SIGNATURES, MAX_VALUE_BYTES, PLATFORM_VERSION,
     },
     reference::{StateRef, TxId},
-    signature::{Purpose, TransactionSignature},
+    signature::{SignaturePurpose, TransactionSignature},
     signed_transaction::SignedTransaction,
     tear_off::{FilteredTransaction, TearOffError},
     time::{TimeWindow, Timestamp},
     transaction::WireTransaction,
 };
 
-/// What a requester signs: mark these states as consumed by this transaction, if nobody else has consumed them or those
-/// that it reads.
+/// The statement that a party signs to request notarisation. It asks the notary to mark the inputs
+/// as consumed by a transaction, provided that no other transaction has consumed the inputs or
+/// reference states.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct NotarisationRequest {
-    /// States to consume, ascending.
+    /// The input states to mark as consumed.
     inputs: BTreeSet<StateRef>,
-    /// States that must not be consumed yet, ascending.
+    /// The reference states, which must be unconsumed.
     references: BTreeSet<StateRef>,
-    /// The transaction.
+    /// The ID of the transaction to notarise.
     tx: TxId,
 }
 
@@ -51,16 +53,16 @@ enum VersionedRequest<R> {
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RequestSignature {
-    /// The key of the requester's legal identity.
+    /// The legal identity key of the requester.
     pub by: PublicKey,
-    /// The requester's platform version; signed as well.
+    /// The requester's platform version, which the signature also covers.
     pub platform_version: u32,
-    /// The signature.
+    /// The signature over the request and the platform version.
     pub signature: Signature,
 }
 
 impl NotarisationRequest {
-    /// The request for these states.
+    /// Creates a request for transaction `tx` with the given input and reference states.
     pub fn new(
         inputs: impl IntoIterator<Item = StateRef>,
         references: impl IntoIterator<Item = StateRef>,
@@ -73,8 +75,8 @@ impl NotarisationRequest {
         }
     }
 
-    /// The request for a transaction.
-    pub fn of(wire: &WireTransaction) -> Self {
+    /// Creates the notarisation request for a transaction.
+    pub fn for_transaction(wire: &WireTransaction) -> Self {
         Self::new(
             wire.inputs().iter().copied(),
             wire.references().iter().copied(),
@@ -82,27 +84,27 @@ impl NotarisationRequest {
         )
     }
 
-    /// The states to consume, ascending.
+    /// Returns the input states to mark as consumed, in ascending order.
     pub fn inputs(&self) -> &BTreeSet<StateRef> {
         &self.inputs
     }
 
-    /// The states that must not be consumed yet, ascending.
+    /// Returns the reference states, which must be unconsumed, in ascending order.
     pub fn references(&self) -> &BTreeSet<StateRef> {
         &self.references
     }
 
-    /// The transaction.
+    /// Returns the ID of the transaction to notarise.
     pub fn tx(&self) -> TxId {
         self.tx
     }
 
-    /// The canonical bytes, versioned.
+    /// Returns the versioned canonical encoding of the request.
     pub fn encode(&self) -> Vec<u8> {
         canonical::encode(&VersionedRequest::V1(self))
     }
 
-    /// Reads canonical bytes.
+    /// Decodes a request from its canonical encoding.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "notarisation request";
         let VersionedRequest::V1(request) =
@@ -110,15 +112,15 @@ impl NotarisationRequest {
         if request.inputs.len() > MAX_INPUTS || request.references.len() > MAX_REFERENCES {
             return Err(DecodeError::invalid(
                 WHAT,
-                "more states than a transaction can have",
+                "the number of input or reference states exceeds the limit for a transaction",
             ));
         }
         Ok(request)
     }
 
-    /// Signs the request with the key of the requester's legal identity.
+    /// Signs the request with the requester's legal identity key.
     pub fn sign(&self, key: &KeyPair) -> RequestSignature {
-        let signature = key.sign(&self.signable(PLATFORM_VERSION));
+        let signature = key.sign(&self.signed_bytes(PLATFORM_VERSION));
         RequestSignature {
             by: key.public().clone(),
             platform_version: PLATFORM_VERSION,
@@ -126,67 +128,72 @@ impl NotarisationRequest {
         }
     }
 
-    /// Like [`sign`](Self::sign), with a key that may be in a device. Blocks for as long as the device takes.
+    /// Like [`sign`](Self::sign), but with a key that may be in an HSM. Blocks until the HSM
+    /// responds.
     ///
     /// # Errors
-    /// What the device says.
+    /// Returns an error if the HSM fails to sign.
     pub fn try_sign(&self, key: &SigningKey) -> Result<RequestSignature, SigningError> {
         Ok(RequestSignature {
             by: key.public().clone(),
             platform_version: PLATFORM_VERSION,
-            signature: key.sign(&self.signable(PLATFORM_VERSION))?,
+            signature: key.sign(&self.signed_bytes(PLATFORM_VERSION))?,
         })
     }
 
-    /// Checks a signature over this request. The caller checks that the key is the requester's.
+    /// Verifies a signature over this request. The caller must check that the key belongs to the
+    /// requester.
     pub fn verify(&self, signature: &RequestSignature) -> Result<(), SignatureError> {
         signature.by.verify(
-            &self.signable(signature.platform_version),
+            &self.signed_bytes(signature.platform_version),
             &signature.signature,
         )
     }
 
-    fn signable(&self, platform_version: u32) -> Vec<u8> {
-        Purpose::NotarisationRequest.message(&canonical::encode(&(platform_version, self.encode())))
+    fn signed_bytes(&self, platform_version: u32) -> Vec<u8> {
+        SignaturePurpose::NotarisationRequest
+            .message(&canonical::encode(&(platform_version, self.encode())))
     }
 }
 
-/// What the notary gets to see.
+/// The transaction data that is disclosed to the notary.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum NotarisationPayload {
-    /// For a non-validating notary: what it needs and no more.
+    /// A tear-off with only the components that a non-validating notary needs.
     Filtered(FilteredTransaction),
-    /// For a validating notary: everything, with the transactions that produced the inputs and references and that the
-    /// notary may not have.
+    /// The whole transaction, for a validating notary, with any dependencies that the notary may
+    /// not have.
     Full {
-        /// The transaction, signed by all but the notary.
+        /// The transaction, with all required signatures except the notary's.
         tx: SignedTransaction,
-        /// What it builds on, each before those that build on it.
+        /// The transactions that produced the input and reference states, in topological order.
         dependencies: Vec<SignedTransaction>,
     },
 }
 
 impl NotarisationPayload {
-    /// The payload for a non-validating notary: inputs, references, time window, notary and network parameters.
+    /// Builds the tear-off for a non-validating notary, which reveals the inputs, reference states,
+    /// time window, notary and network parameters hash.
     ///
     /// # Errors
-    /// If the transaction has none of these: it needs no notary.
+    /// Returns an error if the transaction has none of these components, in which case it needs no
+    /// notary.
     pub fn filtered(wire: &WireTransaction) -> Result<Self, TearOffError> {
         let keep = |component: &Component| VISIBLE_TO_NOTARY.contains(&component.group());
         FilteredTransaction::build(wire, keep).map(Self::Filtered)
     }
 
-    /// The request that this payload makes.
+    /// Returns the notarisation request that corresponds to this payload.
     pub fn request(&self) -> NotarisationRequest {
         match self {
             Self::Filtered(filtered) => {
                 NotarisationRequest::new(filtered.inputs(), filtered.references(), filtered.id())
             }
-            Self::Full { tx, .. } => NotarisationRequest::of(tx.wire()),
+            Self::Full { tx, .. } => NotarisationRequest::for_transaction(tx.wire()),
         }
     }
 
-    /// The transaction to notarise.
+    /// Returns the ID of the transaction to notarise.
     pub fn id(&self) -> TxId {
         match self {
             Self::Filtered(filtered) => filtered.id(),
@@ -194,7 +201,7 @@ impl NotarisationPayload {
         }
     }
 
-    /// The notary that the transaction names.
+    /// Returns the notary that the transaction specifies.
     pub fn notary(&self) -> Option<&Party> {
         match self {
             Self::Filtered(filtered) => filtered.notary(),
@@ -202,7 +209,7 @@ impl NotarisationPayload {
         }
     }
 
-    /// The time window of the transaction.
+    /// Returns the time window of the transaction.
     pub fn time_window(&self) -> Option<TimeWindow> {
         match self {
             Self::Filtered(filtered) => filtered.time_window(),
@@ -210,7 +217,8 @@ impl NotarisationPayload {
         }
     }
 
-    /// Checks that nothing that concerns a notary is withheld.
+    /// Checks that a tear-off is valid and hides none of the components that the notary must see. A
+    /// full transaction always passes.
     pub fn check_complete(&self) -> Result<(), TearOffError> {
         match self {
             Self::Filtered(filtered) => {
@@ -224,7 +232,7 @@ impl NotarisationPayload {
     }
 }
 
-/// What a non-validating notary must see in full.
+/// The component groups that must be fully visible to a non-validating notary.
 const VISIBLE_TO_NOTARY: [ComponentGroup; 5] = [
     ComponentGroup::Inputs,
     ComponentGroup::Notary,
@@ -233,12 +241,13 @@ const VISIBLE_TO_NOTARY: [ComponentGroup; 5] = [
     ComponentGroup::Parameters,
 ];
 
-/// A request as it is sent.
+/// The message that a requester sends to a notary: the transaction data and a signature over the
+/// request.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct NotarisationMessage {
-    /// What the notary gets to see.
+    /// The transaction or tear-off that is disclosed to the notary.
     pub payload: NotarisationPayload,
-    /// Over [`NotarisationPayload::request`].
+    /// The requester's signature over [`NotarisationPayload::request`].
     pub request_signature: RequestSignature,
 }
 
@@ -248,7 +257,7 @@ enum VersionedMessage<M> {
 }
 
 impl NotarisationMessage {
-    /// Signs and wraps a payload.
+    /// Creates a message by signing the payload's request with the `requester` key.
     pub fn new(payload: NotarisationPayload, requester: &KeyPair) -> Self {
         let request_signature = payload.request().sign(requester);
         Self {
@@ -257,12 +266,13 @@ impl NotarisationMessage {
         }
     }
 
-    /// The canonical bytes, versioned.
+    /// Returns the versioned canonical encoding of the message.
     pub fn encode(&self) -> Vec<u8> {
         canonical::encode(&VersionedMessage::V1(self))
     }
 
-    /// Reads canonical bytes. The proofs of a tear-off are verified, signatures are not.
+    /// Decodes a notarisation message. The Merkle proofs of a tear-off are verified, but signatures
+    /// are not.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "notarisation message";
         let VersionedMessage::V1(message) =
@@ -272,7 +282,7 @@ impl NotarisationMessage {
                 if dependencies.len() > MAX_NOTARISATION_DEPENDENCIES =>
             {
                 let reason = format!(
-                    "{} dependencies, at most {MAX_NOTARISATION_DEPENDENCIES}",
+                    "{} dependencies exceed the limit of {MAX_NOTARISATION_DEPENDENCIES}",
                     dependencies.len()
                 );
                 Err(DecodeError::invalid(WHAT, reason))
@@ -284,7 +294,7 @@ impl NotarisationMessage {
 
 serde_as_base64!(NotarisationMessage);
 
-/// Who has consumed a state.
+/// Identifies the transaction that consumed a state in a notarisation conflict.
 #[derive(
     Clone,
     Copy,
@@ -301,60 +311,62 @@ serde_as_base64!(NotarisationMessage);
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ConsumingTx {
-    /// The transaction that has consumed it.
+    /// The ID of the transaction that consumed the state.
     pub tx: TxId,
-    /// Whether the refused transaction wanted only to read the state.
+    /// True if the rejected transaction used the state as a reference state and not as an input.
     pub as_reference: bool,
 }
 
-/// What a notary answers.
+/// A notary's response to a notarisation request.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum NotarisationAnswer {
-    /// The transaction is notarised.
+pub enum NotarisationResponse {
+    /// The notary signed the transaction.
     Signed(Vec<TransactionSignature>),
-    /// It is not.
+    /// The notary rejected the request.
     Refused(NotaryError),
 }
 
-impl NotarisationAnswer {
-    /// The canonical bytes, versioned. A reason longer than [`MAX_REASON_BYTES`] is cut.
+impl NotarisationResponse {
+    /// Returns the versioned canonical encoding of the response. An error text longer than
+    /// [`MAX_REASON_BYTES`] is truncated.
     pub fn encode(&self) -> Vec<u8> {
-        let mut answer = self.clone();
-        if let Self::Refused(error) = &mut answer
+        let mut response = self.clone();
+        if let Self::Refused(error) = &mut response
             && let Some(reason) = error.reason_mut()
         {
             reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
         }
-        canonical::encode(&VersionedMessage::V1(answer))
+        canonical::encode(&VersionedMessage::V1(response))
     }
 
-    /// Reads canonical bytes. Verifies no signature.
+    /// Decodes a notarisation response without verifying its signatures.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        const WHAT: &str = "notarisation answer";
-        let VersionedMessage::V1(answer) =
+        const WHAT: &str = "notarisation response";
+        let VersionedMessage::V1(response) =
             canonical::decode::<VersionedMessage<Self>>(WHAT, bytes, MAX_VALUE_BYTES)?;
-        let reason = match &answer {
+        let reason = match &response {
             Self::Signed(signatures) if signatures.len() > MAX_SIGNATURES => "too many signatures",
             Self::Refused(NotaryError::Conflict { consumed, .. })
                 if consumed.len() > MAX_INPUTS + MAX_REFERENCES =>
             {
-                "more conflicts than a transaction has states"
+                "the number of conflicts exceeds the number of states that a transaction can \
+                 have"
             }
             Self::Refused(error)
                 if error
                     .reason()
                     .is_some_and(|reason| reason.len() > MAX_REASON_BYTES) =>
             {
-                "the reason is too long"
+                "the error text is too long"
             }
-            _ => return Ok(answer),
+            _ => return Ok(response),
         };
         Err(DecodeError::invalid(WHAT, reason))
     }
 }
 
-/// Why a notary does not sign.
+/// The reason why a notary did not sign a transaction.
 #[derive(
     Clone,
     PartialEq,
@@ -369,47 +381,48 @@ impl NotarisationAnswer {
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 #[non_exhaustive]
 pub enum NotaryError {
-    /// Other transactions have consumed some of the states. Final.
+    /// Other transactions have already consumed some of the states. This error is permanent.
     #[error(
-        "transaction {tx} uses states that are consumed already: {}",
-        Consumed(consumed)
+        "transaction {tx} uses states that are already consumed: {}",
+        ConflictSummary(consumed)
     )]
     Conflict {
-        /// The refused transaction.
+        /// The ID of the rejected transaction.
         tx: TxId,
-        /// Which states, and by whom.
+        /// The conflicting states, each with the transaction that consumed it.
         consumed: BTreeMap<StateRef, ConsumingTx>,
     },
-    /// The present is outside of the time window. Final, unless the window has not begun.
-    #[error("the notary's time {now} is outside of the transaction's window {window}")]
+    /// The notary's current time is outside the transaction's time window. A retry can help only if
+    /// the window has not started yet.
+    #[error("the notary's time {now} is outside the transaction's time window {window}")]
     TimeWindowInvalid {
-        /// The window.
+        /// The time window of the transaction.
         window: TimeWindow,
-        /// The notary's time.
+        /// The notary's time when it checked the request.
         now: Timestamp,
     },
-    /// The transaction or its tear-off is not valid. Final.
-    #[error("the notary finds the transaction invalid: {0}")]
+    /// The transaction or its tear-off is invalid. This error is permanent.
+    #[error("the notary found the transaction invalid: {0}")]
     TransactionInvalid(String),
-    /// The request is not signed by the requester. Final.
-    #[error("the notary does not accept the signature of the request: {0}")]
+    /// The request does not carry a valid signature from the requester. This error is permanent.
+    #[error("the notary rejected the signature of the request: {0}")]
     RequestSignatureInvalid(String),
-    /// The transaction is for another notary. Final.
-    #[error("this is notary {asked}, the transaction is for {}", wanted.as_ref().map_or("none".to_owned(), Party::to_string))]
+    /// The transaction specifies a different notary. This error is permanent.
+    #[error("the request was sent to notary {asked}, but the transaction's notary is {}", wanted.as_ref().map_or("none".to_owned(), Party::to_string))]
     WrongNotary {
-        /// Whom the transaction names.
+        /// The notary that the transaction specifies, if any.
         wanted: Option<Party>,
-        /// Who was asked.
+        /// The notary that received the request.
         asked: Party,
     },
-    /// The notary has too much to do. Ask again.
-    #[error("the notary is overloaded; ask again in {retry_after_millis} ms")]
+    /// The notary is overloaded. The requester should retry after a delay.
+    #[error("the notary is overloaded; retry in {retry_after_millis} ms")]
     Overloaded {
-        /// When asking again makes sense, in milliseconds.
+        /// The suggested delay before a retry, in milliseconds.
         retry_after_millis: u64,
     },
-    /// Something else; asking again may help.
-    #[error("the notary cannot answer: {0}")]
+    /// Any other failure. A retry may succeed.
+    #[error("the notary cannot process the request: {0}")]
     General(String),
 }
 
@@ -432,19 +445,20 @@ impl NotaryError {
         }
     }
 
-    /// Whether the transaction can never be notarised, whichever node of the notary is asked and when.
+    /// Returns true if the error proves that no node of the notary can ever notarise the
+    /// transaction.
     pub fn is_final(&self) -> bool {
         match self {
             Self::Conflict { .. }
             | Self::TransactionInvalid(_)
             | Self::RequestSignatureInvalid(_)
             | Self::WrongNotary { .. } => true,
-            // Another node may have taken the request while there was time.
+            // Another notary node may have accepted the request within the time window.
             Self::TimeWindowInvalid { .. } | Self::Overloaded { .. } | Self::General(_) => false,
         }
     }
 
-    /// Whether the same request may be answered differently later.
+    /// Returns true if retrying the same request later may succeed.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Overloaded { .. } | Self::General(_) => true,
@@ -456,22 +470,23 @@ impl NotaryError {
     }
 }
 
-/// The conflicts of a refused transaction, the first few in full.
-struct Consumed<'a>(&'a BTreeMap<StateRef, ConsumingTx>);
+/// Formats the first few conflicting states of a rejected transaction, followed by a count of the
+/// rest.
+struct ConflictSummary<'a>(&'a BTreeMap<StateRef, ConsumingTx>);
 
-impl fmt::Display for Consumed<'_> {
+impl fmt::Display for ConflictSummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const SHOWN: usize = 3;
-        for (index, (state, by)) in self.0.iter().take(SHOWN).enumerate() {
+        const MAX_LISTED: usize = 3;
+        for (index, (state, by)) in self.0.iter().take(MAX_LISTED).enumerate() {
             let separator = if index == 0 { "" } else { ", " };
             let reference = if by.as_reference {
-                " (wanted as a reference)"
+                " (used as a reference state)"
             } else {
                 ""
             };
             write!(f, "{separator}{state} by {}{reference}", by.tx)?;
         }
-        match self.0.len().checked_sub(SHOWN) {
+        match self.0.len().checked_sub(MAX_LISTED) {
             Some(more) if more > 0 => write!(f, ", and {more} more"),
             _ => Ok(()),
         }

@@ -1,8 +1,10 @@
-//! Moving states from one notary to another: the one transaction whose outputs name another notary than itself.
+//! Notary change transactions, the only transactions whose outputs have a different notary from the
+//! transaction itself.
 //!
-//! A notary change is an ordinary transaction with exactly one command, [`KIND`], whose data is the new notary. Each
-//! output is the input at the same position under the new notary and nothing else changes, so no contract is asked;
-//! instead every participant of every input must sign. The old notary notarises it.
+//! A notary change is an ordinary transaction with exactly one command, [`KIND`], whose data is the
+//! new notary. Each output equals the input at the same position except for its notary. Contracts
+//! are not run. Instead, every participant of every input must sign. The old notary notarises the
+//! transaction.
 
 use std::collections::BTreeSet;
 
@@ -12,16 +14,17 @@ use crate::{
     builder::TransactionBuilder,
     ledger_transaction::{LedgerTransaction, VerificationError},
     state::StateAndRef,
-    transaction::{BuildError, Command, Parts, WireTransaction},
+    transaction::{BuildError, Command, TransactionParts, WireTransaction},
 };
 
-/// The kind of the command that marks a notary change. Applications cannot use it for anything else.
+/// The reserved command kind that marks a transaction as a notary change.
 pub const KIND: &str = "quorate.NotaryChange";
 
-/// The transaction that moves `states` to notary `to`. All states must have the same notary now.
+/// Builds the transaction that moves `states` to the notary `to`.
 ///
 /// # Errors
-/// If there are no states, they have different notaries, or they have that notary already.
+/// Returns an error if `states` is empty, if the states have different notaries, or if their notary
+/// is already `to`.
 pub fn build(
     states: &[StateAndRef],
     to: &Party,
@@ -30,7 +33,7 @@ pub fn build(
     let from = &states.first().ok_or(BuildError::Empty)?.state.notary;
     if let Some(other) = states.iter().find(|state| state.state.notary != *from) {
         let reason = format!(
-            "state {} has notary {}, others {from}",
+            "state {} has notary {}, but the first state has notary {from}",
             other.reference, other.state.notary
         );
         return Err(BuildError::Component(reason));
@@ -49,25 +52,27 @@ pub fn build(
     builder.build(salt)
 }
 
-/// Whether these commands make a notary change.
-pub(crate) fn is_one(commands: &[Command]) -> bool {
+/// Returns true if `commands` contains a notary change command.
+pub(crate) fn is_notary_change(commands: &[Command]) -> bool {
     commands.iter().any(|command| command.kind == KIND)
 }
 
-/// The rules that need only the transaction itself.
-pub(crate) fn check(parts: &Parts) -> Result<(), String> {
+/// Checks the notary change rules that do not require the input states to be resolved.
+pub(crate) fn check_structure(parts: &TransactionParts) -> Result<(), String> {
     let [command] = parts.commands.as_slice() else {
-        return Err("a notary change has no other command".to_owned());
+        return Err("a notary change must have no other command".to_owned());
     };
     let to: Party = command.read().map_err(|error| error.to_string())?;
     if parts.notary.as_ref() == Some(&to) {
-        return Err(format!("the states have notary {to} already"));
+        return Err(format!("the states already have notary {to}"));
     }
     if parts.inputs.is_empty() || parts.inputs.len() != parts.outputs.len() {
-        return Err("a notary change has as many outputs as inputs, and at least one".to_owned());
+        return Err(
+            "a notary change must have at least one input and as many outputs as inputs".to_owned(),
+        );
     }
     if !parts.references.is_empty() || !parts.attachments.is_empty() {
-        return Err("a notary change has neither references nor attachments".to_owned());
+        return Err("a notary change must have no reference states or attachments".to_owned());
     }
     match parts.outputs.iter().position(|output| output.notary != to) {
         Some(index) => Err(format!(
@@ -77,7 +82,8 @@ pub(crate) fn check(parts: &Parts) -> Result<(), String> {
     }
 }
 
-/// The rules that need the inputs: nothing but the notary changes, and everybody concerned signs.
+/// Verifies that each output differs from its input only in the notary, and that every participant
+/// is a required signer.
 pub(crate) fn verify(tx: &LedgerTransaction) -> Result<(), VerificationError> {
     let signers: BTreeSet<&PublicKey> = tx
         .commands()

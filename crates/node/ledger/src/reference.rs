@@ -1,4 +1,4 @@
-//! How things on the ledger are named: transactions, states, attachments, and whatever an application numbers itself.
+//! Identifiers of transactions, states, attachments and application objects.
 
 use std::{fmt, str::FromStr};
 
@@ -6,7 +6,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::SecureHash;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A text that does not name what it should.
+/// The error returned when a string is not a valid ID or state reference.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not {expected}: {text:?}")]
 pub struct ReferenceError {
@@ -31,17 +31,17 @@ macro_rules! hash_newtype {
         pub struct $name(SecureHash);
 
         impl $name {
-            /// Names what has this hash.
+            /// Creates an ID from a hash.
             pub const fn new(hash: SecureHash) -> Self {
                 Self(hash)
             }
 
-            /// The hash itself.
+            /// Returns the underlying hash.
             pub const fn hash(&self) -> &SecureHash {
                 &self.0
             }
 
-            /// The bytes of the hash.
+            /// Returns the bytes of the underlying hash.
             pub fn as_bytes(&self) -> &[u8; 32] {
                 self.0.as_bytes()
             }
@@ -75,33 +75,34 @@ macro_rules! hash_newtype {
 }
 
 hash_newtype! {
-    /// The id of a transaction: the root of the Merkle tree over its components.
+    /// The ID of a transaction, which is the root of the Merkle tree over its components.
     TxId, "a transaction id (64 hexadecimal digits)"
 }
 
 hash_newtype! {
-    /// The id of an attachment: the SHA-256 of its content.
+    /// The ID of an attachment, which is the SHA-256 hash of its content.
     AttachmentId, "an attachment id (64 hexadecimal digits)"
 }
 
 impl AttachmentId {
-    /// The id of an attachment with this content.
+    /// Computes the ID of the attachment with this content.
     pub fn of(content: &[u8]) -> Self {
-        Self::new(SecureHash::of(content))
+        Self::new(SecureHash::sha256(content))
     }
 }
 
-/// Names a state: the output with this index of that transaction. Text and JSON are `<transaction id>(<index>)`.
+/// Identifies a state by the ID of the transaction that produced it and its output index. The text
+/// and JSON form is `<transaction id>(<index>)`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize)]
 pub struct StateRef {
-    /// The transaction that produced the state.
+    /// The ID of the transaction that produced the state.
     pub tx: TxId,
-    /// The position among its outputs, from 0.
+    /// The zero-based index of the state among the transaction's outputs.
     pub index: u32,
 }
 
 impl StateRef {
-    /// Names output `index` of transaction `tx`.
+    /// Creates a reference to output `index` of transaction `tx`.
     pub const fn new(tx: TxId, index: u32) -> Self {
         Self { tx, index }
     }
@@ -141,20 +142,21 @@ impl FromStr for StateRef {
     }
 }
 
-/// Sixteen bytes that name something of an application's or a node's own: a linear id, the holder of a soft lock.
+/// A 16-byte identifier chosen by an application or a node, such as a linear ID or the ID of a soft
+/// lock holder.
 ///
-/// Text and JSON have the form of a UUID. Where the bytes come from is the caller's business: in a flow, from the flow's
-/// entropy, so that a replay draws the same.
+/// The text and JSON form is that of a UUID. The caller supplies the bytes. A flow should take them
+/// from its entropy, so that a replay produces the same ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize)]
 pub struct UniqueId([u8; 16]);
 
 impl UniqueId {
-    /// An id of these bytes.
+    /// Creates an ID from its 16 bytes.
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes.
+    /// Returns the 16 bytes of the ID.
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }
@@ -193,11 +195,11 @@ impl FromStr for UniqueId {
     fn from_str(text: &str) -> Result<Self, ReferenceError> {
         let error =
             || ReferenceError::new("an id (as in 01234567-89ab-cdef-0123-456789abcdef)", text);
-        let dashes_in_place = text.len() == 36
+        let has_uuid_dashes = text.len() == 36
             && [8, 13, 18, 23]
                 .iter()
-                .all(|&at| text.as_bytes()[at] == b'-');
-        let digits = if dashes_in_place {
+                .all(|&index| text.as_bytes()[index] == b'-');
+        let digits = if has_uuid_dashes {
             text.replace('-', "")
         } else {
             text.to_owned()
@@ -234,8 +236,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_read_back_from_their_text() {
-        let reference = StateRef::new(TxId::new(SecureHash::of(b"a")), 7);
+    fn identifiers_round_trip_through_text() {
+        let reference = StateRef::new(TxId::new(SecureHash::sha256(b"a")), 7);
         let text = reference.to_string();
         assert_eq!(
             text,
@@ -246,7 +248,7 @@ mod tests {
             serde_json::from_str::<StateRef>(&format!("{text:?}")).unwrap(),
             reference
         );
-        for nonsense in [
+        for invalid in [
             "",
             "()",
             "(7)",
@@ -255,7 +257,7 @@ mod tests {
             &text.replace('7', "+7"),
             &format!("{text})"),
         ] {
-            assert!(nonsense.parse::<StateRef>().is_err(), "{nonsense}");
+            assert!(invalid.parse::<StateRef>().is_err(), "{invalid}");
         }
 
         let id = UniqueId::from_bytes(*b"0123456789abcdef");

@@ -1,8 +1,9 @@
-//! Application schemas, declared and never written as SQL.
+//! Declarative application schemas, which map states to searchable tables without SQL.
 //!
-//! An application names the columns in which its states can be searched and gives a function that fills them. Versions
-//! are a list of changes to which entries are only ever added; storage applies those that a database lacks and knows
-//! nothing of what the columns mean. [`MappedSchema::describe`] folds the changes into the present table.
+//! An application declares the columns by which its states can be queried, and a function that
+//! fills them. A schema's versions form an append-only list of changes. The storage layer applies
+//! the changes that a database lacks, without knowing what the columns mean.
+//! [`MappedSchema::describe`] computes the table that results from all changes.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -15,7 +16,7 @@ use crate::{
     state::TransactionState,
 };
 
-/// What a column holds.
+/// The data type of a column in an application's table.
 #[derive(
     Clone,
     Copy,
@@ -32,15 +33,16 @@ use crate::{
 )]
 #[serde(rename_all = "camelCase")]
 pub enum ColumnKind {
-    /// Unicode text without NUL.
+    /// Unicode text without NUL characters.
     Text,
     /// A signed 64-bit integer.
     BigInt,
-    /// Bytes.
+    /// A byte string.
     Bytes,
 }
 
-/// A value of a column. In JSON: `{"text": "…"}`, `{"bigInt": 1}`, `{"bytes": "<base64>"}` or `"null"`.
+/// A value in a column of an application's table. The JSON forms are `{"text": "…"}`,
+/// `{"bigInt": 1}`, `{"bytes": "<base64>"}` and `"null"`.
 #[derive(
     Clone,
     PartialEq,
@@ -56,18 +58,19 @@ pub enum ColumnKind {
 )]
 #[serde(rename_all = "camelCase")]
 pub enum ColumnValue {
-    /// Text.
+    /// A text value.
     Text(String),
-    /// A number.
+    /// A signed 64-bit integer.
     BigInt(i64),
-    /// Bytes.
+    /// A byte string.
     Bytes(#[serde(with = "canonical::base64_bytes")] Vec<u8>),
-    /// Nothing.
+    /// The SQL `NULL` value.
     Null,
 }
 
 impl ColumnValue {
-    /// The kind of column that can hold this; `None` for [`ColumnValue::Null`], which any nullable column can.
+    /// Returns the column type of this value, or `None` for [`ColumnValue::Null`], which fits any
+    /// nullable column.
     pub fn kind(&self) -> Option<ColumnKind> {
         match self {
             Self::Text(_) => Some(ColumnKind::Text),
@@ -79,7 +82,7 @@ impl ColumnValue {
 
     pub(crate) fn check(&self) -> Result<(), String> {
         let size = match self {
-            // PostgreSQL cannot store it, SQLite would end the text there.
+            // PostgreSQL cannot store NUL, and SQLite would truncate the text at it.
             Self::Text(text) if text.contains('\0') => {
                 return Err("the text contains a NUL character".to_owned());
             }
@@ -89,7 +92,7 @@ impl ColumnValue {
         };
         if size > MAX_COLUMN_VALUE_BYTES {
             return Err(format!(
-                "{size} bytes, at most {MAX_COLUMN_VALUE_BYTES} are possible"
+                "{size} bytes exceed the limit of {MAX_COLUMN_VALUE_BYTES}"
             ));
         }
         Ok(())
@@ -129,16 +132,16 @@ impl<T: Into<ColumnValue>> From<Option<T>> for ColumnValue {
 /// A column of an application's table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Column {
-    /// The name.
+    /// The name of the column.
     pub name: &'static str,
-    /// What it holds.
+    /// The data type of the column.
     pub kind: ColumnKind,
-    /// Whether a row may have nothing here.
+    /// True if the column may be null.
     pub nullable: bool,
 }
 
 impl Column {
-    /// A column that always has a value.
+    /// Creates a non-nullable column.
     pub const fn required(name: &'static str, kind: ColumnKind) -> Self {
         Self {
             name,
@@ -147,7 +150,7 @@ impl Column {
         }
     }
 
-    /// A column that may be empty.
+    /// Creates a nullable column.
     pub const fn nullable(name: &'static str, kind: ColumnKind) -> Self {
         Self {
             name,
@@ -157,129 +160,133 @@ impl Column {
     }
 }
 
-/// One version of a schema: what it changes in the version before.
+/// One version of a schema, expressed as a change to the previous version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SchemaChange {
-    /// Makes the table; the first version and no other.
+    /// Creates the table. This must be the first version and cannot appear again.
     AddTable {
-        /// Its columns.
+        /// The initial columns of the table.
         columns: Vec<Column>,
     },
-    /// Adds a column. It must be nullable: rows of older states have nothing to put there.
+    /// Adds a column. The column must be nullable, because existing rows have no value for it.
     AddColumn(Column),
-    /// Adds an index. Storage calls it `<table>_<name>`.
+    /// Adds an index, which is named `<table>_<name>` in the database.
     AddIndex {
-        /// Its name within the table.
+        /// The name of the index, unique within the table.
         name: &'static str,
-        /// The columns, the most significant first.
+        /// The indexed columns, most significant first.
         columns: Vec<&'static str>,
     },
 }
 
-/// How an application's states are mapped to a table of their own.
+/// Defines how an application's states are mapped to a dedicated table.
 #[derive(Clone, Debug)]
 pub struct MappedSchema {
-    /// The name of the schema, by which queries refer to it.
+    /// The name by which vault queries refer to the schema.
     pub name: &'static str,
-    /// The name of the table: the name of the schema, alone or followed by `_…`, so that applications keep apart.
+    /// The name of the table. It must equal the schema name or start with the schema name and `_`,
+    /// so that applications do not collide.
     pub table: &'static str,
-    /// The versions; version n is the entry with index n − 1. Entries are never changed once they have been released.
+    /// The schema versions, where version n is at index n − 1. A released entry must never change.
     pub versions: Vec<SchemaChange>,
-    /// The types of state that are mapped.
+    /// The state types that are mapped to the table.
     pub state_types: Vec<&'static str>,
-    /// The row of a state, in the order in which the columns were added; `None` if this state is not mapped.
+    /// Maps a state to a row, with values in the order in which the columns were added. Returns
+    /// `None` if the state has no row.
     pub map: fn(&TransactionState) -> Option<Vec<ColumnValue>>,
 }
 
-/// An index of a table.
+/// An index on an application's table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Index {
-    /// Its name within the table.
+    /// The name of the index, unique within the table.
     pub name: &'static str,
-    /// The columns, the most significant first.
+    /// The indexed columns, most significant first.
     pub columns: Vec<&'static str>,
 }
 
-/// A table as it is after all versions.
+/// The structure of an application's table after all schema versions are applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableDescription {
     /// The name of the table.
     pub name: &'static str,
-    /// The columns of the application, in the order in which they were added.
+    /// The application's columns, in the order in which they were added.
     pub columns: Vec<Column>,
-    /// The indexes.
+    /// The indexes on the table.
     pub indexes: Vec<Index>,
 }
 
 impl TableDescription {
-    /// The column with this name.
+    /// Returns the column with the given name.
     pub fn column(&self, name: &str) -> Option<&Column> {
         self.columns.iter().find(|column| column.name == name)
     }
 }
 
-/// A schema that its author must mend, or a row that does not fit it.
+/// An error in a schema definition, or a mapped row that does not match the schema.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SchemaError {
-    /// A name that cannot be used.
+    /// A schema, table, column or index name is not a valid identifier.
     #[error(
-        "schema {schema}: {name:?} cannot be a name; use {MAX_IDENTIFIER_BYTES} characters at most, a–z first, then a–z, 0–9 and _, and none of SQL's words"
+        "schema {schema}: {name:?} is not a valid name; use at most {MAX_IDENTIFIER_BYTES} \
+         characters from a–z, 0–9 and _, start with a letter, and avoid SQL keywords"
     )]
     Identifier {
-        /// The schema.
+        /// The name of the schema.
         schema: String,
-        /// The name.
+        /// The invalid identifier.
         name: String,
     },
-    /// A name that the node needs for itself.
-    #[error("schema {schema}: the name {name} belongs to the node")]
+    /// A name is reserved for the node's own tables or columns.
+    #[error("schema {schema}: the name {name} is reserved by the node")]
     Reserved {
-        /// The schema.
+        /// The name of the schema.
         schema: String,
-        /// The name.
+        /// The reserved name.
         name: String,
     },
-    /// A table that another application might use.
+    /// The table name does not start with the schema name, so it could collide with another
+    /// application's table.
     #[error("schema {schema}: the table must be called {schema} or {schema}_…, not {table}")]
     TableName {
-        /// The schema.
+        /// The name of the schema.
         schema: String,
-        /// The table.
+        /// The invalid table name.
         table: String,
     },
-    /// A version that does not follow from the one before.
+    /// A schema version cannot be applied to the previous version.
     #[error("schema {schema}, version {version}: {reason}")]
     Version {
-        /// The schema.
+        /// The name of the schema.
         schema: String,
-        /// The version, from 1.
+        /// The number of the invalid version, starting at 1.
         version: usize,
-        /// The reason.
+        /// The reason why the version cannot be applied.
         reason: String,
     },
-    /// A row that does not fit the table.
-    #[error("schema {schema}: the row of a {state_type} does not fit: {reason}")]
+    /// The schema's mapping function panicked or returned a row that does not match the table.
+    #[error("schema {schema}: cannot map a {state_type} to a row: {reason}")]
     Row {
-        /// The schema.
+        /// The name of the schema.
         schema: String,
-        /// The type of the state.
+        /// The type of the state being mapped.
         state_type: String,
-        /// The reason.
+        /// The reason why the mapping failed.
         reason: String,
     },
 }
 
 impl MappedSchema {
-    /// The present version.
+    /// Returns the number of the latest schema version.
     pub fn version(&self) -> usize {
         self.versions.len()
     }
 
-    /// The table after all versions.
+    /// Returns the table that results from applying all schema versions.
     ///
     /// # Errors
-    /// What the schema's author must mend.
+    /// Returns an error if a name or a version in the schema is invalid.
     pub fn describe(&self) -> Result<TableDescription, SchemaError> {
         self.check_names()?;
         let mut table = TableDescription {
@@ -291,15 +298,17 @@ impl MappedSchema {
             self.apply(&mut table, index + 1, change)?;
         }
         if self.versions.is_empty() {
-            return Err(self.bad_version(1, "the first version must add the table"));
+            return Err(self.version_error(1, "the first version must add the table"));
         }
         Ok(table)
     }
 
-    /// The row of a state, checked against `table`, which must be this schema's; `None` if the state is not mapped.
+    /// Maps a state to a row and validates the row against `table`, which must be this schema's
+    /// description. Returns `None` if the state is not mapped.
     ///
     /// # Errors
-    /// If the application's function gives a row that does not fit, or panics.
+    /// Returns an error if the mapping function panics or returns a row that does not match the
+    /// table.
     pub fn row(
         &self,
         table: &TableDescription,
@@ -308,19 +317,20 @@ impl MappedSchema {
         if !self.state_types.contains(&state.state_type.as_str()) {
             return Ok(None);
         }
-        let fail = |reason: String| SchemaError::Row {
+        let row_error = |reason: String| SchemaError::Row {
             schema: self.name.to_owned(),
             state_type: state.state_type.clone(),
             reason,
         };
-        // Counterparties make states, too: nothing in one may stop the node that records it.
+        // States can come from counterparties, so their content must not be able to crash the node.
         let mapped = catch_unwind(AssertUnwindSafe(|| (self.map)(state)));
-        let mapped = mapped.map_err(|_| fail("the application's function panicked".to_owned()));
+        let mapped =
+            mapped.map_err(|_| row_error("the application's mapping function panicked".to_owned()));
         let Some(row) = mapped? else {
             return Ok(None);
         };
         if row.len() != table.columns.len() {
-            return Err(fail(format!(
+            return Err(row_error(format!(
                 "{} values for {} columns",
                 row.len(),
                 table.columns.len()
@@ -329,17 +339,20 @@ impl MappedSchema {
         for (value, column) in row.iter().zip(&table.columns) {
             match value.kind() {
                 None if !column.nullable => {
-                    return Err(fail(format!("column {} must have a value", column.name)));
+                    return Err(row_error(format!(
+                        "column {} must have a value",
+                        column.name
+                    )));
                 }
                 Some(kind) if kind != column.kind => {
-                    return Err(fail(format!(
-                        "column {} holds {:?}, not {kind:?}",
+                    return Err(row_error(format!(
+                        "column {} has type {:?}, but the value has type {kind:?}",
                         column.name, column.kind
                     )));
                 }
                 _ => value
                     .check()
-                    .map_err(|reason| fail(format!("column {}: {reason}", column.name)))?,
+                    .map_err(|reason| row_error(format!("column {}: {reason}", column.name)))?,
             }
         }
         Ok(Some(row))
@@ -382,43 +395,43 @@ impl MappedSchema {
         version: usize,
         change: &SchemaChange,
     ) -> Result<(), SchemaError> {
-        let bad = |reason: &str| self.bad_version(version, reason);
+        let error = |reason: &str| self.version_error(version, reason);
         match change {
             SchemaChange::AddTable { columns } if version == 1 => {
                 if columns.is_empty() {
-                    return Err(bad("a table needs at least one column"));
+                    return Err(error("a table needs at least one column"));
                 }
                 columns
                     .iter()
                     .try_for_each(|column| self.add_column(table, version, column))
             }
-            SchemaChange::AddTable { .. } => Err(bad(
-                "the table is there already; use a second schema for a second table",
+            SchemaChange::AddTable { .. } => Err(error(
+                "the table already exists; use a second schema for a second table",
             )),
-            _ if version == 1 => Err(bad("the first version must add the table")),
-            SchemaChange::AddColumn(column) if !column.nullable => Err(bad(&format!(
+            _ if version == 1 => Err(error("the first version must add the table")),
+            SchemaChange::AddColumn(column) if !column.nullable => Err(error(&format!(
                 "column {} must be nullable, because older rows lack it",
                 column.name
             ))),
             SchemaChange::AddColumn(column) => self.add_column(table, version, column),
             SchemaChange::AddIndex { name, columns } => {
                 self.check_identifier(name)?;
-                // PostgreSQL cuts longer names off, and two indexes become one.
+                // PostgreSQL truncates longer names, which could make two index names collide.
                 if self.table.len() + 1 + name.len() > POSTGRES_IDENTIFIER_BYTES {
-                    return Err(bad(&format!(
+                    return Err(error(&format!(
                         "the index name {}_{name} is too long for PostgreSQL",
                         self.table
                     )));
                 }
                 if table.indexes.iter().any(|index| index.name == *name) {
-                    return Err(bad(&format!("there is an index {name} already")));
+                    return Err(error(&format!("index {name} already exists")));
                 }
                 if columns.is_empty() {
-                    return Err(bad(&format!("index {name} has no columns")));
+                    return Err(error(&format!("index {name} has no columns")));
                 }
                 if let Some(unknown) = columns.iter().find(|column| table.column(column).is_none())
                 {
-                    return Err(bad(&format!(
+                    return Err(error(&format!(
                         "index {name} names column {unknown}, which the table does not have"
                     )));
                 }
@@ -445,19 +458,18 @@ impl MappedSchema {
             });
         }
         if table.column(column.name).is_some() {
-            return Err(self.bad_version(
-                version,
-                &format!("there is a column {} already", column.name),
-            ));
+            return Err(
+                self.version_error(version, &format!("column {} already exists", column.name))
+            );
         }
         if table.columns.len() == MAX_COLUMNS {
-            return Err(self.bad_version(version, &format!("more than {MAX_COLUMNS} columns")));
+            return Err(self.version_error(version, &format!("more than {MAX_COLUMNS} columns")));
         }
         table.columns.push(*column);
         Ok(())
     }
 
-    fn bad_version(&self, version: usize, reason: &str) -> SchemaError {
+    fn version_error(&self, version: usize, reason: &str) -> SchemaError {
         SchemaError::Version {
             schema: self.name.to_owned(),
             version,
@@ -469,10 +481,10 @@ impl MappedSchema {
 /// PostgreSQL's `NAMEDATALEN` − 1.
 const POSTGRES_IDENTIFIER_BYTES: usize = 63;
 
-/// Columns that storage adds to every table.
+/// The columns that the storage layer adds to every application table.
 const NODE_COLUMNS: [&str; 2] = ["tx_id", "idx"];
 
-/// Tables of the node that are called by a single word or would pass for `<schema>_…`.
+/// The node's own tables whose names an application schema could otherwise claim.
 const NODE_TABLES: [&str; 15] = [
     "attachments",
     "flows",
@@ -491,8 +503,9 @@ const NODE_TABLES: [&str; 15] = [
     "vault_states",
 ];
 
-/// Words that PostgreSQL or SQLite reserve and that could be somebody's column. Sorted.
-const SQL_WORDS: [&str; 101] = [
+/// Keywords that PostgreSQL or SQLite reserve and that an application might choose as a name.
+/// Sorted for binary search.
+const SQL_KEYWORDS: [&str; 101] = [
     "abort",
     "action",
     "add",
@@ -596,15 +609,16 @@ const SQL_WORDS: [&str; 101] = [
     "with",
 ];
 
-/// Whether a name can be that of a schema, table, column or index: `[a-z][a-z0-9_]{0,40}` and not one of SQL's words.
+/// Returns true if `name` is a valid schema, table, column or index name: it matches
+/// `[a-z][a-z0-9_]{0,40}` and is not an SQL keyword.
 pub fn is_identifier(name: &str) -> bool {
     let bytes = name.as_bytes();
-    let form = (1..=MAX_IDENTIFIER_BYTES).contains(&bytes.len())
+    let is_well_formed = (1..=MAX_IDENTIFIER_BYTES).contains(&bytes.len())
         && bytes[0].is_ascii_lowercase()
         && bytes
             .iter()
             .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || *byte == b'_');
-    form && SQL_WORDS.binary_search(&name).is_err()
+    is_well_formed && SQL_KEYWORDS.binary_search(&name).is_err()
 }
 
 #[cfg(test)]
@@ -641,7 +655,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_fold_into_the_present_table() {
+    fn describe_applies_all_versions() {
         let issuer = Column::nullable("issuer", ColumnKind::Bytes);
         let table = schema(vec![
             table(),
@@ -668,16 +682,19 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_of_an_author_are_named() {
+    fn invalid_schemas_are_rejected() {
         let column = |name| SchemaChange::AddColumn(Column::nullable(name, ColumnKind::Text));
         for (versions, reason) in [
             (vec![], "first version must add the table"),
             (vec![column("a")], "first version must add the table"),
-            (vec![table(), table()], "the table is there already"),
-            (vec![table(), column("currency")], "column currency already"),
-            (vec![table(), column("select")], "cannot be a name"),
-            (vec![table(), column("Quantity")], "cannot be a name"),
-            (vec![table(), column("tx_id")], "belongs to the node"),
+            (vec![table(), table()], "the table already exists"),
+            (
+                vec![table(), column("currency")],
+                "column currency already exists",
+            ),
+            (vec![table(), column("select")], "is not a valid name"),
+            (vec![table(), column("Quantity")], "is not a valid name"),
+            (vec![table(), column("tx_id")], "is reserved by the node"),
             (
                 vec![
                     table(),
@@ -696,7 +713,7 @@ mod tests {
                     index("i", &["currency"]),
                     index("i", &["quantity"]),
                 ],
-                "index i already",
+                "index i already exists",
             ),
             (
                 vec![SchemaChange::AddTable { columns: vec![] }],
@@ -706,12 +723,12 @@ mod tests {
             let error = schema(versions).describe().unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
         }
-        let stray = MappedSchema {
+        let misnamed = MappedSchema {
             table: "cashier",
             ..schema(vec![table()])
         };
         assert!(matches!(
-            stray.describe(),
+            misnamed.describe(),
             Err(SchemaError::TableName { .. })
         ));
         let node = MappedSchema {
@@ -723,12 +740,12 @@ mod tests {
     }
 
     #[test]
-    fn reserved_words_are_sorted_for_the_search() {
-        assert!(SQL_WORDS.is_sorted());
+    fn sql_keywords_are_sorted() {
+        assert!(SQL_KEYWORDS.is_sorted());
     }
 
     #[test]
-    fn rows_must_fit() {
+    fn rows_are_validated_against_table() {
         let notary = Party::new(
             X500Name::new("Notary", "London", "GB").unwrap(),
             KeyPair::generate(SignatureScheme::Ed25519).public().clone(),
@@ -763,12 +780,12 @@ mod tests {
             |_| Some(vec![7i64.into(), "J\0Y".into()]),
             |state: &TransactionState| Some(vec![(state.data[9] as i64).into(), "JPY".into()]),
         ] {
-            let bad = MappedSchema {
+            let faulty = MappedSchema {
                 map,
                 ..schema.clone()
             };
             assert!(matches!(
-                bad.row(&table, &state(vec![7])),
+                faulty.row(&table, &state(vec![7])),
                 Err(SchemaError::Row { .. })
             ));
         }

@@ -1,10 +1,10 @@
-//! Signatures over transaction ids: one at a time, or one for a whole batch.
+//! Individual and batch signatures over transaction IDs.
 //!
-//! What is signed is never a bare hash: it begins with a text that says what kind of thing is signed, so that a
-//! signature given for one purpose is worthless for another, and it contains the [`SignatureMetadata`].
+//! A bare hash is never signed. The signed bytes start with a domain separator, so that a signature
+//! cannot be reused for another purpose, and include the [`SignatureMetadata`].
 //!
-//! A batch signature signs the Merkle root over many ids and carries, for each transaction, the proof that its id is
-//! among them. The leaves are hashed twice, so a batch root is never the id of a transaction.
+//! A batch signature signs the Merkle root of many transaction IDs, and each transaction gets an
+//! inclusion proof. The leaves are double-hashed, so a batch root never equals a transaction ID.
 
 use std::convert::Infallible;
 
@@ -22,9 +22,10 @@ use crate::{
     reference::TxId,
 };
 
-/// What a key of ours signs. The texts are part of the signed bytes; none is the beginning of another.
+/// The domain separator of a signature. Each variant has a prefix that starts the signed bytes, and
+/// no prefix is a prefix of another.
 #[derive(Clone, Copy)]
-pub(crate) enum Purpose {
+pub(crate) enum SignaturePurpose {
     Transaction,
     NotarisationRequest,
     NodeInfo,
@@ -32,8 +33,8 @@ pub(crate) enum Purpose {
     ParametersUpdate,
 }
 
-impl Purpose {
-    const fn text(self) -> &'static str {
+impl SignaturePurpose {
+    const fn prefix(self) -> &'static str {
         match self {
             Self::Transaction => "quorate transaction signature 1\n",
             Self::NotarisationRequest => "quorate notarisation request 1\n",
@@ -43,13 +44,14 @@ impl Purpose {
         }
     }
 
-    /// The bytes to sign for this purpose.
+    /// Returns the bytes to sign: the domain separator followed by `content`.
     pub(crate) fn message(self, content: &[u8]) -> Vec<u8> {
-        [self.text().as_bytes(), content].concat()
+        [self.prefix().as_bytes(), content].concat()
     }
 }
 
-/// What the signer says about the signature; it is signed as well.
+/// The platform version and signature scheme that a signer declares. The signature covers this
+/// metadata.
 #[derive(
     Clone,
     Copy,
@@ -68,13 +70,13 @@ impl Purpose {
 pub struct SignatureMetadata {
     /// The platform version of the signer.
     pub platform_version: u32,
-    /// The code of the signature scheme, see [`SignatureScheme::code`].
+    /// The numeric code of the signature scheme. See [`SignatureScheme::code`].
     pub scheme: u8,
 }
 
 impl SignatureMetadata {
-    /// What this build says when it signs with `scheme`.
-    pub const fn of(scheme: SignatureScheme) -> Self {
+    /// Returns the metadata for a signature that this build creates with `scheme`.
+    pub const fn for_scheme(scheme: SignatureScheme) -> Self {
         Self {
             platform_version: PLATFORM_VERSION,
             scheme: scheme.code(),
@@ -98,61 +100,62 @@ impl SignatureMetadata {
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct TransactionSignature {
-    /// Whose signature it is.
+    /// The public key of the signer.
     pub by: PublicKey,
-    /// The signature itself.
+    /// The signature over the transaction ID or batch root, and the metadata.
     pub signature: Signature,
-    /// What the signer says about it.
+    /// The signer's platform version and signature scheme.
     pub metadata: SignatureMetadata,
-    /// For a batch signature: that the transaction belongs to the batch.
+    /// For a batch signature, the Merkle proof that the transaction is in the batch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proof: Option<MerkleProof>,
 }
 
-/// A signature over a transaction that does not hold.
+/// The reason why a transaction signature is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransactionSignatureError {
-    /// The metadata name another scheme than the key has.
-    #[error("the signature of {} names scheme {scheme}, its key is of scheme {}", by.to_string_short(), by.scheme().code())]
+    /// The scheme in the signature's metadata differs from the scheme of its key.
+    #[error("the signature of {} declares scheme {scheme}, but its key uses scheme {}", by.to_string_short(), by.scheme().code())]
     Scheme {
-        /// The key.
+        /// The public key of the signer.
         by: PublicKey,
-        /// The scheme in the metadata.
+        /// The scheme code in the metadata.
         scheme: u8,
     },
-    /// The proof of a batch signature is not one of a single leaf.
-    #[error("the batch proof in the signature of {} is not the proof of one transaction", by.to_string_short())]
-    ProofForm {
-        /// The key.
+    /// The Merkle proof of a batch signature does not cover exactly one leaf.
+    #[error("the batch proof in the signature of {} does not cover exactly one transaction", by.to_string_short())]
+    NotSingleLeaf {
+        /// The public key of the signer.
         by: PublicKey,
     },
-    /// The proof of a batch signature does not lead anywhere.
+    /// The Merkle proof of a batch signature is malformed.
     #[error("the batch proof in the signature of {} is invalid", by.to_string_short())]
     Proof {
-        /// The key.
+        /// The public key of the signer.
         by: PublicKey,
-        /// What is wrong with it.
+        /// The error in the Merkle proof.
         #[source]
         source: ProofError,
     },
-    /// The signature is not over this transaction, or not by this key.
+    /// The signature does not verify for this transaction and key.
     #[error("the signature of {} is not valid for transaction {tx}", by.to_string_short())]
     Invalid {
-        /// The key.
+        /// The public key of the signer.
         by: PublicKey,
-        /// The transaction.
+        /// The ID of the transaction.
         tx: TxId,
-        /// What the key says.
+        /// The signature verification error.
         #[source]
         source: SignatureError,
     },
 }
 
 impl TransactionSignature {
-    /// Checks that the signature is by its key over the transaction `id`, directly or through its batch.
+    /// Verifies that the signature covers the transaction `id`, either directly or through its
+    /// batch proof.
     pub fn verify(&self, id: &TxId) -> Result<(), TransactionSignatureError> {
-        self.check_form()?;
+        self.check_structure()?;
         let signed = match &self.proof {
             None => *id.hash(),
             Some(proof) => proof.root(&[batch_leaf(id)]).map_err(|source| {
@@ -171,8 +174,9 @@ impl TransactionSignature {
             })
     }
 
-    /// What can be said without the transaction; bounds the size of a signature.
-    pub(crate) fn check_form(&self) -> Result<(), TransactionSignatureError> {
+    /// Checks the scheme and the shape of the batch proof, which does not require the transaction.
+    /// This also limits the size of the signature.
+    pub(crate) fn check_structure(&self) -> Result<(), TransactionSignatureError> {
         if self.metadata.scheme != self.by.scheme().code() {
             return Err(TransactionSignatureError::Scheme {
                 by: self.by.clone(),
@@ -180,30 +184,33 @@ impl TransactionSignature {
             });
         }
         match &self.proof {
-            Some(proof) if !proof.is_of_one_leaf() => Err(TransactionSignatureError::ProofForm {
-                by: self.by.clone(),
-            }),
+            Some(proof) if !proof.is_single_leaf() => {
+                Err(TransactionSignatureError::NotSingleLeaf {
+                    by: self.by.clone(),
+                })
+            }
             _ => Ok(()),
         }
     }
 }
 
-/// The bytes that a signature over a transaction signs: `hash` is the transaction's id, or the root of a batch.
+/// Returns the bytes that a transaction signature covers. `hash` is the transaction ID or the
+/// Merkle root of a batch.
 pub fn signable(hash: &SecureHash, metadata: &SignatureMetadata) -> Vec<u8> {
-    Purpose::Transaction.message(&canonical::encode(&(hash, metadata)))
+    SignaturePurpose::Transaction.message(&canonical::encode(&(hash, metadata)))
 }
 
-/// Signs one transaction.
+/// Signs a single transaction ID.
 pub fn sign_transaction(key: &KeyPair, id: &TxId) -> TransactionSignature {
-    held(sign(key.public(), id.hash(), &|message| {
+    unwrap_infallible(sign(key.public(), id.hash(), &|message| {
         Ok(key.sign(message))
     }))
 }
 
-/// Like [`sign_transaction`], with a key that may be in a device. Blocks for as long as the device takes.
+/// Like [`sign_transaction`], but with a key that may be in an HSM. Blocks until the HSM responds.
 ///
 /// # Errors
-/// What the device says.
+/// Returns an error if the HSM fails to sign.
 pub fn try_sign_transaction(
     key: &SigningKey,
     id: &TxId,
@@ -211,48 +218,53 @@ pub fn try_sign_transaction(
     sign(key.public(), id.hash(), &|message| key.sign(message))
 }
 
-/// Signs many transactions with one signature; the answers are in the order of `ids`. A batch of one is signed plainly,
-/// and more than [`MAX_BATCH`] are signed as several batches.
+/// Signs many transactions with one signature over their Merkle root, and returns a signature with
+/// a proof for each, in the order of `ids`.
+///
+/// A batch with a single ID is signed without a proof. More than [`MAX_BATCH`] IDs are split into
+/// several batches.
 pub fn sign_batch(key: &KeyPair, ids: &[TxId]) -> Vec<TransactionSignature> {
-    held(batches(key.public(), ids, &|message| Ok(key.sign(message))))
+    unwrap_infallible(sign_batches(key.public(), ids, &|message| {
+        Ok(key.sign(message))
+    }))
 }
 
-/// Like [`sign_batch`], with a key that may be in a device. Blocks for as long as the device takes.
+/// Like [`sign_batch`], but with a key that may be in an HSM. Blocks until the HSM responds.
 ///
 /// # Errors
-/// What the device says; nothing is signed in part then.
+/// Returns an error, and no partial result, if the HSM fails to sign.
 pub fn try_sign_batch(
     key: &SigningKey,
     ids: &[TxId],
 ) -> Result<Vec<TransactionSignature>, SigningError> {
-    batches(key.public(), ids, &|message| key.sign(message))
+    sign_batches(key.public(), ids, &|message| key.sign(message))
 }
 
-/// Signs bytes with one key.
-type Sign<'a, E> = &'a dyn Fn(&[u8]) -> Result<Signature, E>;
+/// A function that signs bytes with a fixed key.
+type SignFn<'a, E> = &'a dyn Fn(&[u8]) -> Result<Signature, E>;
 
-/// What a key in this process has signed.
-fn held<T>(signed: Result<T, Infallible>) -> T {
+/// Unwraps the result of signing with an in-memory key, which cannot fail.
+fn unwrap_infallible<T>(signed: Result<T, Infallible>) -> T {
     match signed {
         Ok(signed) => signed,
         Err(never) => match never {},
     }
 }
 
-fn batches<E>(
+fn sign_batches<E>(
     by: &PublicKey,
     ids: &[TxId],
-    with: Sign<'_, E>,
+    signer: SignFn<'_, E>,
 ) -> Result<Vec<TransactionSignature>, E> {
     let mut signatures = Vec::with_capacity(ids.len());
     for batch in ids.chunks(MAX_BATCH) {
         if let [id] = batch {
-            signatures.push(sign(by, id.hash(), with)?);
+            signatures.push(sign(by, id.hash(), signer)?);
             continue;
         }
         let leaves: Vec<_> = batch.iter().map(batch_leaf).collect();
-        let shared = sign(by, &merkle::root(&leaves), with)?;
-        let proofs = MerkleProof::each(&leaves).into_iter();
+        let shared = sign(by, &merkle::root(&leaves), signer)?;
+        let proofs = MerkleProof::for_each_leaf(&leaves).into_iter();
         signatures.extend(proofs.map(|proof| TransactionSignature {
             proof: Some(proof),
             ..shared.clone()
@@ -264,10 +276,10 @@ fn batches<E>(
 fn sign<E>(
     by: &PublicKey,
     hash: &SecureHash,
-    with: Sign<'_, E>,
+    signer: SignFn<'_, E>,
 ) -> Result<TransactionSignature, E> {
-    let metadata = SignatureMetadata::of(by.scheme());
-    let signature = with(&signable(hash, &metadata))?;
+    let metadata = SignatureMetadata::for_scheme(by.scheme());
+    let signature = signer(&signable(hash, &metadata))?;
     Ok(TransactionSignature {
         by: by.clone(),
         signature,
@@ -277,5 +289,5 @@ fn sign<E>(
 }
 
 fn batch_leaf(id: &TxId) -> SecureHash {
-    SecureHash::twice(id.as_bytes())
+    SecureHash::double_hash(id.as_bytes())
 }

@@ -1,4 +1,4 @@
-//! A transaction with the signatures collected so far: [`SignedTransaction`], the value that is recorded and sent.
+//! Provides [`SignedTransaction`], the form in which transactions are recorded and sent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,9 +16,11 @@ use crate::{
     transaction::WireTransaction,
 };
 
-/// A transaction and signatures over its id: at most one by each key, in the order of the keys. Cheap to clone.
+/// A transaction with signatures over its ID, at most one per key and sorted by key. Cheap to
+/// clone.
 ///
-/// Having one says nothing about the signatures: ask [`verify_required_signatures`](Self::verify_required_signatures).
+/// The signatures may be invalid or incomplete. Call
+/// [`verify_required_signatures`](Self::verify_required_signatures) to check them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SignedTransaction {
     wire: Arc<WireTransaction>,
@@ -30,38 +32,41 @@ enum Versioned<W, S> {
     V1 { wire: W, signatures: S },
 }
 
-/// Signatures that are missing or wrong.
+/// The error returned when a transaction's signatures are missing, invalid or too many.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SignaturesError {
-    /// A signature does not hold.
-    #[error("transaction {tx} carries a bad signature")]
+    /// A signature is invalid.
+    #[error("transaction {tx} has an invalid signature")]
     Invalid {
-        /// The transaction.
+        /// The ID of the transaction.
         tx: TxId,
-        /// What is wrong with it.
+        /// The reason why the signature is invalid.
         #[source]
         source: TransactionSignatureError,
     },
-    /// Somebody has not signed.
-    #[error("transaction {tx} lacks the signatures of {}", short(missing))]
+    /// Required signatures are missing.
+    #[error(
+        "transaction {tx} lacks the signatures of {}",
+        join_short_keys(missing)
+    )]
     Missing {
-        /// The transaction.
+        /// The ID of the transaction.
         tx: TxId,
-        /// Who has not signed.
+        /// The required keys that have not signed.
         missing: BTreeSet<PublicKey>,
     },
-    /// More signatures than anybody may ask for.
-    #[error("{count} signatures on transaction {tx}, at most {MAX_SIGNATURES} are possible")]
+    /// The number of signatures exceeds the limit.
+    #[error("transaction {tx} has {count} signatures, but the limit is {MAX_SIGNATURES}")]
     TooMany {
-        /// The transaction.
+        /// The ID of the transaction.
         tx: TxId,
-        /// How many.
+        /// The number of signatures.
         count: usize,
     },
 }
 
-fn short(keys: &BTreeSet<PublicKey>) -> String {
+fn join_short_keys(keys: &BTreeSet<PublicKey>) -> String {
     keys.iter()
         .map(PublicKey::to_string_short)
         .collect::<Vec<_>>()
@@ -69,7 +74,7 @@ fn short(keys: &BTreeSet<PublicKey>) -> String {
 }
 
 impl SignedTransaction {
-    /// A transaction that nobody has signed yet.
+    /// Wraps a transaction with no signatures.
     pub fn unsigned(wire: impl Into<Arc<WireTransaction>>) -> Self {
         Self {
             wire: wire.into(),
@@ -77,10 +82,10 @@ impl SignedTransaction {
         }
     }
 
-    /// A transaction with signatures.
+    /// Wraps a transaction with the given signatures, without verifying them.
     ///
     /// # Errors
-    /// As [`with_signatures`](Self::with_signatures).
+    /// Returns the same errors as [`with_signatures`](Self::with_signatures).
     pub fn new(
         wire: impl Into<Arc<WireTransaction>>,
         signatures: impl IntoIterator<Item = TransactionSignature>,
@@ -88,16 +93,16 @@ impl SignedTransaction {
         Self::unsigned(wire).with_signatures(signatures)
     }
 
-    /// The same transaction with more signatures. A key that has signed keeps the signature that is here already:
-    /// whoever put it here has had the chance to check it.
+    /// Returns a copy of the transaction with `additional` signatures, without verifying them.
     ///
-    /// The signatures are not verified here.
+    /// If a key has already signed, its existing signature is kept, because that signature may
+    /// already have been verified.
     ///
     /// # Errors
-    /// If there are too many, or one has a form that no signature has.
+    /// Returns an error if there are too many signatures or a signature is malformed.
     pub fn with_signatures(
         &self,
-        more: impl IntoIterator<Item = TransactionSignature>,
+        additional: impl IntoIterator<Item = TransactionSignature>,
     ) -> Result<Self, SignaturesError> {
         let tx = self.id();
         let mut by_key: BTreeMap<PublicKey, TransactionSignature> = self
@@ -105,9 +110,9 @@ impl SignedTransaction {
             .iter()
             .map(|signature| (signature.by.clone(), signature.clone()))
             .collect();
-        for signature in more {
+        for signature in additional {
             signature
-                .check_form()
+                .check_structure()
                 .map_err(|source| SignaturesError::Invalid { tx, source })?;
             by_key.entry(signature.by.clone()).or_insert(signature);
         }
@@ -123,47 +128,47 @@ impl SignedTransaction {
         })
     }
 
-    /// The same transaction with those signatures only that it asks for.
+    /// Returns a copy of the transaction that keeps only the signatures of required signers.
     #[must_use]
-    pub fn without_strangers(&self) -> Self {
+    pub fn without_unrequired_signatures(&self) -> Self {
         let required = self.required_signers();
         let all = self.signatures.iter();
-        let asked_for = all.filter(|signature| required.contains(&signature.by));
+        let retained = all.filter(|signature| required.contains(&signature.by));
         Self {
             wire: Arc::clone(&self.wire),
-            signatures: asked_for.cloned().collect(),
+            signatures: retained.cloned().collect(),
         }
     }
 
-    /// The same transaction, signed with one more key.
+    /// Returns a copy of the transaction with a signature by `key` added.
     ///
     /// # Errors
-    /// If there are too many signatures already.
+    /// Returns an error if the transaction already has the maximum number of signatures.
     pub fn sign(&self, key: &KeyPair) -> Result<Self, SignaturesError> {
         self.with_signatures([sign_transaction(key, &self.id())])
     }
 
-    /// The transaction's id.
+    /// Returns the transaction ID.
     pub fn id(&self) -> TxId {
         self.wire.id()
     }
 
-    /// The transaction.
+    /// Returns the transaction without its signatures.
     pub fn wire(&self) -> &Arc<WireTransaction> {
         &self.wire
     }
 
-    /// The signatures, in the order of their keys.
+    /// Returns the signatures, sorted by key.
     pub fn signatures(&self) -> &[TransactionSignature] {
         &self.signatures
     }
 
-    /// Everybody who must sign, see [`WireTransaction::required_signers`].
+    /// Returns the keys that must sign. See [`WireTransaction::required_signers`].
     pub fn required_signers(&self) -> BTreeSet<PublicKey> {
         self.wire.required_signers()
     }
 
-    /// Who must sign and has not.
+    /// Returns the required keys that have not signed yet.
     pub fn missing_signers(&self) -> BTreeSet<PublicKey> {
         let mut missing = self.required_signers();
         for signature in self.signatures.iter() {
@@ -172,14 +177,14 @@ impl SignedTransaction {
         missing
     }
 
-    /// Whether `key` has signed. Does not verify the signature.
+    /// Returns true if the transaction has a signature by `key`. The signature is not verified.
     pub fn is_signed_by(&self, key: &PublicKey) -> bool {
         self.signatures
             .binary_search_by(|signature| signature.by.cmp(key))
             .is_ok()
     }
 
-    /// Checks that every signature that is here holds. Says nothing about those that are missing.
+    /// Verifies the signatures that are present, without checking for missing signatures.
     pub fn check_signatures_valid(&self) -> Result<(), SignaturesError> {
         let tx = self.id();
         self.signatures
@@ -188,18 +193,19 @@ impl SignedTransaction {
             .map_err(|source| SignaturesError::Invalid { tx, source })
     }
 
-    /// Checks that everybody who must sign has signed, and that every signature holds.
+    /// Verifies that all required signatures are present and that every signature is valid.
     pub fn verify_required_signatures(&self) -> Result<(), SignaturesError> {
         self.verify_signatures_except(&[])
     }
 
-    /// Like [`verify_required_signatures`](Self::verify_required_signatures), but those in `allowed_to_be_missing`
-    /// need not have signed yet. What they have signed must hold nevertheless.
+    /// Like [`verify_required_signatures`](Self::verify_required_signatures), but the keys in
+    /// `allowed_to_be_missing` need not have signed. Any signature by those keys must still be
+    /// valid.
     pub fn verify_signatures_except(
         &self,
         allowed_to_be_missing: &[PublicKey],
     ) -> Result<(), SignaturesError> {
-        // The cheap question first: verifying costs some 35 µs per signature.
+        // Do the cheap check first. Verification takes about 35 µs per signature.
         let mut missing = self.missing_signers();
         missing.retain(|key| !allowed_to_be_missing.contains(key));
         if !missing.is_empty() {
@@ -211,7 +217,8 @@ impl SignedTransaction {
         self.check_signatures_valid()
     }
 
-    /// The canonical bytes, versioned. The transaction inside is copied, not encoded again.
+    /// Returns the versioned canonical encoding of the signed transaction. The cached encoding of
+    /// the inner transaction is reused.
     pub fn encode(&self) -> Vec<u8> {
         canonical::encode(&Versioned::V1 {
             wire: &*self.wire,
@@ -219,14 +226,14 @@ impl SignedTransaction {
         })
     }
 
-    /// Reads canonical bytes and checks every rule that needs nothing but the transaction itself. Verifies no signature.
+    /// Decodes a signed transaction and checks its structural rules. Signatures are not verified.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "signed transaction";
         let Versioned::<WireTransaction, Vec<TransactionSignature>>::V1 { wire, signatures } =
             canonical::decode(WHAT, bytes, MAX_TRANSACTION_BYTES)?;
         if signatures.len() > MAX_SIGNATURES {
             let reason = format!(
-                "{} signatures, at most {MAX_SIGNATURES} are possible",
+                "{} signatures exceed the limit of {MAX_SIGNATURES}",
                 signatures.len()
             );
             return Err(DecodeError::invalid(WHAT, reason));
@@ -234,13 +241,13 @@ impl SignedTransaction {
         if !signatures.windows(2).all(|pair| pair[0].by < pair[1].by) {
             return Err(DecodeError::invalid(
                 WHAT,
-                "the signatures are not in the order of their keys, one by each",
+                "the signatures are not sorted by key, or a key has signed twice",
             ));
         }
-        let forms = signatures
+        let structure = signatures
             .iter()
-            .try_for_each(TransactionSignature::check_form);
-        forms.map_err(|error| DecodeError::invalid(WHAT, error))?;
+            .try_for_each(TransactionSignature::check_structure);
+        structure.map_err(|error| DecodeError::invalid(WHAT, error))?;
         Ok(Self {
             wire: Arc::new(wire),
             signatures: signatures.into(),

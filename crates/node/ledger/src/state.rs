@@ -1,7 +1,8 @@
-//! States: what a transaction produces and a later one consumes.
+//! States, which one transaction produces and a later transaction consumes.
 //!
-//! The platform sees a [`TransactionState`]: bytes with a type name, the contract that judges them, the keys that they
-//! concern and the notary that guards them. An application sees its own type, which implements [`ContractState`].
+//! The platform handles a [`TransactionState`]: opaque bytes with a type name, a contract,
+//! participants and a notary. An application works with its own type, which implements
+//! [`ContractState`].
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, SecureHash};
@@ -13,7 +14,7 @@ use crate::{
     reference::StateRef,
 };
 
-/// Names the contract that judges a state: by name for people, by the hash of its code for certainty.
+/// Identifies the contract that governs a state, by name and by code hash.
 #[derive(
     Clone,
     PartialEq,
@@ -29,26 +30,28 @@ use crate::{
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ContractRef {
-    /// The name, e.g. `cash.Cash`.
+    /// The name of the contract, e.g. `cash.Cash`.
     pub name: String,
-    /// The hash of the contract's code. Nodes with other code refuse the transaction instead of judging differently.
+    /// The hash of the contract's code. A node with different code rejects the transaction instead
+    /// of verifying it under different rules.
     pub code: SecureHash,
 }
 
-/// What an application implements for each of its kinds of state.
+/// The trait that an application implements for each of its state types.
 ///
-/// The borsh form is what is signed; begin with an enum of versions if the fields may change. The serde form is for
-/// people and for clients in other languages.
+/// The Borsh encoding is signed, so wrap it in a versioned enum if the fields may change. The serde
+/// form is for display and for clients in other languages.
 pub trait ContractState: BorshSerialize + BorshDeserialize + Serialize + DeserializeOwned {
-    /// The name of the type, e.g. `cash.Cash.State`.
+    /// The name of the state type, e.g. `cash.Cash.State`.
     const TYPE: &'static str;
-    /// The name of the contract that judges it, e.g. `cash.Cash`.
+    /// The name of the contract that governs the state, e.g. `cash.Cash`.
     const CONTRACT: &'static str;
-    /// The keys of those whom the state concerns: their vaults keep it.
+    /// Returns the keys of the state's participants, whose vaults store the state.
     fn participants(&self) -> Vec<PublicKey>;
 }
 
-/// A state as the ledger holds it.
+/// A state as stored on the ledger: the encoded application value with its type, contract,
+/// participants and notary.
 #[derive(
     Clone,
     PartialEq,
@@ -64,63 +67,65 @@ pub trait ContractState: BorshSerialize + BorshDeserialize + Serialize + Deseria
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct TransactionState {
-    /// The contract that judges every transaction with this state among its inputs or outputs.
+    /// The contract that verifies every transaction that consumes or produces this state.
     pub contract: ContractRef,
-    /// The name of the application's type.
+    /// The name of the application's state type.
     pub state_type: String,
-    /// The canonical bytes of the application's value (base64 in JSON).
+    /// The canonical encoding of the application's value (base64 in JSON).
     #[serde(with = "canonical::base64_bytes")]
     pub data: Vec<u8>,
-    /// The keys of those whom the state concerns.
+    /// The keys of the state's participants.
     pub participants: Vec<PublicKey>,
     /// The only notary that can mark this state as consumed.
     pub notary: Party,
 }
 
-/// Bytes of a state that are not the wanted type.
+/// An error from decoding a ledger state into an application type.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// The state is of another type, or is judged by another contract.
+    /// The state has a different type or contract from the requested one.
     #[error(
-        "the state is a {found} of contract {contract}, not a {wanted} of contract {wanted_contract}"
+        "the state is a {found} of contract {contract}, not a {expected} of contract {expected_contract}"
     )]
-    OtherType {
-        /// The type asked for.
-        wanted: &'static str,
-        /// Its contract.
-        wanted_contract: &'static str,
-        /// The type found.
+    TypeMismatch {
+        /// The requested state type.
+        expected: &'static str,
+        /// The contract of the requested state type.
+        expected_contract: &'static str,
+        /// The actual type of the state.
         found: String,
-        /// The contract found.
+        /// The actual contract of the state.
         contract: String,
     },
-    /// The bytes are not a value of the type.
+    /// The state's data is not a valid encoding of its type.
     #[error(
-        "the bytes of a {state_type} cannot be read; it was made by another version of its application"
+        "cannot decode the data of a {state_type}; it may have been created by another \
+         version of its application"
     )]
-    Data {
-        /// The type.
+    InvalidData {
+        /// The name of the state type.
         state_type: &'static str,
-        /// What the decoder met.
+        /// The decoding error.
         #[source]
         source: DecodeError,
     },
-    /// The participants in the envelope are not those of the value.
-    #[error("a {state_type} names other participants than the ledger's record of it")]
-    Participants {
-        /// The type.
+    /// The participants recorded on the ledger differ from those of the decoded value.
+    #[error("the participants of a {state_type} differ from those recorded on the ledger")]
+    ParticipantMismatch {
+        /// The name of the state type.
         state_type: &'static str,
     },
 }
 
-/// A versioned encoding of one state by itself.
+/// The versioned encoding of a state outside a transaction.
 #[derive(BorshSerialize, BorshDeserialize)]
 enum Versioned<S> {
     V1(S),
 }
 
 impl TransactionState {
-    /// Wraps an application's value. `code` is the hash of its contract's code.
+    /// Encodes an application value as a ledger state. `code` is the code hash of the value's
+    /// contract.
     pub fn new<S: ContractState>(state: &S, code: SecureHash, notary: Party) -> Self {
         Self {
             contract: ContractRef {
@@ -134,46 +139,47 @@ impl TransactionState {
         }
     }
 
-    /// Whether this is a state of type `S` judged by `S`'s contract.
+    /// Returns true if the state has the type name and contract name of `S`.
     pub fn is<S: ContractState>(&self) -> bool {
         self.state_type == S::TYPE && self.contract.name == S::CONTRACT
     }
 
-    /// The application's value.
+    /// Decodes the state into the application type `S`.
     ///
     /// # Errors
-    /// If this is another type, if the bytes cannot be read, or if the participants that the ledger has recorded are
-    /// not those that the value names (a state that would hide from somebody whom it concerns).
+    /// Returns an error if the state has another type, if its data cannot be decoded, or if the
+    /// participants on the ledger differ from those of the value. The last check prevents a state
+    /// from being hidden from one of its participants.
     pub fn read<S: ContractState>(&self) -> Result<S, StateError> {
         if !self.is::<S>() {
-            return Err(StateError::OtherType {
-                wanted: S::TYPE,
-                wanted_contract: S::CONTRACT,
+            return Err(StateError::TypeMismatch {
+                expected: S::TYPE,
+                expected_contract: S::CONTRACT,
                 found: self.state_type.clone(),
                 contract: self.contract.name.clone(),
             });
         }
         let state: S =
             canonical::decode("state", &self.data, MAX_WIRE_BYTES).map_err(|source| {
-                StateError::Data {
+                StateError::InvalidData {
                     state_type: S::TYPE,
                     source,
                 }
             })?;
         if state.participants() != self.participants {
-            return Err(StateError::Participants {
+            return Err(StateError::ParticipantMismatch {
                 state_type: S::TYPE,
             });
         }
         Ok(state)
     }
 
-    /// The versioned bytes of this state by itself, for keeping it apart from its transaction.
+    /// Returns the versioned encoding of the state, for storing it separately from its transaction.
     pub fn encode(&self) -> Vec<u8> {
         canonical::encode(&Versioned::V1(self))
     }
 
-    /// Reads what [`encode`](Self::encode) wrote.
+    /// Decodes and validates a state written by [`encode`](Self::encode).
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let Versioned::V1(state) =
             canonical::decode::<Versioned<Self>>("state", bytes, MAX_WIRE_BYTES + 1)?;
@@ -183,38 +189,40 @@ impl TransactionState {
         Ok(state)
     }
 
-    /// The bounds that hold for every state of a transaction.
+    /// Checks the state's contract name, type name and number of participants.
     pub(crate) fn check(&self) -> Result<(), String> {
         check_type_name("contract", &self.contract.name)?;
         check_type_name("state type", &self.state_type)?;
         match self.participants.len() {
             0 => Err(format!(
-                "a {} has no participants; a state must concern somebody",
+                "a {} has no participants; a state must have at least one",
                 self.state_type
             )),
             1..=MAX_PARTICIPANTS => Ok(()),
             count => Err(format!(
-                "a {} has {count} participants, at most {MAX_PARTICIPANTS} are possible",
+                "a {} has {count} participants, but the limit is {MAX_PARTICIPANTS}",
                 self.state_type
             )),
         }
     }
 }
 
-/// Names of contracts, state types and commands appear in logs, queries and URLs: printable ASCII without spaces.
+/// Checks that a contract name, state type or command kind is within the length limit and is
+/// printable ASCII without spaces. These names appear in logs, queries and URLs.
 pub(crate) fn check_type_name(what: &str, name: &str) -> Result<(), String> {
-    let fine = (1..=MAX_TYPE_NAME_BYTES).contains(&name.len())
+    let is_valid = (1..=MAX_TYPE_NAME_BYTES).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_graphic());
-    if fine {
+    if is_valid {
         return Ok(());
     }
-    let shown: String = name.chars().take(40).collect();
+    let excerpt: String = name.chars().take(40).collect();
     Err(format!(
-        "{shown:?} is not a {what} name: 1 to {MAX_TYPE_NAME_BYTES} printable ASCII characters without spaces"
+        "{excerpt:?} is not a {what} name: use 1 to {MAX_TYPE_NAME_BYTES} printable ASCII \
+         characters without spaces"
     ))
 }
 
-/// A state together with its name.
+/// A state together with the reference that identifies it on the ledger.
 #[derive(
     Clone,
     PartialEq,
@@ -230,19 +238,19 @@ pub(crate) fn check_type_name(what: &str, name: &str) -> Result<(), String> {
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct StateAndRef {
-    /// The state.
+    /// The content of the state.
     pub state: TransactionState,
-    /// Its name.
+    /// The transaction ID and output index of the state.
     pub reference: StateRef,
 }
 
 impl StateAndRef {
-    /// A state with its name.
+    /// Pairs a state with its reference.
     pub fn new(state: TransactionState, reference: StateRef) -> Self {
         Self { state, reference }
     }
 
-    /// The application's value, see [`TransactionState::read`].
+    /// Decodes the state into the application type `S`. See [`TransactionState::read`].
     pub fn read<S: ContractState>(&self) -> Result<S, StateError> {
         self.state.read()
     }

@@ -1,8 +1,10 @@
-//! Tear-offs: a transaction with some components torn away, and proof that the rest belongs to it.
+//! Tear-offs: transactions with some components hidden, and Merkle proofs for the visible
+//! components.
 //!
-//! A [`FilteredTransaction`] shows chosen components with their nonces, the roots of all groups, and Merkle proofs. A
-//! signer who sees one can convince himself that the shown components belong to the transaction with this id, and, group
-//! by group, that nothing was withheld ([`FilteredTransaction::check_all_visible`]). The salt is never shown.
+//! A [`FilteredTransaction`] contains the chosen components with their nonces, the roots of all
+//! groups, and the proofs. A signer can verify that the visible components belong to the
+//! transaction ID, and that a given group is fully visible
+//! ([`FilteredTransaction::check_all_visible`]). The salt is never revealed.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,7 +13,7 @@ use quorate_identity::{Party, PublicKey, SecureHash};
 
 use crate::{
     canonical::{self, DecodeError, borsh_as_bytes, serde_as_base64},
-    component::{self, CommandData, Component, ComponentGroup, GROUPS},
+    component::{self, CommandData, Component, ComponentGroup, GROUP_COUNT},
     limits::MAX_VALUE_BYTES,
     merkle::{self, MerkleProof, ProofError},
     reference::{StateRef, TxId},
@@ -20,12 +22,14 @@ use crate::{
     transaction::WireTransaction,
 };
 
-/// A transaction of which only some components are visible. Cheap to clone. Whoever holds a value knows that its proofs hold:
-/// [`build`](Self::build) and [`decode`](Self::decode) are the only ways to one.
+/// A transaction in which only some components are visible. Cheap to clone.
+///
+/// Its Merkle proofs are always valid, because [`build`](Self::build) and [`decode`](Self::decode)
+/// are the only constructors.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FilteredTransaction {
-    content: Arc<Content>,
-    /// The visible components of each group with their positions.
+    content: Arc<TearOffContent>,
+    /// The decoded visible components of each group, with their positions.
     visible: Arc<BTreeMap<ComponentGroup, Vec<(u32, Component)>>>,
 }
 
@@ -35,10 +39,10 @@ enum Versioned<C> {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
-struct Content {
+struct TearOffContent {
     id: TxId,
-    group_hashes: [SecureHash; GROUPS],
-    /// Groups of which something is visible, ascending.
+    group_hashes: [SecureHash; GROUP_COUNT],
+    /// The groups that have visible components, in ascending order.
     groups: Vec<FilteredGroup>,
 }
 
@@ -46,7 +50,7 @@ struct Content {
 struct FilteredGroup {
     group: ComponentGroup,
     proof: MerkleProof,
-    /// One for each position of the proof.
+    /// The visible components, one for each position in the proof.
     components: Vec<FilteredComponent>,
 }
 
@@ -56,56 +60,58 @@ struct FilteredComponent {
     bytes: Vec<u8>,
 }
 
-/// A tear-off that does not prove what it shows.
+/// The reason why a tear-off is invalid or hides required components.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TearOffError {
-    /// Nothing is visible.
-    #[error("the tear-off of transaction {0} shows no component at all")]
-    Nothing(TxId),
-    /// The group hashes do not lead to the id.
-    #[error("the group hashes of the tear-off do not add up to transaction {0}")]
-    Id(TxId),
-    /// Groups are repeated or out of order.
+    /// The tear-off has no visible components.
+    #[error("the tear-off of transaction {0} has no visible components")]
+    Empty(TxId),
+    /// The Merkle root of the group hashes differs from the transaction ID.
+    #[error("the group hashes of the tear-off do not match transaction id {0}")]
+    IdMismatch(TxId),
+    /// The component groups are duplicated or out of order.
     #[error("the groups of the tear-off are repeated or out of order")]
-    Groups,
-    /// A proof is malformed.
+    GroupOrder,
+    /// The Merkle proof of a component group is malformed.
     #[error("the proof of group {group:?} is invalid")]
     Proof {
-        /// The group.
+        /// The component group with the malformed proof.
         group: ComponentGroup,
-        /// What is wrong with it.
+        /// The error in the Merkle proof.
         #[source]
         source: ProofError,
     },
-    /// The visible components do not lead to the group's hash.
+    /// The visible components of a group do not match the group's hash.
     #[error("the visible components of group {0:?} do not belong to the transaction")]
-    Group(ComponentGroup),
-    /// Something is hidden that must be seen.
+    GroupHashMismatch(ComponentGroup),
+    /// A group that must be fully visible has hidden components.
     #[error("not all components of group {0:?} are visible")]
     Hidden(ComponentGroup),
-    /// A command is hidden that must be seen.
+    /// A command that this key must sign is hidden.
     #[error("not all commands that {} must sign are visible", .0.to_string_short())]
     HiddenCommand(PublicKey),
 }
 
 impl FilteredTransaction {
-    /// Shows the components of `wire` that `keep` accepts. If a command is shown, the signers of all commands are shown
-    /// as well, so that nobody signs without knowing which commands ask for it.
+    /// Builds a tear-off that reveals the components of `wire` for which `keep` returns true.
+    ///
+    /// If any command is revealed, the signers of all commands are revealed too, so that a signer
+    /// can determine which commands require its signature.
     ///
     /// # Errors
-    /// If `keep` accepts nothing.
+    /// Returns an error if `keep` selects no component.
     pub fn build(
         wire: &WireTransaction,
         keep: impl Fn(&Component) -> bool,
     ) -> Result<Self, TearOffError> {
         let mut visible: BTreeMap<ComponentGroup, Vec<(u32, Component)>> = BTreeMap::new();
-        let mut positions = [0u32; GROUPS];
+        let mut positions = [0u32; GROUP_COUNT];
         for component in wire.components() {
             let group = component.group();
             let position = positions[group.number()];
             positions[group.number()] += 1;
-            // Commands precede signers in the order of groups.
+            // The commands group is visited before the signers group.
             let signers_of_command =
                 group == ComponentGroup::Signers && visible.contains_key(&ComponentGroup::Commands);
             if signers_of_command || keep(&component) {
@@ -116,10 +122,10 @@ impl FilteredTransaction {
             }
         }
         if visible.is_empty() {
-            return Err(TearOffError::Nothing(wire.id()));
+            return Err(TearOffError::Empty(wire.id()));
         }
-        let (salt, mut bytes) = (wire.privacy_salt(), wire.groups());
-        let leaves: [Vec<SecureHash>; GROUPS] =
+        let (salt, mut bytes) = (wire.privacy_salt(), wire.encode_groups());
+        let leaves: [Vec<SecureHash>; GROUP_COUNT] =
             std::array::from_fn(|group| component::leaves(salt, group, &bytes[group]));
         let mut groups = Vec::new();
         for (&group, components) in &visible {
@@ -139,7 +145,7 @@ impl FilteredTransaction {
         }
         let group_hashes = std::array::from_fn(|group| merkle::root(&leaves[group]));
         Ok(Self {
-            content: Arc::new(Content {
+            content: Arc::new(TearOffContent {
                 id: wire.id(),
                 group_hashes,
                 groups,
@@ -148,16 +154,16 @@ impl FilteredTransaction {
         })
     }
 
-    /// The canonical bytes, versioned.
+    /// Returns the versioned canonical encoding of the tear-off.
     pub fn encode(&self) -> Vec<u8> {
         canonical::encode(&Versioned::V1(&*self.content))
     }
 
-    /// Reads canonical bytes and verifies what they prove.
+    /// Decodes a tear-off and verifies its Merkle proofs.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "tear-off";
         let Versioned::V1(content) =
-            canonical::decode::<Versioned<Content>>(WHAT, bytes, MAX_VALUE_BYTES)?;
+            canonical::decode::<Versioned<TearOffContent>>(WHAT, bytes, MAX_VALUE_BYTES)?;
         let mut visible = BTreeMap::new();
         for FilteredGroup {
             group,
@@ -166,7 +172,10 @@ impl FilteredTransaction {
         } in &content.groups
         {
             if components.len() != proof.positions().len() || components.len() > group.limit() {
-                return Err(DecodeError::invalid(WHAT, TearOffError::Group(*group)));
+                return Err(DecodeError::invalid(
+                    WHAT,
+                    TearOffError::GroupHashMismatch(*group),
+                ));
             }
             let decode = |(&position, component): (&u32, &FilteredComponent)| {
                 Ok((position, Component::decode(*group, &component.bytes)?))
@@ -189,22 +198,23 @@ impl FilteredTransaction {
         Ok(tear_off)
     }
 
-    /// Checks that the visible components belong to the transaction with this id. [`decode`](Self::decode) has done so
-    /// already; a signer may ask again before signing.
+    /// Verifies that the visible components belong to the transaction with this ID.
+    /// [`decode`](Self::decode) already does this, but a signer may repeat the check before
+    /// signing.
     pub fn verify(&self) -> Result<(), TearOffError> {
-        let Content {
+        let TearOffContent {
             id,
             group_hashes,
             groups,
         } = &*self.content;
         if groups.is_empty() {
-            return Err(TearOffError::Nothing(*id));
+            return Err(TearOffError::Empty(*id));
         }
-        if component::id_of(group_hashes) != *id {
-            return Err(TearOffError::Id(*id));
+        if component::transaction_id(group_hashes) != *id {
+            return Err(TearOffError::IdMismatch(*id));
         }
         if !groups.windows(2).all(|pair| pair[0].group < pair[1].group) {
-            return Err(TearOffError::Groups);
+            return Err(TearOffError::GroupOrder);
         }
         for group in groups {
             let root = group.proof.root(&group.leaves());
@@ -213,22 +223,23 @@ impl FilteredTransaction {
                 source,
             })?;
             if root != group_hashes[group.group.number()] {
-                return Err(TearOffError::Group(group.group));
+                return Err(TearOffError::GroupHashMismatch(group.group));
             }
         }
         Ok(())
     }
 
-    /// Checks that nothing of `group` is hidden. A group that the transaction does not have is visible in full.
+    /// Checks that no component of `group` is hidden. A group that is empty in the transaction
+    /// counts as fully visible.
     pub fn check_all_visible(&self, group: ComponentGroup) -> Result<(), TearOffError> {
         let expected = self.content.group_hashes[group.number()];
-        let shown = self
+        let revealed = self
             .content
             .groups
             .iter()
-            .find(|shown| shown.group == group);
-        // The root over exactly the visible leaves: a hidden one would have its place taken by padding.
-        let root = merkle::root(&shown.map(FilteredGroup::leaves).unwrap_or_default());
+            .find(|revealed| revealed.group == group);
+        // Compute the root from the visible leaves alone. A hidden leaf would change the result.
+        let root = merkle::root(&revealed.map(FilteredGroup::leaves).unwrap_or_default());
         if root == expected {
             Ok(())
         } else {
@@ -236,28 +247,30 @@ impl FilteredTransaction {
         }
     }
 
-    /// Checks that every command which asks for `key`'s signature is visible, with all its signers.
+    /// Checks that the signers of all commands are visible, and that every command that `key` must
+    /// sign is visible.
     pub fn check_commands_visible(&self, key: &PublicKey) -> Result<(), TearOffError> {
         self.check_all_visible(ComponentGroup::Signers)?;
         let visible: Vec<u32> = self
-            .of(ComponentGroup::Commands)
+            .visible_in(ComponentGroup::Commands)
             .map(|(position, _)| position)
             .collect();
-        for (position, component) in self.of(ComponentGroup::Signers) {
-            let asked = matches!(component, Component::Signers(signers) if signers.contains(key));
-            if asked && !visible.contains(&position) {
+        for (position, component) in self.visible_in(ComponentGroup::Signers) {
+            let must_sign =
+                matches!(component, Component::Signers(signers) if signers.contains(key));
+            if must_sign && !visible.contains(&position) {
                 return Err(TearOffError::HiddenCommand(key.clone()));
             }
         }
         Ok(())
     }
 
-    /// The transaction's id.
+    /// Returns the transaction ID.
     pub fn id(&self) -> TxId {
         self.content.id
     }
 
-    /// All visible components with their groups and their positions in them.
+    /// Iterates over the visible components, each with its group and its position in the group.
     pub fn components(&self) -> impl Iterator<Item = (ComponentGroup, u32, &Component)> {
         self.visible.iter().flat_map(|(&group, components)| {
             components
@@ -266,7 +279,7 @@ impl FilteredTransaction {
         })
     }
 
-    fn of(&self, group: ComponentGroup) -> impl Iterator<Item = (u32, &Component)> {
+    fn visible_in(&self, group: ComponentGroup) -> impl Iterator<Item = (u32, &Component)> {
         let components = self
             .visible
             .get(&group)
@@ -277,9 +290,9 @@ impl FilteredTransaction {
             .map(|(position, component)| (*position, component))
     }
 
-    /// The visible consumed states.
+    /// Returns the visible input states.
     pub fn inputs(&self) -> Vec<StateRef> {
-        let inputs = self.of(ComponentGroup::Inputs);
+        let inputs = self.visible_in(ComponentGroup::Inputs);
         inputs
             .filter_map(|(_, component)| match component {
                 Component::Input(input) => Some(*input),
@@ -288,9 +301,9 @@ impl FilteredTransaction {
             .collect()
     }
 
-    /// The visible states that are read and not consumed.
+    /// Returns the visible reference states.
     pub fn references(&self) -> Vec<StateRef> {
-        let references = self.of(ComponentGroup::References);
+        let references = self.visible_in(ComponentGroup::References);
         references
             .filter_map(|(_, component)| match component {
                 Component::Reference(reference) => Some(*reference),
@@ -299,9 +312,9 @@ impl FilteredTransaction {
             .collect()
     }
 
-    /// The visible outputs with their positions.
+    /// Returns the visible outputs with their positions.
     pub fn outputs(&self) -> Vec<(u32, &TransactionState)> {
-        let outputs = self.of(ComponentGroup::Outputs);
+        let outputs = self.visible_in(ComponentGroup::Outputs);
         outputs
             .filter_map(|(position, component)| match component {
                 Component::Output(output) => Some((position, output)),
@@ -310,9 +323,9 @@ impl FilteredTransaction {
             .collect()
     }
 
-    /// The visible commands with their positions.
+    /// Returns the visible commands with their positions.
     pub fn commands(&self) -> Vec<(u32, &CommandData)> {
-        let commands = self.of(ComponentGroup::Commands);
+        let commands = self.visible_in(ComponentGroup::Commands);
         commands
             .filter_map(|(position, component)| match component {
                 Component::Command(command) => Some((position, command)),
@@ -321,27 +334,27 @@ impl FilteredTransaction {
             .collect()
     }
 
-    /// The notary, if there is one and it is visible.
+    /// Returns the notary, if the transaction has one and it is visible.
     pub fn notary(&self) -> Option<&Party> {
-        self.of(ComponentGroup::Notary)
+        self.visible_in(ComponentGroup::Notary)
             .find_map(|(_, component)| match component {
                 Component::Notary(notary) => Some(notary),
                 _ => None,
             })
     }
 
-    /// The time window, if there is one and it is visible.
+    /// Returns the time window, if the transaction has one and it is visible.
     pub fn time_window(&self) -> Option<TimeWindow> {
-        self.of(ComponentGroup::TimeWindow)
+        self.visible_in(ComponentGroup::TimeWindow)
             .find_map(|(_, component)| match component {
                 Component::TimeWindow(window) => Some(*window),
                 _ => None,
             })
     }
 
-    /// The hash of the network parameters, if there is one and it is visible.
+    /// Returns the network parameters hash, if the transaction has one and it is visible.
     pub fn parameters(&self) -> Option<SecureHash> {
-        self.of(ComponentGroup::Parameters)
+        self.visible_in(ComponentGroup::Parameters)
             .find_map(|(_, component)| match component {
                 Component::Parameters(hash) => Some(*hash),
                 _ => None,

@@ -1,4 +1,5 @@
-//! Moments and windows of time as values. Nothing here reads a clock: callers pass what their clock says.
+//! Timestamps and time windows. This module never reads a clock, so callers supply the current
+//! time.
 
 use std::{
     fmt,
@@ -16,47 +17,49 @@ use crate::canonical;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 const SECONDS_PER_DAY: i64 = 86_400;
 
-/// A moment: microseconds since 1970-01-01T00:00:00Z, without leap seconds.
+/// A point in time, in microseconds since 1970-01-01T00:00:00Z, ignoring leap seconds.
 ///
-/// Text and JSON are RFC 3339 in UTC with six decimals, e.g. `2026-01-31T09:30:00.000000Z`.
+/// The text and JSON form is RFC 3339 in UTC with six decimal places, e.g.
+/// `2026-01-31T09:30:00.000000Z`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize)]
 pub struct Timestamp(i64);
 
 impl Timestamp {
-    /// 1970-01-01T00:00:00Z.
+    /// The Unix epoch, 1970-01-01T00:00:00Z.
     pub const EPOCH: Self = Self(0);
-    /// The last moment that can be said.
+    /// The latest representable time.
     pub const MAX: Self = Self(i64::MAX);
 
-    /// From microseconds since the epoch.
+    /// Creates a timestamp from microseconds since the Unix epoch.
     pub const fn from_micros(micros: i64) -> Self {
         Self(micros)
     }
 
-    /// From seconds since the epoch; the extremes saturate.
+    /// Creates a timestamp from seconds since the Unix epoch, saturating on overflow.
     pub const fn from_seconds(seconds: i64) -> Self {
         Self(seconds.saturating_mul(MICROS_PER_SECOND))
     }
 
-    /// Microseconds since the epoch.
+    /// Returns the number of microseconds since the Unix epoch.
     pub const fn as_micros(self) -> i64 {
         self.0
     }
 
-    /// Whole seconds since the epoch, rounded down: the unit of certificates.
+    /// Returns the number of whole seconds since the Unix epoch, rounded down. Certificates use
+    /// this unit.
     pub const fn as_seconds(self) -> i64 {
         self.0.div_euclid(MICROS_PER_SECOND)
     }
 
-    /// Time passed since `earlier`; zero if that lies ahead.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub fn since(self, earlier: Self) -> Duration {
         let micros = i128::from(self.0) - i128::from(earlier.0);
-        // The difference of two i64 fits u64.
+        // A non-negative difference of two i64 values fits in a u64.
         Duration::from_micros(u64::try_from(micros).unwrap_or(0))
     }
 }
 
-/// Saturates at the last moment that can be said.
+/// Adds a duration, saturating at the latest representable time.
 impl Add<Duration> for Timestamp {
     type Output = Self;
     fn add(self, duration: Duration) -> Self {
@@ -67,7 +70,7 @@ impl Add<Duration> for Timestamp {
     }
 }
 
-/// Saturates at the first moment that can be said.
+/// Subtracts a duration, saturating at the earliest representable time.
 impl Sub<Duration> for Timestamp {
     type Output = Self;
     fn sub(self, duration: Duration) -> Self {
@@ -85,9 +88,9 @@ impl fmt::Display for Timestamp {
             seconds.div_euclid(SECONDS_PER_DAY),
             seconds.rem_euclid(SECONDS_PER_DAY),
         );
-        let (year, month, day) = date_of(days);
+        let (year, month, day) = date_from_days(days);
         let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-        // Years outside 0..=9999 take a sign, as ISO 8601 asks.
+        // ISO 8601 requires a sign for years outside 0..=9999.
         match year {
             0..=9999 => write!(f, "{year:04}")?,
             _ => write!(f, "{year:+07}")?,
@@ -105,10 +108,11 @@ impl fmt::Debug for Timestamp {
     }
 }
 
-/// Not a moment.
+/// The error returned when a string is not a valid UTC timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "not a time: {text:?}; expected UTC as in 2026-01-31T09:30:00Z, with at most six decimals of a second"
+    "invalid time {text:?}; expected UTC as in 2026-01-31T09:30:00Z, with at most six \
+     decimal places"
 )]
 pub struct TimestampError {
     text: String,
@@ -133,22 +137,26 @@ fn parse(text: &str) -> Option<Timestamp> {
         _ => (1, date),
     };
     let mut date = date.split('-');
-    let year = sign * digits(date.next()?, 4, 6)?;
-    let (month, day) = (digits(date.next()?, 2, 2)?, digits(date.next()?, 2, 2)?);
+    let year = sign * parse_digits(date.next()?, 4, 6)?;
+    let (month, day) = (
+        parse_digits(date.next()?, 2, 2)?,
+        parse_digits(date.next()?, 2, 2)?,
+    );
     let (clock, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
     let mut clock = clock.split(':');
     let (hour, minute, second) = (
-        digits(clock.next()?, 2, 2)?,
-        digits(clock.next()?, 2, 2)?,
-        digits(clock.next()?, 2, 2)?,
+        parse_digits(clock.next()?, 2, 2)?,
+        parse_digits(clock.next()?, 2, 2)?,
+        parse_digits(clock.next()?, 2, 2)?,
     );
     if date.next().is_some() || clock.next().is_some() || hour > 23 || minute > 59 || second > 59 {
         return None;
     }
-    let micros = digits(fraction, 1, 6)? * 10_i64.pow(6 - u32::try_from(fraction.len()).ok()?);
-    let days = days_of(year, month, day);
-    // Refuses the thirteenth month and the thirtieth of February.
-    if date_of(days) != (year, month, day) {
+    let micros =
+        parse_digits(fraction, 1, 6)? * 10_i64.pow(6 - u32::try_from(fraction.len()).ok()?);
+    let days = days_from_date(year, month, day);
+    // Reject invalid dates, such as month 13 or 30 February.
+    if date_from_days(days) != (year, month, day) {
         return None;
     }
     let seconds = days * SECONDS_PER_DAY + hour * 3600 + minute * 60 + second;
@@ -156,15 +164,16 @@ fn parse(text: &str) -> Option<Timestamp> {
     Some(Timestamp(i64::try_from(micros).ok()?))
 }
 
-fn digits(text: &str, least: usize, most: usize) -> Option<i64> {
-    let fine =
-        (least..=most).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
-    fine.then(|| text.parse().ok()).flatten()
+fn parse_digits(text: &str, min_digits: usize, max_digits: usize) -> Option<i64> {
+    let is_valid = (min_digits..=max_digits).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_digit());
+    is_valid.then(|| text.parse().ok()).flatten()
 }
 
-/// Days from 1970-01-01 to a date of the proleptic Gregorian calendar. Years are counted from March, so that the leap
-/// day is the last of its year and months follow a straight line.
-fn days_of(year: i64, month: i64, day: i64) -> i64 {
+/// Returns the number of days from 1970-01-01 to a date in the proleptic Gregorian calendar. Years
+/// are counted from March, so that the leap day comes last and month offsets follow a linear
+/// formula.
+fn days_from_date(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let month = (month + 9) % 12;
     365 * year + year.div_euclid(4) - year.div_euclid(100)
@@ -174,8 +183,9 @@ fn days_of(year: i64, month: i64, day: i64) -> i64 {
         - 719_469
 }
 
-/// The inverse of [`days_of`].
-fn date_of(days: i64) -> (i64, i64, i64) {
+/// Converts days since 1970-01-01 into a year, month and day. This is the inverse of
+/// [`days_from_date`].
+fn date_from_days(days: i64) -> (i64, i64, i64) {
     let days = days + 719_468;
     let (era, day) = (days.div_euclid(146_097), days.rem_euclid(146_097));
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
@@ -199,11 +209,12 @@ impl<'de> Deserialize<'de> for Timestamp {
     }
 }
 
-/// When a transaction may be notarised: from a moment (inclusive), until a moment (exclusive), or both.
+/// The period in which a transaction may be notarised. It has an inclusive start, an exclusive end,
+/// or both.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, Serialize, Deserialize,
 )]
-#[serde(try_from = "Bounds")]
+#[serde(try_from = "UncheckedTimeWindow")]
 pub struct TimeWindow {
     #[serde(skip_serializing_if = "Option::is_none")]
     from: Option<Timestamp>,
@@ -211,39 +222,39 @@ pub struct TimeWindow {
     until: Option<Timestamp>,
 }
 
-/// A time window before it is checked.
+/// A deserialised time window that has not been validated.
 #[derive(BorshDeserialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Bounds {
+struct UncheckedTimeWindow {
     #[serde(default)]
     from: Option<Timestamp>,
     #[serde(default)]
     until: Option<Timestamp>,
 }
 
-/// A window that no moment or every moment would satisfy.
+/// The error returned for a time window that is empty or unbounded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TimeWindowError {
-    /// Neither end is given.
-    #[error("a time window needs a beginning or an end")]
+    /// The window has neither a start nor an end.
+    #[error("a time window needs a start or an end")]
     Unbounded,
-    /// The end is not after the beginning.
+    /// The end of the window is not after its start.
     #[error("the time window from {from} until {until} is empty")]
     Empty {
-        /// The beginning.
+        /// The start of the window.
         from: Timestamp,
-        /// The end.
+        /// The end of the window.
         until: Timestamp,
     },
 }
 
 impl TimeWindow {
-    /// From `from` (inclusive) until `until` (exclusive).
+    /// Creates a window from `from` (inclusive) to `until` (exclusive).
     pub fn between(from: Timestamp, until: Timestamp) -> Result<Self, TimeWindowError> {
         Self::new(Some(from), Some(until))
     }
 
-    /// From `from` on.
+    /// Creates a window that starts at `from` and has no end.
     pub fn from_time(from: Timestamp) -> Self {
         Self {
             from: Some(from),
@@ -251,7 +262,7 @@ impl TimeWindow {
         }
     }
 
-    /// Before `until`.
+    /// Creates a window that has no start and ends before `until`.
     pub fn until_time(until: Timestamp) -> Self {
         Self {
             from: None,
@@ -259,8 +270,9 @@ impl TimeWindow {
         }
     }
 
-    /// `tolerance` to both sides of `time`: what a transaction uses whose contract asks for the present time.
-    /// At least a millisecond, so that the window is not empty.
+    /// Creates a window that extends `tolerance` to either side of `time`, for contracts that need
+    /// the current time. The tolerance is at least one millisecond, so that the window is not
+    /// empty.
     pub fn around(time: Timestamp, tolerance: Duration) -> Self {
         let tolerance = tolerance.max(Duration::from_millis(1));
         Self {
@@ -269,7 +281,8 @@ impl TimeWindow {
         }
     }
 
-    /// With either end open, but not both.
+    /// Creates a window from an optional start and an optional end. At least one must be given, and
+    /// the start must precede the end.
     pub fn new(from: Option<Timestamp>, until: Option<Timestamp>) -> Result<Self, TimeWindowError> {
         match (from, until) {
             (None, None) => Err(TimeWindowError::Unbounded),
@@ -280,34 +293,34 @@ impl TimeWindow {
         }
     }
 
-    /// The beginning, inclusive.
+    /// Returns the inclusive start of the window.
     pub fn from(&self) -> Option<Timestamp> {
         self.from
     }
 
-    /// The end, exclusive.
+    /// Returns the exclusive end of the window.
     pub fn until(&self) -> Option<Timestamp> {
         self.until
     }
 
-    /// Whether `time` lies inside.
+    /// Returns true if `time` is inside the window.
     pub fn contains(&self, time: Timestamp) -> bool {
         self.from.is_none_or(|from| from <= time) && self.until.is_none_or(|until| time < until)
     }
 }
 
-impl TryFrom<Bounds> for TimeWindow {
+impl TryFrom<UncheckedTimeWindow> for TimeWindow {
     type Error = TimeWindowError;
-    fn try_from(bounds: Bounds) -> Result<Self, TimeWindowError> {
-        Self::new(bounds.from, bounds.until)
+    fn try_from(window: UncheckedTimeWindow) -> Result<Self, TimeWindowError> {
+        Self::new(window.from, window.until)
     }
 }
 
 impl BorshDeserialize for TimeWindow {
     fn deserialize_reader<R: Read>(reader: &mut R) -> io::Result<Self> {
-        Bounds::deserialize_reader(reader)?
+        UncheckedTimeWindow::deserialize_reader(reader)?
             .try_into()
-            .map_err(canonical::refuse)
+            .map_err(canonical::invalid_data)
     }
 }
 
@@ -328,7 +341,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn known_moments() {
+    fn timestamps_format_and_parse() {
         for (micros, text) in [
             (0, "1970-01-01T00:00:00.000000Z"),
             (-1, "1969-12-31T23:59:59.999999Z"),
@@ -348,7 +361,7 @@ mod tests {
                 % 1_000_000,
             500_000
         );
-        for nonsense in [
+        for invalid in [
             "",
             "Z",
             "2026-02-30T00:00:00Z",
@@ -357,7 +370,7 @@ mod tests {
             "2026-01-01T00:00:00",
             "é",
         ] {
-            assert!(nonsense.parse::<Timestamp>().is_err(), "{nonsense}");
+            assert!(invalid.parse::<Timestamp>().is_err(), "{invalid}");
         }
     }
 
@@ -375,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn windows() {
+    fn time_window_boundaries() {
         let at = Timestamp::from_seconds;
         let window = TimeWindow::between(at(10), at(20)).unwrap();
         assert!(window.contains(at(10)) && !window.contains(at(20)) && !window.contains(at(9)));

@@ -1,9 +1,10 @@
-//! A transaction as it is proposed, hashed and signed: [`WireTransaction`].
+//! Provides [`WireTransaction`], the form in which a transaction is proposed, hashed and signed.
 //!
-//! It knows states only by reference; [`LedgerTransaction`](crate::LedgerTransaction) is the same with its inputs
-//! looked up. Whoever holds a value of this type knows that the rules which need nothing but the transaction itself
-//! hold: [`WireTransaction::decode`] and [`TransactionBuilder::build`](crate::TransactionBuilder::build) are the only
-//! ways to one.
+//! It refers to input states by reference only, whereas
+//! [`LedgerTransaction`](crate::LedgerTransaction) has them resolved. Every `WireTransaction`
+//! satisfies the structural rules, which are those that can be checked without other data, because
+//! [`WireTransaction::decode`] and [`TransactionBuilder::build`](crate::TransactionBuilder::build)
+//! enforce them.
 
 use std::{
     collections::BTreeSet,
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     canonical::{self, DecodeError, serde_as_base64},
-    component::{self, CommandData, Component, ComponentGroup, Groups, Raw},
+    component::{self, CommandData, Component, ComponentGroup, EncodedGroups, RawTransaction},
     limits::{MAX_SIGNATURES, MAX_SIGNERS_PER_COMMAND, MAX_WIRE_BYTES},
     notary_change,
     reference::{AttachmentId, StateRef, TxId},
@@ -25,7 +26,7 @@ use crate::{
     time::TimeWindow,
 };
 
-/// A command: what the transaction claims to do, and who must sign for it.
+/// A command, which declares the intent of a transaction and the keys that must sign it.
 #[derive(
     Clone,
     PartialEq,
@@ -41,17 +42,18 @@ use crate::{
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Command {
-    /// The kind, e.g. `cash.Move`; contracts look for it.
+    /// The kind of command by which contracts recognise it, e.g. `cash.Move`.
     pub kind: String,
-    /// Canonical bytes of the command's own data; often empty (base64 in JSON).
+    /// The canonical encoding of the command's data, which is often empty (base64 in JSON).
     #[serde(with = "canonical::base64_bytes")]
     pub data: Vec<u8>,
-    /// Who must sign the transaction because of this command: ascending, without repetition.
+    /// The keys that must sign the transaction because of this command, sorted and without
+    /// duplicates.
     pub signers: Vec<PublicKey>,
 }
 
 impl Command {
-    /// A command without data.
+    /// Creates a command without data.
     pub fn new(kind: impl Into<String>, signers: impl IntoIterator<Item = PublicKey>) -> Self {
         let signers: BTreeSet<_> = signers.into_iter().collect();
         Self {
@@ -61,30 +63,30 @@ impl Command {
         }
     }
 
-    /// The same command with data.
+    /// Returns the command with its data set to the canonical encoding of `data`.
     #[must_use]
     pub fn with_data<T: BorshSerialize + ?Sized>(mut self, data: &T) -> Self {
         self.data = canonical::encode(data);
         self
     }
 
-    /// The command's data.
+    /// Decodes the command's data.
     pub fn read<T: BorshSerialize + BorshDeserialize>(&self) -> Result<T, DecodeError> {
-        canonical::decode("data of a command", &self.data, MAX_WIRE_BYTES)
+        canonical::decode("command data", &self.data, MAX_WIRE_BYTES)
     }
 }
 
-/// A transaction without signatures. Cheap to read, immutable; its bytes and its id are computed once.
+/// An immutable transaction without signatures. Its encoding and ID are computed once and cached.
 #[derive(Clone)]
 pub struct WireTransaction {
-    pub(crate) parts: Parts,
+    pub(crate) parts: TransactionParts,
     id: TxId,
     bytes: Vec<u8>,
 }
 
-/// The content of a transaction, not yet checked.
+/// The components and salt of a transaction, before validation.
 #[derive(Clone, Debug)]
-pub(crate) struct Parts {
+pub(crate) struct TransactionParts {
     pub(crate) salt: [u8; 32],
     pub(crate) inputs: Vec<StateRef>,
     pub(crate) outputs: Vec<TransactionState>,
@@ -98,110 +100,118 @@ pub(crate) struct Parts {
 
 #[derive(BorshSerialize, BorshDeserialize)]
 enum Versioned {
-    V1(Raw),
+    V1(RawTransaction),
 }
 
-/// A transaction that breaks a rule which needs nothing but the transaction itself.
+/// The error returned when a transaction violates a structural rule, which is a rule that can be
+/// checked without other data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildError {
-    /// Neither inputs nor outputs.
+    /// The transaction has neither inputs nor outputs.
     #[error("a transaction must consume or produce at least one state")]
     Empty,
-    /// No command.
-    #[error("a transaction needs at least one command, so that somebody must sign it")]
+    /// The transaction has no commands.
+    #[error("a transaction needs at least one command, so that it has a required signer")]
     NoCommand,
-    /// A command that nobody must sign.
+    /// A command has no signers.
     #[error("command {kind} has no signers")]
     NoSigners {
-        /// The kind of command.
+        /// The kind of the command.
         kind: String,
     },
-    /// A list of signers that is not a set in order.
-    #[error("the signers of command {kind} are not in ascending order without repetition")]
-    Signers {
-        /// The kind of command.
+    /// The signers of a command are unsorted or contain duplicates.
+    #[error("the signers of command {kind} are not in ascending order or contain duplicates")]
+    UnsortedSigners {
+        /// The kind of the command.
         kind: String,
     },
-    /// The same state or attachment twice.
+    /// The transaction lists the same state or attachment twice.
     #[error("{0} appears twice")]
     Duplicate(String),
-    /// A state that is both consumed and referred to.
-    #[error("state {0} is an input and a reference at once; an input can be read already")]
+    /// A state is both an input and a reference state.
+    #[error(
+        "state {0} is both an input and a reference state; remove the reference, because \
+         contracts can already read inputs"
+    )]
     InputAndReference(StateRef),
-    /// Inputs, references or a time window, but nobody to notarise.
+    /// The transaction has inputs, reference states or a time window, but no notary.
     #[error("a transaction with inputs, references or a time window needs a notary")]
     NoNotary,
-    /// An output that another notary than the transaction's would guard.
+    /// An output has a different notary from the transaction.
     #[error(
-        "output {index} names notary {found}, the transaction {expected}; change the notary in a transaction of its own"
+        "output {index} has notary {found}, but the transaction has notary {expected}; \
+         change the notary in a separate transaction"
     )]
     OutputNotary {
-        /// Position of the output.
+        /// The index of the output.
         index: usize,
         /// The notary of the output.
         found: Party,
         /// The notary of the transaction.
         expected: Party,
     },
-    /// A command that asks for the consent of the notary who has to notarise the transaction.
+    /// A command lists the transaction's own notary as a signer. A notary's signature does not
+    /// express its consent as a party.
     #[error(
-        "command {kind} names {notary} as a signer, who notarises this transaction, and what a notary signs is no consent; \
-         use another notary, or give this one a name of its own (notary.serviceLegalName)"
+        "command {kind} lists the transaction's notary {notary} as a signer, but a notary \
+         signature does not express consent; use another notary, or give this notary a \
+         separate identity (notary.serviceLegalName)"
     )]
-    NotaryConsent {
-        /// The kind of command.
+    NotaryAsSigner {
+        /// The kind of the command.
         kind: String,
-        /// The notary.
+        /// The notary of the transaction.
         notary: Party,
     },
-    /// More of something than possible.
-    #[error("{count} × {what}, at most {max} are possible; split the transaction")]
+    /// The number of components or signers exceeds a limit.
+    #[error("{count} × {what} exceeds the limit of {max}; split the transaction")]
     TooMany {
-        /// What there is too much of.
+        /// The kind of item whose limit is exceeded.
         what: &'static str,
-        /// How many.
+        /// The number of items in the transaction.
         count: usize,
-        /// How many are possible.
+        /// The maximum number of items.
         max: usize,
     },
-    /// Too large to be sent.
+    /// The encoded transaction exceeds the size limit.
     #[error(
-        "the transaction has {size} bytes, at most {MAX_WIRE_BYTES} are possible; split it, or move data to an attachment"
+        "the transaction has {size} bytes, but the limit is {MAX_WIRE_BYTES}; split it, or \
+         move data to an attachment"
     )]
     TooLarge {
-        /// Its size in bytes.
+        /// The size of the encoded transaction, in bytes.
         size: usize,
     },
-    /// A component that is unfit by itself.
+    /// A component is invalid, or the transaction is a malformed notary change.
     #[error("{0}")]
     Component(String),
 }
 
 impl WireTransaction {
-    /// Checks, encodes and hashes.
-    pub(crate) fn new(parts: Parts) -> Result<Self, BuildError> {
+    /// Validates and encodes the components, and computes the transaction ID.
+    pub(crate) fn new(parts: TransactionParts) -> Result<Self, BuildError> {
         parts.check()?;
-        let groups = parts.groups();
-        let id = component::id_of(&component::group_hashes(&parts.salt, &groups));
-        let bytes = canonical::encode(&Versioned::V1(Raw::new(parts.salt, groups)));
+        let groups = parts.encode_groups();
+        let id = component::transaction_id(&component::group_hashes(&parts.salt, &groups));
+        let bytes = canonical::encode(&Versioned::V1(RawTransaction::new(parts.salt, groups)));
         if bytes.len() > MAX_WIRE_BYTES {
             return Err(BuildError::TooLarge { size: bytes.len() });
         }
         Ok(Self { parts, id, bytes })
     }
 
-    /// The canonical bytes, versioned.
+    /// Returns a copy of the transaction's versioned canonical encoding.
     pub fn encode(&self) -> Vec<u8> {
         self.bytes.clone()
     }
 
-    /// The canonical bytes, without a copy.
+    /// Returns the transaction's cached canonical encoding without copying it.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Reads canonical bytes and checks every rule that needs nothing but the transaction itself.
+    /// Decodes a transaction and checks its structural rules.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         Self::from_bytes(bytes.to_vec())
     }
@@ -210,67 +220,68 @@ impl WireTransaction {
         const WHAT: &str = "transaction";
         let Versioned::V1(raw) = canonical::decode(WHAT, &bytes, MAX_WIRE_BYTES)?;
         let (salt, groups) = raw
-            .open()
+            .into_groups()
             .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
-        let parts = Parts::from_groups(salt, &groups)?;
+        let parts = TransactionParts::from_groups(salt, &groups)?;
         parts
             .check()
             .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
-        let id = component::id_of(&component::group_hashes(&salt, &groups));
+        let id = component::transaction_id(&component::group_hashes(&salt, &groups));
         Ok(Self { parts, id, bytes })
     }
 
-    /// The transaction's id.
+    /// Returns the transaction ID.
     pub fn id(&self) -> TxId {
         self.id
     }
 
-    /// The consumed states.
+    /// Returns the references of the input states.
     pub fn inputs(&self) -> &[StateRef] {
         &self.parts.inputs
     }
 
-    /// States that are read and not consumed.
+    /// Returns the reference states, which are read but not consumed.
     pub fn references(&self) -> &[StateRef] {
         &self.parts.references
     }
 
-    /// The produced states.
+    /// Returns the output states.
     pub fn outputs(&self) -> &[TransactionState] {
         &self.parts.outputs
     }
 
-    /// What the transaction claims to do.
+    /// Returns the transaction's commands.
     pub fn commands(&self) -> &[Command] {
         &self.parts.commands
     }
 
-    /// Ids of the attachments.
+    /// Returns the IDs of the attachments.
     pub fn attachments(&self) -> &[AttachmentId] {
         &self.parts.attachments
     }
 
-    /// The notary.
+    /// Returns the transaction's notary, if it has one.
     pub fn notary(&self) -> Option<&Party> {
         self.parts.notary.as_ref()
     }
 
-    /// When the transaction may be notarised.
+    /// Returns the time window in which the transaction may be notarised, if it has one.
     pub fn time_window(&self) -> Option<TimeWindow> {
         self.parts.time_window
     }
 
-    /// The hash of the network parameters under which the transaction was made.
+    /// Returns the hash of the network parameters under which the transaction was built.
     pub fn parameters(&self) -> Option<&SecureHash> {
         self.parts.parameters.as_ref()
     }
 
-    /// The salt that keeps torn-off components secret. Whoever has it can test guesses about hidden components.
+    /// Returns the salt that protects the hidden components of a tear-off. A party that knows the
+    /// salt can test guesses about hidden components.
     pub fn privacy_salt(&self) -> &[u8; 32] {
         &self.parts.salt
     }
 
-    /// Output `index` with its name.
+    /// Returns the output at `index` with its state reference.
     pub fn output(&self, index: u32) -> Option<StateAndRef> {
         let state = self.parts.outputs.get(index as usize)?;
         Some(StateAndRef::new(
@@ -279,15 +290,15 @@ impl WireTransaction {
         ))
     }
 
-    /// All outputs with their names.
+    /// Returns all outputs with their state references.
     pub fn outputs_with_refs(&self) -> Vec<StateAndRef> {
         (0..).map_while(|index| self.output(index)).collect()
     }
 
-    /// The outputs of type `S`, with the application's values.
+    /// Decodes the outputs of type `S`, skipping outputs of other types.
     ///
     /// # Errors
-    /// If an output claims to be an `S` and cannot be read.
+    /// Returns an error if an output is labelled as an `S` but cannot be decoded.
     pub fn outputs_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
         self.parts
             .outputs
@@ -297,34 +308,37 @@ impl WireTransaction {
             .collect()
     }
 
-    /// Whether the notary must sign: it consumes or reads states, or happens in a window of time.
+    /// Returns true if the transaction must be notarised, because it has inputs, reference states
+    /// or a time window.
     pub fn needs_notary(&self) -> bool {
         self.parts.needs_notary()
     }
 
-    /// Whether this transaction only moves states to another notary.
+    /// Returns true if the transaction only moves states to another notary.
     pub fn is_notary_change(&self) -> bool {
-        notary_change::is_one(&self.parts.commands)
+        notary_change::is_notary_change(&self.parts.commands)
     }
 
-    /// Everybody who must sign: the signers of all commands, and the notary if it is needed.
+    /// Returns the keys that must sign: the signers of all commands, and the notary if notarisation
+    /// is required.
     pub fn required_signers(&self) -> BTreeSet<PublicKey> {
         self.parts.required_signers()
     }
 
-    /// The content, group by group, in order.
+    /// Iterates over all components of the transaction, in group order.
     pub fn components(&self) -> impl Iterator<Item = Component> + '_ {
         ComponentGroup::ALL
             .into_iter()
             .flat_map(|group| self.parts.group(group))
     }
 
-    pub(crate) fn groups(&self) -> Groups {
-        self.parts.groups()
+    pub(crate) fn encode_groups(&self) -> EncodedGroups {
+        self.parts.encode_groups()
     }
 }
 
-/// Its canonical bytes with their length in front, so that a transaction keeps its own version inside other values.
+/// Writes the length-prefixed canonical encoding, so that a nested transaction keeps its own
+/// version tag.
 impl BorshSerialize for WireTransaction {
     fn serialize<W: Write>(&self, writer: &mut W) -> io::Result<()> {
         BorshSerialize::serialize(&self.bytes, writer)
@@ -350,7 +364,7 @@ impl Eq for WireTransaction {}
 
 impl fmt::Debug for WireTransaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Without the salt: logs are read by more people than transactions.
+        // Omit the salt, because logs have a wider audience than transactions.
         f.debug_struct("WireTransaction")
             .field("id", &self.id)
             .field("inputs", &self.parts.inputs)
@@ -368,7 +382,7 @@ impl fmt::Debug for WireTransaction {
     }
 }
 
-impl Parts {
+impl TransactionParts {
     fn needs_notary(&self) -> bool {
         !self.inputs.is_empty() || !self.references.is_empty() || self.time_window.is_some()
     }
@@ -387,7 +401,7 @@ impl Parts {
             .collect()
     }
 
-    /// The rules that need nothing but the transaction itself.
+    /// Checks the structural rules, which require no data other than the transaction.
     fn check(&self) -> Result<(), BuildError> {
         self.check_counts()?;
         if self.inputs.is_empty() && self.outputs.is_empty() {
@@ -395,8 +409,8 @@ impl Parts {
         }
         let inputs = distinct(&self.inputs)?;
         let references = distinct(&self.references)?;
-        if let Some(both) = inputs.intersection(&references).next() {
-            return Err(BuildError::InputAndReference(**both));
+        if let Some(overlap) = inputs.intersection(&references).next() {
+            return Err(BuildError::InputAndReference(**overlap));
         }
         distinct(&self.attachments)?;
         self.check_commands()?;
@@ -405,17 +419,17 @@ impl Parts {
         }
         match &self.notary {
             None if self.needs_notary() => Err(BuildError::NoNotary),
-            _ if notary_change::is_one(&self.commands) => {
-                notary_change::check(self).map_err(BuildError::Component)
+            _ if notary_change::is_notary_change(&self.commands) => {
+                notary_change::check_structure(self).map_err(BuildError::Component)
             }
             Some(expected) => {
-                self.check_consent(expected)?;
-                let stray = self
+                self.check_notary_is_not_signer(expected)?;
+                let mismatch = self
                     .outputs
                     .iter()
                     .enumerate()
                     .find(|(_, output)| output.notary != *expected);
-                stray.map_or(Ok(()), |(index, output)| {
+                mismatch.map_or(Ok(()), |(index, output)| {
                     let (found, expected) = (output.notary.clone(), expected.clone());
                     Err(BuildError::OutputNotary {
                         index,
@@ -428,12 +442,16 @@ impl Parts {
         }
     }
 
-    /// A notary signs for whoever asks, if nothing is spent twice. Where that signature is needed, no command may take it for
-    /// the consent of a party with the same key. A notary change may: it is how states of such a party get away.
-    fn check_consent(&self, notary: &Party) -> Result<(), BuildError> {
+    /// Rejects a command that lists the notary's key as a signer if the transaction needs
+    /// notarisation.
+    ///
+    /// A notary signs any request that is not a double spend, so its signature must not be mistaken
+    /// for the consent of a party with the same key. Notary changes are exempt, so that such a
+    /// party can move its states to another notary.
+    fn check_notary_is_not_signer(&self, notary: &Party) -> Result<(), BuildError> {
         let mut commands = self.commands.iter();
         match commands.find(|command| command.signers.contains(&notary.owning_key)) {
-            Some(command) if self.needs_notary() => Err(BuildError::NotaryConsent {
+            Some(command) if self.needs_notary() => Err(BuildError::NotaryAsSigner {
                 kind: command.kind.clone(),
                 notary: notary.clone(),
             }),
@@ -451,7 +469,7 @@ impl Parts {
         ] {
             if count > group.limit() {
                 return Err(BuildError::TooMany {
-                    what: group.what(),
+                    what: group.component_name(),
                     count,
                     max: group.limit(),
                 });
@@ -478,7 +496,7 @@ impl Parts {
                 });
             }
             if !signers.windows(2).all(|pair| pair[0] < pair[1]) {
-                return Err(BuildError::Signers { kind: kind.clone() });
+                return Err(BuildError::UnsortedSigners { kind: kind.clone() });
             }
         }
         let count = self.required_signers().len();
@@ -492,7 +510,7 @@ impl Parts {
         Ok(())
     }
 
-    /// The components of one group.
+    /// Returns the components of one group.
     fn group(&self, group: ComponentGroup) -> Vec<Component> {
         match group {
             ComponentGroup::Inputs => self.inputs.iter().copied().map(Component::Input).collect(),
@@ -544,11 +562,12 @@ impl Parts {
         }
     }
 
-    /// The canonical bytes of all components.
-    fn groups(&self) -> Groups {
-        /// Borrowed from a [`Command`], byte for byte like [`CommandData`]; the equality is under test.
+    /// Returns the canonical encoding of every component, by group.
+    fn encode_groups(&self) -> EncodedGroups {
+        /// A borrowed view of a [`Command`] that encodes exactly like [`CommandData`]. A test
+        /// checks the equivalence.
         #[derive(BorshSerialize)]
-        struct Data<'a> {
+        struct CommandDataRef<'a> {
             kind: &'a str,
             data: &'a [u8],
         }
@@ -563,7 +582,7 @@ impl Parts {
         [
             encoded(&self.inputs),
             encoded(&self.outputs),
-            encoded(self.commands.iter().map(|command| Data {
+            encoded(self.commands.iter().map(|command| CommandDataRef {
                 kind: &command.kind,
                 data: &command.data,
             })),
@@ -576,7 +595,7 @@ impl Parts {
         ]
     }
 
-    fn from_groups(salt: [u8; 32], groups: &Groups) -> Result<Self, DecodeError> {
+    fn from_groups(salt: [u8; 32], groups: &EncodedGroups) -> Result<Self, DecodeError> {
         let mut parts = Self {
             salt,
             inputs: Vec::new(),
@@ -614,7 +633,7 @@ impl Parts {
             let (signers, commands) = (signers.len(), parts.commands.len());
             return Err(DecodeError::invalid(
                 "transaction",
-                format!("{commands} commands, but signers for {signers}"),
+                format!("there are {commands} commands but {signers} signer lists"),
             ));
         }
         for (command, signers) in parts.commands.iter_mut().zip(signers) {
@@ -627,7 +646,7 @@ impl Parts {
 fn distinct<T: Ord + fmt::Display>(items: &[T]) -> Result<BTreeSet<&T>, BuildError> {
     let mut seen = BTreeSet::new();
     match items.iter().find(|item| !seen.insert(*item)) {
-        Some(twice) => Err(BuildError::Duplicate(twice.to_string())),
+        Some(duplicate) => Err(BuildError::Duplicate(duplicate.to_string())),
         None => Ok(seen),
     }
 }

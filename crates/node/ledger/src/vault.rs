@@ -1,7 +1,8 @@
-//! Asking the vault: criteria, sorting, paging, and the stream of updates.
+//! Vault query types: criteria, sorting, paging and the update stream.
 //!
-//! These are the words only. Storage turns them into its queries; flows, RPC and the shell speak them. A query is bounded
-//! in size and depth ([`VaultQuery::validate`]); whether a column exists is known only to whoever has the schemas.
+//! This module only defines the types. Flows, RPC and the shell build queries, and the storage
+//! layer translates them into SQL. [`VaultQuery::validate`] limits the size and depth of a query.
+//! It does not check that columns exist, because that requires the application schemas.
 
 use std::io::{self, Read};
 
@@ -21,7 +22,7 @@ use crate::{
     time::Timestamp,
 };
 
-/// Whether a state has been consumed.
+/// The consumption status of a vault state.
 #[derive(
     Clone,
     Copy,
@@ -39,16 +40,16 @@ use crate::{
 )]
 #[serde(rename_all = "camelCase")]
 pub enum StateStatus {
-    /// Not consumed by any transaction that this node knows.
+    /// No transaction known to this node has consumed the state.
     #[default]
     Unconsumed,
-    /// Consumed.
+    /// A transaction has consumed the state.
     Consumed,
-    /// Both; only in queries.
+    /// Matches both consumed and unconsumed states. Used only in queries.
     All,
 }
 
-/// Which soft locks a state may have.
+/// Filters vault states by their soft lock.
 #[derive(
     Clone,
     Copy,
@@ -65,17 +66,17 @@ pub enum StateStatus {
 )]
 #[serde(rename_all = "camelCase")]
 pub enum SoftLockFilter {
-    /// Not locked.
+    /// Matches states that are not soft-locked.
     Unlocked,
-    /// Locked by anybody.
+    /// Matches states that are soft-locked by any holder.
     Locked,
-    /// Locked by this holder; flows lock with their flow id.
+    /// Matches states that are soft-locked by this holder. A flow uses its flow ID as the holder.
     LockedBy(UniqueId),
-    /// Not locked, or locked by this holder.
+    /// Matches states that are unlocked or are soft-locked by this holder.
     UnlockedOr(UniqueId),
 }
 
-/// How a column is compared with a value.
+/// The operator that compares a column with a value.
 #[derive(
     Clone,
     Copy,
@@ -92,80 +93,80 @@ pub enum SoftLockFilter {
 )]
 #[serde(rename_all = "camelCase")]
 pub enum Cmp {
-    /// The same; with [`ColumnValue::Null`]: is absent.
+    /// The column equals the value. With [`ColumnValue::Null`], this means `IS NULL`.
     Equal,
-    /// Another; with [`ColumnValue::Null`]: is present.
+    /// The column differs from the value. With [`ColumnValue::Null`], this means `IS NOT NULL`.
     NotEqual,
-    /// Smaller.
+    /// The column is less than the value.
     Less,
-    /// Smaller or the same.
+    /// The column is less than or equal to the value.
     LessOrEqual,
-    /// Greater.
+    /// The column is greater than the value.
     Greater,
-    /// Greater or the same.
+    /// The column is greater than or equal to the value.
     GreaterOrEqual,
-    /// Text that begins with the value.
+    /// The text column starts with the value.
     StartsWith,
 }
 
-/// Which states are meant.
+/// A filter that selects vault states.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Criteria {
-    /// Every state, consumed ones included.
+    /// Matches every state, including consumed states.
     All,
-    /// States with this status.
+    /// Matches states with this consumption status.
     Status(StateStatus),
-    /// States of one of these types ([`ContractState::TYPE`](crate::ContractState::TYPE)).
+    /// Matches states of any of these types ([`ContractState::TYPE`](crate::ContractState::TYPE)).
     StateTypes(Vec<String>),
-    /// Exactly these states.
+    /// Matches exactly the states with these references.
     Refs(Vec<StateRef>),
-    /// States guarded by one of these notaries.
+    /// Matches states whose notary has one of these names.
     Notaries(Vec<X500Name>),
-    /// States recorded from a moment (inclusive) until another (exclusive).
+    /// Matches states that this node recorded within a time range.
     RecordedBetween {
-        /// The first moment.
+        /// The inclusive start of the range.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         from: Option<Timestamp>,
-        /// The first moment after.
+        /// The exclusive end of the range.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         until: Option<Timestamp>,
     },
-    /// States with these soft locks.
+    /// Matches states by their soft lock.
     SoftLocked(SoftLockFilter),
-    /// States that concern one of these keys.
+    /// Matches states that have any of these keys as a participant.
     Participants(Vec<PublicKey>),
-    /// States whose row in an application's table compares so.
+    /// Matches states by comparing a column of an application's table with a value.
     Column {
         /// The name of the schema.
         schema: String,
         /// The name of the column.
         column: String,
-        /// How to compare.
+        /// The comparison operator.
         op: Cmp,
-        /// With what.
+        /// The value with which the column is compared.
         value: ColumnValue,
     },
-    /// States that meet all of these; every state if there are none.
+    /// Matches states that satisfy all of the criteria. An empty list matches every state.
     And(Vec<Criteria>),
-    /// States that meet one of these; no state if there are none.
+    /// Matches states that satisfy any of the criteria. An empty list matches no state.
     Or(Vec<Criteria>),
-    /// States that do not meet this.
+    /// Matches states that do not satisfy the criteria.
     Not(Box<Criteria>),
 }
 
 impl Criteria {
-    /// States not consumed.
+    /// Creates criteria that match unconsumed states.
     pub fn unconsumed() -> Self {
         Self::Status(StateStatus::Unconsumed)
     }
 
-    /// States of this type.
+    /// Creates criteria that match states of the given type.
     pub fn of_type(state_type: impl Into<String>) -> Self {
         Self::StateTypes(vec![state_type.into()])
     }
 
-    /// States whose row compares so.
+    /// Creates criteria that compare a column of an application schema with `value`.
     pub fn column(
         schema: impl Into<String>,
         column: impl Into<String>,
@@ -180,7 +181,7 @@ impl Criteria {
         }
     }
 
-    /// States that meet this and `other`.
+    /// Returns criteria that match states satisfying both `self` and `other`.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         match self {
@@ -188,11 +189,11 @@ impl Criteria {
                 all.push(other);
                 Self::And(all)
             }
-            one => Self::And(vec![one, other]),
+            single => Self::And(vec![single, other]),
         }
     }
 
-    /// States that meet this or `other`.
+    /// Returns criteria that match states satisfying `self` or `other`.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         match self {
@@ -200,14 +201,14 @@ impl Criteria {
                 any.push(other);
                 Self::Or(any)
             }
-            one => Self::Or(vec![one, other]),
+            single => Self::Or(vec![single, other]),
         }
     }
 
-    /// Checks size, depth and values.
+    /// Validates the size, nesting depth, identifiers and values of the criteria.
     ///
     /// # Errors
-    /// The first bound that is exceeded.
+    /// Returns the first violation found.
     pub fn validate(&self) -> Result<(), QueryError> {
         let mut budget = MAX_CRITERIA;
         self.check(MAX_CRITERIA_DEPTH, &mut budget)
@@ -218,7 +219,7 @@ impl Criteria {
             return Err(QueryError::TooDeep);
         };
         *budget = budget.checked_sub(1).ok_or(QueryError::TooManyCriteria)?;
-        let bounded = |count: usize| match count {
+        let check_count = |count: usize| match count {
             0..=MAX_CRITERION_VALUES => Ok(()),
             _ => Err(QueryError::TooManyValues { count }),
         };
@@ -226,17 +227,17 @@ impl Criteria {
             Self::All | Self::Status(_) | Self::RecordedBetween { .. } | Self::SoftLocked(_) => {
                 Ok(())
             }
-            Self::StateTypes(types) => bounded(types.len()),
-            Self::Refs(refs) => bounded(refs.len()),
-            Self::Notaries(names) => bounded(names.len()),
-            Self::Participants(keys) => bounded(keys.len()),
+            Self::StateTypes(types) => check_count(types.len()),
+            Self::Refs(refs) => check_count(refs.len()),
+            Self::Notaries(names) => check_count(names.len()),
+            Self::Participants(keys) => check_count(keys.len()),
             Self::Column {
                 schema,
                 column,
                 op,
                 value,
             } => {
-                // Storage puts these names into SQL; only what a schema could have declared gets that far.
+                // These names are interpolated into SQL, so allow only valid schema identifiers.
                 for name in [schema, column] {
                     if !schema::is_identifier(name) {
                         return Err(QueryError::Identifier {
@@ -269,13 +270,13 @@ impl Criteria {
     fn read<R: Read>(reader: &mut R, depth: usize, budget: &mut usize) -> io::Result<Self> {
         let depth = depth
             .checked_sub(1)
-            .ok_or_else(|| canonical::refuse(QueryError::TooDeep))?;
+            .ok_or_else(|| canonical::invalid_data(QueryError::TooDeep))?;
         *budget = budget
             .checked_sub(1)
-            .ok_or_else(|| canonical::refuse(QueryError::TooManyCriteria))?;
+            .ok_or_else(|| canonical::invalid_data(QueryError::TooManyCriteria))?;
         let mut parts = |reader: &mut R| -> io::Result<Vec<Self>> {
             let count = u32::deserialize_reader(reader)?;
-            // No capacity is reserved: the budget ends a lie about the count.
+            // Do not preallocate. The count is untrusted, and the budget limits how much is read.
             (0..count)
                 .map(|_| Self::read(reader, depth, budget))
                 .collect()
@@ -304,31 +305,32 @@ impl Criteria {
             9 => Self::And(parts(reader)?),
             10 => Self::Or(parts(reader)?),
             11 => Self::Not(Box::new(Self::read(reader, depth, budget)?)),
-            tag => return Err(canonical::refuse(format!("unknown criterion {tag}"))),
+            tag => return Err(canonical::invalid_data(format!("unknown criterion {tag}"))),
         })
     }
 }
 
-/// By hand, because criteria nest: derived code would follow a stranger's nesting until the stack ends.
+/// Written by hand to limit recursion. With a derived implementation, deeply nested untrusted input
+/// would overflow the stack.
 impl BorshDeserialize for Criteria {
     fn deserialize_reader<R: Read>(reader: &mut R) -> io::Result<Self> {
         Self::read(reader, MAX_CRITERIA_DEPTH, &mut { MAX_CRITERIA })
     }
 }
 
-/// By what states are sorted.
+/// The attribute by which vault states are sorted.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum SortKey {
-    /// The order in which this node recorded them.
+    /// Sorts by the order in which this node recorded the states.
     Recorded,
-    /// The moment of consumption; unconsumed ones last.
+    /// Sorts by the time of consumption, with unconsumed states last.
     ConsumedAt,
-    /// The name of the type.
+    /// Sorts by the name of the state type.
     StateType,
-    /// The name of the state.
+    /// Sorts by state reference.
     Reference,
-    /// A column of an application's table; states without a row last.
+    /// Sorts by a column of an application's table, with states that have no row last.
     Column {
         /// The name of the schema.
         schema: String,
@@ -337,26 +339,26 @@ pub enum SortKey {
     },
 }
 
-/// One key of a sort order.
+/// A sort key and its direction.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Sort {
-    /// By what.
+    /// The attribute to sort by.
     pub by: SortKey,
-    /// Greatest first.
+    /// True to sort in descending order.
     #[serde(default)]
     pub descending: bool,
 }
 
-/// Which page of the answer.
+/// Selects one page of a vault query's result.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
 )]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct PageRequest {
-    /// The number of the page, from 1.
+    /// The page number, starting at 1.
     pub number: u32,
-    /// States on a page, 1 to [`MAX_PAGE_SIZE`].
+    /// The number of states per page, from 1 to [`MAX_PAGE_SIZE`].
     pub size: u32,
 }
 
@@ -369,19 +371,21 @@ impl Default for PageRequest {
     }
 }
 
-/// A question to the vault. Ties in the order are broken by the order of recording.
+/// A vault query. States that tie in the sort order are returned in the order in which they were
+/// recorded.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct VaultQuery {
-    /// Which states.
+    /// The filter that selects the states.
     pub criteria: Criteria,
-    /// In which order; the order of recording if empty.
+    /// The sort keys. If empty, states are returned in the order in which they were recorded.
     pub sort: Vec<Sort>,
-    /// Which of them.
+    /// The page of the result to return.
     pub page: PageRequest,
 }
 
-/// The first page of all unconsumed states, in the order of recording.
+/// The default query returns the first page of unconsumed states, in the order in which they were
+/// recorded.
 impl Default for VaultQuery {
     fn default() -> Self {
         Self::new(Criteria::unconsumed())
@@ -389,7 +393,8 @@ impl Default for VaultQuery {
 }
 
 impl VaultQuery {
-    /// The first page of the states that meet `criteria`, in the order of recording.
+    /// Creates a query for the first page of states that match `criteria`, in the order in which
+    /// they were recorded.
     pub fn new(criteria: Criteria) -> Self {
         Self {
             criteria,
@@ -398,10 +403,11 @@ impl VaultQuery {
         }
     }
 
-    /// Checks everything that can be checked without the schemas.
+    /// Validates the paging, sort keys and criteria. It does not check that the named columns
+    /// exist.
     ///
     /// # Errors
-    /// The first bound that is exceeded.
+    /// Returns the first violation found.
     pub fn validate(&self) -> Result<(), QueryError> {
         let PageRequest { number, size } = self.page;
         if number == 0 {
@@ -428,104 +434,107 @@ impl VaultQuery {
     }
 }
 
-/// A question that is not answered.
+/// The reason why a vault query is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum QueryError {
-    /// Page zero.
-    #[error("pages are counted from 1")]
+    /// The page number is zero.
+    #[error("page numbers start at 1")]
     PageNumber,
-    /// An empty or too large page.
-    #[error("a page of {size} states; ask for 1 to {MAX_PAGE_SIZE}")]
+    /// The page size is zero or exceeds the limit.
+    #[error("invalid page size {size}; request 1 to {MAX_PAGE_SIZE} states")]
     PageSize {
-        /// States asked for.
+        /// The requested page size.
         size: u32,
     },
-    /// Too many sort keys.
-    #[error("more than {MAX_SORT_KEYS} sort keys")]
+    /// The query has too many sort keys.
+    #[error("the query has more than {MAX_SORT_KEYS} sort keys")]
     TooManySortKeys,
-    /// Too many criteria.
-    #[error("more than {MAX_CRITERIA} criteria in one query")]
+    /// The query has too many criteria.
+    #[error("the query has more than {MAX_CRITERIA} criteria")]
     TooManyCriteria,
-    /// Criteria nested too deeply.
-    #[error("criteria nested more than {MAX_CRITERIA_DEPTH} deep")]
+    /// The criteria are nested too deeply.
+    #[error("the criteria are nested more than {MAX_CRITERIA_DEPTH} levels deep")]
     TooDeep,
-    /// Too many values in one criterion.
+    /// A criterion lists too many values.
     #[error(
-        "{count} values in one criterion, at most {MAX_CRITERION_VALUES} are possible; split the query"
+        "a criterion has {count} values, but the limit is {MAX_CRITERION_VALUES}; split the \
+         query"
     )]
     TooManyValues {
-        /// How many.
+        /// The number of values in the criterion.
         count: usize,
     },
-    /// A name that no schema can have.
-    #[error("{name:?} is not the name of a schema or a column")]
+    /// A schema or column name is not a valid identifier.
+    #[error("{name:?} is not a valid schema or column name")]
     Identifier {
-        /// The name.
+        /// The invalid name, truncated to 40 characters.
         name: String,
     },
-    /// A comparison that makes no sense for the value.
-    #[error("column {column} cannot be compared by {op:?} with such a value")]
+    /// The comparison operator does not apply to the type of the value.
+    #[error("cannot compare column {column}: operator {op:?} does not apply to this type of value")]
     Comparison {
-        /// The column.
+        /// The name of the column.
         column: String,
-        /// How to compare.
+        /// The comparison operator.
         op: Cmp,
     },
-    /// A value that no column can have.
-    #[error("no value for column {column}: {reason}")]
+    /// The comparison value is too large or contains a NUL character.
+    #[error("invalid value for column {column}: {reason}")]
     Value {
-        /// The column.
+        /// The name of the column.
         column: String,
-        /// The reason.
+        /// The reason why the value is invalid.
         reason: String,
     },
-    /// A schema or column that no installed application declares. For whoever has the schemas.
+    /// No installed application declares the schema or column. Only code with access to the schemas
+    /// returns this error.
     #[error("no installed application has a column {schema}.{column}")]
     UnknownColumn {
-        /// The schema.
+        /// The name of the schema.
         schema: String,
-        /// The column.
+        /// The name of the column.
         column: String,
     },
 }
 
-/// A state in the vault.
+/// A state in the vault, with its vault metadata.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct VaultState {
-    /// The state and its name.
+    /// The state and its reference.
     pub state: StateAndRef,
-    /// Whether it is consumed.
+    /// The consumption status of the state.
     pub status: StateStatus,
-    /// When this node recorded it.
+    /// The time at which this node recorded the state.
     pub recorded_at: Timestamp,
-    /// When this node recorded its consumption.
+    /// The time at which this node recorded the state as consumed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consumed_at: Option<Timestamp>,
-    /// The transaction that consumed it.
+    /// The ID of the transaction that consumed the state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consumed_by: Option<TxId>,
-    /// The holder of its soft lock.
+    /// The holder of the state's soft lock, if it is locked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locked_by: Option<UniqueId>,
 }
 
-/// A page of an answer.
+/// One page of a vault query's result.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Page {
     /// The states on this page.
     pub states: Vec<VaultState>,
-    /// The states on all pages.
+    /// The total number of matching states across all pages.
     pub total: u64,
-    /// The number of this page, from 1.
+    /// The number of this page, starting at 1.
     pub number: u32,
-    /// The size of a page that was asked for.
+    /// The requested page size.
     pub size: u32,
 }
 
-/// A place in the stream of vault updates. Updates after it are those that the holder has not seen.
+/// A position in the stream of vault updates. A subscriber resumes with the updates that follow its
+/// cursor.
 #[derive(
     Clone,
     Copy,
@@ -545,7 +554,7 @@ pub struct Page {
 pub struct Cursor(pub u64);
 
 impl Cursor {
-    /// Before the first update.
+    /// The position before the first update.
     pub const START: Self = Self(0);
 }
 
@@ -555,19 +564,19 @@ impl std::fmt::Display for Cursor {
     }
 }
 
-/// What one recorded transaction did to the vault.
+/// The changes that one recorded transaction made to the vault.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct VaultUpdate {
-    /// The place of this update; ask for what follows it.
+    /// The position of this update in the stream. Use it to request the updates that follow.
     pub cursor: Cursor,
-    /// The transaction.
+    /// The ID of the recorded transaction.
     pub tx: TxId,
-    /// States that are new in the vault.
+    /// The states that the transaction added to the vault.
     pub produced: Vec<StateAndRef>,
-    /// States of the vault that are consumed now.
+    /// The vault states that the transaction consumed.
     pub consumed: Vec<StateAndRef>,
-    /// When this node recorded the transaction.
+    /// The time at which this node recorded the transaction.
     pub recorded_at: Timestamp,
 }
 
@@ -576,7 +585,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn criteria_survive_both_encodings() {
+    fn criteria_round_trip_through_borsh_and_json() {
         let key = quorate_identity::KeyPair::ed25519_from_seed(&[1; 32]);
         let criteria = Criteria::unconsumed()
             .and(Criteria::of_type("cash.Cash.State"))
@@ -601,7 +610,7 @@ mod tests {
             borsh::from_slice::<Criteria>(&borsh::to_vec(&criteria).unwrap()).unwrap(),
             criteria
         );
-        // What clients in other languages write.
+        // The JSON form that clients in other languages rely on.
         let json = serde_json::json!({"and": [
             {"status": "unconsumed"},
             {"stateTypes": ["cash.Cash.State"]},
@@ -620,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_for_people_may_leave_things_out() {
+    fn json_query_fields_are_optional() {
         let query: VaultQuery =
             serde_json::from_str(r#"{"criteria":{"stateTypes":["cash.Cash.State"]}}"#).unwrap();
         assert_eq!(query, VaultQuery::new(Criteria::of_type("cash.Cash.State")));
@@ -628,8 +637,8 @@ mod tests {
     }
 
     #[test]
-    fn nesting_and_sizes_are_bounded() {
-        // A million levels in a megabyte: derived code would end the stack.
+    fn query_depth_and_size_are_limited() {
+        // A million nesting levels in one megabyte would overflow the stack with a derived decoder.
         assert!(borsh::from_slice::<Criteria>(&vec![11u8; 1_000_000]).is_err());
         let mut wide = vec![9u8];
         wide.extend(u32::MAX.to_le_bytes());
@@ -656,7 +665,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_that_a_schema_can_have_reach_storage() {
+    fn invalid_identifiers_and_values_are_rejected() {
         for name in ["x; DROP TABLE", "Quantity", "", "é", "1a", "a\"b", "select"] {
             assert!(
                 Criteria::column("cash", name, Cmp::Equal, 1i64)

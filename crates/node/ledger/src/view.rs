@@ -1,4 +1,5 @@
-//! Transactions for people: what the shell, RPC and the web console show. Not for hashing, signing or reading back.
+//! Human-readable views of transactions for the shell, RPC and the web console. The views cannot be
+//! hashed, signed or converted back.
 
 use quorate_identity::{Party, PublicKey, SecureHash};
 use serde::Serialize;
@@ -13,78 +14,79 @@ use crate::{
     transaction::WireTransaction,
 };
 
-/// A transaction, laid open. Everything but the salt.
+/// A human-readable view of a transaction, with all its content except the privacy salt.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TransactionView {
-    /// The id.
+    /// The transaction ID.
     pub id: TxId,
-    /// The consumed states.
+    /// The references of the input states.
     pub inputs: Vec<StateRef>,
-    /// States that are read and not consumed.
+    /// The reference states, which are read but not consumed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub references: Vec<StateRef>,
-    /// The produced states.
+    /// The output states.
     pub outputs: Vec<OutputView>,
-    /// The commands.
+    /// The transaction's commands.
     pub commands: Vec<CommandView>,
-    /// The attachments.
+    /// The IDs of the attachments.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub attachments: Vec<AttachmentId>,
-    /// The notary.
+    /// The transaction's notary, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub notary: Option<Party>,
-    /// When it may be notarised.
+    /// The time window in which the transaction may be notarised.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time_window: Option<TimeWindow>,
     /// The hash of the network parameters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parameters: Option<SecureHash>,
-    /// Who must sign.
+    /// The keys that must sign the transaction.
     pub required_signers: Vec<PublicKey>,
-    /// Who has signed; absent if the signatures are not at hand.
+    /// The keys that have signed. Absent if the view was built from a transaction without
+    /// signatures.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub signed_by: Option<Vec<PublicKey>>,
 }
 
-/// A produced state, laid open.
+/// A human-readable view of an output state.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OutputView {
-    /// Its name.
+    /// The transaction ID and output index of the state.
     pub reference: StateRef,
-    /// The type.
+    /// The name of the state type.
     pub state_type: String,
-    /// The contract.
+    /// The contract that governs the state.
     pub contract: ContractRef,
-    /// The application's value, if somebody could read it.
+    /// The state's value as JSON, if an installed application could decode it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
-    /// The bytes in base64, if nobody could.
+    /// The raw data of the state (base64 in JSON), if no application could decode it.
     #[serde(
         skip_serializing_if = "Option::is_none",
         serialize_with = "base64_option"
     )]
     pub data: Option<Vec<u8>>,
-    /// Whom it concerns.
+    /// The keys of the state's participants.
     pub participants: Vec<PublicKey>,
-    /// The notary that guards it.
+    /// The notary of the state.
     pub notary: Party,
 }
 
-/// A command, laid open.
+/// A human-readable view of a command.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CommandView {
-    /// The kind.
+    /// The kind of command, e.g. `cash.Move`.
     pub kind: String,
-    /// The bytes in base64.
+    /// The command's data (base64 in JSON).
     #[serde(
         skip_serializing_if = "Vec::is_empty",
         serialize_with = "base64_bytes::serialize"
     )]
     pub data: Vec<u8>,
-    /// Who must sign because of it.
+    /// The keys that must sign because of this command.
     pub signers: Vec<PublicKey>,
 }
 
@@ -96,10 +98,14 @@ fn base64_option<S: serde::Serializer>(
 }
 
 impl TransactionView {
-    /// Lays a transaction open. `read` gives the application's value of a state as JSON, if it knows the type.
-    pub fn of(wire: &WireTransaction, read: impl Fn(&TransactionState) -> Option<Value>) -> Self {
+    /// Builds the view of a transaction. `decode_state` converts a state into JSON, or returns
+    /// `None` for an unknown type.
+    pub fn new(
+        wire: &WireTransaction,
+        decode_state: impl Fn(&TransactionState) -> Option<Value>,
+    ) -> Self {
         let output = |(index, output): (u32, &TransactionState)| {
-            let value = read(output);
+            let value = decode_state(output);
             OutputView {
                 reference: StateRef::new(wire.id(), index),
                 state_type: output.state_type.clone(),
@@ -130,10 +136,10 @@ impl TransactionView {
         }
     }
 
-    /// Lays a transaction with its signatures open.
-    pub fn of_signed(
+    /// Builds the view of a signed transaction, including the keys that have signed it.
+    pub fn from_signed(
         signed: &SignedTransaction,
-        read: impl Fn(&TransactionState) -> Option<Value>,
+        decode_state: impl Fn(&TransactionState) -> Option<Value>,
     ) -> Self {
         let signed_by = signed
             .signatures()
@@ -142,14 +148,15 @@ impl TransactionView {
             .collect();
         Self {
             signed_by: Some(signed_by),
-            ..Self::of(signed.wire(), read)
+            ..Self::new(signed.wire(), decode_state)
         }
     }
 }
 
 impl WireTransaction {
-    /// The transaction for people, with states as bytes. See [`TransactionView::of`] for showing their values.
+    /// Returns a human-readable view with the states as raw bytes. Use [`TransactionView::new`] to
+    /// show their decoded values.
     pub fn view(&self) -> TransactionView {
-        TransactionView::of(self, |_| None)
+        TransactionView::new(self, |_| None)
     }
 }

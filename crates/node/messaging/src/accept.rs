@@ -1,8 +1,10 @@
-//! Accepts connections: TCP, TLS, the peer's name; then `inbound` takes over.
+//! Accepts inbound TCP connections, performs the TLS handshake, identifies the peer and enforces
+//! connection limits.
 //!
-//! Strangers reach this code. A connection costs a task and a socket until its certificate is verified, there is a cap
-//! on how many there are, and each has little time. Load balancers connect and leave without a word every few
-//! seconds; that is not worth a line above debug level.
+//! Unauthenticated clients can reach this code. A connection costs a task and a socket until its
+//! certificate is verified, so pending handshakes are limited in number and duration. Load
+//! balancers connect and disconnect without sending data every few seconds, so such connections are
+//! logged only at debug level.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,40 +20,42 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::dial::tune;
+use crate::dial::configure_socket;
 use crate::inbound;
-use crate::security::name_of;
+use crate::security::peer_legal_name;
 use crate::service::{Shared, lock};
 
-/// Pause after the operating system would not give us a connection: it is out of file descriptors or memory, and
-/// asking again at once would not help.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
-/// One organisation may have this part of all connections, so that it cannot keep the others out.
-const SHARE: usize = 4;
-/// But never fewer than this: one for each of its nodes, and those that are about to end after a takeover.
-const MIN_SHARE: usize = 16;
+/// Backoff after `accept` fails. The usual cause is a lack of file descriptors or memory, which an
+/// immediate retry would not fix.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
+/// One organisation may use at most the total connection limit divided by this number, so that it
+/// cannot lock out other peers.
+const ORGANISATION_SHARE_DIVISOR: usize = 4;
+/// The minimum per-organisation connection limit. It allows one connection for each of the
+/// organisation's nodes, plus stale connections after a failover.
+const MIN_ORGANISATION_CONNECTIONS: usize = 16;
 
-/// Accepts peers until stopping is requested.
+/// Accepts peer connections until shutdown is requested.
 pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, tasks: Tasks) {
     let acceptor = TlsAcceptor::from(shared.security.server.clone());
     let (pending, shutdown) = (shared.pending.clone(), tasks.shutdown().clone());
-    each(listener, &pending, &tasks, |tcp, from, entry| {
-        let incoming = Incoming {
+    accept_loop(listener, &pending, &tasks, |tcp, from, slot| {
+        let incoming = IncomingConnection {
             shared: shared.clone(),
             from,
             shutdown: shutdown.clone(),
         };
-        incoming.run(acceptor.clone(), tcp, entry)
+        incoming.run(acceptor.clone(), tcp, slot)
     })
     .await;
 }
 
-/// Has `serve` called for every connection until stopping is requested; each is a task of its own.
-pub(crate) async fn each<F>(
+/// Accepts connections until shutdown is requested, and runs `serve` for each in its own task.
+pub(crate) async fn accept_loop<F>(
     listener: TcpListener,
-    pending: &Arc<Pending>,
+    pending: &Arc<PendingHandshakes>,
     tasks: &Tasks,
-    serve: impl Fn(TcpStream, SocketAddr, Entry) -> F,
+    serve: impl Fn(TcpStream, SocketAddr, HandshakeSlot) -> F,
 ) where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -64,23 +68,21 @@ pub(crate) async fn each<F>(
         };
         match accepted {
             Ok((tcp, from)) => {
-                let entry = Pending::admit(pending);
-                tasks.spawn(format!("connection from {from}"), serve(tcp, from, entry));
+                let slot = PendingHandshakes::admit(pending);
+                tasks.spawn(format!("connection from {from}"), serve(tcp, from, slot));
             }
-            Err(error) if is_the_peers(&error) => {
-                tracing::debug!("a connection was gone before it was accepted: {error}")
+            Err(error) if is_peer_error(&error) => {
+                tracing::debug!("a connection was closed before it was accepted: {error}")
             }
             Err(error) => {
-                tracing::warn!(
-                    "cannot accept connections: {error}; is the limit of open files too low?"
-                );
-                sleep(ACCEPT_PAUSE).await;
+                tracing::warn!("cannot accept connections: {error}; check the limit of open files");
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
-fn is_the_peers(error: &io::Error) -> bool {
+fn is_peer_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(
         error.kind(),
@@ -88,25 +90,28 @@ fn is_the_peers(error: &io::Error) -> bool {
     )
 }
 
-struct Incoming {
+struct IncomingConnection {
     shared: Arc<Shared>,
     from: SocketAddr,
     shutdown: Shutdown,
 }
 
-impl Incoming {
-    async fn run(self, acceptor: TlsAcceptor, tcp: TcpStream, entry: Entry) {
+impl IncomingConnection {
+    async fn run(self, acceptor: TlsAcceptor, tcp: TcpStream, slot: HandshakeSlot) {
         let from = self.from;
         let limit = self.shared.options.handshake_timeout;
-        let shaken = handshake(&acceptor, tcp);
-        let Some((tls, name)) = entry.admit(shaken, limit, from, &self.shutdown).await else {
+        let handshaking = handshake(&acceptor, tcp);
+        let Some((tls, name)) = slot
+            .await_handshake(handshaking, limit, from, &self.shutdown)
+            .await
+        else {
             return;
         };
         serve(&self.shared, &self.shutdown, tls.into(), name, from).await;
     }
 }
 
-/// Has a peer served that has proved who it is.
+/// Serves an authenticated peer's connection, unless a connection limit is reached.
 pub(crate) async fn serve(
     shared: &Arc<Shared>,
     shutdown: &Shutdown,
@@ -114,58 +119,60 @@ pub(crate) async fn serve(
     name: X500Name,
     from: SocketAddr,
 ) {
-    let Some(_place) = shared.connections.admit(&name) else {
-        tracing::warn!(%from, peer = %name, "refused a connection: there are too many");
+    let Some(_permit) = shared.connections.try_acquire(&name) else {
+        tracing::warn!(%from, peer = %name, "rejected a connection: the connection limit is reached");
         return;
     };
     inbound::serve(shared, shutdown, tls, name, from).await;
 }
 
-/// TLS, and the name of whoever is at the other end.
+/// Performs the server side of the TLS handshake, and returns the stream and the client's legal
+/// name.
 pub(crate) async fn handshake(
     acceptor: &TlsAcceptor,
     tcp: TcpStream,
 ) -> io::Result<(TlsStream<TcpStream>, X500Name)> {
-    tune(&tcp)?;
+    configure_socket(&tcp)?;
     let tls = acceptor.accept(tcp).await?;
-    let name = name_of(tls.get_ref().1.peer_certificates())
+    let name = peer_legal_name(tls.get_ref().1.peer_certificates())
         .map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
     Ok((tls, name))
 }
 
-/// Connections whose handshake is not finished, oldest first. When one more arrives than there may be, the oldest goes.
+/// Tracks the connections whose TLS handshake is in progress. When the limit is reached, a new
+/// connection evicts the oldest.
 #[derive(Debug)]
-pub(crate) struct Pending {
-    most: usize,
+pub(crate) struct PendingHandshakes {
+    limit: usize,
     entries: Mutex<(u64, BTreeMap<u64, CancellationToken>)>,
 }
 
-/// A place among the pending; given back when dropped.
-pub(crate) struct Entry {
+/// A connection's slot among the pending handshakes. Dropping it frees the slot.
+pub(crate) struct HandshakeSlot {
     id: u64,
-    /// There is no place for this one any more.
+    /// Cancelled when a newer connection evicts this one.
     evicted: CancellationToken,
-    pending: Arc<Pending>,
+    pending: Arc<PendingHandshakes>,
 }
 
-impl Pending {
-    /// Room for `most`, at least one.
-    pub(crate) fn new(most: usize) -> Arc<Self> {
+impl PendingHandshakes {
+    /// Creates a tracker for up to `limit` pending handshakes, and at least one.
+    pub(crate) fn new(limit: usize) -> Arc<Self> {
         Arc::new(Self {
-            most: most.max(1),
+            limit: limit.max(1),
             entries: Mutex::default(),
         })
     }
 
-    /// How many there are.
+    /// Returns the number of pending handshakes.
     pub(crate) fn count(&self) -> usize {
         lock(&self.entries).1.len()
     }
 
-    fn admit(pending: &Arc<Self>) -> Entry {
+    fn admit(pending: &Arc<Self>) -> HandshakeSlot {
         let evicted = CancellationToken::new();
         let mut entries = lock(&pending.entries);
-        if entries.1.len() >= pending.most
+        if entries.1.len() >= pending.limit
             && let Some((_, oldest)) = entries.1.pop_first()
         {
             oldest.cancel();
@@ -173,7 +180,7 @@ impl Pending {
         let id = entries.0;
         entries.0 += 1;
         entries.1.insert(id, evicted.clone());
-        Entry {
+        HandshakeSlot {
             id,
             evicted,
             pending: pending.clone(),
@@ -181,10 +188,10 @@ impl Pending {
     }
 }
 
-impl Entry {
-    /// Waits for the handshake of a connection, for a while and as long as there is a place for it. `None` if it has
-    /// come to nothing; the log knows why.
-    pub(crate) async fn admit<T>(
+impl HandshakeSlot {
+    /// Waits for a connection's handshake. Returns `None` on shutdown, or after logging that the
+    /// handshake failed, timed out or was evicted.
+    pub(crate) async fn await_handshake<T>(
         self,
         handshake: impl Future<Output = io::Result<T>>,
         limit: Duration,
@@ -195,90 +202,99 @@ impl Entry {
             biased;
             () = shutdown.requested() => return None,
             () = self.evicted.cancelled() => {
-                tracing::debug!(%from, "dropped: it was the oldest of too many unfinished handshakes");
+                tracing::debug!(%from, "dropped the oldest pending connection: too many handshakes are in \
+                     progress");
                 return None;
             }
             outcome = timeout(limit, handshake) => outcome,
         };
         match outcome {
-            Ok(Ok(shaken)) => return Some(shaken),
+            Ok(Ok(handshake_result)) => return Some(handshake_result),
             Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-                tracing::info!(%from, "refused a connection: {error}");
+                tracing::info!(%from, "rejected a connection: {error}");
             }
             Ok(Err(error)) => {
-                tracing::debug!(%from, "a connection ended before its TLS handshake did: {error}");
+                tracing::debug!(%from, "a connection was closed during its TLS handshake: {error}");
             }
             Err(_) => {
-                tracing::debug!(%from, "a connection has not finished its TLS handshake in time");
+                tracing::debug!(%from, "the TLS handshake of a connection timed out");
             }
         }
         None
     }
 }
 
-impl Drop for Entry {
+impl Drop for HandshakeSlot {
     fn drop(&mut self) {
         lock(&self.pending.entries).1.remove(&self.id);
     }
 }
 
-/// Connections of peers that have proved who they are.
+/// Limits the number of authenticated peer connections, in total and per organisation.
 #[derive(Debug)]
-pub(crate) struct Connections {
-    most: usize,
-    /// How many each organisation has.
-    of: Mutex<BTreeMap<String, usize>>,
+pub(crate) struct ConnectionLimiter {
+    limit: usize,
+    /// The number of open connections of each organisation.
+    by_organisation: Mutex<BTreeMap<String, usize>>,
 }
 
-/// A place among the connections; given back when dropped.
-pub(crate) struct Place<'a> {
-    connections: &'a Connections,
+/// A permit for one authenticated peer connection. Dropping it releases the permit.
+pub(crate) struct ConnectionPermit<'a> {
+    connections: &'a ConnectionLimiter,
     organisation: String,
 }
 
-impl Connections {
-    /// Room for `most`.
-    pub(crate) fn new(most: usize) -> Self {
+impl ConnectionLimiter {
+    /// Creates a limiter that allows up to `limit` connections.
+    pub(crate) fn new(limit: usize) -> Self {
         Self {
-            most,
-            of: Mutex::default(),
+            limit,
+            by_organisation: Mutex::default(),
         }
     }
 
-    /// How many there are.
+    /// Returns the number of open authenticated connections.
     pub(crate) fn count(&self) -> usize {
-        lock(&self.of).values().sum()
+        lock(&self.by_organisation).values().sum()
     }
 
-    /// A place for a peer; `None` if there are too many, in all or of its organisation.
-    pub(crate) fn admit(&self, peer: &X500Name) -> Option<Place<'_>> {
+    /// Acquires a permit for a connection from `peer`. Returns `None` if the total limit or the
+    /// limit of the peer's organisation is reached.
+    pub(crate) fn try_acquire(&self, peer: &X500Name) -> Option<ConnectionPermit<'_>> {
         let organisation = organisation(peer);
-        let mut of = lock(&self.of);
-        let all: usize = of.values().sum();
-        let own = of.get(&organisation).copied().unwrap_or_default();
-        if all >= self.most || own >= (self.most / SHARE).max(MIN_SHARE) {
+        let mut by_organisation = lock(&self.by_organisation);
+        let total: usize = by_organisation.values().sum();
+        let organisation_count = by_organisation
+            .get(&organisation)
+            .copied()
+            .unwrap_or_default();
+        if total >= self.limit
+            || organisation_count
+                >= (self.limit / ORGANISATION_SHARE_DIVISOR).max(MIN_ORGANISATION_CONNECTIONS)
+        {
             return None;
         }
-        of.insert(organisation.clone(), own + 1);
-        Some(Place {
+        by_organisation.insert(organisation.clone(), organisation_count + 1);
+        Some(ConnectionPermit {
             connections: self,
             organisation,
         })
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for ConnectionPermit<'_> {
     fn drop(&mut self) {
-        let mut of = lock(&self.connections.of);
-        if let Some(count) = of.get_mut(&self.organisation) {
+        let mut by_organisation = lock(&self.connections.by_organisation);
+        if let Some(count) = by_organisation.get_mut(&self.organisation) {
             *count -= 1;
         }
-        of.retain(|_, count| *count > 0);
+        by_organisation.retain(|_, count| *count > 0);
     }
 }
 
-/// What is the same in all names that an organisation can have certificates for: its own authority makes them, for any
-/// number of common names and units below its name.
+/// Returns the part of a legal name that all certificates of an organisation share. The
+/// organisation's own CA can issue certificates for any number of common names and organisational
+/// units.
 fn organisation(peer: &X500Name) -> String {
     let state = peer.state().unwrap_or_default();
     [peer.organisation(), peer.locality(), state, peer.country()].join(", ")

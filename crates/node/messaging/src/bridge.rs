@@ -1,12 +1,15 @@
-//! One task per peer that we send to.
+//! The outbound bridge: one task per peer, which delivers that peer's queued messages.
 //!
-//! A bridge sleeps until its queue has something. Then it dials the peer's addresses in turn, and has the queue carried
-//! over the connection ([`Carriage`]). Whatever goes wrong ends the connection; the next one begins behind the last
-//! accepted message, so nothing is lost and nothing is overtaken, and some messages may be sent twice.
+//! A bridge sleeps until its queue has messages. It then dials the peer's addresses in turn and
+//! sends the queue over the connection ([`SenderLink`]). Any failure closes the connection. The
+//! next connection resumes after the last accepted message, so messages are never lost or
+//! reordered, but some may be sent twice.
 //!
-//! A peer that cannot be reached is tried again and again, ever more rarely; but at once when it connects to us.
+//! An unreachable peer is retried indefinitely with exponential backoff, and immediately when that
+//! peer connects to this node.
 //!
-//! Cancelling the task (which only a cut-off shutdown does) loses at most the report of what was accepted.
+//! Only a shutdown timeout cancels the task. That loses at most the report of the last accepted
+//! messages to the queue.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -16,40 +19,40 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Entropy, Shutdown};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::carriage::{Carriage, Ending, RefusedMessage};
 use crate::dial::{DialError, Link, dial};
 use crate::exchange::{Epoch, QueueError};
 use crate::options::{HostAndPort, Options};
+use crate::sender_link::{CloseReason, RejectedMessage, SenderLink};
 use crate::service::{Peer, Shared};
 use crate::status::{BridgeState, Change, Direction};
 
-/// How long an attempt to connect counts against the number of simultaneous ones, and keeps the peer's next address
-/// waiting.
-const DIALING_SHARE: Duration = Duration::from_millis(500);
+/// How long a connection attempt holds its dial permit and delays the attempt on the peer's next
+/// address.
+const DIAL_STAGGER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Bridge {
     pub(crate) shared: Arc<Shared>,
     pub(crate) peer: Arc<Peer>,
     pub(crate) shutdown: Shutdown,
-    /// Of the messages carried so far.
+    /// The queue epoch of the messages sent so far.
     pub(crate) epoch: Option<Epoch>,
-    /// The peer has accepted everything up to here.
+    /// The highest sequence number that the peer has accepted.
     pub(crate) accepted_up_to: u64,
-    /// The queue knows that it has.
+    /// The highest accepted sequence number that has been reported to the queue.
     pub(crate) reported_up_to: u64,
-    /// Index of the address to be tried next.
+    /// The index of the peer address to try next.
     next_address: usize,
-    absence: Absence,
-    /// The refused message that the log has already told of.
-    complained_of: Option<u64>,
+    backoff: Backoff,
+    /// The sequence number of the last rejected message that was logged as an error.
+    logged_rejection: Option<u64>,
 }
 
-/// What came of trying all addresses.
-enum Round {
+/// The result of trying all addresses of a peer.
+enum DialOutcome {
     Connected(Box<Link>, HostAndPort),
     NoAddress,
     Failed,
@@ -66,234 +69,255 @@ impl Bridge {
             accepted_up_to: 0,
             reported_up_to: 0,
             next_address: 0,
-            absence: Absence::default(),
-            complained_of: None,
+            backoff: Backoff::default(),
+            logged_rejection: None,
         }
     }
 
     pub(crate) async fn run(mut self) {
         loop {
-            self.show(BridgeState::Idle);
+            self.set_state(BridgeState::Idle);
             tokio::select! {
                 biased;
                 () = self.shutdown.requested() => break,
                 () = self.peer.wake.notified() => {}
             }
-            self.work().await;
+            self.deliver_queue().await;
             if self.shutdown.is_requested() {
                 break;
             }
         }
-        self.show(BridgeState::Stopped);
+        self.set_state(BridgeState::Stopped);
     }
 
-    /// Connects and carries until there is nothing to do, or we are stopping.
-    async fn work(&mut self) {
+    /// Connects to the peer and sends queued messages, reconnecting as needed, until the bridge is
+    /// idle or shutdown is requested.
+    async fn deliver_queue(&mut self) {
         loop {
-            let round = self.round().await;
-            let (pause, away) = match round {
-                Round::Stopped => return,
-                Round::NoAddress => {
-                    self.show(BridgeState::NoAddress);
-                    self.explain(format!(
-                        "no address of {} is known; is its node info missing?",
+            let outcome = self.dial_round().await;
+            let (delay, is_unreachable) = match outcome {
+                DialOutcome::Stopped => return,
+                DialOutcome::NoAddress => {
+                    self.set_state(BridgeState::NoAddress);
+                    self.set_last_error(format!(
+                        "no address of {} is known; check that its node info is in the \
+                         network map",
                         self.peer.name
                     ));
                     tokio::select! {
                         biased;
                         () = self.shutdown.requested() => return,
-                        () = self.peer.readdressed.notified() => continue,
+                        () = self.peer.addresses_changed.notified() => continue,
                     }
                 }
-                Round::Failed => (self.pause_while_away(), true),
-                Round::Connected(link, address) => match self.connection(*link, address).await {
-                    Some(pause) => pause,
-                    None if self.shutdown.is_requested() || self.is_idle() => return,
-                    None => continue,
-                },
+                DialOutcome::Failed => (self.reconnect_delay(), true),
+                DialOutcome::Connected(link, address) => {
+                    match self.run_connection(*link, address).await {
+                        Some(delay) => delay,
+                        None if self.shutdown.is_requested() || self.is_idle() => return,
+                        None => continue,
+                    }
+                }
             };
             tokio::select! {
                 biased;
                 () = self.shutdown.requested() => return,
-                () = self.peer.readdressed.notified() => {}
-                // Not if it has refused what we have: two that refuse each other's messages would have each other try all
-                // the time.
-                () = self.peer.returned.notified(), if away => {}
-                () = sleep(pause) => {}
+                () = self.peer.addresses_changed.notified() => {}
+                // An inbound connection does not shorten the delay after a rejection. Otherwise two
+                // nodes that reject each other's messages would trigger each other's retries
+                // endlessly.
+                () = self.peer.reconnected.notified(), if is_unreachable => {}
+                () = sleep(delay) => {}
             }
         }
     }
 
-    /// One connection from its beginning to its end, how long to pause after it, and whether the peer is away meanwhile.
-    async fn connection(&mut self, link: Link, address: HostAndPort) -> Option<(Duration, bool)> {
-        self.show(BridgeState::Connected(address.clone()));
+    /// Sends messages over one connection until it closes. Returns the delay before the next
+    /// attempt and whether the peer counts as unreachable, or `None` if no delay is needed.
+    async fn run_connection(
+        &mut self,
+        link: Link,
+        address: HostAndPort,
+    ) -> Option<(Duration, bool)> {
+        self.set_state(BridgeState::Connected(address.clone()));
         self.shared.publish(
             &self.peer.name,
             Direction::Outbound,
             Change::Connected(address),
         );
-        let (began, accepted) = (Instant::now(), self.accepted_up_to);
-        let ending = self.carry(link).await;
+        let (started, accepted_before) = (Instant::now(), self.accepted_up_to);
+        let reason = self.send_queue(link).await;
         self.peer.state().unsettled = 0;
         self.shared.publish(
             &self.peer.name,
             Direction::Outbound,
-            Change::Disconnected(ending.to_string()),
+            Change::Disconnected(reason.to_string()),
         );
-        self.report().await;
-        // A connection that has served was a healthy one, and the peer may be found at its next address at once. One
-        // that ends as soon as it has begun must not be repeated in a tight loop.
-        let served = self.accepted_up_to != accepted;
-        if served
-            || (!matches!(ending, Ending::Refused(_))
-                && began.elapsed() >= self.shared.options.retry_min)
+        self.report_accepted().await;
+        // After a healthy connection, the peer's next address is tried immediately. A connection
+        // that closes right after opening keeps the backoff, to avoid a tight loop.
+        let made_progress = self.accepted_up_to != accepted_before;
+        if made_progress
+            || (!matches!(reason, CloseReason::Rejected(_))
+                && started.elapsed() >= self.shared.options.retry_min)
         {
-            self.absence = Absence::default();
+            self.backoff = Backoff::default();
         }
-        match ending {
-            Ending::Idle => {
-                self.show(BridgeState::Idle);
+        match reason {
+            CloseReason::Idle => {
+                self.set_state(BridgeState::Idle);
                 None
             }
-            Ending::Stopped => None,
-            Ending::Lost(_) | Ending::Silent => {
-                self.explain(ending.to_string());
-                self.show(BridgeState::Waiting);
-                if self.absence.is_over() {
+            CloseReason::Stopped => None,
+            CloseReason::Lost(_) | CloseReason::TimedOut => {
+                self.set_last_error(reason.to_string());
+                self.set_state(BridgeState::Waiting);
+                if self.backoff.is_reset() {
                     None
                 } else {
-                    Some((self.pause_while_away(), true))
+                    Some((self.reconnect_delay(), true))
                 }
             }
-            Ending::Refused(refused) => {
-                if refused.too_large && self.make_way(&refused).await {
-                    self.show(BridgeState::Waiting);
+            CloseReason::Rejected(rejected) => {
+                if rejected.too_large && self.replace_oversized(&rejected).await {
+                    self.set_state(BridgeState::Waiting);
                     return None;
                 }
-                let text = refused.describe(&self.peer);
-                if refused.retry {
+                let text = rejected.describe(&self.peer);
+                if rejected.retry {
                     tracing::warn!(peer = %self.peer.name, "{text}");
-                    self.show(BridgeState::Waiting);
+                    self.set_state(BridgeState::Waiting);
                 } else {
-                    if self.complained_of.replace(refused.sequence) == Some(refused.sequence) {
+                    if self.logged_rejection.replace(rejected.sequence) == Some(rejected.sequence) {
                         tracing::debug!(peer = %self.peer.name, "{text}");
                     } else {
-                        tracing::error!(peer = %self.peer.name, sequence = refused.sequence, "{text}");
+                        tracing::error!(peer = %self.peer.name, sequence = rejected.sequence, "{text}");
                     }
-                    self.show(BridgeState::Refused(refused.sequence));
+                    self.set_state(BridgeState::Rejected(rejected.sequence));
                 }
-                self.explain(text);
-                Some((self.pause(!refused.retry), false))
+                self.set_last_error(text);
+                Some((self.next_delay(!rejected.retry), false))
             }
         }
     }
 
-    /// Tries every address once, beginning with the one after the last that was tried. One that hangs, as that of a
-    /// machine without power does, does not keep the others waiting until its time is up: whichever answers first is
-    /// taken. If the peer connects to us meanwhile, those that have failed are tried once more.
-    async fn round(&mut self) -> Round {
+    /// Tries each address of the peer once, starting after the one that last succeeded. Attempts
+    /// are staggered and the first to succeed wins, so an address that hangs, such as a powered-off
+    /// host, does not block the others until its timeout. If the peer connects to this node
+    /// meanwhile, the failed addresses are tried again.
+    async fn dial_round(&mut self) -> DialOutcome {
         let addresses = self.peer.state().addresses.clone();
         if addresses.is_empty() {
-            return Round::NoAddress;
+            return DialOutcome::NoAddress;
         }
-        let show = !matches!(self.peer.state().bridge, BridgeState::Refused(_));
-        let (round, after) = self.race(&addresses, show).await;
+        let update_state = !matches!(self.peer.state().bridge, BridgeState::Rejected(_));
+        let (outcome, after) = self.race_addresses(&addresses, update_state).await;
         self.next_address = after;
-        if matches!(round, Round::Failed) {
-            self.show(BridgeState::Waiting);
+        if matches!(outcome, DialOutcome::Failed) {
+            self.set_state(BridgeState::Waiting);
         }
-        round
+        outcome
     }
 
-    /// The outcome of a round, and the address at which the next one begins.
-    async fn race(&self, addresses: &[HostAndPort], show: bool) -> (Round, usize) {
+    /// Runs staggered connection attempts to `addresses`. Returns the outcome and the index of the
+    /// address with which the next round starts.
+    async fn race_addresses(
+        &self,
+        addresses: &[HostAndPort],
+        update_state: bool,
+    ) -> (DialOutcome, usize) {
         let first = self.next_address % addresses.len();
-        let turns = (0..addresses.len()).map(|turn| (first + turn) % addresses.len());
-        let mut order: VecDeque<_> = turns.collect();
+        let indexes = (0..addresses.len()).map(|offset| (first + offset) % addresses.len());
+        let mut order: VecDeque<_> = indexes.collect();
         let (mut attempts, mut failed) = (FuturesUnordered::new(), Vec::new());
         loop {
             if let Some(index) = order.pop_front() {
                 let address = &addresses[index];
-                attempts.push(async move { (index, self.dial(address, show).await) });
+                attempts.push(async move { (index, self.dial(address, update_state).await) });
             }
             loop {
                 let more = !order.is_empty();
                 tokio::select! {
                     biased;
-                    () = self.shutdown.requested() => return (Round::Stopped, first),
+                    () = self.shutdown.requested() => return (DialOutcome::Stopped, first),
                     Some((index, dialled)) = attempts.next() => match dialled {
                         Ok(link) => {
-                            let connected = Round::Connected(Box::new(link), addresses[index].clone());
+                            let connected = DialOutcome::Connected(Box::new(link), addresses[index].clone());
                             return (connected, index + 1);
                         }
                         Err(error) => {
                             let address = &addresses[index];
-                            tracing::debug!(peer = %self.peer.name, %address, "{}", chain(&error));
-                            self.explain(chain(&error));
+                            tracing::debug!(peer = %self.peer.name, %address, "{}", error_chain(&error));
+                            self.set_last_error(error_chain(&error));
                             failed.push(index);
                             if more {
                                 break;
                             }
                             if attempts.is_empty() {
-                                return (Round::Failed, first);
+                                return (DialOutcome::Failed, first);
                             }
                         }
                     },
-                    // What has just refused may be the machine that takes the place of the one that hangs.
-                    () = self.peer.returned.notified(), if !failed.is_empty() => {
-                        // A peer that returns again and again must not hold us to addresses that it has left.
+                    // An address that just failed may belong to the standby that has now replaced
+                    // the instance that hangs.
+                    () = self.peer.reconnected.notified(), if !failed.is_empty() => {
+                        // A peer that reconnects repeatedly must not keep this round alive with
+                        // outdated addresses.
                         if self.peer.state().addresses != addresses {
-                            return (Round::Failed, first);
+                            return (DialOutcome::Failed, first);
                         }
                         order.extend(failed.drain(..));
                         break;
                     }
-                    () = sleep(DIALING_SHARE), if more => break,
+                    () = sleep(DIAL_STAGGER), if more => break,
                 }
             }
         }
     }
 
-    /// Tries one address. Only so many peers are dialled at once, so that after a failover of our own the handshakes do
-    /// not drown the rest of the work; but an address that hangs gives its place away soon.
-    async fn dial(&self, address: &HostAndPort, show: bool) -> Result<Link, DialError> {
-        let place = self.shared.dialing.acquire().await;
-        let place = place.expect("the semaphore is never closed");
-        if show {
-            self.show(BridgeState::Connecting(address.clone()));
+    /// Dials one address. Concurrent attempts are limited across all peers, so that handshakes
+    /// after a local failover do not starve other work. An attempt that hangs releases its permit
+    /// after `DIAL_STAGGER`.
+    async fn dial(&self, address: &HostAndPort, update_state: bool) -> Result<Link, DialError> {
+        let permit = self.shared.dialing.acquire().await;
+        let permit = permit.expect("the semaphore is never closed");
+        if update_state {
+            self.set_state(BridgeState::Connecting(address.clone()));
         }
         let mut dialled = pin!(dial(&self.shared, &self.peer.name, address));
-        match timeout(DIALING_SHARE, &mut dialled).await {
+        match timeout(DIAL_STAGGER, &mut dialled).await {
             Ok(dialled) => dialled,
             Err(_) => {
-                drop(place);
+                drop(permit);
                 dialled.await
             }
         }
     }
 
-    /// Sends what the queue has over one connection, until that ends.
-    async fn carry(&mut self, link: Link) -> Ending {
+    /// Sends queued messages over `link` until the connection closes, and returns the reason.
+    async fn send_queue(&mut self, link: Link) -> CloseReason {
         let shared = self.shared.clone();
-        let mut carriage = Carriage::new(self, &*shared.queue, link);
-        let ending = loop {
-            if let Some(ending) = carriage.act().await {
-                break ending;
+        let mut sender = SenderLink::new(self, &*shared.queue, link);
+        let reason = loop {
+            if let Some(reason) = sender.advance().await {
+                break reason;
             }
-            let happening = carriage.next().await;
-            if let Some(ending) = carriage.apply(happening) {
-                break ending;
+            let event = sender.next_event().await;
+            if let Some(reason) = sender.handle_event(event) {
+                break reason;
             }
         };
-        carriage.leave(ending).await
+        sender.close(reason).await
     }
 
-    /// Has the queue put something else in the place of a message that is too large, so that those behind it can go on.
-    async fn make_way(&self, refused: &RefusedMessage) -> bool {
-        let replaced =
-            self.shared
-                .queue
-                .too_large(&self.peer.name, refused.sequence, refused.reason());
+    /// Requests the queue to replace an oversized message, so that later messages can be sent.
+    /// Returns whether the replacement succeeded.
+    async fn replace_oversized(&self, rejected: &RejectedMessage) -> bool {
+        let replaced = self.shared.queue.replace_oversized(
+            &self.peer.name,
+            rejected.sequence,
+            rejected.reason(),
+        );
         match replaced.await {
             Ok(()) => true,
             Err(error) => {
@@ -303,8 +327,9 @@ impl Bridge {
         }
     }
 
-    /// Tells the queue what has been accepted, if it does not know. A failure is tried again with the next connection.
-    async fn report(&mut self) {
+    /// Reports newly accepted messages to the queue. A failed report is retried with the next
+    /// connection.
+    async fn report_accepted(&mut self) {
         if self.reported_up_to >= self.accepted_up_to {
             return;
         }
@@ -320,12 +345,16 @@ impl Bridge {
     }
 
     pub(crate) fn queue_failed(&self, error: &QueueError) {
-        let text = format!("the queue to {}: {}", self.peer.name, chain(error));
+        let text = format!(
+            "the outbound queue to {} failed: {}",
+            self.peer.name,
+            error_chain(error)
+        );
         tracing::warn!(peer = %self.peer.name, "{text}");
-        self.explain(text);
+        self.set_last_error(text);
     }
 
-    pub(crate) fn accepted(&mut self, sequence: u64) {
+    pub(crate) fn record_accepted(&mut self, sequence: u64) {
         self.accepted_up_to = sequence;
         self.peer.accepted.fetch_add(1, Ordering::Relaxed);
         let mut state = self.peer.state();
@@ -333,21 +362,21 @@ impl Bridge {
         state.last_error = None;
     }
 
-    fn pause_while_away(&mut self) -> Duration {
-        let returned = self.peer.state().returned;
-        self.absence.interrupted(returned);
-        self.pause(false)
+    fn reconnect_delay(&mut self) -> Duration {
+        let returned = self.peer.state().reconnected_at;
+        self.backoff.reset_if_reconnected(returned);
+        self.next_delay(false)
     }
 
-    fn pause(&mut self, growing: bool) -> Duration {
+    fn next_delay(&mut self, grow_immediately: bool) -> Duration {
         let Shared {
             options, entropy, ..
         } = &*self.shared;
-        self.absence
-            .pause(Instant::now(), options, entropy, growing)
+        self.backoff
+            .next_delay(Instant::now(), options, entropy, grow_immediately)
     }
 
-    fn show(&self, bridge: BridgeState) {
+    fn set_state(&self, bridge: BridgeState) {
         self.peer.state().bridge = bridge;
     }
 
@@ -355,44 +384,46 @@ impl Bridge {
         self.peer.state().bridge == BridgeState::Idle
     }
 
-    fn explain(&self, reason: String) {
+    fn set_last_error(&self, reason: String) {
         self.peer.state().last_error = Some(reason);
     }
 }
 
-/// How long it has not gone well, and so how long to pause.
+/// The reconnect backoff for one peer. The delay is constant during a grace period, and then
+/// doubles up to a maximum.
 #[derive(Debug, Default)]
-struct Absence {
+struct Backoff {
     since: Option<Instant>,
     doublings: u32,
-    /// When the peer was last seen to return.
-    returned: Option<Instant>,
+    /// The time at which the peer last connected to this node while it was unreachable.
+    last_inbound: Option<Instant>,
 }
 
-impl Absence {
-    fn is_over(&self) -> bool {
+impl Backoff {
+    fn is_reset(&self) -> bool {
         self.since.is_none()
     }
 
-    /// The peer has last returned at this time. If that is news, and we still do not reach it or have lost it again, its
-    /// load balancer or its firewall may not know yet: pauses grow anew.
-    fn interrupted(&mut self, returned: Option<Instant>) {
-        if returned > self.returned {
-            self.returned = returned;
+    /// Resets the exponential backoff if the peer has connected to this node since the last call.
+    /// The peer is then running, and its load balancer or firewall may just not have noticed yet.
+    fn reset_if_reconnected(&mut self, last_inbound: Option<Instant>) {
+        if last_inbound > self.last_inbound {
+            self.last_inbound = last_inbound;
             self.doublings = 0;
         }
     }
 
-    /// The next pause, which begins `now`. `growing` says that quick repetition is pointless.
-    fn pause(
+    /// Returns the jittered delay that starts at `now`. `grow_immediately` skips the grace period,
+    /// for failures that a quick retry cannot fix.
+    fn next_delay(
         &mut self,
         now: Instant,
         options: &Options,
         entropy: &Entropy,
-        growing: bool,
+        grow_immediately: bool,
     ) -> Duration {
         let since = *self.since.get_or_insert(now);
-        if growing || now.duration_since(since) > options.retry_patience {
+        if grow_immediately || now.duration_since(since) > options.retry_grace_period {
             self.doublings = self.doublings.saturating_add(1);
         }
         let factor = 1u32.checked_shl(self.doublings).unwrap_or(u32::MAX);
@@ -413,58 +444,60 @@ mod tests {
 
     const SEEDS: u64 = 100;
 
-    /// Pauses of an absence, each by the second in which it begins and by what it lasts before jitter. In some seconds the
-    /// peer returns, and is not reached all the same.
-    fn check(growing: bool, returns: &[u64], pauses: &[(u64, u64)]) {
+    /// Checks a sequence of backoff delays, each given as its start time and its length before
+    /// jitter, in seconds. `returns` lists the times at which the peer connects to this node but
+    /// stays unreachable.
+    fn check_delays(grow_immediately: bool, returns: &[u64], delays: &[(u64, u64)]) {
         let name = "O=PartyA, L=Osaka, C=JP".parse().unwrap();
         let options = Options {
             retry_min: Duration::from_secs(1),
             retry_max: Duration::from_secs(10),
-            retry_patience: Duration::from_secs(60),
+            retry_grace_period: Duration::from_secs(60),
             ..Options::new(name, ([127, 0, 0, 1], 0).into())
         };
-        let began = Instant::now();
+        let started = Instant::now();
         let mut last = BTreeSet::new();
         for seed in 0..SEEDS {
-            let (entropy, mut absence) = (Entropy::seeded(seed), Absence::default());
-            let mut drawn = Duration::ZERO;
-            for &(second, whole) in pauses {
-                let now = began + Duration::from_secs(second);
+            let (entropy, mut backoff) = (Entropy::seeded(seed), Backoff::default());
+            let mut delay = Duration::ZERO;
+            for &(second, nominal) in delays {
+                let now = started + Duration::from_secs(second);
                 let returned = returns.iter().rfind(|returned| **returned <= second);
-                let returned = returned.map(|returned| began + Duration::from_secs(*returned));
-                absence.interrupted(returned);
-                drawn = absence.pause(now, &options, &entropy, growing);
-                let whole = Duration::from_secs(whole);
+                let returned = returned.map(|returned| started + Duration::from_secs(*returned));
+                backoff.reset_if_reconnected(returned);
+                delay = backoff.next_delay(now, &options, &entropy, grow_immediately);
+                let nominal = Duration::from_secs(nominal);
                 assert!(
-                    (whole / 2..=whole).contains(&drawn),
-                    "seed {seed}: {drawn:?} in second {second}, not up to {whole:?}"
+                    (nominal / 2..=nominal).contains(&delay),
+                    "seed {seed}: delay {delay:?} at second {second} is outside the jitter \
+                     range of {nominal:?}"
                 );
             }
-            last.insert(drawn);
+            last.insert(delay);
         }
-        // Those who have lost the same peer do not come back together.
+        // Jitter keeps nodes that lost the same peer from reconnecting at the same time.
         assert_eq!(last.len() as u64, SEEDS);
     }
 
     #[test]
-    fn pauses_grow_when_patience_is_over_until_they_are_as_long_as_they_may_be() {
-        let mut pauses = vec![(0, 1), (60, 1), (61, 2), (63, 4), (67, 8), (75, 10)];
-        // Nothing overflows, however long it lasts.
-        pauses.extend((1..100_u64).map(|more| (75 + 10 * more, 10)));
-        check(false, &[], &pauses);
+    fn backoff_grows_after_grace_period_up_to_maximum() {
+        let mut delays = vec![(0, 1), (60, 1), (61, 2), (63, 4), (67, 8), (75, 10)];
+        // The delay does not overflow during a long outage.
+        delays.extend((1..100_u64).map(|more| (75 + 10 * more, 10)));
+        check_delays(false, &[], &delays);
     }
 
     #[test]
-    fn pauses_after_a_refusal_grow_at_once() {
-        check(true, &[], &[(0, 2), (2, 4), (6, 8), (14, 10), (24, 10)]);
+    fn backoff_grows_immediately_after_rejection() {
+        check_delays(true, &[], &[(0, 2), (2, 4), (6, 8), (14, 10), (24, 10)]);
     }
 
     #[test]
-    fn pauses_grow_anew_each_time_the_peer_returns() {
+    fn backoff_resets_when_peer_connects() {
         let first = [(0, 1), (61, 2), (63, 4), (67, 8)];
         let second = [(70, 2), (72, 4), (76, 8), (84, 10)];
         let third = [(90, 2), (92, 4)];
-        let pauses = [&first[..], &second, &third].concat();
-        check(false, &[70, 89], &pauses);
+        let delays = [&first[..], &second, &third].concat();
+        check_delays(false, &[70, 89], &delays);
     }
 }

@@ -1,4 +1,5 @@
-//! Opens one outgoing connection: TCP, TLS, the peer's name, AMQP, and the link that messages are sent over.
+//! Opens an outbound connection to a peer: TCP, TLS, verification of the peer's name, AMQP, and the
+//! sending link.
 
 use std::fmt;
 use std::io;
@@ -9,7 +10,7 @@ use fe2o3_amqp::session::SessionHandle;
 use fe2o3_amqp::types::definitions::{self, SenderSettleMode};
 use fe2o3_amqp::{Connection, Sender, Session};
 use quorate_identity::{X500Name, server_name};
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
@@ -19,50 +20,50 @@ use crate::bridged;
 use crate::guard::{MAX_FRAME_BYTES, Performative, Side};
 use crate::message::address_of;
 use crate::options::{HostAndPort, MESSAGE_OVERHEAD_BYTES};
-use crate::security::name_of;
+use crate::security::peer_legal_name;
 use crate::service::Shared;
-use crate::wire::{Line, Wire};
+use crate::wire::{GuardedStream, StreamMonitor};
 
-/// IP addresses of one host name that are tried.
-const MAX_RESOLVED: usize = 8;
-/// Frames between the parts of the AMQP library. More than a window of messages has, so that handing over never waits
-/// for the socket.
-pub(crate) const FRAME_QUEUE: usize = 4096;
-/// How long a closing peer may take to say goodbye.
-const GOODBYE: Duration = Duration::from_secs(1);
-/// Idle time after which the kernel asks whether the other machine is still there. AMQP's own signs of life are
-/// quicker; this one ends connections of which the handshake is not finished.
-const KEEPALIVE: Duration = Duration::from_secs(30);
+/// Maximum number of IP addresses that are tried for one host name.
+const MAX_RESOLVED_ADDRESSES: usize = 8;
+/// Capacity in frames of the AMQP library's internal channels. It exceeds the frames of a full send
+/// window, so that sending a message never waits for the socket.
+pub(crate) const FRAME_QUEUE_CAPACITY: usize = 4096;
+/// Timeout for the peer's part of a graceful AMQP close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Idle time before TCP keepalive probes start. AMQP heartbeats detect failures sooner, so this
+/// matters only for connections whose handshake is incomplete.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// An open connection to a peer.
+/// An open AMQP sending link to a peer, with its session and connection.
 pub(crate) struct Link {
     pub(crate) sender: Sender,
-    /// Kept because dropping it would end the session.
+    /// Held because dropping it would end the AMQP session.
     _session: SessionHandle<()>,
     pub(crate) connection: ConnectionHandle<()>,
-    pub(crate) line: Line,
+    pub(crate) monitor: StreamMonitor,
 }
 
-/// Why a connection could not be opened.
+/// An error from opening a connection to a peer.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DialError {
-    #[error("cannot find the address of {0}")]
+    #[error("cannot resolve {0}")]
     Resolve(HostAndPort, #[source] io::Error),
     #[error("cannot connect to {0}")]
     Connect(HostAndPort, #[source] io::Error),
-    #[error("{0} has not answered in time")]
-    Late(HostAndPort),
+    #[error("timed out connecting to {0}")]
+    Timeout(HostAndPort),
     #[error("the TLS handshake with {0} failed")]
     Tls(HostAndPort, #[source] io::Error),
-    #[error("no connection to {0} through the firewall: {1}")]
+    #[error("cannot connect to {0} through the firewall: {1}")]
     Firewall(HostAndPort, String),
-    #[error("{address} is not {wanted}: {found}")]
+    #[error("{address} is not {requested}: {found}")]
     WrongPeer {
         address: HostAndPort,
-        wanted: X500Name,
+        requested: X500Name,
         found: String,
     },
-    #[error("{address} has refused: {step}: {reason}")]
+    #[error("{address} rejected the AMQP connection at the {step} step: {reason}")]
     Amqp {
         address: HostAndPort,
         step: &'static str,
@@ -70,7 +71,8 @@ pub(crate) enum DialError {
     },
 }
 
-/// Opens a connection to `peer` at `address`. Dropping the future closes what was opened so far.
+/// Opens a connection to `peer` at `address`, within the connect timeout. Dropping the future
+/// closes the partly opened connection.
 pub(crate) async fn dial(
     shared: &Shared,
     peer: &X500Name,
@@ -78,56 +80,57 @@ pub(crate) async fn dial(
 ) -> Result<Link, DialError> {
     match timeout(
         shared.options.connect_timeout,
-        attempt(shared, peer, address),
+        open_link(shared, peer, address),
     )
     .await
     {
         Ok(outcome) => outcome,
-        Err(_) => Err(DialError::Late(address.clone())),
+        Err(_) => Err(DialError::Timeout(address.clone())),
     }
 }
 
-async fn attempt(
+async fn open_link(
     shared: &Shared,
     peer: &X500Name,
     address: &HostAndPort,
 ) -> Result<Link, DialError> {
     let tls = match &shared.bridges {
-        Some(bridges) => bridged::reach(shared, bridges, peer, address).await?,
-        None => reach(shared, peer, address).await?,
+        Some(bridges) => bridged::dial_via_bridge(shared, bridges, peer, address).await?,
+        None => connect_tls(shared, peer, address).await?,
     };
     let max_message = (shared.options.max_message_bytes + MESSAGE_OVERHEAD_BYTES) as u64;
-    let (mut wire, line) = Wire::new(tls, Side::Sender, max_message);
-    let refused = |step, reason: String| {
-        // What broke the stream says more than what the library made of it.
+    let (mut stream, monitor) = GuardedStream::new(tls, Side::Sender, max_message);
+    let amqp_error = |step, reason: String| {
+        // The underlying stream error is more informative than the AMQP library's error.
         DialError::Amqp {
             address: address.clone(),
             step,
-            reason: line.failure().unwrap_or(reason),
+            reason: monitor.failure().unwrap_or(reason),
         }
     };
-    authenticate(&mut wire)
+    authenticate(&mut stream)
         .await
-        .map_err(|error| refused("authentication", error.to_string()))?;
-    let own = shared.options.own_name.sni_hash();
-    let silence = u32::try_from(shared.options.silence_timeout.as_millis()).unwrap_or(u32::MAX);
+        .map_err(|error| amqp_error("authentication", error.to_string()))?;
+    let own_id = shared.options.own_name.sni_hash();
+    let idle_timeout_millis =
+        u32::try_from(shared.options.idle_timeout.as_millis()).unwrap_or(u32::MAX);
     let mut connection = Connection::builder()
-        .container_id(own.clone())
+        .container_id(own_id.clone())
         .hostname(Some(peer.sni_hash().as_str()))
         .max_frame_size(MAX_FRAME_BYTES as u32)
         .channel_max(0)
-        .idle_time_out(silence)
-        .buffer_size(FRAME_QUEUE)
-        .open_with_stream(wire)
+        .idle_time_out(idle_timeout_millis)
+        .buffer_size(FRAME_QUEUE_CAPACITY)
+        .open_with_stream(stream)
         .await
-        .map_err(|error| refused("open", chain(&error)))?;
+        .map_err(|error| amqp_error("open", error_chain(&error)))?;
     let mut session = Session::builder()
-        .buffer_size(FRAME_QUEUE)
+        .buffer_size(FRAME_QUEUE_CAPACITY)
         .begin(&mut connection)
         .await
-        .map_err(|error| refused("session", chain(&error)))?;
+        .map_err(|error| amqp_error("session", error_chain(&error)))?;
     let attached = Sender::builder()
-        .name(format!("{own}-to-{}", peer.sni_hash()))
+        .name(format!("{own_id}-to-{}", peer.sni_hash()))
         .target(address_of(peer))
         .sender_settle_mode(SenderSettleMode::Unsettled)
         .max_message_size(max_message)
@@ -138,42 +141,44 @@ async fn attempt(
             sender,
             _session: session,
             connection,
-            line,
+            monitor,
         }),
         Err(error) => {
-            // A receiver that wants to say why closes the connection with an error.
-            let reason = match timeout(GOODBYE, connection.on_close()).await {
+            // A receiver reports its reason by closing the connection with an error.
+            let reason = match timeout(CLOSE_TIMEOUT, connection.on_close()).await {
                 Ok(Err(closed)) => describe_close(&closed),
-                _ => chain(&error),
+                _ => error_chain(&error),
             };
-            Err(refused("link", reason))
+            Err(amqp_error("link", reason))
         }
     }
 }
 
-/// TCP, TLS and the peer's name.
-async fn reach(
+/// Opens a direct TLS connection to `address` and verifies the peer's legal name.
+async fn connect_tls(
     shared: &Shared,
     peer: &X500Name,
     address: &HostAndPort,
 ) -> Result<TlsStream<TcpStream>, DialError> {
     let tcp = connect(address).await?;
-    let (expected, config) = shared.security.towards(peer);
+    let (expected, config) = shared.security.client_config_for(peer);
     let tls = TlsConnector::from(config)
         .connect(server_name(peer), tcp)
         .await
         .map_err(|error| DialError::Tls(address.clone(), error))?;
-    // The verifier has refused everybody else already. This is the second, independent look: sending one organisation's
-    // messages to another would be the worst that can happen here.
-    let found = name_of(tls.get_ref().1.peer_certificates());
-    is_expected(address, peer, &expected, found)?;
+    // The TLS verifier has already rejected other names. This independent second check exists
+    // because sending one organisation's messages to another would be the worst possible failure
+    // here.
+    let found = peer_legal_name(tls.get_ref().1.peer_certificates());
+    verify_peer_name(address, peer, &expected, found)?;
     Ok(TlsStream::Client(tls))
 }
 
-/// Whether who was found at an address is who was wanted there.
-pub(crate) fn is_expected(
+/// Checks that the legal name `found` at `address` is one of the `expected` names for the requested
+/// party.
+pub(crate) fn verify_peer_name(
     address: &HostAndPort,
-    wanted: &X500Name,
+    requested: &X500Name,
     expected: &[X500Name],
     found: Result<X500Name, String>,
 ) -> Result<(), DialError> {
@@ -184,7 +189,7 @@ pub(crate) fn is_expected(
     };
     Err(DialError::WrongPeer {
         address: address.clone(),
-        wanted: wanted.clone(),
+        requested: requested.clone(),
         found,
     })
 }
@@ -193,65 +198,69 @@ pub(crate) async fn connect(address: &HostAndPort) -> Result<TcpStream, DialErro
     let found = lookup_host((address.host.as_str(), address.port))
         .await
         .map_err(|error| DialError::Resolve(address.clone(), error))?;
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    for candidate in found.take(MAX_RESOLVED) {
+    let mut last_error = io::Error::new(
+        io::ErrorKind::NotFound,
+        "the host name resolves to no address",
+    );
+    for candidate in found.take(MAX_RESOLVED_ADDRESSES) {
         match TcpStream::connect(candidate).await {
             Ok(tcp) => {
-                tune(&tcp).map_err(|error| DialError::Connect(address.clone(), error))?;
+                configure_socket(&tcp)
+                    .map_err(|error| DialError::Connect(address.clone(), error))?;
                 return Ok(tcp);
             }
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(DialError::Connect(address.clone(), last))
+    Err(DialError::Connect(address.clone(), last_error))
 }
 
-/// Socket options of all connections, in and out.
-pub(crate) fn tune(tcp: &TcpStream) -> io::Result<()> {
+/// Sets `TCP_NODELAY` and TCP keepalive on an inbound or outbound connection.
+pub(crate) fn configure_socket(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
     let keepalive = socket2::TcpKeepalive::new()
-        .with_time(KEEPALIVE)
-        .with_interval(KEEPALIVE / 3);
+        .with_time(TCP_KEEPALIVE)
+        .with_interval(TCP_KEEPALIVE / 3);
     socket2::SockRef::from(tcp).set_tcp_keepalive(&keepalive)
 }
 
 impl Link {
-    /// Ends the connection: politely when the peer still answers, at once otherwise. Says what the peer has given as
-    /// its reason, if it has.
-    pub(crate) async fn hang_up(mut self, polite: bool) -> Option<String> {
-        if !polite {
-            self.line.cut();
+    /// Closes the connection, with an AMQP close if `graceful` and immediately otherwise. Returns
+    /// the peer's reason or the stream's error, if there is one.
+    pub(crate) async fn close(mut self, graceful: bool) -> Option<String> {
+        if !graceful {
+            self.monitor.abort();
         }
-        let ended = timeout(GOODBYE, self.connection.close()).await;
-        let reason = match &ended {
+        let closed = timeout(CLOSE_TIMEOUT, self.connection.close()).await;
+        let reason = match &closed {
             Ok(Err(error @ fe2o3_amqp::connection::Error::RemoteClosedWithError(_))) => {
                 Some(describe_close(error))
             }
             _ => None,
         };
-        if ended.is_err() {
-            self.line.cut();
-            let _ = timeout(GOODBYE, self.connection.on_close()).await;
+        if closed.is_err() {
+            self.monitor.abort();
+            let _ = timeout(CLOSE_TIMEOUT, self.connection.on_close()).await;
         }
-        reason.or_else(|| self.line.failure())
+        reason.or_else(|| self.monitor.failure())
     }
 }
 
-/// The reason for which a peer has closed a connection, in words.
+/// Returns a readable description of why an AMQP connection was closed.
 pub(crate) fn describe_close(error: &fe2o3_amqp::connection::Error) -> String {
     match error {
-        fe2o3_amqp::connection::Error::RemoteClosedWithError(error) => describe(error),
+        fe2o3_amqp::connection::Error::RemoteClosedWithError(error) => describe_amqp_error(error),
         fe2o3_amqp::connection::Error::RemoteClosed => {
             "the peer has closed the connection".to_owned()
         }
         fe2o3_amqp::connection::Error::IllegalState => "the connection broke".to_owned(),
-        other => chain(other),
+        other => error_chain(other),
     }
 }
 
-/// An AMQP error in words, without the library's debug form. The text comes from the peer, so it is bounded and has no
-/// control characters.
-pub(crate) fn describe(error: &definitions::Error) -> String {
+/// Returns a readable description of an AMQP error. The text comes from the peer, so it is
+/// truncated and its control characters are replaced.
+pub(crate) fn describe_amqp_error(error: &definitions::Error) -> String {
     const MAX_CHARS: usize = 500;
     let text = match &error.description {
         Some(description) if !description.is_empty() => description.clone(),
@@ -277,64 +286,66 @@ const SASL_OUTCOME: u8 = 0x44;
 enum SaslError {
     #[error("the connection broke: {0}")]
     Io(#[from] io::Error),
-    #[error("the peer does not speak AMQP 1.0 with SASL")]
+    #[error("the peer does not support AMQP 1.0 with SASL")]
     NotSasl,
     #[error(
-        "the peer does not accept our TLS certificate as identification (no SASL mechanism EXTERNAL)"
+        "the peer does not accept authentication by TLS certificate (it offers no SASL \
+         mechanism EXTERNAL)"
     )]
     NoExternal,
-    #[error("the peer has refused our identification (SASL code {0})")]
-    Refused(u8),
+    #[error("the peer rejected this node's authentication (SASL code {0})")]
+    Rejected(u8),
 }
 
-/// SASL EXTERNAL: the TLS certificate says who we are. Done here because the library permits this mechanism only on
-/// TLS connections that it has opened itself, and then nothing could stand between it and the peer.
-async fn authenticate(wire: &mut Wire) -> Result<(), SaslError> {
-    wire.write_all(&SASL_HEADER).await?;
-    wire.flush().await?;
+/// Authenticates with SASL EXTERNAL, which uses the identity in the TLS certificate. The AMQP
+/// library supports this mechanism only on TLS connections that it opens itself, which would bypass
+/// the frame guard.
+async fn authenticate(stream: &mut GuardedStream) -> Result<(), SaslError> {
+    stream.write_all(&SASL_HEADER).await?;
+    stream.flush().await?;
     let mut header = [0; SASL_HEADER.len()];
-    wire.read_exact(&mut header).await?;
+    stream.read_exact(&mut header).await?;
     if header != SASL_HEADER {
         return Err(SaslError::NotSasl);
     }
-    let mechanisms = sasl_frame(wire).await?;
+    let mechanisms = sasl_frame(stream).await?;
     if !mechanisms
         .windows(EXTERNAL.len())
         .any(|window| window == EXTERNAL.as_bytes())
     {
         return Err(SaslError::NoExternal);
     }
-    wire.write_all(&sasl_init()).await?;
-    wire.flush().await?;
-    let outcome = sasl_frame(wire).await?;
+    stream.write_all(&sasl_init()).await?;
+    stream.flush().await?;
+    let outcome = sasl_frame(stream).await?;
     match Performative::read(&outcome) {
         Ok((SASL_OUTCOME, fields)) => match fields.ubyte(&outcome, 0) {
             Some(0) => Ok(()),
-            Some(code) => Err(SaslError::Refused(code)),
+            Some(code) => Err(SaslError::Rejected(code)),
             None => Err(SaslError::NotSasl),
         },
         _ => Err(SaslError::NotSasl),
     }
 }
 
-/// The body of the next frame. The guard has checked that it is a small SASL frame.
-async fn sasl_frame(wire: &mut Wire) -> Result<Vec<u8>, SaslError> {
+/// Reads the next SASL frame and returns its body. The frame guard has already checked the frame.
+async fn sasl_frame(stream: &mut GuardedStream) -> Result<Vec<u8>, SaslError> {
     let mut header = [0; 8];
-    wire.read_exact(&mut header).await?;
+    stream.read_exact(&mut header).await?;
     let size = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
     if header[5] != 1 || !(8..=1024).contains(&size) {
         return Err(SaslError::NotSasl);
     }
     let mut body = vec![0; size - 8];
-    wire.read_exact(&mut body).await?;
+    stream.read_exact(&mut body).await?;
     Ok(body)
 }
 
-/// The frame `sasl-init(mechanism = EXTERNAL, initial-response = "")`.
+/// Encodes the frame `sasl-init(mechanism = EXTERNAL, initial-response = "")`.
 fn sasl_init() -> Vec<u8> {
-    let mut list = vec![2, 0xa3, EXTERNAL.len() as u8]; // Two fields; a short symbol.
+    let mut list = vec![2, 0xa3, EXTERNAL.len() as u8]; // Two fields, of which the first is a short symbol.
     list.extend_from_slice(EXTERNAL.as_bytes());
-    list.extend_from_slice(&[0xa0, 0]); // Empty bytes: no other identity than the certificate's.
+    list.extend_from_slice(&[0xa0, 0]); // An empty initial response requests the certificate's identity.
     let mut frame = vec![
         0,
         0,
@@ -359,7 +370,7 @@ fn sasl_init() -> Vec<u8> {
 impl fmt::Debug for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Link")
-            .field("line", &self.line)
+            .field("line", &self.monitor)
             .finish_non_exhaustive()
     }
 }

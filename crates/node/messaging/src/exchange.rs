@@ -1,8 +1,9 @@
-//! What messaging asks of its surroundings: where messages to send come from, and where received ones go.
+//! The traits through which messaging fetches outgoing messages and delivers incoming ones.
 //!
-//! Both traits are implemented over a durable store. Messaging itself remembers nothing across a restart: what has
-//! not been reported as settled is fetched and sent again, and what has not been accepted by the receiver arrives
-//! again. The receiver tells repetitions apart by (sender, epoch, sequence).
+//! Both traits are implemented on a durable store, and messaging itself keeps no state across a
+//! restart. A message that was not reported as settled is fetched and sent again, and a message
+//! that the receiver did not accept arrives again. The receiver detects duplicates by (sender,
+//! epoch, sequence).
 
 use std::error::Error;
 use std::sync::Arc;
@@ -10,70 +11,72 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use quorate_identity::X500Name;
 
-/// The incarnation of a sender's queue to one peer.
+/// Identifies one incarnation of a sender's queue to one peer.
 ///
-/// Sequences are comparable only within one epoch: a queue that starts counting again (a database made anew, or
-/// restored from a backup) draws a new one, so that its next message is not taken for a repetition of an old one.
+/// Sequence numbers are comparable only within one epoch. When a database is recreated or restored
+/// from a backup, the queue gets a new random epoch, so that new messages are not mistaken for
+/// duplicates of old ones.
 pub type Epoch = [u8; 16];
 
-/// A message waiting to be sent.
+/// A queued message that is waiting to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outgoing {
-    /// Its place in the queue to this peer: gapless, ascending.
+    /// The message's sequence number in the queue to this peer. Numbers increase without gaps.
     pub sequence: u64,
-    /// The encoded envelope; messaging does not look inside.
+    /// The encoded envelope, which is opaque to messaging.
     pub body: Arc<[u8]>,
 }
 
-/// A message that has arrived and is not yet accepted.
+/// A message that has been received but not yet acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Incoming {
-    /// Its place in the sender's queue to us.
+    /// The message's sequence number in the sender's queue to this node.
     pub sequence: u64,
-    /// The encoded envelope, as the sender's queue held it.
+    /// The encoded envelope, exactly as it was in the sender's queue.
     pub body: Vec<u8>,
 }
 
-/// Where received messages go.
+/// The durable destination of received messages.
 pub trait Inbound: Send + Sync + 'static {
-    /// Takes messages of one peer and one epoch, in order, and resolves when they are durable. Only then is the
-    /// sender told that they are accepted.
+    /// Stores an ordered batch of messages from one peer and epoch, and resolves once they are
+    /// durable. Only then are the messages acknowledged to the sender.
     ///
-    /// `from` is the legal name in the peer's TLS certificate. For one peer the calls come one after the other, never
-    /// two at a time, whatever connections the peer opens; for different peers they overlap. The future is not
-    /// dropped halfway, except when the whole service is cut off.
+    /// `from` is the legal name in the peer's TLS certificate. Calls for one peer never overlap,
+    /// however many connections the peer opens, but calls for different peers run concurrently. The
+    /// future is dropped early only if the service's shutdown times out.
     ///
-    /// After an error nothing of the batch counts as accepted, and the connection is closed, so that no later message
-    /// overtakes the refused ones. They come again.
+    /// After an error, no message of the batch counts as accepted. The connection is closed so that
+    /// later messages cannot overtake the rejected ones, and the sender sends them again.
     fn deliver(
         &self,
         from: X500Name,
         epoch: Epoch,
         batch: Vec<Incoming>,
-    ) -> BoxFuture<'_, Result<(), Refusal>>;
+    ) -> BoxFuture<'_, Result<(), DeliveryError>>;
 }
 
-/// Why a batch was not taken.
+/// The reason why a batch of received messages was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
-pub struct Refusal {
-    /// Told to the sender; must not contain secrets.
+pub struct DeliveryError {
+    /// The explanation that is sent to the peer. It must not contain secrets.
     pub reason: String,
-    /// True when trying again later may help (a database that is away): the sender repeats soon. False when the
-    /// message itself is at fault: the sender stops, says so in its status, and repeats rarely.
+    /// Whether the failure is temporary, such as a database outage, so that the sender retries
+    /// soon. If false, the message itself is at fault, and the sender reports that in its status
+    /// and retries only rarely.
     pub retry: bool,
 }
 
-impl Refusal {
-    /// A refusal for now: the same message may be taken later.
-    pub fn later(reason: impl Into<String>) -> Self {
+impl DeliveryError {
+    /// Creates a temporary rejection, after which the same message may be accepted on a retry.
+    pub fn temporary(reason: impl Into<String>) -> Self {
         Self {
             reason: reason.into(),
             retry: true,
         }
     }
 
-    /// A refusal for good: somebody has to look at the message.
+    /// Creates a permanent rejection, which needs an operator's attention.
     pub fn permanent(reason: impl Into<String>) -> Self {
         Self {
             reason: reason.into(),
@@ -82,14 +85,16 @@ impl Refusal {
     }
 }
 
-/// Where messages to send come from: one durable queue per peer.
+/// The source of outgoing messages, with one durable queue per peer.
 pub trait OutboundQueue: Send + Sync + 'static {
-    /// The next messages to `peer` whose sequence is greater than `after`, in order and without gaps, at most `limit`.
+    /// Returns up to `limit` messages for `peer` with sequence numbers greater than `after`, in
+    /// order and without gaps.
     ///
-    /// Fewer than `limit` means that there are no more now; [`Handle::notify`](crate::Handle::notify) says when there
-    /// are. Settled messages need not be returned even when `after` is lower (after a restart it is 0). All are of
-    /// one epoch; those of the next are not returned before all of this one are settled, and the future waits for
-    /// that. It may be dropped halfway.
+    /// Returning fewer than `limit` messages means that the queue is drained until the next
+    /// [`Handle::notify`](crate::Handle::notify). Settled messages may be omitted even if `after`
+    /// is lower, as it is after a restart (0). All returned messages belong to one epoch. The
+    /// future waits until the current epoch is fully settled before it returns messages of the
+    /// next. It may be dropped before it completes.
     fn fetch(
         &self,
         peer: &X500Name,
@@ -97,16 +102,17 @@ pub trait OutboundQueue: Send + Sync + 'static {
         limit: usize,
     ) -> BoxFuture<'_, Result<(Epoch, Vec<Outgoing>), QueueError>>;
 
-    /// Every message to `peer` up to and including `up_to` has been accepted by the peer and need not be kept.
+    /// Records that `peer` has accepted all messages up to and including `up_to`, so that they can
+    /// be deleted.
     ///
-    /// Reports are coalesced and ascend. A report that failed is repeated; one that is lost in a crash only means that
-    /// accepted messages are sent again.
+    /// Reports are coalesced, and their sequence numbers increase. A failed report is retried. A
+    /// report lost in a crash only causes accepted messages to be sent again.
     fn settled(&self, peer: &X500Name, up_to: u64) -> BoxFuture<'_, Result<(), QueueError>>;
 
-    /// The message of this sequence can never be sent: it is larger than we or the peer permit, as `reason` says.
-    /// Resolves when something smaller stands in its place, which is fetched then. After an error the message is kept,
-    /// those behind it wait, and the queue is asked again later.
-    fn too_large(
+    /// Replaces the message with this sequence number, which exceeds the local or the peer's size
+    /// limit as described by `reason`. Resolves once a smaller replacement can be fetched. After an
+    /// error, the message stays queued and blocks later messages, and the call is retried later.
+    fn replace_oversized(
         &self,
         peer: &X500Name,
         sequence: u64,
@@ -114,31 +120,31 @@ pub trait OutboundQueue: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<(), QueueError>>;
 }
 
-/// The queue could not be read or written.
+/// An error from reading or updating an outbound queue.
 #[derive(Debug, thiserror::Error)]
-#[error("{what}")]
+#[error("{message}")]
 pub struct QueueError {
-    what: String,
+    message: String,
     #[source]
     source: Option<Box<dyn Error + Send + Sync>>,
 }
 
 impl QueueError {
-    /// An error without a cause of its own.
-    pub fn new(what: impl Into<String>) -> Self {
+    /// Creates an error with a message and no source.
+    pub fn new(message: impl Into<String>) -> Self {
         Self {
-            what: what.into(),
+            message: message.into(),
             source: None,
         }
     }
 
-    /// An error with its cause.
-    pub fn caused(
-        what: impl Into<String>,
+    /// Creates an error with a message and an underlying source error.
+    pub fn with_source(
+        message: impl Into<String>,
         source: impl Into<Box<dyn Error + Send + Sync>>,
     ) -> Self {
         Self {
-            what: what.into(),
+            message: message.into(),
             source: Some(source.into()),
         }
     }

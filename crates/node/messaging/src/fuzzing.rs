@@ -4,14 +4,16 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use fe2o3_amqp::types::messaging::{Data, Message};
 use futures::executor::block_on;
 
-use crate::guard::{Guard, Side};
-use crate::tunnel::frame::{Answer, Frame, Greeting, Opening, read_frame, write_frame};
+use crate::guard::{FrameGuard, Side};
+use crate::tunnel::frame::{
+    ControlFrame, Greeting, OpenRequest, OpenResponse, read_frame, write_frame,
+};
 
 /// Returns the frame guard of a new connection. The closure returns the length of the complete
 /// frames at the start of its argument, or `None` if the guard rejects one.
 pub fn guard(sender: bool, max_message: u64) -> impl FnMut(&mut [u8]) -> Option<usize> {
     let side = if sender { Side::Sender } else { Side::Receiver };
-    let mut guard = Guard::new(side, max_message, Default::default());
+    let mut guard = FrameGuard::new(side, max_message, Default::default());
     move |bytes| guard.check(bytes).ok()
 }
 
@@ -23,9 +25,9 @@ pub fn unpack(message: Message<Data>) -> bool {
 /// Decodes `bytes` as each type of tunnel frame, and checks that a decoded frame round-trips.
 pub fn tunnel_frame(bytes: &[u8]) {
     let _ = block_on(Greeting::read(&mut &bytes[..]));
-    round_trip::<Opening>(bytes);
-    round_trip::<Answer>(bytes);
-    round_trip::<Frame>(bytes);
+    round_trip::<OpenRequest>(bytes);
+    round_trip::<OpenResponse>(bytes);
+    round_trip::<ControlFrame>(bytes);
 }
 
 fn round_trip<T: BorshDeserialize + BorshSerialize>(bytes: &[u8]) {

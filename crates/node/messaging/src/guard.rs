@@ -1,39 +1,47 @@
-//! Looks at AMQP frames before the AMQP library does.
+//! Validates AMQP frames before they reach the AMQP library.
 //!
-//! The library decodes values recursively, walks any range of delivery numbers that a disposition names, and keeps
-//! what it cannot use yet. With a peer that means harm, even one with a valid certificate, that is a stack overflow,
-//! a processor busy for minutes, or memory that only grows. So every frame is walked here first, with bounds, and a
-//! connection that needs more than messaging needs is refused: one session, one link, one kind of message.
+//! The library decodes values recursively, iterates over any delivery id range in a disposition,
+//! and buffers whatever it cannot process yet. A malicious peer, even one with a valid certificate,
+//! could use this to overflow the stack, occupy a CPU for minutes or exhaust memory. The guard
+//! therefore parses every frame with strict limits first, and rejects anything beyond what
+//! messaging needs: one session, one link and one kind of message.
 //!
-//! This is also where the number of bytes that the library holds for us is counted, because the library bounds only
-//! the number of frames. The module is pure: bytes in, a verdict out.
+//! The guard also counts the bytes that the library has buffered, because the library limits only
+//! the number of frames. This module performs no I/O.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 use crate::service::lock;
 
-/// Largest frame, ours and the peer's. Small enough that heartbeats and dispositions get between the parts of a large
-/// message, large enough that splitting costs nothing.
+/// Maximum AMQP frame size in bytes, in both directions. It is small enough for heartbeats and
+/// dispositions to interleave with a large message, and large enough for the framing overhead to be
+/// negligible.
 pub(crate) const MAX_FRAME_BYTES: usize = 64 * 1024;
-/// Nesting of values within one frame; messaging itself needs five levels.
+/// Maximum nesting depth of AMQP values in a frame. Messaging itself needs five levels.
 const MAX_DEPTH: usize = 16;
-/// Deliveries that one disposition may speak of: as many as can be without an answer. The library looks for each.
+/// Maximum range of deliveries in one disposition, which equals the number that can be unsettled.
+/// The AMQP library searches for each delivery in the range.
 const MAX_DISPOSITION_RANGE: u32 = CREDIT;
-/// Everything that a transfer says besides the message: numbers, flags, and a tag of 32 bytes at most.
+/// Maximum size in bytes of a transfer performative, excluding the payload. It holds only numbers,
+/// flags and a delivery tag of at most 32 bytes.
 const MAX_TRANSFER_FIELDS_BYTES: usize = 256;
-/// Least size of the parts of a message on average; of a peer that fills its frames they are much larger. The library
-/// keeps each part together with the memory that it was read into, so crumbs would take many times their size.
-const PART_BYTES: u64 = 2048;
-/// Parts that a message may have whatever their size.
-const SMALL_PARTS: u64 = 64;
-/// SASL frames are small by the standard.
+/// Minimum average size in bytes of the frames of a multi-frame message. The AMQP library keeps
+/// each part together with its read buffer, so tiny parts would use many times their size in
+/// memory.
+const MIN_AVERAGE_PART_BYTES: u64 = 2048;
+/// Number of frames of a message that are exempt from the minimum average size.
+const MAX_SMALL_PARTS: u64 = 64;
+/// Maximum size of a SASL frame in bytes, as set by the AMQP standard.
 const MAX_SASL_FRAME_BYTES: usize = 512;
-/// A peer must not ask for signs of life more often than this.
+/// The shortest idle timeout in milliseconds that a peer may announce. It limits the heartbeat rate
+/// that a peer can demand.
 const MIN_IDLE_MILLIS: u32 = 200;
-/// Messages that the peer may have sent and we have not taken yet: the credit that receivers grant.
+/// The link credit that a receiver grants: the number of messages that a peer may send before this
+/// node has consumed them.
 pub(crate) const CREDIT: u32 = 1024;
-/// Bytes of complete messages that wait to be taken. Above it the socket is not read.
+/// Maximum total size in bytes of complete, unconsumed messages. Above it, the socket is not read
+/// (backpressure).
 pub(crate) const READ_AHEAD_BYTES: u64 = 32 * 1024 * 1024;
 
 const FRAME_HEADER_BYTES: usize = 8;
@@ -51,86 +59,87 @@ const DETACH: u8 = 0x16;
 const END: u8 = 0x17;
 const CLOSE: u8 = 0x18;
 
-/// What a peer has sent that is not permitted.
+/// An AMQP protocol violation by the peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the peer does not keep to the protocol: {0}")]
-pub(crate) struct Violation(&'static str);
+#[error("protocol violation by the peer: {0}")]
+pub(crate) struct ProtocolError(&'static str);
 
-type Checked<T> = Result<T, Violation>;
+type GuardResult<T> = Result<T, ProtocolError>;
 
-/// Which end of the connection we are.
+/// The local node's role on a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// We dialled, and send messages.
+    /// This node opened the connection and sends messages.
     Sender,
-    /// We accepted, and receive messages.
+    /// This node accepted the connection and receives messages.
     Receiver,
 }
 
-/// Sizes of the messages that the library holds for us, oldest first.
+/// Tracks the sizes of the unconsumed messages that the AMQP library has buffered, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
-    held: Mutex<Held>,
+    buffered: Mutex<BufferedMessages>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct BufferedMessages {
     sizes: VecDeque<u64>,
     bytes: u64,
 }
 
 impl ReadAhead {
-    /// The oldest message has been taken from the library.
+    /// Records that the oldest buffered message has been consumed.
     pub(crate) fn take(&self) {
-        let mut held = lock(&self.held);
-        if let Some(size) = held.sizes.pop_front() {
-            held.bytes -= size;
+        let mut buffered = lock(&self.buffered);
+        if let Some(size) = buffered.sizes.pop_front() {
+            buffered.bytes -= size;
         }
     }
 
-    /// Whether reading must wait until messages are taken. A message that is still being assembled does not count: it
-    /// could never be completed otherwise.
+    /// Returns whether reading must stop until messages are consumed. A partly received message
+    /// does not count, because it could otherwise never be completed.
     pub(crate) fn is_full(&self) -> bool {
-        lock(&self.held).bytes > READ_AHEAD_BYTES
+        lock(&self.buffered).bytes > READ_AHEAD_BYTES
     }
 
-    fn add(&self, size: u64) -> Checked<()> {
-        let mut held = lock(&self.held);
-        if held.sizes.len() >= CREDIT as usize {
-            return Err(Violation("more messages than there was credit for"));
+    fn add(&self, size: u64) -> GuardResult<()> {
+        let mut buffered = lock(&self.buffered);
+        if buffered.sizes.len() >= CREDIT as usize {
+            return Err(ProtocolError("more messages than the link credit allows"));
         }
-        held.sizes.push_back(size);
-        held.bytes += size;
+        buffered.sizes.push_back(size);
+        buffered.bytes += size;
         Ok(())
     }
 }
 
-/// Checks the bytes of one connection, in order, frame by frame.
+/// Validates the inbound byte stream of one AMQP connection, frame by frame.
 #[derive(Debug)]
-pub(crate) struct Guard {
+pub(crate) struct FrameGuard {
     side: Side,
-    /// Largest encoded message, announced when the link was attached.
+    /// Maximum size in bytes of an encoded message, as announced when the link was attached.
     max_message: u64,
-    /// `None` where bytes are only passed on, to somebody who looks at them again.
+    /// The tracker of buffered messages. It is `None` in a relay, whose receiver validates the
+    /// bytes again.
     read_ahead: Option<Arc<ReadAhead>>,
     protocol_headers: u8,
     opened: bool,
-    begun: bool,
-    /// The peer's number for the one link.
+    has_session: bool,
+    /// The peer's handle for the connection's only link.
     link: Option<u32>,
     detached: bool,
-    /// Of the message whose frames are arriving: bytes seen, and bytes of its body that must still come.
+    /// The progress of the message whose frames are currently arriving.
     delivery: Option<Delivery>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Delivery {
-    seen: u64,
+    received_bytes: u64,
     parts: u64,
-    body_left: u64,
+    body_remaining: u64,
 }
 
-impl Guard {
+impl FrameGuard {
     pub(crate) fn new(side: Side, max_message: u64, read_ahead: Arc<ReadAhead>) -> Self {
         Self {
             read_ahead: Some(read_ahead),
@@ -138,7 +147,8 @@ impl Guard {
         }
     }
 
-    /// One that checks what it passes on and changes nothing. Credit is the business of who takes the messages.
+    /// Creates a guard for a relay, which validates frames without modifying them. Link credit is
+    /// enforced by the final receiver.
     pub(crate) fn relay(side: Side, max_message: u64) -> Self {
         Self {
             side,
@@ -146,111 +156,114 @@ impl Guard {
             read_ahead: None,
             protocol_headers: 0,
             opened: false,
-            begun: false,
+            has_session: false,
             link: None,
             detached: false,
             delivery: None,
         }
     }
 
-    /// Checks the complete frames at the start of `bytes` and says how long they are together. What is left is the
-    /// beginning of a frame and is to be shown again, with more.
+    /// Validates the complete frames at the start of `bytes` and returns their total length. The
+    /// remaining bytes are an incomplete frame, which the caller must pass again together with more
+    /// data.
     ///
-    /// One field is changed on the way, see [`Guard::open`].
-    pub(crate) fn check(&mut self, bytes: &mut [u8]) -> Checked<usize> {
-        let mut at = 0;
+    /// This may modify the idle timeout in an open frame. See [`FrameGuard::check_open`].
+    pub(crate) fn check(&mut self, bytes: &mut [u8]) -> GuardResult<usize> {
+        let mut offset = 0;
         loop {
-            let rest = &mut bytes[at..];
+            let rest = &mut bytes[offset..];
             if rest.len() < FRAME_HEADER_BYTES {
-                return Ok(at);
+                return Ok(offset);
             }
             if rest.starts_with(PROTOCOL_HEADER) {
-                // Twice at most: for SASL and for AMQP. As a frame size these four letters would be far too large.
+                // A protocol header occurs at most twice, for SASL and for AMQP. It cannot be
+                // confused with a frame, because "AMQP" would be far too large as a frame size.
                 self.protocol_headers += 1;
                 if self.protocol_headers > 2 || self.opened {
-                    return Err(Violation("a protocol header in the middle"));
+                    return Err(ProtocolError("an unexpected protocol header"));
                 }
-                at += FRAME_HEADER_BYTES;
+                offset += FRAME_HEADER_BYTES;
                 continue;
             }
             let size = u32::from_be_bytes([rest[0], rest[1], rest[2], rest[3]]) as usize;
             if !(FRAME_HEADER_BYTES..=MAX_FRAME_BYTES).contains(&size) {
-                return Err(Violation("a frame of impossible size"));
+                return Err(ProtocolError("a frame with an invalid size"));
             }
             if self.protocol_headers == 0 {
-                return Err(Violation("a frame before the protocol header"));
+                return Err(ProtocolError("a frame before the protocol header"));
             }
             if rest[4] != 2 {
-                return Err(Violation("a frame with an extended header"));
+                return Err(ProtocolError("a frame with an extended header"));
             }
             if rest.len() < size {
-                return Ok(at);
+                return Ok(offset);
             }
             let (kind, body) = (rest[5], &mut rest[FRAME_HEADER_BYTES..size]);
             match kind {
-                FRAME_TYPE_AMQP => self.amqp(body)?,
-                FRAME_TYPE_SASL => self.sasl(body)?,
-                _ => return Err(Violation("a frame of unknown type")),
+                FRAME_TYPE_AMQP => self.check_amqp(body)?,
+                FRAME_TYPE_SASL => self.check_sasl(body)?,
+                _ => return Err(ProtocolError("a frame of unknown type")),
             }
-            at += size;
+            offset += size;
         }
     }
 
-    fn sasl(&self, body: &[u8]) -> Checked<()> {
+    fn check_sasl(&self, body: &[u8]) -> GuardResult<()> {
         if self.opened || body.len() > MAX_SASL_FRAME_BYTES {
-            return Err(Violation("a SASL frame out of place"));
+            return Err(ProtocolError("an unexpected or oversized SASL frame"));
         }
         let (_, fields) = Performative::read(body)?;
         if fields.end == body.len() {
             Ok(())
         } else {
-            Err(Violation("bytes behind a performative"))
+            Err(ProtocolError("trailing bytes after a performative"))
         }
     }
 
-    fn amqp(&mut self, body: &mut [u8]) -> Checked<()> {
+    fn check_amqp(&mut self, body: &mut [u8]) -> GuardResult<()> {
         if body.is_empty() {
-            return Ok(()); // A sign of life.
+            return Ok(()); // An empty frame is a heartbeat.
         }
         let (code, fields) = Performative::read(body)?;
         if code != OPEN && !self.opened && code != CLOSE {
-            return Err(Violation("a frame before the open frame"));
+            return Err(ProtocolError("a frame before the open frame"));
         }
         if code != TRANSFER && fields.end != body.len() {
-            return Err(Violation("bytes behind a performative"));
+            return Err(ProtocolError("trailing bytes after a performative"));
         }
         match code {
-            OPEN => self.open(body, &fields),
-            BEGIN if self.begun => Err(Violation("a second session")),
+            OPEN => self.check_open(body, &fields),
+            BEGIN if self.has_session => Err(ProtocolError("a second session")),
             BEGIN => {
-                self.begun = true;
+                self.has_session = true;
                 Ok(())
             }
-            ATTACH if self.link.is_some() => Err(Violation("a second link")),
+            ATTACH if self.link.is_some() => Err(ProtocolError("a second link")),
             ATTACH => {
                 self.link = Some(
                     fields
                         .uint(body, 1)?
-                        .ok_or(Violation("a link without a handle"))?,
+                        .ok_or(ProtocolError("a link without a handle"))?,
                 );
                 Ok(())
             }
-            // The library keeps the flows of a link that is not there, for the day when it will be.
+            // The AMQP library would buffer flow frames for an unknown link until that link is
+            // attached.
             FLOW => match fields.uint(body, 4)? {
                 Some(handle) if self.link != Some(handle) || self.detached => {
-                    Err(Violation("a flow for an unknown link"))
+                    Err(ProtocolError("a flow for an unknown link"))
                 }
                 _ => Ok(()),
             },
-            TRANSFER => self.transfer(body, &fields),
+            TRANSFER => self.check_transfer(body, &fields),
             DISPOSITION => {
                 let first = fields
                     .uint(body, 1)?
-                    .ok_or(Violation("a disposition of nothing"))?;
+                    .ok_or(ProtocolError("a disposition without a delivery id"))?;
                 let last = fields.uint(body, 2)?.unwrap_or(first);
-                // The library counts upwards from the first to the last, without wrapping.
+                // The AMQP library iterates from `first` to `last` without wrapping.
                 if last < first || last - first > MAX_DISPOSITION_RANGE {
-                    return Err(Violation("a disposition of too many messages"));
+                    return Err(ProtocolError("a disposition for too many messages"));
                 }
                 Ok(())
             }
@@ -259,26 +272,28 @@ impl Guard {
                 Ok(())
             }
             END | CLOSE => Ok(()),
-            _ => Err(Violation("an unknown performative")),
+            _ => Err(ProtocolError("an unknown performative")),
         }
     }
 
-    /// The open frame announces how often the peer wants a sign of life. The library's client sends them exactly that
-    /// often, while a peer built on the same library gives up after exactly that time: whoever is a moment late is
-    /// dead. The standard's remedy is to announce half, which that library's server does not; so we halve what ours
-    /// hears.
-    fn open(&mut self, body: &mut [u8], fields: &Performative) -> Checked<()> {
+    /// Validates an open frame, and halves its idle timeout on the sending side.
+    ///
+    /// The AMQP library's client sends heartbeats at exactly the announced idle timeout, while a
+    /// server built on the same library closes the connection after exactly that time, so any delay
+    /// would be fatal. The standard recommends announcing half the actual timeout. The library's
+    /// server does not, so the guard halves the value that the local client receives.
+    fn check_open(&mut self, body: &mut [u8], fields: &Performative) -> GuardResult<()> {
         if std::mem::replace(&mut self.opened, true) {
-            return Err(Violation("a second open frame"));
+            return Err(ProtocolError("a second open frame"));
         }
         match fields.uint(body, 4)? {
             None | Some(0) => Ok(()),
             Some(millis) if millis < MIN_IDLE_MILLIS => {
-                Err(Violation("signs of life wanted too often"))
+                Err(ProtocolError("an idle timeout that is too short"))
             }
             Some(millis) => {
                 if self.side == Side::Sender && self.read_ahead.is_some() {
-                    let (start, end) = fields.range(4).expect("the field has just been read");
+                    let (start, end) = fields.range(4).expect("the field was read above");
                     let half = (millis / 2).to_be_bytes();
                     let digits = end - start - 1;
                     body[start + 1..end].copy_from_slice(&half[4 - digits..]);
@@ -288,129 +303,136 @@ impl Guard {
         }
     }
 
-    fn transfer(&mut self, body: &[u8], fields: &Performative) -> Checked<()> {
+    fn check_transfer(&mut self, body: &[u8], fields: &Performative) -> GuardResult<()> {
         if self.side == Side::Sender {
-            return Err(Violation("a message against the direction of the link"));
+            return Err(ProtocolError("a message against the direction of the link"));
         }
         if fields.uint(body, 0)? != self.link || self.link.is_none() {
-            return Err(Violation("a message for an unknown link"));
+            return Err(ProtocolError("a message for an unknown link"));
         }
         if fields.end > MAX_TRANSFER_FIELDS_BYTES {
-            return Err(Violation("a message with too much said about it"));
+            return Err(ProtocolError("an oversized transfer performative"));
         }
-        // The library forgets its parts only when it comes to them, and until then nobody counts them.
+        // The AMQP library frees the parts of an aborted message only when it processes them, and
+        // they are not counted until then.
         if fields.boolean(body, 9)? {
-            return Err(Violation("a message that is given up halfway"));
+            return Err(ProtocolError("an aborted message"));
         }
         if fields.boolean(body, 4)? {
-            return Err(Violation("a message that wants no answer"));
+            return Err(ProtocolError("a pre-settled message"));
         }
         if fields.boolean(body, 8)? || fields.is_set(body, 7) {
-            return Err(Violation("a message resumed from another connection"));
+            return Err(ProtocolError("a message resumed from another connection"));
         }
         let payload = &body[fields.end..];
         let mut delivery = match self.delivery.take() {
-            Some(begun) => {
-                let left = begun.body_left.checked_sub(payload.len() as u64);
-                let left = left.ok_or(Violation("a message longer than its body"))?;
+            Some(partial) => {
+                let remaining = partial.body_remaining.checked_sub(payload.len() as u64);
+                let remaining =
+                    remaining.ok_or(ProtocolError("a message longer than its declared body"))?;
                 Delivery {
-                    body_left: left,
-                    ..begun
+                    body_remaining: remaining,
+                    ..partial
                 }
             }
             None => Delivery {
-                seen: 0,
+                received_bytes: 0,
                 parts: 0,
-                body_left: sections(payload)?,
+                body_remaining: check_sections(payload)?,
             },
         };
-        delivery.seen += payload.len() as u64;
+        delivery.received_bytes += payload.len() as u64;
         delivery.parts += 1;
-        if delivery.seen + delivery.body_left > self.max_message {
-            return Err(Violation("a message larger than the link permits"));
+        if delivery.received_bytes + delivery.body_remaining > self.max_message {
+            return Err(ProtocolError("a message larger than the link permits"));
         }
         if fields.boolean(body, 5)? {
-            if delivery.parts > SMALL_PARTS + delivery.seen / PART_BYTES {
-                return Err(Violation("a message in too many parts"));
+            if delivery.parts > MAX_SMALL_PARTS + delivery.received_bytes / MIN_AVERAGE_PART_BYTES {
+                return Err(ProtocolError("a message split into too many frames"));
             }
             self.delivery = Some(delivery);
             return Ok(());
         }
-        if delivery.body_left > 0 {
-            return Err(Violation("a message shorter than its body"));
+        if delivery.body_remaining > 0 {
+            return Err(ProtocolError("a message shorter than its declared body"));
         }
         match &self.read_ahead {
-            Some(read_ahead) => read_ahead.add(delivery.seen),
+            Some(read_ahead) => read_ahead.add(delivery.received_bytes),
             None => Ok(()),
         }
     }
 }
 
-/// Walks a message's sections up to its body, which must be one section of bytes at the end, and says how many bytes of
-/// the body lie beyond `payload`. Everything before the body must be in the first frame.
-fn sections(payload: &[u8]) -> Checked<u64> {
-    let mut at = 0;
+/// Validates the sections in the first frame of a message, and returns the number of body bytes
+/// that follow `payload`. The body must be a single data section at the end, and all earlier
+/// sections must be in the first frame.
+fn check_sections(payload: &[u8]) -> GuardResult<u64> {
+    let mut offset = 0;
     loop {
-        let (code, start) = descriptor(payload, at)?;
+        let (code, start) = descriptor(payload, offset)?;
         match code {
-            0x70..=0x74 => at = skip(payload, start, 0)?,
+            0x70..=0x74 => offset = skip_value(payload, start, 0)?,
             0x75 => {
                 let (length, start) = match payload.get(start) {
-                    Some(0xa0) => (u64::from(byte(payload, start + 1)?), start + 2),
-                    Some(0xb0) => (u64::from(word(payload, start + 1)?), start + 5),
-                    _ => return Err(Violation("a message body that is not bytes")),
+                    Some(0xa0) => (u64::from(read_u8(payload, start + 1)?), start + 2),
+                    Some(0xb0) => (u64::from(read_u32(payload, start + 1)?), start + 5),
+                    _ => return Err(ProtocolError("a message body that is not binary data")),
                 };
-                let here = (payload.len() - start) as u64;
+                let available = (payload.len() - start) as u64;
                 return length
-                    .checked_sub(here)
-                    .ok_or(Violation("bytes behind a message's body"));
+                    .checked_sub(available)
+                    .ok_or(ProtocolError("trailing bytes after a message body"));
             }
-            _ => return Err(Violation("a message body that is not bytes")),
+            _ => return Err(ProtocolError("a message body that is not binary data")),
         }
     }
 }
 
-/// The fields of a performative: where each begins and ends, and where the whole ends.
+/// The byte ranges of the fields of an AMQP performative, and the offset at which the performative
+/// ends.
 pub(crate) struct Performative {
     fields: [(usize, usize); MAX_FIELDS],
     count: usize,
     end: usize,
 }
 
-/// The longest performative, attach, has 14 fields.
+/// Maximum number of fields in a performative. The longest standard one, attach, has 14.
 const MAX_FIELDS: usize = 16;
 
 impl Performative {
-    /// Reads the performative at the start of a frame's body: its code and its fields.
-    pub(crate) fn read(body: &[u8]) -> Checked<(u8, Self)> {
+    /// Parses the performative at the start of a frame body, and returns its descriptor code and
+    /// fields.
+    pub(crate) fn read(body: &[u8]) -> GuardResult<(u8, Self)> {
         let (code, start) = descriptor(body, 0)?;
-        let (count, mut at, end) = match body.get(start) {
+        let (count, mut offset, end) = match body.get(start) {
             Some(0x45) => (0, start + 1, start + 1),
             Some(0xc0) => {
-                let size = usize::from(byte(body, start + 1)?);
+                let size = usize::from(read_u8(body, start + 1)?);
                 (
-                    u32::from(byte(body, start + 2)?),
+                    u32::from(read_u8(body, start + 2)?),
                     start + 3,
                     start + 2 + size,
                 )
             }
             Some(0xd0) => {
-                let size = word(body, start + 1)? as usize;
-                (word(body, start + 5)?, start + 9, start + 5 + size)
+                let size = read_u32(body, start + 1)? as usize;
+                (read_u32(body, start + 5)?, start + 9, start + 5 + size)
             }
-            _ => return Err(Violation("a performative that is not a list")),
+            _ => return Err(ProtocolError("a performative that is not a list")),
         };
-        if end > body.len() || at > end || count as usize > MAX_FIELDS {
-            return Err(Violation("a performative that is longer than its frame"));
+        if end > body.len() || offset > end || count as usize > MAX_FIELDS {
+            return Err(ProtocolError(
+                "a performative that is longer than its frame",
+            ));
         }
         let mut fields = [(0, 0); MAX_FIELDS];
         for field in fields.iter_mut().take(count as usize) {
-            let next = skip(&body[..end], at, 0)?;
-            *field = (at, next);
-            at = next;
+            let next = skip_value(&body[..end], offset, 0)?;
+            *field = (offset, next);
+            offset = next;
         }
-        if at != end {
-            return Err(Violation("a list that is longer than its fields"));
+        if offset != end {
+            return Err(ProtocolError("a list that is longer than its fields"));
         }
         Ok((
             code,
@@ -431,20 +453,20 @@ impl Performative {
             .is_some_and(|(start, _)| body[start] != 0x40)
     }
 
-    fn uint(&self, body: &[u8], index: usize) -> Checked<Option<u32>> {
+    fn uint(&self, body: &[u8], index: usize) -> GuardResult<Option<u32>> {
         let Some((start, _)) = self.range(index) else {
             return Ok(None);
         };
         match body[start] {
             0x40 => Ok(None),
             0x43 => Ok(Some(0)),
-            0x52 => Ok(Some(u32::from(byte(body, start + 1)?))),
-            0x70 => Ok(Some(word(body, start + 1)?)),
-            _ => Err(Violation("a field that should be a number")),
+            0x52 => Ok(Some(u32::from(read_u8(body, start + 1)?))),
+            0x70 => Ok(Some(read_u32(body, start + 1)?)),
+            _ => Err(ProtocolError("a field that is not an unsigned integer")),
         }
     }
 
-    /// A field of one byte, as the code of a SASL outcome is.
+    /// Returns the field at `index` if it is an unsigned byte, such as the code of a SASL outcome.
     pub(crate) fn ubyte(&self, body: &[u8], index: usize) -> Option<u8> {
         let (start, end) = self.range(index)?;
         if end == start + 2 && body[start] == 0x50 {
@@ -454,68 +476,72 @@ impl Performative {
         }
     }
 
-    fn boolean(&self, body: &[u8], index: usize) -> Checked<bool> {
+    fn boolean(&self, body: &[u8], index: usize) -> GuardResult<bool> {
         let Some((start, _)) = self.range(index) else {
             return Ok(false);
         };
         match body[start] {
             0x40 | 0x42 => Ok(false),
             0x41 => Ok(true),
-            0x56 => Ok(byte(body, start + 1)? != 0),
-            _ => Err(Violation("a field that should be true or false")),
+            0x56 => Ok(read_u8(body, start + 1)? != 0),
+            _ => Err(ProtocolError("a field that is not a boolean")),
         }
     }
 }
 
-const CUT: Violation = Violation("a value that is longer than its frame");
+const TRUNCATED: ProtocolError = ProtocolError("a value that is longer than its frame");
 
-fn byte(bytes: &[u8], at: usize) -> Checked<u8> {
-    bytes.get(at).copied().ok_or(CUT)
+fn read_u8(bytes: &[u8], offset: usize) -> GuardResult<u8> {
+    bytes.get(offset).copied().ok_or(TRUNCATED)
 }
 
-fn word(bytes: &[u8], at: usize) -> Checked<u32> {
-    let four = bytes
-        .get(at..)
+fn read_u32(bytes: &[u8], offset: usize) -> GuardResult<u32> {
+    let chunk = bytes
+        .get(offset..)
         .and_then(|rest| rest.first_chunk::<4>())
-        .ok_or(CUT)?;
-    Ok(u32::from_be_bytes(*four))
+        .ok_or(TRUNCATED)?;
+    Ok(u32::from_be_bytes(*chunk))
 }
 
-/// Reads a numeric descriptor and says where the described value begins. Symbolic descriptors are legal, and nobody
-/// uses them.
-fn descriptor(bytes: &[u8], at: usize) -> Checked<(u8, usize)> {
-    match (byte(bytes, at)?, byte(bytes, at + 1)?) {
-        (0x00, 0x53) => Ok((byte(bytes, at + 2)?, at + 3)),
-        (0x00, 0x80) => match (word(bytes, at + 2)?, word(bytes, at + 6)?) {
-            (0, code @ 0..=0xff) => Ok((code as u8, at + 10)),
-            _ => Err(Violation("an unknown performative")),
+/// Reads a numeric descriptor, and returns its code and the offset of the described value. Symbolic
+/// descriptors are valid AMQP but unused in practice, so they are rejected.
+fn descriptor(bytes: &[u8], offset: usize) -> GuardResult<(u8, usize)> {
+    match (read_u8(bytes, offset)?, read_u8(bytes, offset + 1)?) {
+        (0x00, 0x53) => Ok((read_u8(bytes, offset + 2)?, offset + 3)),
+        (0x00, 0x80) => match (read_u32(bytes, offset + 2)?, read_u32(bytes, offset + 6)?) {
+            (0, code @ 0..=0xff) => Ok((code as u8, offset + 10)),
+            _ => Err(ProtocolError("an unknown performative")),
         },
-        _ => Err(Violation("a value where a described one is needed")),
+        _ => Err(ProtocolError("a value without a numeric descriptor")),
     }
 }
 
-/// Walks one value and says where it ends.
-fn skip(bytes: &[u8], at: usize, depth: usize) -> Checked<usize> {
+/// Validates one AMQP value and returns the offset at which it ends.
+fn skip_value(bytes: &[u8], offset: usize, depth: usize) -> GuardResult<usize> {
     if depth > MAX_DEPTH {
-        return Err(Violation("a value nested too deep"));
+        return Err(ProtocolError("a value nested too deeply"));
     }
-    let code = byte(bytes, at)?;
+    let code = read_u8(bytes, offset)?;
     if code == 0x00 {
-        let value = skip(bytes, at + 1, depth + 1)?;
-        return skip(bytes, value, depth + 1);
+        let value = skip_value(bytes, offset + 1, depth + 1)?;
+        return skip_value(bytes, value, depth + 1);
     }
-    let at = at + 1;
+    let offset = offset + 1;
     let end = match code >> 4 {
-        0xc | 0xd => return compound(bytes, at, code, depth),
-        0xe | 0xf => return array(bytes, at, code),
-        _ => fixed_or_variable(bytes, at, code)?,
+        0xc | 0xd => return skip_compound(bytes, offset, code, depth),
+        0xe | 0xf => return skip_array(bytes, offset, code),
+        _ => skip_primitive(bytes, offset, code)?,
     };
-    if end > bytes.len() { Err(CUT) } else { Ok(end) }
+    if end > bytes.len() {
+        Err(TRUNCATED)
+    } else {
+        Ok(end)
+    }
 }
 
-/// The end of a value of this constructor that is neither compound nor an array.
-fn fixed_or_variable(bytes: &[u8], at: usize, code: u8) -> Checked<usize> {
-    Ok(at
+/// Returns the end offset of a fixed-width or variable-width value with the format code `code`.
+fn skip_primitive(bytes: &[u8], offset: usize, code: u8) -> GuardResult<usize> {
+    Ok(offset
         + match code >> 4 {
             0x4 => 0,
             0x5 => 1,
@@ -523,69 +549,72 @@ fn fixed_or_variable(bytes: &[u8], at: usize, code: u8) -> Checked<usize> {
             0x7 => 4,
             0x8 => 8,
             0x9 => 16,
-            0xa => 1 + usize::from(byte(bytes, at)?),
-            0xb => 4 + word(bytes, at)? as usize,
-            _ => return Err(Violation("a value of unknown type")),
+            0xa => 1 + usize::from(read_u8(bytes, offset)?),
+            0xb => 4 + read_u32(bytes, offset)? as usize,
+            _ => return Err(ProtocolError("a value of unknown type")),
         })
 }
 
-/// Size and number of elements of a list, map or array, and where the elements begin and end.
-fn extent(bytes: &[u8], at: usize, wide: bool) -> Checked<(u32, usize, usize)> {
+/// Returns the element count of a list, map or array, and the offsets at which its elements start
+/// and end.
+fn extent(bytes: &[u8], offset: usize, wide: bool) -> GuardResult<(u32, usize, usize)> {
     let (count, start, end) = if wide {
         (
-            word(bytes, at + 4)?,
-            at + 8,
-            at + 4 + word(bytes, at)? as usize,
+            read_u32(bytes, offset + 4)?,
+            offset + 8,
+            offset + 4 + read_u32(bytes, offset)? as usize,
         )
     } else {
         (
-            u32::from(byte(bytes, at + 1)?),
-            at + 2,
-            at + 1 + usize::from(byte(bytes, at)?),
+            u32::from(read_u8(bytes, offset + 1)?),
+            offset + 2,
+            offset + 1 + usize::from(read_u8(bytes, offset)?),
         )
     };
     if end > bytes.len() || start > end {
-        return Err(CUT);
+        return Err(TRUNCATED);
     }
-    // An element takes at least a byte, except in arrays of values that have no content; nobody needs those.
+    // Every element takes at least one byte, except in arrays of zero-width values, which messaging
+    // does not need.
     if count as usize > end - start {
-        return Err(Violation("more elements than bytes"));
+        return Err(ProtocolError("more elements than bytes"));
     }
     Ok((count, start, end))
 }
 
-fn compound(bytes: &[u8], at: usize, code: u8, depth: usize) -> Checked<usize> {
+fn skip_compound(bytes: &[u8], offset: usize, code: u8, depth: usize) -> GuardResult<usize> {
     if !matches!(code, 0xc0 | 0xc1 | 0xd0 | 0xd1) {
-        return Err(Violation("a value of unknown type"));
+        return Err(ProtocolError("a value of unknown type"));
     }
-    let (count, mut at, end) = extent(bytes, at, code >> 4 == 0xd)?;
+    let (count, mut offset, end) = extent(bytes, offset, code >> 4 == 0xd)?;
     for _ in 0..count {
-        at = skip(&bytes[..end], at, depth + 1)?;
+        offset = skip_value(&bytes[..end], offset, depth + 1)?;
     }
-    if at == end {
+    if offset == end {
         Ok(end)
     } else {
-        Err(Violation("a list that is longer than its fields"))
+        Err(ProtocolError("a list that is longer than its fields"))
     }
 }
 
-/// Arrays are used for symbols only; arrays of lists or of arrays are refused.
-fn array(bytes: &[u8], at: usize, code: u8) -> Checked<usize> {
+/// Validates an array and returns its end offset. Messaging uses arrays only for symbols, so arrays
+/// of lists or of arrays are rejected.
+fn skip_array(bytes: &[u8], offset: usize, code: u8) -> GuardResult<usize> {
     if !matches!(code, 0xe0 | 0xf0) {
-        return Err(Violation("a value of unknown type"));
+        return Err(ProtocolError("a value of unknown type"));
     }
-    let (count, start, end) = extent(bytes, at, code == 0xf0)?;
-    let (element, mut at) = (byte(&bytes[..end], start)?, start + 1);
+    let (count, start, end) = extent(bytes, offset, code == 0xf0)?;
+    let (element, mut offset) = (read_u8(&bytes[..end], start)?, start + 1);
     for _ in 0..count {
-        at = fixed_or_variable(&bytes[..end], at, element)?;
-        if at > end {
-            return Err(CUT);
+        offset = skip_primitive(&bytes[..end], offset, element)?;
+        if offset > end {
+            return Err(TRUNCATED);
         }
     }
-    if at == end {
+    if offset == end {
         Ok(end)
     } else {
-        Err(Violation("an array that is longer than its elements"))
+        Err(ProtocolError("an array that is longer than its elements"))
     }
 }
 
@@ -598,8 +627,8 @@ mod tests {
     const MAX_MESSAGE: u64 = 1 << 20;
     const AMQP_HEADER: &[u8] = b"AMQP\x00\x01\x00\x00";
 
-    fn guard(side: Side) -> Guard {
-        Guard::new(side, MAX_MESSAGE, Arc::default())
+    fn guard(side: Side) -> FrameGuard {
+        FrameGuard::new(side, MAX_MESSAGE, Arc::default())
     }
 
     fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
@@ -611,7 +640,7 @@ mod tests {
         frame
     }
 
-    /// A performative with these fields, each already encoded.
+    /// Encodes a performative from already encoded fields.
     fn performative(code: u8, fields: &[&[u8]]) -> Vec<u8> {
         let content = fields.concat();
         let mut bytes = vec![0x00, 0x53, code, 0xd0];
@@ -652,8 +681,9 @@ mod tests {
         frame(FRAME_TYPE_AMQP, &body)
     }
 
-    /// Feeds a connection that is open and has a link, then `more`.
-    fn after_attach(side: Side, more: &[Vec<u8>]) -> Checked<usize> {
+    /// Runs a guard over an open, a begin and an attach frame followed by `more`. Returns the
+    /// number of bytes left unchecked.
+    fn after_attach(side: Side, more: &[Vec<u8>]) -> GuardResult<usize> {
         let mut bytes = [AMQP_HEADER.to_vec(), open(), amqp(BEGIN, &[]), attach()].concat();
         bytes.extend_from_slice(&more.concat());
         guard(side)
@@ -661,15 +691,15 @@ mod tests {
             .map(|checked| bytes.len() - checked)
     }
 
-    fn refused(side: Side, more: &[Vec<u8>]) -> &'static str {
+    fn rejection(side: Side, more: &[Vec<u8>]) -> &'static str {
         match after_attach(side, more) {
-            Err(Violation(what)) => what,
-            Ok(left) => panic!("accepted, with {left} bytes left"),
+            Err(ProtocolError(reason)) => reason,
+            Ok(remaining) => panic!("the frames were accepted, with {remaining} bytes left"),
         }
     }
 
     #[test]
-    fn an_ordinary_conversation_passes() {
+    fn valid_frames_pass() {
         let data = b"\x00\x53\x75\xa0\x05hello";
         let annotated = [b"\x00\x53\x72\xc1\x01\x00".as_slice(), data].concat();
         let good = [
@@ -686,7 +716,7 @@ mod tests {
             amqp(CLOSE, &[]),
         ];
         assert_eq!(after_attach(Side::Receiver, &good), Ok(0));
-        // A frame that is not complete is left for later.
+        // An incomplete frame is left for the next call.
         let cut = transfer(false, data);
         assert_eq!(
             after_attach(Side::Receiver, &[cut[..cut.len() - 1].to_vec()]),
@@ -695,10 +725,10 @@ mod tests {
     }
 
     #[test]
-    fn what_the_library_could_not_stand_is_refused() {
+    fn hostile_frames_are_rejected() {
         let data = b"\x00\x53\x75\xa0\x05hello".as_slice();
-        let receiver = |more: &[Vec<u8>]| refused(Side::Receiver, more);
-        // Nesting, as a described value in a described value, and as lists.
+        let receiver = |more: &[Vec<u8>]| rejection(Side::Receiver, more);
+        // Deep nesting, once through described values and once through lists.
         let described = [&b"\x00\x53\x00".repeat(5000)[..], b"\x40"].concat();
         let mut lists = b"\x45".to_vec();
         for _ in 0..100 {
@@ -711,17 +741,17 @@ mod tests {
         for deep in [&described, &lists] {
             assert_eq!(
                 receiver(&[amqp(DETACH, &[b"\x43", b"\x41", deep])]),
-                "a value nested too deep"
+                "a value nested too deeply"
             );
             let payload = [b"\x00\x53\x72".as_slice(), deep].concat();
             assert_eq!(
                 receiver(&[transfer(false, &payload)]),
-                "a value nested too deep"
+                "a value nested too deeply"
             );
         }
         for last in [b"\x70\xff\xff\xff\xff", b"\x70\x00\x00\x04\x01"] {
             let many = amqp(DISPOSITION, &[b"\x41", b"\x43", last]);
-            assert_eq!(receiver(&[many]), "a disposition of too many messages");
+            assert_eq!(receiver(&[many]), "a disposition for too many messages");
         }
         assert_eq!(receiver(&[amqp(BEGIN, &[])]), "a second session");
         assert_eq!(receiver(&[attach()]), "a second link");
@@ -735,27 +765,27 @@ mod tests {
         );
         assert_eq!(
             receiver(&vec![transfer(false, data); CREDIT as usize + 1]),
-            "more messages than there was credit for"
+            "more messages than the link credit allows"
         );
         assert_eq!(
-            refused(Side::Sender, &[transfer(false, data)]),
+            rejection(Side::Sender, &[transfer(false, data)]),
             "a message against the direction of the link"
         );
         assert_eq!(
             receiver(&[transfer(true, data), transfer(false, b"x")]),
-            "a message longer than its body"
+            "a message longer than its declared body"
         );
         assert_eq!(
             receiver(&[transfer(false, &data[..7])]),
-            "a message shorter than its body"
+            "a message shorter than its declared body"
         );
         assert_eq!(
             receiver(&[transfer(false, &[data, data].concat())]),
-            "bytes behind a message's body"
+            "trailing bytes after a message body"
         );
         assert_eq!(
             receiver(&[transfer(false, b"\x00\x53\x77\x40")]),
-            "a message body that is not bytes"
+            "a message body that is not binary data"
         );
         let aborted: [&[u8]; 7] = [
             b"\x43", b"\x42", b"\x42", b"\x40", b"\x40", b"\x42", b"\x41",
@@ -765,16 +795,16 @@ mod tests {
                 transfer(true, &data[..7]),
                 amqp(TRANSFER, &[&DELIVERY[..], &aborted].concat())
             ]),
-            "a message that is given up halfway"
+            "an aborted message"
         );
         let tag = [b"\xb0\x00\x00\x01\x00".as_slice(), &[b't'; 256]].concat();
         assert_eq!(
             receiver(&[amqp(TRANSFER, &[DELIVERY[0], DELIVERY[1], &tag])]),
-            "a message with too much said about it"
+            "an oversized transfer performative"
         );
-        let mut crumbs = vec![transfer(true, b"\x00\x53\x75\xb0\x00\x01\x00\x00x")];
-        crumbs.extend(vec![transfer(true, b"x"); SMALL_PARTS as usize]);
-        assert_eq!(receiver(&crumbs), "a message in too many parts");
+        let mut fragments = vec![transfer(true, b"\x00\x53\x75\xb0\x00\x01\x00\x00x")];
+        fragments.extend(vec![transfer(true, b"x"); MAX_SMALL_PARTS as usize]);
+        assert_eq!(receiver(&fragments), "a message split into too many frames");
         let huge = transfer(true, b"\x00\x53\x75\xb0\xff\xff\xff\xffx");
         assert_eq!(receiver(&[huge]), "a message larger than the link permits");
         let elements = amqp(
@@ -789,21 +819,21 @@ mod tests {
         assert_eq!(receiver(&[amqp(0x19, &[])]), "an unknown performative");
         assert_eq!(
             receiver(&[b"\x7f\xff\xff\xff\x02\x00\x00\x00".to_vec()]),
-            "a frame of impossible size"
+            "a frame with an invalid size"
         );
         assert_eq!(
             receiver(&[b"\x00\x00\x00\x07\x02\x00\x00\x00".to_vec()]),
-            "a frame of impossible size"
+            "a frame with an invalid size"
         );
         assert_eq!(
             receiver(&[AMQP_HEADER.to_vec()]),
-            "a protocol header in the middle"
+            "an unexpected protocol header"
         );
     }
 
     #[test]
-    fn a_sender_hears_half_of_the_announced_idle_time() {
-        for (announced, heard) in [
+    fn sender_halves_announced_idle_timeout() {
+        for (announced, halved) in [
             (
                 b"\x70\x00\x00\x27\x10".as_slice(),
                 b"\x70\x00\x00\x13\x88".as_slice(),
@@ -817,11 +847,11 @@ mod tests {
             .concat();
             let (mut sender, mut receiver) = (bytes.clone(), bytes.clone());
             assert_eq!(guard(Side::Sender).check(&mut sender), Ok(bytes.len()));
-            assert!(sender.ends_with(heard));
+            assert!(sender.ends_with(halved));
             assert_eq!(guard(Side::Receiver).check(&mut receiver), Ok(bytes.len()));
             assert_eq!(receiver, bytes);
         }
-        let mut often = [
+        let mut too_frequent = [
             AMQP_HEADER.to_vec(),
             amqp(
                 OPEN,
@@ -829,11 +859,11 @@ mod tests {
             ),
         ]
         .concat();
-        assert!(guard(Side::Receiver).check(&mut often).is_err());
+        assert!(guard(Side::Receiver).check(&mut too_frequent).is_err());
     }
 
     #[test]
-    fn reading_pauses_for_bytes_and_goes_on_when_they_are_taken() {
+    fn read_ahead_applies_backpressure() {
         let read_ahead = ReadAhead::default();
         read_ahead.add(READ_AHEAD_BYTES).unwrap();
         assert!(!read_ahead.is_full());
@@ -846,9 +876,10 @@ mod tests {
     }
 
     proptest! {
-        /// No bytes make it panic, and how they are cut into reads changes nothing.
+        /// The guard never panics, and its result does not depend on how the input is split into
+        /// reads.
         #[test]
-        fn any_bytes_in_any_pieces(
+        fn result_is_independent_of_chunking(
             bodies in prop::collection::vec((0u8..3, prop::sample::select((0x0eu8..0x1a).collect::<Vec<_>>()), prop::collection::vec(any::<u8>(), 0..80)), 0..8),
             tail in prop::collection::vec(any::<u8>(), 0..64),
             step in 1usize..50,
@@ -884,13 +915,13 @@ mod tests {
             }
         }
 
-        /// Values of any shape are walked to exactly their end or refused.
+        /// Skipping an arbitrary value either fails or ends within the input.
         #[test]
-        fn a_walk_ends_within_the_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            if let Ok(end) = skip(&bytes, 0, 0) {
+        fn skip_value_stays_in_bounds(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+            if let Ok(end) = skip_value(&bytes, 0, 0) {
                 prop_assert!(end <= bytes.len());
             }
-            let _ = sections(&bytes);
+            let _ = check_sections(&bytes);
         }
     }
 }

@@ -1,12 +1,12 @@
-//! One task per connection of a peer that sends to us.
+//! Receives messages from peers, with one task per inbound connection.
 //!
-//! Messages are taken from the link in order, checked against the connection they came over, handed to
-//! [`Inbound`](crate::Inbound) in batches, and accepted when that says so. While a batch is being made durable the next
-//! one gathers in the link, bounded by credit and by bytes.
+//! Messages are read from the AMQP link in order, validated against the connection's identity,
+//! passed to [`Inbound`](crate::Inbound) in batches, and acknowledged once they are durable. While
+//! one batch is being stored, the next accumulates in the link, limited by link credit and by size.
 //!
-//! A peer has one connection that delivers. A newer one ends the older one and waits for it: a peer that fails over
-//! reconnects while we still believe in its old connection, and order must not depend on which of the two we hear
-//! first.
+//! Only one connection per peer delivers messages at a time. A new connection closes the previous
+//! one and waits for it to finish. After a failover, a peer reconnects while its old connection
+//! still appears open, and message order must not depend on which connection is read first.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -30,48 +30,50 @@ use fe2o3_amqp::{Delivery, Receiver};
 use futures::FutureExt;
 use quorate_identity::X500Name;
 use quorate_runtime::Shutdown;
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use tokio::net::TcpStream;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::dial::{FRAME_QUEUE, describe_close};
+use crate::dial::{FRAME_QUEUE_CAPACITY, describe_close};
 use crate::exchange::{Epoch, Incoming};
 use crate::guard::{CREDIT, MAX_FRAME_BYTES, Side};
-use crate::message::{Arrived, address_of, unpack};
+use crate::message::{ReceivedMessage, address_of, unpack};
 use crate::options::{HostAndPort, MAX_BATCH, MAX_BATCH_BYTES, MESSAGE_OVERHEAD_BYTES};
 use crate::service::{Peer, Shared};
 use crate::status::{Change, Direction};
-use crate::wire::{Line, Wire};
+use crate::wire::{GuardedStream, StreamMonitor};
 
-/// How long a closing peer may take to say goodbye.
-const GOODBYE: Duration = Duration::from_secs(1);
-/// Credit is renewed after so many messages at the latest.
+/// Timeout for the peer's part of a graceful AMQP close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Link credit is replenished once this many messages have been accepted.
 const CREDIT_STEP: u32 = 128;
-/// How often the silence of the line is measured, as a part of what is permitted.
-const SILENCE_CHECKS: u32 = 8;
+/// How many times the connection's idle time is checked per idle timeout.
+const IDLE_CHECKS_PER_TIMEOUT: u32 = 8;
 
-// However the peer's messages fall into batches, it has credit for a full window at any time: what it has sent and we
-// have not taken, a batch in the making, and what was taken since the last renewal.
+// The peer must have credit for a full window however its messages are batched. The credit has to
+// cover the window, the batch being assembled, and the messages accepted since credit was last
+// replenished.
 const _: () =
     assert!(CREDIT as usize >= crate::options::MAX_WINDOW + MAX_BATCH + CREDIT_STEP as usize);
 
-/// Why a connection ended.
-enum Ending {
-    /// The peer has closed it, or it broke.
-    Gone(String),
+/// The reason why an inbound connection was closed.
+enum CloseReason {
+    /// The peer closed the connection, or it broke.
+    Lost(String),
     Stopping,
-    /// A newer connection of the same peer takes its place.
+    /// A newer connection from the same peer replaced this one.
     Superseded,
-    Silent,
-    /// The peer has done what it must not, and is told so.
-    Faulty(definitions::Error),
-    /// What it sent could not be taken; the deliveries have been answered.
-    NotTaken(String),
+    TimedOut,
+    /// The peer violated the protocol. The error is sent to the peer.
+    ProtocolViolation(definitions::Error),
+    /// The peer's messages could not be stored, and their deliveries have been released or
+    /// rejected.
+    Rejected(String),
 }
 
-/// Serves a connection until it ends.
+/// Receives messages on an authenticated peer connection until it closes.
 pub(crate) async fn serve(
     shared: &Arc<Shared>,
     shutdown: &Shutdown,
@@ -80,34 +82,35 @@ pub(crate) async fn serve(
     from: SocketAddr,
 ) {
     let max_message = (shared.options.max_message_bytes + MESSAGE_OVERHEAD_BYTES) as u64;
-    let (wire, line) = Wire::new(tls, Side::Receiver, max_message);
+    let (stream, monitor) = GuardedStream::new(tls, Side::Receiver, max_message);
     let opened = tokio::select! {
         biased;
         () = shutdown.requested() => return,
-        opened = timeout(shared.options.handshake_timeout, open(shared, wire, max_message)) => opened,
+        opened = timeout(shared.options.handshake_timeout, open(shared, stream, max_message)) => opened,
     };
     let opened = match opened {
         Ok(Ok(opened)) => opened,
         Ok(Err(reason)) => {
-            let reason = line.failure().unwrap_or(reason);
-            tracing::info!(peer = %name, %from, "a connection did not get as far as a link: {reason}");
+            let reason = monitor.failure().unwrap_or(reason);
+            tracing::info!(peer = %name, %from, "a connection failed before its AMQP link was opened: {reason}");
             return;
         }
         Err(_) => {
-            tracing::info!(peer = %name, %from, "a connection has not opened its link in time");
+            tracing::info!(peer = %name, %from, "a connection did not open its AMQP link in time");
             return;
         }
     };
-    // Not before: a peer that dials several of our addresses lets go of all but the first that answers.
+    // Supersede the previous connection only after the link is open. A peer that dials several
+    // addresses of this node drops all connections but the first to succeed.
     let peer = shared.peer(&name);
-    shared.came(&name);
+    shared.on_inbound_connection(&name);
     let superseded = peer.supersede();
-    let turn = peer.turn.clone().lock_owned();
-    let _turn = tokio::select! {
+    let delivery_lock = peer.delivery_lock.clone().lock_owned();
+    let _delivery_guard = tokio::select! {
         biased;
         () = shutdown.requested() => return,
         () = superseded.cancelled() => return,
-        turn = turn => turn,
+        delivery_lock = delivery_lock => delivery_lock,
     };
     peer.state().inbound_connected = true;
     shared.publish(
@@ -115,47 +118,56 @@ pub(crate) async fn serve(
         Direction::Inbound,
         Change::Connected(HostAndPort::from(from)),
     );
-    let mut session = Reception {
+    let mut session = ReceiverLink {
         shared,
         peer: &peer,
-        line,
-        opened,
+        monitor,
+        link: opened,
         epoch: None,
         sequence: 0,
-        since_credit: 0,
+        accepted_since_credit: 0,
     };
-    let ending = session.receive(shutdown, &superseded).await;
-    let reason = session.leave(ending).await;
+    let close_reason = session.receive(shutdown, &superseded).await;
+    let reason = session.close(close_reason).await;
     peer.state().inbound_connected = false;
     shared.publish(&name, Direction::Inbound, Change::Disconnected(reason));
-    shared.forget(&peer);
+    shared.remove_if_unused(&peer);
 }
 
-/// An open link from a peer. The fields are dropped in this order: the link before its session before its connection.
-struct Opened {
+/// An open AMQP link from a peer. The field order ensures that the link is dropped first, then the
+/// session, then the connection.
+struct InboundLink {
     receiver: Receiver,
     _session: ListenerSessionHandle,
     connection: ListenerConnectionHandle,
 }
 
-/// Brings the connection to an attached link, or says why that failed.
-async fn open(shared: &Shared, wire: Wire, max_message: u64) -> Result<Opened, String> {
-    let silence = u32::try_from(shared.options.silence_timeout.as_millis()).unwrap_or(u32::MAX);
+/// Accepts the AMQP connection, session and link. Returns the reason on failure.
+async fn open(
+    shared: &Shared,
+    stream: GuardedStream,
+    max_message: u64,
+) -> Result<InboundLink, String> {
+    let idle_timeout_millis =
+        u32::try_from(shared.options.idle_timeout.as_millis()).unwrap_or(u32::MAX);
     let acceptor = ConnectionAcceptor::builder()
         .container_id(shared.options.own_name.sni_hash())
-        .sasl_acceptor(External)
+        .sasl_acceptor(ExternalSasl)
         .max_frame_size(MAX_FRAME_BYTES as u32)
         .channel_max(0)
-        .idle_time_out(silence)
-        .buffer_size(FRAME_QUEUE)
+        .idle_time_out(idle_timeout_millis)
+        .buffer_size(FRAME_QUEUE_CAPACITY)
         .build();
-    let mut connection = acceptor.accept(wire).await.map_err(|error| chain(&error))?;
+    let mut connection = acceptor
+        .accept(stream)
+        .await
+        .map_err(|error| error_chain(&error))?;
     let mut session = SessionAcceptor::builder()
-        .buffer_size(FRAME_QUEUE)
+        .buffer_size(FRAME_QUEUE_CAPACITY)
         .build()
         .accept(&mut connection)
         .await
-        .map_err(|error| chain(&error))?;
+        .map_err(|error| error_chain(&error))?;
     let Some(attach) = session.next_incoming_attach().await else {
         return Err("the peer has ended the session without opening a link".to_owned());
     };
@@ -164,15 +176,15 @@ async fn open(shared: &Shared, wire: Wire, max_message: u64) -> Result<Opened, S
         _ => String::new(),
     };
     let options = &shared.options;
-    let known = std::iter::once(&options.own_name)
-        .chain(&options.further_names)
+    let is_local_address = std::iter::once(&options.own_name)
+        .chain(&options.additional_names)
         .any(|name| address_of(name) == address);
     let fault = if attach.role != Role::Sender {
         Some((
             AmqpError::NotImplemented,
-            "this node only receives on connections that it accepts".to_owned(),
+            "this node only receives messages on inbound connections".to_owned(),
         ))
-    } else if !known {
+    } else if !is_local_address {
         Some((
             AmqpError::NotFound,
             format!("this node is not the party with the address `{address}`"),
@@ -182,7 +194,7 @@ async fn open(shared: &Shared, wire: Wire, max_message: u64) -> Result<Opened, S
     };
     if let Some((condition, text)) = fault {
         let error = definitions::Error::new(condition, text.clone(), None);
-        let _ = timeout(GOODBYE, connection.close_with_error(error)).await;
+        let _ = timeout(CLOSE_TIMEOUT, connection.close_with_error(error)).await;
         return Err(text);
     }
     let acceptor = LinkAcceptor::builder()
@@ -196,21 +208,21 @@ async fn open(shared: &Shared, wire: Wire, max_message: u64) -> Result<Opened, S
             receiver
                 .set_credit(CREDIT)
                 .await
-                .map_err(|error| chain(&error))?;
-            Ok(Opened {
+                .map_err(|error| error_chain(&error))?;
+            Ok(InboundLink {
                 receiver,
                 _session: session,
                 connection,
             })
         }
         Ok(LinkEndpoint::Sender(_)) => {
-            Err("the peer wants to receive on this connection".to_owned())
+            Err("the peer tried to open a receiving link on this connection".to_owned())
         }
-        Err(error) => Err(chain(&error)),
+        Err(error) => Err(error_chain(&error)),
     }
 }
 
-/// Messages in the making of a batch.
+/// A batch of received messages that is being assembled.
 #[derive(Default)]
 struct Batch {
     epoch: Epoch,
@@ -219,127 +231,135 @@ struct Batch {
     bytes: usize,
 }
 
-struct Reception<'a> {
+struct ReceiverLink<'a> {
     shared: &'a Shared,
     peer: &'a Peer,
-    line: Line,
-    opened: Opened,
-    /// Of the last message.
+    monitor: StreamMonitor,
+    link: InboundLink,
+    /// The queue epoch of the last received message.
     epoch: Option<Epoch>,
     sequence: u64,
-    since_credit: u32,
+    accepted_since_credit: u32,
 }
 
-impl Reception<'_> {
-    async fn receive(&mut self, shutdown: &Shutdown, superseded: &CancellationToken) -> Ending {
-        let mut pulse = interval(self.shared.options.silence_timeout / SILENCE_CHECKS);
-        pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
+impl ReceiverLink<'_> {
+    async fn receive(
+        &mut self,
+        shutdown: &Shutdown,
+        superseded: &CancellationToken,
+    ) -> CloseReason {
+        let mut idle_check = interval(self.shared.options.idle_timeout / IDLE_CHECKS_PER_TIMEOUT);
+        idle_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let delivery = tokio::select! {
                 biased;
-                () = shutdown.requested() => return Ending::Stopping,
-                () = superseded.cancelled() => return Ending::Superseded,
-                _ = pulse.tick() => {
-                    if self.line.silence() > self.shared.options.silence_timeout {
-                        return Ending::Silent;
+                () = shutdown.requested() => return CloseReason::Stopping,
+                () = superseded.cancelled() => return CloseReason::Superseded,
+                _ = idle_check.tick() => {
+                    if self.monitor.idle_time() > self.shared.options.idle_timeout {
+                        return CloseReason::TimedOut;
                     }
                     continue;
                 }
-                delivery = self.opened.receiver.recv::<Data>() => delivery,
+                delivery = self.link.receiver.recv::<Data>() => delivery,
             };
-            if let Some(ending) = self.take(delivery).await {
-                return ending;
+            if let Some(close_reason) = self.receive_batch(delivery).await {
+                return close_reason;
             }
         }
     }
 
-    /// Takes this delivery and all others that are there, and delivers them.
-    async fn take(&mut self, first: Result<Delivery<Data>, RecvError>) -> Option<Ending> {
+    /// Collects `first` and the other immediately available deliveries into a batch, and delivers
+    /// the batch.
+    async fn receive_batch(
+        &mut self,
+        first: Result<Delivery<Data>, RecvError>,
+    ) -> Option<CloseReason> {
         let mut batch = Batch::default();
         let mut next = Some(first);
-        // The batch ends where the link has nothing more to give, or at something that cannot be part of it.
+        // The batch ends when no more messages are available or an error occurs.
         let stopped_by = loop {
             let delivery = match next.take() {
                 Some(Ok(delivery)) => delivery,
-                Some(Err(error)) => break Some(self.broken(error).await),
+                Some(Err(error)) => break Some(self.classify_recv_error(error).await),
                 None => break None,
             };
-            self.line.taken();
+            self.monitor.message_consumed();
             let (info, message) = delivery.into_parts();
-            let arrived = match unpack(message)
+            let received = match unpack(message)
                 .map_err(|error| error.to_string())
-                .and_then(|arrived| self.check(arrived))
+                .and_then(|received| self.validate(received))
             {
-                Ok(arrived) => arrived,
+                Ok(received) => received,
                 Err(reason) => {
                     let error = definitions::Error::new(AmqpError::NotAllowed, reason, None);
-                    if let Some(ending) = self.deliver(&mut batch).await {
-                        return Some(ending);
+                    if let Some(close_reason) = self.deliver(&mut batch).await {
+                        return Some(close_reason);
                     }
-                    let _ = self.opened.receiver.reject(info, error.clone()).await;
-                    return Some(Ending::Faulty(error));
+                    let _ = self.link.receiver.reject(info, error.clone()).await;
+                    return Some(CloseReason::ProtocolViolation(error));
                 }
             };
-            if batch.epoch != arrived.epoch
-                && let Some(ending) = self.deliver(&mut batch).await
+            if batch.epoch != received.epoch
+                && let Some(close_reason) = self.deliver(&mut batch).await
             {
-                return Some(ending);
+                return Some(close_reason);
             }
-            batch.epoch = arrived.epoch;
-            batch.bytes += arrived.body.len();
+            batch.epoch = received.epoch;
+            batch.bytes += received.body.len();
             batch.deliveries.push(info);
             batch.messages.push(Incoming {
-                sequence: arrived.sequence,
-                body: arrived.body,
+                sequence: received.sequence,
+                body: received.body,
             });
-            let most = match self.peer.singly.load(Ordering::Relaxed) {
+            let batch_limit = match self.peer.unbatched_remaining.load(Ordering::Relaxed) {
                 0 => MAX_BATCH,
                 _ => 1,
             };
-            if batch.messages.len() < most && batch.bytes < MAX_BATCH_BYTES {
-                next = self.opened.receiver.recv::<Data>().now_or_never();
+            if batch.messages.len() < batch_limit && batch.bytes < MAX_BATCH_BYTES {
+                next = self.link.receiver.recv::<Data>().now_or_never();
             }
         };
-        // What arrived before the trouble is good.
+        // The messages that arrived before an error are still valid.
         self.deliver(&mut batch).await.or(stopped_by)
     }
 
-    /// Whether this message may come over this connection, at this place.
-    fn check(&mut self, arrived: Arrived) -> Result<Arrived, String> {
-        if arrived.sender != self.peer.name {
+    /// Checks a message's sender, recipient, size and sequence number against this connection.
+    fn validate(&mut self, received: ReceivedMessage) -> Result<ReceivedMessage, String> {
+        if received.sender != self.peer.name {
             return Err(format!(
-                "the message's sender is {}, and the connection is {}'s",
-                arrived.sender, self.peer.name
+                "the message's sender is {}, but the connection is authenticated as {}",
+                received.sender, self.peer.name
             ));
         }
-        if !self.shared.options.is_ours(&arrived.recipient) {
+        if !self.shared.options.is_local_name(&received.recipient) {
             return Err(format!(
-                "the message is for {}, and this is {}",
-                arrived.recipient, self.shared.options.own_name
+                "the message is for {}, but this node is {}",
+                received.recipient, self.shared.options.own_name
             ));
         }
-        let (size, limit) = (arrived.body.len(), self.shared.options.max_message_bytes);
+        let (size, limit) = (received.body.len(), self.shared.options.max_message_bytes);
         if size > limit {
             return Err(format!(
                 "message {} has {size} bytes, and the limit is {limit}",
-                arrived.sequence
+                received.sequence
             ));
         }
-        if self.epoch == Some(arrived.epoch)
-            && self.sequence.checked_add(1) != Some(arrived.sequence)
+        if self.epoch == Some(received.epoch)
+            && self.sequence.checked_add(1) != Some(received.sequence)
         {
             return Err(format!(
-                "message {} comes after message {}",
-                arrived.sequence, self.sequence
+                "message {} is out of sequence after message {}",
+                received.sequence, self.sequence
             ));
         }
-        self.epoch = Some(arrived.epoch);
-        self.sequence = arrived.sequence;
-        Ok(arrived)
+        self.epoch = Some(received.epoch);
+        self.sequence = received.sequence;
+        Ok(received)
     }
 
-    /// Hands the batch over and answers it.
-    async fn deliver(&mut self, batch: &mut Batch) -> Option<Ending> {
+    /// Passes the batch to the inbound store and sends the resulting dispositions to the peer.
+    async fn deliver(&mut self, batch: &mut Batch) -> Option<CloseReason> {
         if batch.messages.is_empty() {
             return None;
         }
@@ -353,8 +373,8 @@ impl Reception<'_> {
             messages.len(),
             messages.last().map_or(0, |message| message.sequence),
         );
-        let receiver = &mut self.opened.receiver;
-        let answered = match self
+        let receiver = &mut self.link.receiver;
+        let settled = match self
             .shared
             .inbound
             .deliver(self.peer.name.clone(), epoch, messages)
@@ -364,69 +384,76 @@ impl Reception<'_> {
                 self.peer
                     .received
                     .fetch_add(count as u64, Ordering::Relaxed);
-                let singly = self.peer.singly.load(Ordering::Relaxed);
-                let left = singly.saturating_sub(count as u64);
-                self.peer.singly.store(left, Ordering::Relaxed);
+                let unbatched = self.peer.unbatched_remaining.load(Ordering::Relaxed);
+                let remaining = unbatched.saturating_sub(count as u64);
+                self.peer
+                    .unbatched_remaining
+                    .store(remaining, Ordering::Relaxed);
                 receiver.accept_all(deliveries).await
             }
-            Err(refusal) => {
-                tracing::warn!(peer = %self.peer.name, "messages up to {last} were not taken: {refusal}");
-                if !refusal.retry && count > 1 {
-                    // One of them is at fault, and the sender must hear which: they come again.
-                    self.peer.singly.store(count as u64, Ordering::Relaxed);
+            Err(rejection) => {
+                tracing::warn!(peer = %self.peer.name, "messages up to {last} were rejected: {rejection}");
+                if !rejection.retry && count > 1 {
+                    // One message in the batch is at fault. When the peer resends them, deliver
+                    // them one at a time to identify it.
+                    self.peer
+                        .unbatched_remaining
+                        .store(count as u64, Ordering::Relaxed);
                 }
-                if refusal.retry || count > 1 {
+                if rejection.retry || count > 1 {
                     let _ = receiver.release_all(deliveries).await;
                 } else {
                     let error = definitions::Error::new(
                         AmqpError::PreconditionFailed,
-                        refusal.reason.clone(),
+                        rejection.reason.clone(),
                         None,
                     );
                     let _ = receiver.reject_all(deliveries, error).await;
                 }
-                return Some(Ending::NotTaken(refusal.reason));
+                return Some(CloseReason::Rejected(rejection.reason));
             }
         };
-        if let Err(error) = answered {
-            return Some(Ending::Gone(chain(&error)));
+        if let Err(error) = settled {
+            return Some(CloseReason::Lost(error_chain(&error)));
         }
-        self.since_credit += count as u32;
-        if self.since_credit >= CREDIT_STEP {
-            self.since_credit = 0;
+        self.accepted_since_credit += count as u32;
+        if self.accepted_since_credit >= CREDIT_STEP {
+            self.accepted_since_credit = 0;
             if let Err(error) = receiver.set_credit(CREDIT).await {
-                return Some(Ending::Gone(chain(&error)));
+                return Some(CloseReason::Lost(error_chain(&error)));
             }
         }
         None
     }
 
-    async fn broken(&mut self, error: RecvError) -> Ending {
+    async fn classify_recv_error(&mut self, error: RecvError) -> CloseReason {
         match error {
-            RecvError::MessageSizeExceeded(exceeded) => Ending::Faulty(definitions::Error::new(
-                LinkError::MessageSizeExceeded,
-                format!(
-                    "a message has {} bytes, and the limit is {}",
-                    exceeded.size, exceeded.max_size
-                ),
-                None,
-            )),
+            RecvError::MessageSizeExceeded(exceeded) => {
+                CloseReason::ProtocolViolation(definitions::Error::new(
+                    LinkError::MessageSizeExceeded,
+                    format!(
+                        "a message has {} bytes, and the limit is {}",
+                        exceeded.size, exceeded.max_size
+                    ),
+                    None,
+                ))
+            }
             RecvError::LinkStateError(_) => {
-                match timeout(GOODBYE, self.opened.connection.on_close()).await {
-                    Ok(Err(closed)) => Ending::Gone(
-                        self.line
+                match timeout(CLOSE_TIMEOUT, self.link.connection.on_close()).await {
+                    Ok(Err(closed)) => CloseReason::Lost(
+                        self.monitor
                             .failure()
                             .unwrap_or_else(|| describe_close(&closed)),
                     ),
-                    _ => Ending::Gone("the peer has closed the connection".to_owned()),
+                    _ => CloseReason::Lost("the peer has closed the connection".to_owned()),
                 }
             }
-            RecvError::MessageDecode(_) => Ending::Faulty(definitions::Error::new(
+            RecvError::MessageDecode(_) => CloseReason::ProtocolViolation(definitions::Error::new(
                 AmqpError::DecodeError,
                 "a message cannot be decoded".to_owned(),
                 None,
             )),
-            other => Ending::Faulty(definitions::Error::new(
+            other => CloseReason::ProtocolViolation(definitions::Error::new(
                 AmqpError::NotAllowed,
                 other.to_string(),
                 None,
@@ -434,82 +461,86 @@ impl Reception<'_> {
         }
     }
 
-    /// Closes the connection; returns why, in words.
-    async fn leave(self, ending: Ending) -> String {
-        let Opened {
+    /// Closes the connection and returns a description of the reason.
+    async fn close(self, close_reason: CloseReason) -> String {
+        let InboundLink {
             receiver,
             _session,
             mut connection,
-        } = self.opened;
-        let reason = ending.to_string();
-        let error = match ending {
-            Ending::Gone(_) => None,
-            Ending::Silent => {
-                self.line.cut();
+        } = self.link;
+        let reason = close_reason.to_string();
+        let error = match close_reason {
+            CloseReason::Lost(_) => None,
+            CloseReason::TimedOut => {
+                self.monitor.abort();
                 None
             }
-            Ending::Stopping => Some(definitions::Error::new(
+            CloseReason::Stopping => Some(definitions::Error::new(
                 ConnectionError::ConnectionForced,
                 "this node is stopping".to_owned(),
                 None,
             )),
-            Ending::Superseded => {
-                let text = "a newer connection of the same party has taken its place".to_owned();
+            CloseReason::Superseded => {
+                let text = "a newer connection from the same party replaced this one".to_owned();
                 Some(definitions::Error::new(
                     ConnectionError::ConnectionForced,
                     text,
                     None,
                 ))
             }
-            Ending::NotTaken(reason) => Some(definitions::Error::new(
+            CloseReason::Rejected(reason) => Some(definitions::Error::new(
                 AmqpError::PreconditionFailed,
                 reason,
                 None,
             )),
-            Ending::Faulty(error) => {
-                tracing::warn!(peer = %self.peer.name, "the connection is closed: {reason}");
+            CloseReason::ProtocolViolation(error) => {
+                tracing::warn!(peer = %self.peer.name, "closing the connection: {reason}");
                 Some(error)
             }
         };
-        let goodbye = async {
-            // The link first: its end tells us that the answers given before it have left.
+        let closing = async {
+            // Close the link first. Its completion confirms that the earlier dispositions have been
+            // sent.
             let _ = receiver.close().await;
             match error {
                 Some(error) => connection.close_with_error(error).await,
                 None => connection.close().await,
             }
         };
-        let ended = timeout(GOODBYE, goodbye).await;
-        self.line.cut();
-        if ended.is_err() {
-            let _ = timeout(GOODBYE, connection.on_close()).await;
+        let closed = timeout(CLOSE_TIMEOUT, closing).await;
+        self.monitor.abort();
+        if closed.is_err() {
+            let _ = timeout(CLOSE_TIMEOUT, connection.on_close()).await;
         }
         reason
     }
 }
 
-impl fmt::Display for Ending {
+impl fmt::Display for CloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Gone(reason) => f.write_str(reason),
+            Self::Lost(reason) => f.write_str(reason),
             Self::Stopping => f.write_str("this node is stopping"),
             Self::Superseded => {
-                f.write_str("a newer connection of the same party has taken its place")
+                f.write_str("a newer connection from the same party replaced this one")
             }
-            Self::Silent => f.write_str("nothing was heard from the peer for too long"),
-            Self::Faulty(error) => f.write_str(&crate::dial::describe(error)),
-            Self::NotTaken(reason) => write!(f, "messages were not taken: {reason}"),
+            Self::TimedOut => {
+                f.write_str("nothing was received from the peer within the idle timeout")
+            }
+            Self::ProtocolViolation(error) => f.write_str(&crate::dial::describe_amqp_error(error)),
+            Self::Rejected(reason) => write!(f, "messages were rejected: {reason}"),
         }
     }
 }
 
-/// SASL EXTERNAL: who the peer is has been settled by its TLS certificate.
+/// Accepts the SASL EXTERNAL mechanism, because the TLS certificate has already authenticated the
+/// peer.
 #[derive(Debug, Clone)]
-struct External;
+struct ExternalSasl;
 
 const EXTERNAL: &str = "EXTERNAL";
 
-impl SaslAcceptor for External {
+impl SaslAcceptor for ExternalSasl {
     fn mechanisms(&self) -> Array<Symbol> {
         Array::from(vec![Symbol::from(EXTERNAL)])
     }

@@ -1,29 +1,32 @@
-//! Authenticated, ordered delivery of messages between parties.
+//! Authenticated, ordered message delivery between parties.
 //!
-//! Messages travel over AMQP 1.0 on mutual TLS. This crate knows bytes and legal names; it knows neither flows nor
-//! sessions, and owns no table: what is to be sent is read from an [`OutboundQueue`], what arrives is handed to an
-//! [`Inbound`], and both are durable elsewhere.
+//! Messages are sent over AMQP 1.0 with mutual TLS. This crate deals only in bytes and legal names,
+//! and has no knowledge of flows, sessions or database tables. It reads outgoing messages from an
+//! [`OutboundQueue`] and passes incoming messages to an [`Inbound`], both of which provide their
+//! own durability.
 //!
-//! What it promises:
+//! It guarantees the following:
 //!
-//! * a message is accepted only after the receiver's [`Inbound::deliver`] has said that it is durable;
-//! * messages of one peer are delivered in the order of its queue, each at least once; a message may come again after
-//!   a lost connection, and (sender, epoch, sequence) tells that it does;
-//! * the sender named in a message is the one in the TLS certificate of the connection it came over;
-//! * a peer that is down, slow or hostile costs its own bridge or connection and nothing else.
+//! * A message is acknowledged only after the receiver's [`Inbound::deliver`] has confirmed that it
+//!   is durable.
+//! * The messages of one peer are delivered in queue order, at least once. A message may be
+//!   delivered again after a lost connection, and (sender, epoch, sequence) identifies the
+//!   duplicate.
+//! * The sender named in a message matches the TLS certificate of the connection on which it
+//!   arrived.
+//! * A peer that is down, slow or malicious affects only its own bridge or connection.
 //!
-//! Between a node and its peers may stand the node's own firewall ([`firewall`]): a float in the DMZ and a bridge inside,
-//! joined by a `tunnel`; `bridged` is the node's end of it. They move bytes and promise nothing: what is said above holds
-//! from node to node, whatever stands in between.
+//! A node may run behind its own [`firewall`], which consists of a float in the DMZ and a bridge in
+//! the internal network. The firewall only relays bytes, so the guarantees above hold end to end
+//! between nodes.
 //!
-//! Start reading at [`Messaging`] and [`Handle`]; then `bridge` and `carriage` (one task per peer that we send to), `accept` and
-//! `inbound` (one task per connection that we receive from). `wire` and `guard` stand between the socket and the AMQP
-//! library, which believes more of what it reads than one should believe of a stranger.
+//! Start reading at [`Messaging`] and [`Handle`]. There is one sending task per peer and one
+//! receiving task per inbound connection. A frame guard validates all input before it reaches the
+//! AMQP library, which is not hardened against untrusted peers.
 
 mod accept;
 mod bridge;
 mod bridged;
-mod carriage;
 mod dial;
 mod exchange;
 pub mod firewall;
@@ -34,12 +37,13 @@ mod inbound;
 mod message;
 mod options;
 mod security;
+mod sender_link;
 mod service;
 mod status;
 mod tunnel;
 mod wire;
 
-pub use exchange::{Epoch, Inbound, Incoming, OutboundQueue, Outgoing, QueueError, Refusal};
+pub use exchange::{DeliveryError, Epoch, Inbound, Incoming, OutboundQueue, Outgoing, QueueError};
 pub use options::*;
 pub use security::Security;
 pub use service::{BindError, Handle, Messaging};

@@ -1,8 +1,8 @@
-//! The AMQP message in which an envelope travels.
+//! The format of the AMQP message that carries an envelope.
 //!
 //! | section | field | content |
 //! |---|---|---|
-//! | properties | `message-id` | `<epoch>-<sequence>`: the same for every repetition, for brokers that drop duplicates |
+//! | properties | `message-id` | `<epoch>-<sequence>`, unchanged on a resend so that brokers can deduplicate |
 //! | properties | `to` | the recipient's address, see [`address_of`] |
 //! | application properties | `version` | uint, [`VERSION`] |
 //! | | `sender`, `recipient` | string, legal names |
@@ -10,7 +10,7 @@
 //! | | `sequence` | ulong |
 //! | body | | one data section: the encoded envelope |
 //!
-//! Properties that are not listed are ignored, so that a broker or a later version may add some.
+//! Other properties are ignored, so that a broker or a later version can add its own.
 
 use fe2o3_amqp::Sendable;
 use fe2o3_amqp::types::messaging::{ApplicationProperties, Data, Header, Message, Properties};
@@ -19,7 +19,7 @@ use quorate_identity::X500Name;
 
 use crate::exchange::{Epoch, Outgoing};
 
-/// Version of the table above.
+/// The version of the AMQP message format.
 pub(crate) const VERSION: u32 = 1;
 
 const PROPERTY_VERSION: &str = "version";
@@ -28,12 +28,13 @@ const PROPERTY_RECIPIENT: &str = "recipient";
 const PROPERTY_EPOCH: &str = "epoch";
 const PROPERTY_SEQUENCE: &str = "sequence";
 
-/// The address of a party's inbox: the same name for a queue of a broker in between.
+/// Returns the AMQP address of a party's inbox. An intermediate broker would use the same name for
+/// its queue.
 pub(crate) fn address_of(name: &X500Name) -> String {
     format!("internal.peers.{}", name.sni_hash())
 }
 
-/// Packs an envelope.
+/// Wraps an encoded envelope in an AMQP message.
 pub(crate) fn pack(
     sender: &X500Name,
     recipient: &X500Name,
@@ -64,9 +65,9 @@ pub(crate) fn pack(
     Sendable::from(message)
 }
 
-/// A message as it arrived, before it is checked against the connection it came over.
+/// A decoded message that has not yet been validated against the connection on which it arrived.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Arrived {
+pub(crate) struct ReceivedMessage {
     pub(crate) sender: X500Name,
     pub(crate) recipient: X500Name,
     pub(crate) epoch: Epoch,
@@ -74,13 +75,14 @@ pub(crate) struct Arrived {
     pub(crate) body: Vec<u8>,
 }
 
-/// A message that does not have the form above.
+/// The error for an AMQP message that does not have Quorate's message format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Malformed {
+pub(crate) enum MalformedMessageError {
     #[error("the message has no `{0}` property of the expected type")]
     Missing(&'static str),
     #[error(
-        "the message has version {0}, and this node understands version {VERSION}; upgrade this node"
+        "the message has format version {0}, but this node supports version {VERSION}; \
+         upgrade this node"
     )]
     Version(u32),
     #[error("the message's `{0}` property is not a legal name")]
@@ -89,30 +91,31 @@ pub(crate) enum Malformed {
     Epoch,
 }
 
-/// Unpacks a message.
-pub(crate) fn unpack(message: Message<Data>) -> Result<Arrived, Malformed> {
+/// Extracts the envelope and its metadata from an AMQP message.
+pub(crate) fn unpack(message: Message<Data>) -> Result<ReceivedMessage, MalformedMessageError> {
     let properties = message.application_properties.unwrap_or_default();
     let text = |name: &'static str| match properties.get(name) {
         Some(SimpleValue::String(text)) => Ok(text.as_str()),
-        _ => Err(Malformed::Missing(name)),
+        _ => Err(MalformedMessageError::Missing(name)),
     };
     match properties.get(PROPERTY_VERSION) {
         Some(SimpleValue::Uint(VERSION)) => {}
-        Some(SimpleValue::Uint(version)) => return Err(Malformed::Version(*version)),
-        _ => return Err(Malformed::Missing(PROPERTY_VERSION)),
+        Some(SimpleValue::Uint(version)) => return Err(MalformedMessageError::Version(*version)),
+        _ => return Err(MalformedMessageError::Missing(PROPERTY_VERSION)),
     }
     let name = |property: &'static str| {
         text(property)?
             .parse()
-            .map_err(|_| Malformed::Name(property))
+            .map_err(|_| MalformedMessageError::Name(property))
     };
     let mut epoch = Epoch::default();
-    hex::decode_to_slice(text(PROPERTY_EPOCH)?, &mut epoch).map_err(|_| Malformed::Epoch)?;
+    hex::decode_to_slice(text(PROPERTY_EPOCH)?, &mut epoch)
+        .map_err(|_| MalformedMessageError::Epoch)?;
     let sequence = match properties.get(PROPERTY_SEQUENCE) {
         Some(SimpleValue::Ulong(sequence)) => *sequence,
-        _ => return Err(Malformed::Missing(PROPERTY_SEQUENCE)),
+        _ => return Err(MalformedMessageError::Missing(PROPERTY_SEQUENCE)),
     };
-    Ok(Arrived {
+    Ok(ReceivedMessage {
         sender: name(PROPERTY_SENDER)?,
         recipient: name(PROPERTY_RECIPIENT)?,
         epoch,
@@ -133,26 +136,26 @@ mod tests {
     }
 
     #[test]
-    fn what_is_packed_can_be_unpacked() {
+    fn pack_and_unpack_round_trip() {
         let (sender, recipient) = names();
         let outgoing = Outgoing {
             sequence: u64::MAX,
             body: vec![1, 2, 3].into(),
         };
         let sendable = pack(&sender, &recipient, [0xAB; 16], &outgoing);
-        let arrived = unpack(sendable.message).unwrap();
-        let expected = Arrived {
+        let received = unpack(sendable.message).unwrap();
+        let expected = ReceivedMessage {
             sender,
             recipient,
             epoch: [0xAB; 16],
             sequence: u64::MAX,
             body: vec![1, 2, 3],
         };
-        assert_eq!(arrived, expected);
+        assert_eq!(received, expected);
     }
 
     #[test]
-    fn each_missing_or_wrong_property_is_named() {
+    fn errors_name_the_invalid_property() {
         let (sender, recipient) = names();
         let outgoing = Outgoing {
             sequence: 1,
@@ -186,6 +189,6 @@ mod tests {
             .as_mut()
             .unwrap()
             .insert("version".into(), SimpleValue::Uint(2));
-        assert_eq!(unpack(message), Err(Malformed::Version(2)));
+        assert_eq!(unpack(message), Err(MalformedMessageError::Version(2)));
     }
 }

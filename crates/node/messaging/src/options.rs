@@ -1,4 +1,4 @@
-//! What can be configured, with the defaults and the relations between them.
+//! Messaging options, with their defaults and validation.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,88 +7,102 @@ use std::time::Duration;
 
 use quorate_identity::X500Name;
 
-/// Largest message body: 10 MiB, as everywhere in this field.
+/// Default maximum size of a message body: 10 MiB, the customary limit in Corda networks.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 10_485_760;
-/// Most bytes of an encoded message besides its body: header, annotations a broker may add, properties.
+/// Maximum size in bytes of the parts of an encoded message other than its body: the header,
+/// properties, and annotations that a broker may add.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 16 * 1024;
-/// Connections whose handshake is not finished. When one more arrives the oldest of them is dropped, so that a crowd
-/// of silent connections cannot keep a peer out.
+/// Default limit of inbound connections with an incomplete handshake. A further connection evicts
+/// the oldest, so that idle connections cannot lock out a peer.
 pub const DEFAULT_MAX_PENDING_HANDSHAKES: usize = 256;
-/// Time from the TCP connect to a finished TLS handshake, and again from there to an open AMQP link.
+/// Default timeout for the TLS handshake of an inbound connection. The same timeout then applies to
+/// opening the AMQP link.
 pub const DEFAULT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for one outgoing attempt to one address: TCP, TLS and AMQP together.
+/// Default timeout for one outbound connection attempt to one address, covering TCP, TLS and AMQP.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after all addresses of a peer have failed, before they are tried again.
+/// Default initial backoff after all addresses of a peer have failed.
 pub const DEFAULT_RETRY_MIN: Duration = Duration::from_secs(1);
-/// Longest pause for a peer that has been away for long. It is over when the peer connects to us.
+/// Default maximum backoff for an unreachable peer. The wait ends early if the peer connects to
+/// this node.
 pub const DEFAULT_RETRY_MAX: Duration = Duration::from_secs(60);
-/// How long a peer may be away before the pauses grow. Longer than any takeover, so that a peer is found within about
-/// [`DEFAULT_RETRY_MIN`] of its standby's start.
-pub const DEFAULT_RETRY_PATIENCE: Duration = Duration::from_secs(120);
-/// Messages sent to one peer and not yet accepted.
+/// Default time for which an unreachable peer is retried at the initial backoff, before the backoff
+/// starts to grow. It exceeds any failover, so that a peer's standby is reached within about
+/// [`DEFAULT_RETRY_MIN`] of becoming active.
+pub const DEFAULT_RETRY_GRACE_PERIOD: Duration = Duration::from_secs(120);
+/// Default maximum number of unacknowledged messages in flight to one peer.
 pub const DEFAULT_WINDOW: usize = 256;
-/// Bytes sent to one peer and not yet accepted; one message may exceed it.
+/// Default maximum size in bytes of the unacknowledged messages in flight to one peer. A single
+/// message may exceed it.
 pub const DEFAULT_WINDOW_BYTES: usize = 8 * 1024 * 1024;
-/// A connection on which nothing has arrived for so long is dead. Both sides send a sign of life twice as often.
-pub const DEFAULT_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// An outgoing connection without work for so long is closed; the next message opens it again.
+/// Default AMQP idle timeout, after which a connection that has received nothing is considered
+/// dead. Both sides send heartbeats at half this interval.
+pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Default time after which an outbound connection with nothing to send is closed. The next message
+/// reopens it.
 pub const DEFAULT_IDLE_CLOSE: Duration = Duration::from_secs(300);
-/// Outgoing connection attempts at the same time, over all peers.
+/// Default limit of concurrent outbound connection attempts across all peers.
 pub const DEFAULT_MAX_DIALING: usize = 16;
-/// Incoming connections that have finished their handshake. One organisation may have a quarter of them.
+/// Default limit of authenticated inbound connections. One organisation may use a quarter of them.
 pub const DEFAULT_MAX_CONNECTIONS: usize = 1024;
-/// Addresses kept per peer.
+/// Maximum number of addresses that are kept for one peer.
 pub const MAX_ADDRESSES_PER_PEER: usize = 16;
-/// Largest window that may be configured: receivers grant credit for so many and some more.
+/// The largest configurable send window, in messages. Receivers grant somewhat more link credit
+/// than this.
 pub const MAX_WINDOW: usize = 256;
-/// Messages handed to [`Inbound::deliver`](crate::Inbound::deliver) at once, at most.
+/// Maximum number of messages in one call of [`Inbound::deliver`](crate::Inbound::deliver).
 pub const MAX_BATCH: usize = 256;
-/// A batch is closed when its bodies have reached this size.
+/// The total body size in bytes at which a batch of received messages takes no further messages.
 pub const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// How messaging shall behave.
+/// The configuration of the messaging service.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Our own legal name: the `sender` of everything we send.
+    /// This node's legal name, which is the `sender` of all outgoing messages.
     pub own_name: X500Name,
-    /// Further names under which messages reach us, such as a notary service's. Our own need not be repeated.
-    pub further_names: Vec<X500Name>,
-    /// Where to accept peers. Port 0 takes a free one; see [`Messaging::address`](crate::Messaging::address).
+    /// Other legal names for which this node accepts messages, such as a notary service's. The list
+    /// does not need to include `own_name`.
+    pub additional_names: Vec<X500Name>,
+    /// The address on which to listen for peers. Port 0 selects a free port, which
+    /// [`Messaging::address`](crate::Messaging::address) returns.
     pub listen: SocketAddr,
-    /// Largest message body, sent or received.
+    /// Maximum size in bytes of the body of a sent or received message.
     pub max_message_bytes: usize,
-    /// See [`DEFAULT_MAX_PENDING_HANDSHAKES`].
+    /// Maximum number of inbound connections with an incomplete handshake. See
+    /// [`DEFAULT_MAX_PENDING_HANDSHAKES`].
     pub max_pending_handshakes: usize,
-    /// See [`DEFAULT_MAX_CONNECTIONS`].
+    /// Maximum number of authenticated inbound connections. See [`DEFAULT_MAX_CONNECTIONS`].
     pub max_connections: usize,
-    /// See [`DEFAULT_HANDSHAKE_TIMEOUT`].
+    /// Timeout for the handshake of an inbound connection. See [`DEFAULT_HANDSHAKE_TIMEOUT`].
     pub handshake_timeout: Duration,
-    /// See [`DEFAULT_CONNECT_TIMEOUT`].
+    /// Timeout for one outbound connection attempt. See [`DEFAULT_CONNECT_TIMEOUT`].
     pub connect_timeout: Duration,
-    /// See [`DEFAULT_RETRY_MIN`].
+    /// The initial reconnect backoff. See [`DEFAULT_RETRY_MIN`].
     pub retry_min: Duration,
-    /// See [`DEFAULT_RETRY_MAX`].
+    /// The maximum reconnect backoff. See [`DEFAULT_RETRY_MAX`].
     pub retry_max: Duration,
-    /// See [`DEFAULT_RETRY_PATIENCE`].
-    pub retry_patience: Duration,
-    /// See [`DEFAULT_WINDOW`].
+    /// How long a peer may be unreachable before the reconnect backoff starts to grow. See
+    /// [`DEFAULT_RETRY_GRACE_PERIOD`].
+    pub retry_grace_period: Duration,
+    /// Maximum number of unacknowledged messages per peer. See [`DEFAULT_WINDOW`].
     pub window: usize,
-    /// See [`DEFAULT_WINDOW_BYTES`].
+    /// Maximum size in bytes of the unacknowledged messages per peer. See [`DEFAULT_WINDOW_BYTES`].
     pub window_bytes: usize,
-    /// See [`DEFAULT_SILENCE_TIMEOUT`].
-    pub silence_timeout: Duration,
-    /// See [`DEFAULT_IDLE_CLOSE`].
+    /// The time after which a connection that has received nothing is considered dead. See
+    /// [`DEFAULT_IDLE_TIMEOUT`].
+    pub idle_timeout: Duration,
+    /// The time after which an outbound connection with nothing to send is closed. See
+    /// [`DEFAULT_IDLE_CLOSE`].
     pub idle_close: Duration,
-    /// See [`DEFAULT_MAX_DIALING`].
+    /// Maximum number of concurrent outbound connection attempts. See [`DEFAULT_MAX_DIALING`].
     pub max_dialing: usize,
 }
 
 impl Options {
-    /// Defaults for a node of this name that listens here.
+    /// Creates default options for the node `own_name` that listens on `listen`.
     pub fn new(own_name: X500Name, listen: SocketAddr) -> Self {
         Self {
             own_name,
-            further_names: Vec::new(),
+            additional_names: Vec::new(),
             listen,
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
             max_pending_handshakes: DEFAULT_MAX_PENDING_HANDSHAKES,
@@ -97,19 +111,19 @@ impl Options {
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
             retry_min: DEFAULT_RETRY_MIN,
             retry_max: DEFAULT_RETRY_MAX,
-            retry_patience: DEFAULT_RETRY_PATIENCE,
+            retry_grace_period: DEFAULT_RETRY_GRACE_PERIOD,
             window: DEFAULT_WINDOW,
             window_bytes: DEFAULT_WINDOW_BYTES,
-            silence_timeout: DEFAULT_SILENCE_TIMEOUT,
+            idle_timeout: DEFAULT_IDLE_TIMEOUT,
             idle_close: DEFAULT_IDLE_CLOSE,
             max_dialing: DEFAULT_MAX_DIALING,
         }
     }
 
-    /// Checks the relations between the numbers.
+    /// Checks that the options are in range and consistent with each other.
     ///
     /// # Errors
-    /// The first value that makes no sense, with the permitted range.
+    /// Returns an error that names the first invalid option and its permitted range.
     pub fn validate(&self) -> Result<(), OptionsError> {
         let check = |ok: bool, option: &'static str, rule: &'static str| {
             if ok {
@@ -136,17 +150,17 @@ impl Options {
         check(
             !self.handshake_timeout.is_zero(),
             "handshake_timeout",
-            "must be more than zero",
+            "must be greater than zero",
         )?;
         check(
             !self.connect_timeout.is_zero(),
             "connect_timeout",
-            "must be more than zero",
+            "must be greater than zero",
         )?;
         check(
             !self.retry_min.is_zero(),
             "retry_min",
-            "must be more than zero, or a dead peer is dialled in a tight loop",
+            "must be greater than zero, to avoid dialling an unreachable peer in a tight loop",
         )?;
         check(
             self.retry_max >= self.retry_min,
@@ -160,47 +174,47 @@ impl Options {
         )?;
         check(self.window_bytes > 0, "window_bytes", "must be at least 1")?;
         check(
-            (Duration::from_secs(1)..=Duration::from_secs(3600)).contains(&self.silence_timeout),
-            "silence_timeout",
+            (Duration::from_secs(1)..=Duration::from_secs(3600)).contains(&self.idle_timeout),
+            "idle_timeout",
             "must be between 1 second and 1 hour",
         )?;
         check(
             !self.idle_close.is_zero(),
             "idle_close",
-            "must be more than zero",
+            "must be greater than zero",
         )?;
         check(self.max_dialing > 0, "max_dialing", "must be at least 1")
     }
 
-    /// Whether messages to this name are for us.
-    pub(crate) fn is_ours(&self, name: &X500Name) -> bool {
-        *name == self.own_name || self.further_names.contains(name)
+    /// Returns whether this node accepts messages addressed to `name`.
+    pub(crate) fn is_local_name(&self, name: &X500Name) -> bool {
+        *name == self.own_name || self.additional_names.contains(name)
     }
 }
 
-/// An option whose value makes no sense.
+/// The error for a messaging option with an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("messaging option `{option}` {rule}")]
 pub struct OptionsError {
-    /// Which one.
+    /// The name of the invalid option.
     pub option: &'static str,
-    /// What is expected of it.
+    /// The rule that the option's value violates.
     pub rule: &'static str,
 }
 
 /// A host name or IP address, and a port: `host:10002`, `192.0.2.7:10002`, `[2001:db8::7]:10002`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostAndPort {
-    /// Name or address, without brackets.
+    /// The host name or IP address, without brackets.
     pub host: String,
-    /// TCP port, not 0.
+    /// The TCP port, which is never 0.
     pub port: u16,
 }
 
-/// Longest host name that DNS permits.
+/// Maximum length of a DNS host name.
 const MAX_HOST_CHARS: usize = 253;
 
-/// A text that is not an address.
+/// The error for text that is not a valid `host:port` address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not an address: expected `host:port`, with an IPv6 address in brackets")]
 pub struct AddressError {
@@ -211,15 +225,15 @@ impl FromStr for HostAndPort {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        let refused = || AddressError {
+        let invalid = || AddressError {
             text: text.chars().take(MAX_HOST_CHARS).collect(),
         };
-        let (host, port) = text.rsplit_once(':').ok_or_else(refused)?;
+        let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let port: u16 = port
             .parse()
             .ok()
             .filter(|port| *port != 0)
-            .ok_or_else(refused)?;
+            .ok_or_else(invalid)?;
         let bracketed = host
             .strip_prefix('[')
             .and_then(|rest| rest.strip_suffix(']'));
@@ -234,7 +248,7 @@ impl FromStr for HostAndPort {
             }
         };
         if !valid {
-            return Err(refused());
+            return Err(invalid());
         }
         Ok(Self {
             host: bracketed.unwrap_or(host).to_owned(),
@@ -267,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_and_written() {
+    fn addresses_round_trip() {
         for text in [
             "localhost:10002",
             "192.0.2.7:1",
@@ -293,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn senseless_options_are_named() {
+    fn invalid_options_are_named() {
         let name = "O=PartyA, L=Osaka, C=JP".parse().unwrap();
         let good = Options::new(name, ([127, 0, 0, 1], 0).into());
         assert_eq!(good.validate(), Ok(()));

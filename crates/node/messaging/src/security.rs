@@ -1,4 +1,4 @@
-//! Who we are on the wire, and how a peer is recognised.
+//! The node's TLS credentials and the rules for authenticating peers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,79 +6,85 @@ use std::sync::Arc;
 use quorate_identity::{
     Clock, NodeKeys, TlsParty, UnixTime, X500Name, peer_name, tls_client_config, tls_server_config,
 };
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
 
 type ClientConfigFor = dyn Fn(&[X500Name]) -> Arc<ClientConfig> + Send + Sync;
-type AnswersFor = dyn Fn(&X500Name) -> Vec<X500Name> + Send + Sync;
+type ServingNamesFor = dyn Fn(&X500Name) -> Vec<X500Name> + Send + Sync;
 
-/// The TLS configurations, and which certificates may answer for which party.
+/// The TLS configurations for peer connections, and the mapping from each party to the nodes that
+/// may serve it.
 ///
-/// Everything rests on identity's rules: a peer has to show a TLS certificate of our network, and a server's must carry
-/// a name that we expect.
+/// The rules come from the `identity` crate: a peer must present a TLS certificate of this network,
+/// and a server's certificate must have an expected legal name.
 #[derive(Clone)]
 pub struct Security {
     pub(crate) server: Arc<ServerConfig>,
     client: Arc<ClientConfigFor>,
-    answers_for: Arc<AnswersFor>,
-    /// What we show, by ourselves or through a firewall.
+    serving_names_for: Arc<ServingNamesFor>,
+    /// The TLS credentials that this node presents, directly or through a firewall.
     party: TlsParty,
     clock: Clock,
-    /// What bridges are recognised by, if peers come through them.
-    link: Option<Link>,
+    /// The settings for authenticating firewall bridges, if the node is behind a firewall.
+    bridge_auth: Option<BridgeAuth>,
 }
 
-/// What bridges are recognised by.
+/// The TLS credentials and the expected name with which a node authenticates firewall bridges.
 #[derive(Clone)]
-pub(crate) struct Link {
+pub(crate) struct BridgeAuth {
     pub(crate) party: TlsParty,
-    /// `None` accepts whoever has a certificate of the link's authority.
+    /// The subject that a bridge's certificate must have. `None` accepts any certificate from the
+    /// link's CA.
     pub(crate) expected: Option<X500Name>,
 }
 
 impl Security {
-    /// With a node's keys. `clock` judges certificates' validity.
+    /// Creates the TLS configurations from a node's keys. `clock` is used to check the validity
+    /// period of certificates.
     ///
-    /// Each party answers for itself, until [`Security::with_answering`] says more.
-    pub fn of_node(keys: &NodeKeys, clock: Clock) -> Self {
+    /// By default, each party is served only by the node with its own legal name. See
+    /// [`Security::with_serving_names`].
+    pub fn from_node_keys(keys: &NodeKeys, clock: Clock) -> Self {
         let server = tls_server_config(keys, clock.clone());
-        let party = TlsParty::of_node(keys);
+        let party = TlsParty::from_node_keys(keys);
         let keys = keys.clone();
         Self {
             server,
             party,
             clock: clock.clone(),
-            link: None,
+            bridge_auth: None,
             client: Arc::new(move |expected| tls_client_config(&keys, expected, clock.clone())),
-            answers_for: Arc::new(|peer| vec![peer.clone()]),
+            serving_names_for: Arc::new(|peer| vec![peer.clone()]),
         }
     }
 
-    /// Some parties are reached at nodes of another legal name: a notary service at any of its members. `answers_for`
-    /// gives the legal names whose nodes may receive messages for a party; it is asked before every attempt to connect.
+    /// Allows a party to be served by nodes with other legal names, as a notary service is by its
+    /// workers. `serving_names_for` returns the legal names of the nodes that may receive a party's
+    /// messages. It is called before every connection attempt.
     #[must_use]
-    pub fn with_answering(
+    pub fn with_serving_names(
         mut self,
-        answers_for: impl Fn(&X500Name) -> Vec<X500Name> + Send + Sync + 'static,
+        serving_names_for: impl Fn(&X500Name) -> Vec<X500Name> + Send + Sync + 'static,
     ) -> Self {
-        self.answers_for = Arc::new(answers_for);
+        self.serving_names_for = Arc::new(serving_names_for);
         self
     }
 
-    /// Peers come, and are reached, through the bridges of a firewall. What was the port for peers is the one for bridges
-    /// then. Our TLS key signs for their handshakes, and stays here.
+    /// Routes all peer connections through firewall bridges. The node's listening port then accepts
+    /// bridges instead of peers. The TLS key stays on the node, which signs the firewall's
+    /// handshakes on request.
     ///
-    /// With `link`, bridges are recognised by certificates that it believes in. Without, a bridge must show a copy of our
-    /// own TLS key.
+    /// If `link` is given, a bridge must present a certificate that `link` trusts. Otherwise, a
+    /// bridge must use a copy of the node's own TLS key.
     #[must_use]
     pub fn behind_firewall(mut self, link: Option<TlsParty>) -> Self {
-        self.link = Some(match link {
-            Some(party) => Link {
+        self.bridge_auth = Some(match link {
+            Some(party) => BridgeAuth {
                 party,
                 expected: None,
             },
-            None => Link {
+            None => BridgeAuth {
                 expected: Some(self.party.identity().name().clone()),
                 party: self.party.clone(),
             },
@@ -86,42 +92,45 @@ impl Security {
         self
     }
 
-    /// What bridges are recognised by, if peers come through them.
-    pub(crate) fn link(&self) -> Option<&Link> {
-        self.link.as_ref()
+    /// Returns the settings for authenticating firewall bridges, if the node is behind a firewall.
+    pub(crate) fn bridge_auth(&self) -> Option<&BridgeAuth> {
+        self.bridge_auth.as_ref()
     }
 
-    /// What we show peers.
+    /// Returns the TLS credentials that this node presents to peers.
     pub(crate) fn party(&self) -> &TlsParty {
         &self.party
     }
 
-    /// By what certificates are judged.
+    /// Returns the clock that is used to validate certificates.
     pub(crate) fn clock(&self) -> &Clock {
         &self.clock
     }
 
-    /// The time of this moment.
+    /// Returns the current time for certificate validation.
     pub(crate) fn now(&self) -> UnixTime {
         (self.clock)()
     }
 
-    /// Who may answer for a party.
-    pub(crate) fn answering(&self, peer: &X500Name) -> Vec<X500Name> {
-        (self.answers_for)(peer)
+    /// Returns the legal names of the nodes that may receive messages for `peer`.
+    pub(crate) fn serving_names(&self, peer: &X500Name) -> Vec<X500Name> {
+        (self.serving_names_for)(peer)
     }
 
-    /// The legal names that may answer for a party, and the configuration that refuses all others.
-    pub(crate) fn towards(&self, peer: &X500Name) -> (Vec<X500Name>, Arc<ClientConfig>) {
-        let expected = self.answering(peer);
+    /// Returns the legal names of the nodes that may serve `peer`, and a TLS client configuration
+    /// that rejects all others.
+    pub(crate) fn client_config_for(&self, peer: &X500Name) -> (Vec<X500Name>, Arc<ClientConfig>) {
+        let expected = self.serving_names(peer);
         let config = (self.client)(&expected);
         (expected, config)
     }
 }
 
-/// The legal name behind the certificates that a peer has shown.
-pub(crate) fn name_of(certificates: Option<&[CertificateDer<'_>]>) -> Result<X500Name, String> {
-    peer_name(certificates.unwrap_or_default()).map_err(|error| chain(&error))
+/// Returns the legal name in the certificate chain that a peer presented.
+pub(crate) fn peer_legal_name(
+    certificates: Option<&[CertificateDer<'_>]>,
+) -> Result<X500Name, String> {
+    peer_name(certificates.unwrap_or_default()).map_err(|error| error_chain(&error))
 }
 
 impl fmt::Debug for Security {

@@ -1,4 +1,5 @@
-//! The service: binds the port, owns the tasks, and gives out handles.
+//! The messaging service, which binds the port, owns the messaging tasks and provides handles to
+//! them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +15,7 @@ use tokio::sync::{Notify, Semaphore, broadcast};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::accept::{self, Connections, Pending};
+use crate::accept::{self, ConnectionLimiter, PendingHandshakes};
 use crate::bridge::Bridge;
 use crate::bridged;
 use crate::exchange::{Inbound, OutboundQueue};
@@ -22,27 +23,29 @@ use crate::options::{HostAndPort, MAX_ADDRESSES_PER_PEER, Options, OptionsError}
 use crate::security::Security;
 use crate::status::{BridgeState, Change, Direction, EVENT_BUFFER, Event, PeerStatus, Status};
 
-/// Connections that the kernel keeps for us until we take them.
+/// The TCP listen backlog: the number of connections that the kernel queues until they are
+/// accepted.
 const LISTEN_BACKLOG: u32 = 1024;
 
-/// Why the service could not be set up.
+/// An error from setting up the messaging service.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// An option makes no sense.
+    /// A messaging option is invalid.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// The port cannot be had: another process has it, or we may not use it, or the address is not this machine's.
-    #[error("cannot listen for peers on {address}; is another process using the port?")]
+    /// The listening address cannot be bound. The port may be in use or privileged, or the address
+    /// may not belong to this host.
+    #[error("cannot listen for peers on {address}; check whether another process uses the port")]
     Listen {
-        /// What was asked for.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// What the operating system says.
+        /// The operating system's error.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// The messaging service, bound to its port and not yet running.
+/// A messaging service that has bound its port but is not running yet.
 #[derive(Debug)]
 pub struct Messaging {
     shared: Arc<Shared>,
@@ -50,11 +53,11 @@ pub struct Messaging {
 }
 
 impl Messaging {
-    /// Checks the options and binds the port. From here on a load balancer's TCP probe succeeds; nobody is answered
-    /// before [`Messaging::start`].
+    /// Validates the options and binds the port. From then on, a load balancer's TCP probe
+    /// succeeds, but no connection is served until [`Messaging::start`].
     ///
     /// # Errors
-    /// See [`BindError`].
+    /// Returns an error if an option is invalid or the port cannot be bound.
     pub fn bind(
         options: Options,
         security: Security,
@@ -72,8 +75,8 @@ impl Messaging {
             source,
         })?;
         let dialing = Semaphore::new(options.max_dialing);
-        let pending = Pending::new(options.max_pending_handshakes);
-        let connections = Connections::new(options.max_connections);
+        let pending = PendingHandshakes::new(options.max_pending_handshakes);
+        let connections = ConnectionLimiter::new(options.max_connections);
         let bridges = bridged::hub(&options, &security);
         let shared = Shared {
             options,
@@ -95,13 +98,13 @@ impl Messaging {
         })
     }
 
-    /// Where the service listens: the port that was asked for, or the free one that was found.
+    /// Returns the listening address, with the actual port if port 0 was configured.
     pub fn address(&self) -> SocketAddr {
         self.shared.address
     }
 
-    /// Starts accepting peers. All tasks, those of later bridges too, belong to a child `messaging` of `tasks`, which
-    /// [`Handle::shutdown`] stops.
+    /// Starts accepting peers. All messaging tasks, including those of bridges started later, run
+    /// in a child group of `tasks` named `messaging`, which [`Handle::shutdown`] stops.
     pub fn start(self, tasks: &Tasks) -> Handle {
         let handle = Handle {
             shared: self.shared.clone(),
@@ -128,13 +131,14 @@ pub(crate) fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     } else {
         TcpSocket::new_v6()?
     };
-    // A restarted node must get its port back at once, while connections of its former life are still in TIME_WAIT.
+    // A restarted node must be able to bind its port immediately, while connections of the previous
+    // process are still in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(LISTEN_BACKLOG)
 }
 
-/// What others hold of the running service; cheap to clone.
+/// A handle to the running messaging service. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Handle {
     shared: Arc<Shared>,
@@ -142,13 +146,13 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// There is something to send to this peer. Starts its bridge if there is none; never blocks, may be called as
-    /// often as one likes. Call it after the commit that put the message into the queue, and once at start for every
-    /// peer whose queue is not empty.
+    /// Signals that the queue for `peer` has messages, and starts the peer's bridge if necessary.
+    /// This never blocks, and redundant calls are harmless. Call it after each commit that queues a
+    /// message, and once at startup for every peer whose queue is not empty.
     pub fn notify(&self, peer: &X500Name) {
         let peer = self.shared.peer(peer);
         peer.wake.notify_one();
-        if !peer.bridged.swap(true, Ordering::AcqRel) {
+        if !peer.bridge_started.swap(true, Ordering::AcqRel) {
             let bridge = Bridge::new(
                 self.shared.clone(),
                 peer.clone(),
@@ -159,8 +163,9 @@ impl Handle {
         }
     }
 
-    /// Where the peer can be found: tried in this order, in turn. Replaces what was known; a bridge that waits tries
-    /// the new addresses at once. At most [`MAX_ADDRESSES_PER_PEER`] are kept.
+    /// Replaces the addresses of `peer`, which are tried round-robin in the given order. A bridge
+    /// that is waiting to reconnect tries changed addresses immediately. Only the first
+    /// [`MAX_ADDRESSES_PER_PEER`] addresses are kept.
     pub fn set_addresses(&self, peer: &X500Name, mut addresses: Vec<HostAndPort>) {
         addresses.truncate(MAX_ADDRESSES_PER_PEER);
         let peer = self.shared.peer(peer);
@@ -171,21 +176,22 @@ impl Handle {
             changed
         };
         if changed {
-            peer.readdressed.notify_one();
+            peer.addresses_changed.notify_one();
         }
     }
 
-    /// Where the service listens.
+    /// Returns the address on which the service listens.
     pub fn address(&self) -> SocketAddr {
         self.shared.address
     }
 
-    /// How many bridges are connected; `None` for a node that is not behind a firewall.
+    /// Returns the number of connected firewall bridges, or `None` if the node is not behind a
+    /// firewall.
     pub fn bridges(&self) -> Option<usize> {
         self.shared.bridges.as_ref().map(|bridges| bridges.count())
     }
 
-    /// A snapshot of everything.
+    /// Returns a snapshot of the state of the service and all its peers.
     pub fn status(&self) -> Status {
         let peers = lock(&self.shared.peers);
         Status {
@@ -196,26 +202,31 @@ impl Handle {
         }
     }
 
-    /// One peer's part of [`Handle::status`]; `None` for a peer that we have neither sent to nor heard from.
+    /// Returns one peer's entry from [`Handle::status`], or `None` if the service has no record of
+    /// the peer.
     pub fn peer_status(&self, peer: &X500Name) -> Option<PeerStatus> {
         let peers = lock(&self.shared.peers);
         peers.get(peer).map(|peer| peer.status())
     }
 
-    /// Connects and disconnects from now on. A slow subscriber is told how many events it has missed.
+    /// Subscribes to future connect and disconnect events. A subscriber that lags behind receives
+    /// the number of events that it missed.
     pub fn events(&self) -> broadcast::Receiver<Event> {
         self.shared.events.subscribe()
     }
 
-    /// Stops: nobody is accepted any more, no new message is sent or taken, and what is under way is finished: sent
-    /// messages are awaited and reported as settled, received ones are delivered and accepted. What does not finish
-    /// within the patience is cut off and named in the report; nothing is lost by that, it comes again.
-    pub async fn shutdown(&self, patience: Duration) -> StopReport {
-        self.tasks.stop(patience).await
+    /// Stops the service gracefully. No new connections or messages are accepted or sent. Messages
+    /// in flight are completed: sent messages are awaited and reported as settled, and received
+    /// messages are stored and acknowledged.
+    ///
+    /// Tasks that do not finish within `timeout` are cancelled and listed in the report. This loses
+    /// no messages, because unacknowledged messages are sent again.
+    pub async fn shutdown(&self, timeout: Duration) -> StopReport {
+        self.tasks.stop(timeout).await
     }
 }
 
-/// What all tasks of the service share.
+/// The state shared by all tasks of the messaging service.
 pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) security: Security,
@@ -224,18 +235,19 @@ pub(crate) struct Shared {
     pub(crate) entropy: Entropy,
     pub(crate) address: SocketAddr,
     pub(crate) dialing: Semaphore,
-    /// Grows with the network: peers that our own queue names, and those that have sent us something.
+    /// The peers that this node sends to or has received messages from. The map grows with the size
+    /// of the network.
     peers: Mutex<BTreeMap<X500Name, Arc<Peer>>>,
     events: broadcast::Sender<Event>,
-    pub(crate) pending: Arc<Pending>,
-    /// Where peers come through a firewall.
-    pub(crate) bridges: Option<Arc<bridged::Bridges>>,
-    /// Of peers that have connected to us.
-    pub(crate) connections: Connections,
+    pub(crate) pending: Arc<PendingHandshakes>,
+    /// The hub of connected firewall bridges, if the node is behind a firewall.
+    pub(crate) bridges: Option<Arc<bridged::BridgeHub>>,
+    /// The limiter for authenticated inbound connections.
+    pub(crate) connections: ConnectionLimiter,
 }
 
 impl Shared {
-    /// The record of this peer, new if need be.
+    /// Returns the record of a peer, creating it if necessary.
     pub(crate) fn peer(&self, name: &X500Name) -> Arc<Peer> {
         lock(&self.peers)
             .entry(name.clone())
@@ -243,36 +255,38 @@ impl Shared {
             .clone()
     }
 
-    /// Lets go of the record of a peer that has left nothing: whoever is a member of the network can have certificates
-    /// for any number of names below its own.
-    pub(crate) fn forget(&self, peer: &Arc<Peer>) {
+    /// Removes a peer's record if it holds no state. This keeps the map from growing without limit,
+    /// because a network member can issue certificates for any number of names under its own.
+    pub(crate) fn remove_if_unused(&self, peer: &Arc<Peer>) {
         let mut peers = lock(&self.peers);
-        // It is in the map and in the caller's hands, and nobody else can get hold of it now.
+        // With only the map's and the caller's references left, and the map locked, no other task
+        // can obtain the record.
         let unused = Arc::strong_count(peer) == 2
             && peer.received.load(Ordering::Relaxed) == 0
-            && peer.singly.load(Ordering::Relaxed) == 0
+            && peer.unbatched_remaining.load(Ordering::Relaxed) == 0
             && peer.state().addresses.is_empty();
         if unused {
             peers.remove(&peer.name);
         }
     }
 
-    /// A peer has connected to us. If it was away it is back, or another machine has taken its place: bridges that cannot
-    /// reach it, or a service that it answers for, try again at once, however long they meant to pause.
-    pub(crate) fn came(&self, name: &X500Name) {
-        let away: Vec<_> = lock(&self.peers)
+    /// Handles an inbound connection from `name`, which shows that the peer or its standby is
+    /// running. Bridges that cannot reach that peer, or a service that it hosts, skip their backoff
+    /// and retry immediately.
+    pub(crate) fn on_inbound_connection(&self, name: &X500Name) {
+        let unreachable_peers: Vec<_> = lock(&self.peers)
             .values()
-            .filter(|peer| peer.is_away())
+            .filter(|peer| peer.is_unreachable())
             .cloned()
             .collect();
-        for peer in away {
-            if self.security.answering(&peer.name).contains(name) {
-                peer.came(self.options.retry_min);
+        for peer in unreachable_peers {
+            if self.security.serving_names(&peer.name).contains(name) {
+                peer.on_inbound_connection(self.options.retry_min);
             }
         }
     }
 
-    /// Tells subscribers; nobody needs to listen.
+    /// Logs a connection event and broadcasts it to any subscribers.
     pub(crate) fn publish(&self, peer: &X500Name, direction: Direction, change: Change) {
         let event = Event {
             peer: peer.clone(),
@@ -293,30 +307,32 @@ impl std::fmt::Debug for Shared {
     }
 }
 
-/// One peer: what both directions know of it, and how its tasks are reached.
+/// The inbound and outbound state of one peer, and the signals for its tasks.
 pub(crate) struct Peer {
     pub(crate) name: X500Name,
-    /// There is something to send.
+    /// Notified when the peer's queue has messages to send.
     pub(crate) wake: Notify,
-    /// The addresses have changed.
-    pub(crate) readdressed: Notify,
-    /// It has connected to us while we could not reach it. That may have been in an earlier absence; then it costs one
-    /// attempt.
-    pub(crate) returned: Notify,
-    bridged: AtomicBool,
+    /// Notified when the peer's addresses change.
+    pub(crate) addresses_changed: Notify,
+    /// Notified when the peer connects to this node while it is unreachable. A stale notification
+    /// from an earlier outage costs one extra connection attempt.
+    pub(crate) reconnected: Notify,
+    bridge_started: AtomicBool,
     pub(crate) sent: AtomicU64,
     pub(crate) accepted: AtomicU64,
     pub(crate) received: AtomicU64,
-    /// As many messages of this peer are delivered one by one, to find the one that is refused.
-    pub(crate) singly: AtomicU64,
+    /// The number of upcoming messages from this peer to deliver one at a time, to identify the
+    /// message that caused a batch to be rejected.
+    pub(crate) unbatched_remaining: AtomicU64,
     state: Mutex<PeerState>,
-    /// Held by the one incoming connection of this peer that may deliver.
-    pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
-    /// Ends the incoming connection that holds the turn, or waits for it.
-    newest: Mutex<CancellationToken>,
+    /// Held by the one inbound connection of this peer that may deliver messages.
+    pub(crate) delivery_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Cancels the peer's newest inbound connection, which holds the delivery lock or is waiting
+    /// for it.
+    newest_connection: Mutex<CancellationToken>,
 }
 
-/// The part of a peer's status that is not a counter.
+/// The parts of a peer's status other than its counters.
 #[derive(Debug, Default)]
 pub(crate) struct PeerState {
     pub(crate) addresses: Vec<HostAndPort>,
@@ -325,8 +341,8 @@ pub(crate) struct PeerState {
     pub(crate) unsettled: usize,
     pub(crate) accepted_up_to: u64,
     pub(crate) last_error: Option<String>,
-    /// When the bridge was last told that the peer has returned.
-    pub(crate) returned: Option<Instant>,
+    /// The time at which the bridge was last notified that the peer had connected to this node.
+    pub(crate) reconnected_at: Option<Instant>,
 }
 
 impl Peer {
@@ -334,16 +350,16 @@ impl Peer {
         Self {
             name,
             wake: Notify::new(),
-            readdressed: Notify::new(),
-            returned: Notify::new(),
-            bridged: AtomicBool::new(false),
+            addresses_changed: Notify::new(),
+            reconnected: Notify::new(),
+            bridge_started: AtomicBool::new(false),
             sent: AtomicU64::new(0),
             accepted: AtomicU64::new(0),
             received: AtomicU64::new(0),
-            singly: AtomicU64::new(0),
+            unbatched_remaining: AtomicU64::new(0),
             state: Mutex::default(),
-            turn: Arc::default(),
-            newest: Mutex::new(CancellationToken::new()),
+            delivery_lock: Arc::default(),
+            newest_connection: Mutex::new(CancellationToken::new()),
         }
     }
 
@@ -351,30 +367,32 @@ impl Peer {
         lock(&self.state)
     }
 
-    /// Whether there is something to send to it that does not get there.
-    fn is_away(&self) -> bool {
+    /// Returns whether the peer's bridge has messages to send but no connection.
+    fn is_unreachable(&self) -> bool {
         matches!(
             self.state().bridge,
             BridgeState::Connecting(_) | BridgeState::Waiting
         )
     }
 
-    /// Tells the bridge that the peer has returned; once in `interval`, or a peer that comes often and is never reached
-    /// would be dialled in a tight loop.
-    fn came(&self, interval: Duration) {
+    /// Notifies the bridge that the peer has connected to this node, at most once per `interval`.
+    /// Without this limit, an unreachable peer that connects frequently would be dialled in a tight
+    /// loop.
+    fn on_inbound_connection(&self, interval: Duration) {
         let now = Instant::now();
         let mut state = self.state();
-        let last = state.returned;
+        let last = state.reconnected_at;
         if last.is_none_or(|last| now.duration_since(last) >= interval) {
-            state.returned = Some(now);
-            self.returned.notify_one();
+            state.reconnected_at = Some(now);
+            self.reconnected.notify_one();
         }
     }
 
-    /// Makes a connection the newest of its peer: every older one is asked to end. The token asks this one.
+    /// Registers a new inbound connection from this peer and cancels the previous one. The returned
+    /// token is cancelled when the new connection is superseded in turn.
     pub(crate) fn supersede(&self) -> CancellationToken {
         let token = CancellationToken::new();
-        std::mem::replace(&mut *lock(&self.newest), token.clone()).cancel();
+        std::mem::replace(&mut *lock(&self.newest_connection), token.clone()).cancel();
         token
     }
 
@@ -395,7 +413,8 @@ impl Peer {
     }
 }
 
-/// Nothing panics while these locks are held, so a poisoned one holds good data.
+/// Locks a mutex and ignores poisoning. No code panics while holding these locks, so the data is
+/// always consistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! What can be seen from outside: a snapshot for metrics and the shell, and a stream of connects and disconnects.
+//! Status snapshots for metrics and the shell, and events for peer connects and disconnects.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,94 +7,99 @@ use quorate_identity::X500Name;
 
 use crate::options::HostAndPort;
 
-/// Events kept for a subscriber that is slow. One that falls further behind misses some and is told how many.
+/// Number of connection events that are buffered for a slow subscriber. A subscriber that lags
+/// further misses events and receives their count.
 pub const EVENT_BUFFER: usize = 256;
 
-/// A snapshot of the whole service.
+/// A snapshot of the state of the messaging service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// Where peers are accepted.
+    /// The address on which the service listens.
     pub listening: SocketAddr,
-    /// Connections whose TLS handshake is not finished.
+    /// The number of inbound connections with an incomplete TLS handshake.
     pub pending_handshakes: usize,
-    /// Incoming connections of authenticated peers.
+    /// The number of inbound connections from authenticated peers.
     pub inbound_connections: usize,
-    /// Every peer that we have sent to or heard from, in the order of names.
+    /// The status of every peer that this node sends to or has received from, ordered by legal
+    /// name.
     pub peers: Vec<PeerStatus>,
 }
 
-/// One peer, both directions.
+/// The inbound and outbound messaging status of one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// Its legal name.
+    /// The legal name of the peer.
     pub peer: X500Name,
-    /// Where it is dialled, in order.
+    /// The peer's addresses, in the order in which they are tried.
     pub addresses: Vec<HostAndPort>,
-    /// What the bridge to it is doing.
+    /// The state of the outbound bridge to the peer.
     pub bridge: BridgeState,
-    /// Whether it is connected to us.
+    /// Whether the peer has an open inbound connection to this node.
     pub inbound_connected: bool,
-    /// Messages sent on the present connection and not yet accepted.
+    /// The number of messages that were sent on the current connection and are not yet
+    /// acknowledged.
     pub unsettled: usize,
-    /// Messages handed to the transport since start, repetitions included.
+    /// The number of messages sent to the peer since startup, including resends.
     pub sent: u64,
-    /// Messages that the peer has accepted since start.
+    /// The number of messages that the peer has accepted since startup.
     pub accepted: u64,
-    /// The last sequence that the peer has accepted; 0 before the first.
+    /// The sequence number of the last message that the peer accepted, or 0 if there is none.
     pub accepted_up_to: u64,
-    /// Messages that we have accepted from it since start, repetitions included.
+    /// The number of messages accepted from the peer since startup, including duplicates.
     pub received: u64,
-    /// Why it was last disconnected, could not be reached or refused something; cleared by the next accepted message.
+    /// The reason for the last disconnect, failed connection attempt or rejected message. It is
+    /// cleared when the peer next accepts a message.
     pub last_error: Option<String>,
 }
 
-/// What the bridge to a peer is doing.
+/// The state of the outbound bridge to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum BridgeState {
-    /// Nothing to send; no connection is open.
+    /// There is nothing to send, and no connection is open.
     #[default]
     Idle,
-    /// There is something to send, and no address to send it to.
+    /// Messages are queued, but no address of the peer is known.
     NoAddress,
-    /// Trying this address.
+    /// The bridge is connecting to this address.
     Connecting(HostAndPort),
-    /// Connected there.
+    /// The bridge is connected to this address.
     Connected(HostAndPort),
-    /// Everything failed; the next attempt comes after a pause.
+    /// The last attempt failed, and the bridge is waiting for its backoff to elapse.
     Waiting,
-    /// The message of this sequence was refused for good by the peer, or is too large and nothing takes its place. It
-    /// is kept and tried again rarely; nothing overtakes it. Somebody has to look at it.
-    Refused(u64),
-    /// Stopped together with the service.
+    /// The peer permanently rejected the message with this sequence number, or the message is too
+    /// large and could not be replaced. It stays queued, is retried with backoff and blocks all
+    /// later messages, so an operator must intervene.
+    Rejected(u64),
+    /// The bridge has stopped because the service shut down.
     Stopped,
 }
 
-/// A peer came or went.
+/// An event that reports that a connection to or from a peer was opened or closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// Who.
+    /// The legal name of the peer.
     pub peer: X500Name,
-    /// Who opened the connection.
+    /// Whether the connection is inbound or outbound.
     pub direction: Direction,
-    /// What happened.
+    /// Whether the connection was opened or closed.
     pub change: Change,
 }
 
-/// Who opened a connection.
+/// The direction of a peer connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Direction {
-    /// The peer did, to send to us.
+    /// The peer opened the connection, to send messages to this node.
     Inbound,
-    /// We did, to send to the peer.
+    /// This node opened the connection, to send messages to the peer.
     Outbound,
 }
 
-/// What happened to a connection.
+/// A change in the state of a peer connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// It is open, from or to this address.
+    /// The connection was opened, with this remote address.
     Connected(HostAndPort),
-    /// It is gone, for this reason.
+    /// The connection was closed, for this reason.
     Disconnected(String),
 }
 

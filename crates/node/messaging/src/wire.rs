@@ -1,9 +1,10 @@
-//! The stream between TLS and the AMQP library.
+//! The stream wrapper between TLS and the AMQP library.
 //!
-//! The library runs a connection in tasks of its own and gives them the stream for good. This wrapper keeps us in
-//! charge of it: the [`Line`] cuts the connection at once, whatever the library waits for; it knows when something last
-//! arrived, also while the library is stuck in writing and could not notice a dead peer itself; and everything read
-//! passes the [`Guard`] before the library sees it.
+//! The library takes ownership of the stream and drives it from its own tasks. This wrapper retains
+//! control over it. A [`StreamMonitor`] can abort the connection immediately, whatever the library
+//! is waiting for. It also tracks when data last arrived, which detects a dead peer even while the
+//! library is blocked on a write. All input passes through the [`FrameGuard`] before the library
+//! receives it.
 
 use std::fmt;
 use std::io;
@@ -19,49 +20,52 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsStream;
 
-use crate::guard::{Guard, ReadAhead, Side};
+use crate::guard::{FrameGuard, ReadAhead, Side};
 use crate::service::lock;
 
-/// Read from TLS at a time: a TLS record.
+/// Number of bytes per read from TLS, which is the size of one TLS record.
 const READ_CHUNK_BYTES: usize = 16 * 1024;
 
-/// Our end of the wrapper; dropping it cuts the connection.
+/// A handle for monitoring and aborting a stream that the AMQP library owns. Dropping it aborts the
+/// connection.
 #[derive(Debug)]
-pub(crate) struct Line {
-    state: Arc<State>,
+pub(crate) struct StreamMonitor {
+    state: Arc<SharedState>,
 }
 
-struct State {
+struct SharedState {
     started: Instant,
-    /// Milliseconds after `started` at which something last arrived.
-    heard: AtomicU64,
-    cut: AtomicBool,
+    /// The time of the last received data, in milliseconds after `started`.
+    last_read_millis: AtomicU64,
+    aborted: AtomicBool,
     reader: AtomicWaker,
     writer: AtomicWaker,
     read_ahead: Arc<ReadAhead>,
-    /// Why reading failed: the library's own error says less.
+    /// The first read error, which is more informative than the AMQP library's resulting error.
     failure: Mutex<Option<String>>,
 }
 
-impl Line {
-    /// Ends the connection now. The library's tasks see a broken stream and end.
-    pub(crate) fn cut(&self) {
-        self.state.cut.store(true, Ordering::Release);
+impl StreamMonitor {
+    /// Aborts the connection immediately. The AMQP library's tasks get an I/O error and exit.
+    pub(crate) fn abort(&self) {
+        self.state.aborted.store(true, Ordering::Release);
         self.state.reader.wake();
         self.state.writer.wake();
     }
 
-    /// How long nothing has arrived. Zero while we do not read, because nothing can arrive then.
-    pub(crate) fn silence(&self) -> Duration {
+    /// Returns the time since data last arrived. Returns zero while backpressure suspends reading,
+    /// because nothing can arrive then.
+    pub(crate) fn idle_time(&self) -> Duration {
         if self.state.read_ahead.is_full() {
             return Duration::ZERO;
         }
-        let heard = Duration::from_millis(self.state.heard.load(Ordering::Relaxed));
-        self.state.started.elapsed().saturating_sub(heard)
+        let last_read = Duration::from_millis(self.state.last_read_millis.load(Ordering::Relaxed));
+        self.state.started.elapsed().saturating_sub(last_read)
     }
 
-    /// A message has been taken from the library; reading may go on.
-    pub(crate) fn taken(&self) {
+    /// Records that a message was consumed from the AMQP library, which may allow reading to
+    /// resume.
+    pub(crate) fn message_consumed(&self) {
         let full = self.state.read_ahead.is_full();
         self.state.read_ahead.take();
         if full {
@@ -69,131 +73,141 @@ impl Line {
         }
     }
 
-    /// Why the stream broke, if it did and we know better than the library.
+    /// Returns the read error or protocol violation that broke the stream, if any.
     pub(crate) fn failure(&self) -> Option<String> {
         lock(&self.state.failure).clone()
     }
 }
 
-impl Drop for Line {
+impl Drop for StreamMonitor {
     fn drop(&mut self) {
-        self.cut();
+        self.abort();
     }
 }
 
-impl fmt::Debug for State {
+impl fmt::Debug for SharedState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("State")
-            .field("cut", &self.cut)
+        f.debug_struct("SharedState")
+            .field("aborted", &self.aborted)
             .finish_non_exhaustive()
     }
 }
 
-/// The stream that the library gets.
-pub(crate) struct Wire {
+/// The TLS stream that is given to the AMQP library. It passes all input through the frame guard.
+pub(crate) struct GuardedStream {
     tls: TlsStream<TcpStream>,
-    guard: Guard,
-    /// Bytes read: first `checked` ones that may be handed on, from `given` on, then the beginning of a frame.
+    guard: FrameGuard,
+    /// The input buffer. The bytes from `consumed` to `checked` are validated and ready to return,
+    /// and the rest is an incomplete frame.
     buffer: Vec<u8>,
-    given: usize,
+    consumed: usize,
     checked: usize,
-    state: Arc<State>,
+    state: Arc<SharedState>,
 }
 
-impl Wire {
-    /// Wraps a connection whose TLS handshake is done.
-    pub(crate) fn new(tls: TlsStream<TcpStream>, side: Side, max_message: u64) -> (Self, Line) {
+impl GuardedStream {
+    /// Wraps an established TLS connection, and returns the stream and its monitor.
+    pub(crate) fn new(
+        tls: TlsStream<TcpStream>,
+        side: Side,
+        max_message: u64,
+    ) -> (Self, StreamMonitor) {
         let read_ahead = Arc::new(ReadAhead::default());
-        let state = Arc::new(State {
+        let state = Arc::new(SharedState {
             started: Instant::now(),
-            heard: AtomicU64::new(0),
-            cut: AtomicBool::new(false),
+            last_read_millis: AtomicU64::new(0),
+            aborted: AtomicBool::new(false),
             reader: AtomicWaker::new(),
             writer: AtomicWaker::new(),
             read_ahead: read_ahead.clone(),
             failure: Mutex::default(),
         });
-        let guard = Guard::new(side, max_message, read_ahead);
-        let wire = Self {
+        let guard = FrameGuard::new(side, max_message, read_ahead);
+        let stream = Self {
             tls,
             guard,
             buffer: Vec::new(),
-            given: 0,
+            consumed: 0,
             checked: 0,
             state: state.clone(),
         };
-        (wire, Line { state })
+        (stream, StreamMonitor { state })
     }
 
-    fn fail(&self, error: io::Error) -> io::Error {
+    fn record_failure(&self, error: io::Error) -> io::Error {
         lock(&self.state.failure).get_or_insert_with(|| error.to_string());
         error
     }
 
-    fn is_cut(&self) -> bool {
-        self.state.cut.load(Ordering::Acquire)
+    fn is_aborted(&self) -> bool {
+        self.state.aborted.load(Ordering::Acquire)
     }
 }
 
-fn was_cut() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "the connection was cut")
+fn aborted_error() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::ConnectionAborted,
+        "the connection was aborted",
+    )
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for GuardedStream {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        // Registered before the conditions are looked at, so that neither a cut nor a taken message is missed.
+        // Register the waker before checking the state, so that neither an abort nor a consumed
+        // message is missed.
         this.state.reader.register(context.waker());
-        if this.is_cut() {
-            return Poll::Ready(Err(was_cut()));
+        if this.is_aborted() {
+            return Poll::Ready(Err(aborted_error()));
         }
         loop {
-            if this.given < this.checked {
-                let length = out.remaining().min(this.checked - this.given);
-                out.put_slice(&this.buffer[this.given..this.given + length]);
-                this.given += length;
+            if this.consumed < this.checked {
+                let length = out.remaining().min(this.checked - this.consumed);
+                out.put_slice(&this.buffer[this.consumed..this.consumed + length]);
+                this.consumed += length;
                 return Poll::Ready(Ok(()));
             }
             if this.state.read_ahead.is_full() {
                 return Poll::Pending;
             }
             this.buffer.drain(..this.checked);
-            (this.given, this.checked) = (0, 0);
+            (this.consumed, this.checked) = (0, 0);
             let mut chunk = [0; READ_CHUNK_BYTES];
             let mut read = ReadBuf::new(&mut chunk);
             ready!(Pin::new(&mut this.tls).poll_read(context, &mut read))
-                .map_err(|error| this.fail(error))?;
+                .map_err(|error| this.record_failure(error))?;
             if read.filled().is_empty() {
                 if this.buffer.is_empty() {
                     return Poll::Ready(Ok(()));
                 }
                 let error = io::Error::new(
                     io::ErrorKind::UnexpectedEof,
-                    "the connection ended within a frame",
+                    "the connection closed in the middle of a frame",
                 );
-                return Poll::Ready(Err(this.fail(error)));
+                return Poll::Ready(Err(this.record_failure(error)));
             }
-            let heard = this.state.started.elapsed().as_millis();
-            this.state
-                .heard
-                .store(u64::try_from(heard).unwrap_or(u64::MAX), Ordering::Relaxed);
+            let last_read_millis = this.state.started.elapsed().as_millis();
+            this.state.last_read_millis.store(
+                u64::try_from(last_read_millis).unwrap_or(u64::MAX),
+                Ordering::Relaxed,
+            );
             this.buffer.extend_from_slice(read.filled());
             match this.guard.check(&mut this.buffer) {
                 Ok(checked) => this.checked = checked,
                 Err(violation) => {
                     let error = io::Error::new(io::ErrorKind::InvalidData, violation);
-                    return Poll::Ready(Err(this.fail(error)));
+                    return Poll::Ready(Err(this.record_failure(error)));
                 }
             }
         }
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for GuardedStream {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -201,8 +215,8 @@ impl AsyncWrite for Wire {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.state.writer.register(context.waker());
-        if this.is_cut() {
-            return Poll::Ready(Err(was_cut()));
+        if this.is_aborted() {
+            return Poll::Ready(Err(aborted_error()));
         }
         Pin::new(&mut this.tls).poll_write(context, bytes)
     }
@@ -210,8 +224,8 @@ impl AsyncWrite for Wire {
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.state.writer.register(context.waker());
-        if this.is_cut() {
-            return Poll::Ready(Err(was_cut()));
+        if this.is_aborted() {
+            return Poll::Ready(Err(aborted_error()));
         }
         Pin::new(&mut this.tls).poll_flush(context)
     }
@@ -219,16 +233,16 @@ impl AsyncWrite for Wire {
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.state.writer.register(context.waker());
-        if this.is_cut() {
-            return Poll::Ready(Err(was_cut()));
+        if this.is_aborted() {
+            return Poll::Ready(Err(aborted_error()));
         }
         Pin::new(&mut this.tls).poll_shutdown(context)
     }
 }
 
-impl fmt::Debug for Wire {
+impl fmt::Debug for GuardedStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Wire")
+        f.debug_struct("GuardedStream")
             .field("state", &self.state)
             .finish_non_exhaustive()
     }

@@ -1,4 +1,4 @@
-//! What can be said about a request without looking at any state or at the time.
+//! Stateless validation of notarisation requests, which needs neither the database nor the clock.
 
 use quorate_identity::Party;
 use quorate_ledger::{
@@ -6,25 +6,25 @@ use quorate_ledger::{
 };
 use quorate_storage::NotaryEntry;
 
-/// A request that is well-formed, complete and signed by who asks.
+/// A notarisation request that is well formed, complete and signed by the requester.
 #[derive(Debug, Clone)]
-pub(crate) struct Checked {
+pub(crate) struct ValidatedRequest {
     entry: NotaryEntry,
     pub(crate) window: Option<TimeWindow>,
 }
 
-impl Checked {
-    /// The transaction.
+impl ValidatedRequest {
+    /// Returns the ID of the transaction to notarise.
     pub(crate) fn tx(&self) -> TxId {
         self.entry.tx
     }
 
-    /// How many states it is about.
-    pub(crate) fn states(&self) -> usize {
+    /// Returns the number of input and reference states in the request.
+    pub(crate) fn state_count(&self) -> usize {
         self.entry.inputs.len() + self.entry.references.len()
     }
 
-    /// The request as it stands at the time `now`.
+    /// Returns the batch entry for this request, with its time window evaluated at `now`.
     pub(crate) fn entry_at(&self, now: Timestamp) -> NotaryEntry {
         NotaryEntry {
             within_time_window: self.window.is_none_or(|window| window.contains(now)),
@@ -33,40 +33,40 @@ impl Checked {
     }
 }
 
-/// The refusal of a request that a validating notary cannot verify.
-pub(crate) fn needs_everything() -> NotaryError {
+/// Returns the error with which a validating notary rejects a request that it cannot verify.
+pub(crate) fn full_transaction_required() -> NotaryError {
     NotaryError::TransactionInvalid(
-        "this notary is validating and needs the whole transaction, not a tear-off; \
-         check that the network parameters say so"
+        "this notary is validating and needs the whole transaction, not a tear-off; check \
+         that the network parameters list it as validating"
             .to_owned(),
     )
 }
 
-/// Checks a request to the notary `me`. For a validating notary the caller has verified the
-/// transaction itself.
-pub(crate) fn check(
-    me: &Party,
+/// Validates a request that is addressed to `notary`. For a validating notary, the caller must
+/// already have verified the transaction.
+pub(crate) fn validate_request(
+    notary: &Party,
     validating: bool,
     requester: &Party,
     message: &NotarisationMessage,
-) -> Result<Checked, NotaryError> {
+) -> Result<ValidatedRequest, NotaryError> {
     let payload = &message.payload;
     if validating && matches!(payload, NotarisationPayload::Filtered(_)) {
-        return Err(needs_everything());
+        return Err(full_transaction_required());
     }
     payload
         .check_complete()
         .map_err(|error| NotaryError::TransactionInvalid(error.to_string()))?;
-    if payload.notary() != Some(me) {
+    if payload.notary() != Some(notary) {
         return Err(NotaryError::WrongNotary {
             wanted: payload.notary().cloned(),
-            asked: me.clone(),
+            asked: notary.clone(),
         });
     }
     let signature = &message.request_signature;
     if signature.by != requester.owning_key {
         return Err(NotaryError::RequestSignatureInvalid(format!(
-            "it is by another key than that of {}",
+            "the signing key does not belong to {}",
             requester.name
         )));
     }
@@ -76,12 +76,14 @@ pub(crate) fn check(
         .map_err(|error| NotaryError::RequestSignatureInvalid(error.to_string()))?;
     let window = payload.time_window();
     if request.inputs().is_empty() && request.references().is_empty() && window.is_none() {
-        // Nobody needs the notary's signature here, but a party with the same key may have to agree.
+        // The transaction needs no notarisation, and the signature could be misused as the consent
+        // of a party with the same key.
         return Err(NotaryError::TransactionInvalid(
-            "it has no inputs, references or time window, and needs no notary".to_owned(),
+            "the transaction has no inputs, references or time window, and needs no notary"
+                .to_owned(),
         ));
     }
-    Ok(Checked {
+    Ok(ValidatedRequest {
         window,
         entry: NotaryEntry {
             tx: request.tx(),

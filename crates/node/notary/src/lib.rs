@@ -1,26 +1,29 @@
-//! Uniqueness: a state is consumed at most once, and the same question gets the same answer.
+//! The notary service. It guarantees that each state is consumed at most once, and that repeated
+//! requests are idempotent.
 //!
-//! A request gets a place in the queue, or is told when to ask again (`queue`). It is checked by
-//! itself (`check`: tear-off, signature of the requester, the right notary), then joins a batch
-//! whose inputs a [`Uniqueness`] provider commits atomically with the answers (`answers`); the
-//! notary signs the Merkle root of the batch once. Answers are envelopes in the outbox, so they
-//! leave if and only if the commit is durable.
+//! A request is either queued or, under overload, rejected with a retry delay. The service
+//! validates the tear-off, the requester's signature and the notary's identity, and adds the
+//! request to a batch. A [`UniquenessProvider`] provider commits the batch's inputs together with
+//! the responses, and the notary signs the batch's Merkle root once. Responses go through the
+//! outbox, so they are sent if and only if the commit is durable.
 //!
-//! It leaves to others: carrying messages (`node`), the tables (`storage`), and verifying whole
-//! transactions for a validating notary (a flow of the standard application, which then calls
-//! [`Handle::notarise`]). Start reading at [`Service`].
+//! Message transport is in `node` and the tables are in `storage`. For a validating notary, a flow
+//! of the standard application verifies the whole transaction and then calls
+//! [`NotaryHandle::notarise`]. Start reading at [`Service`].
 
-mod answers;
 mod check;
 mod metrics;
 mod queue;
+mod responses;
 mod service;
 mod uniqueness;
 
 pub use metrics::NotaryMetrics;
-pub use queue::Handle;
+pub use queue::NotaryHandle;
 pub use service::{
     BATCH_INPUT_STATES, BATCH_SIZE, Directory, ETA_THRESHOLD, Identity, Options, QUEUE_SIZE,
     Service, Sink,
 };
-pub use uniqueness::{Batch, Database, Shared, Uniqueness, UniquenessError};
+pub use uniqueness::{
+    Batch, LocalDatabaseProvider, SharedDatabaseProvider, UniquenessError, UniquenessProvider,
+};

@@ -1,15 +1,15 @@
-//! The notary's metrics, under names that mirror Corda's.
+//! The notary's metrics. Their names mirror those in Corda.
 
 use prometheus::{Histogram, IntCounter, IntGauge};
 use quorate_runtime::Metrics;
 use quorate_runtime::metrics::{BATCH_BUCKETS, DURATION_BUCKETS};
 
-/// What is measured about the notary.
+/// The Prometheus metrics of the notary service.
 #[derive(Clone)]
 pub struct NotaryMetrics {
     pub(crate) commits: IntCounter,
     pub(crate) conflicts: IntCounter,
-    pub(crate) refusals: IntCounter,
+    pub(crate) rejections: IntCounter,
     pub(crate) overloads: IntCounter,
     pub(crate) states: IntCounter,
     pub(crate) retries: IntCounter,
@@ -21,7 +21,7 @@ pub struct NotaryMetrics {
 }
 
 impl NotaryMetrics {
-    /// Registers them.
+    /// Registers the notary's metrics in `metrics`.
     pub fn new(metrics: &Metrics) -> Self {
         Self {
             commits: metrics.counter(
@@ -30,31 +30,33 @@ impl NotaryMetrics {
             ),
             conflicts: metrics.counter(
                 "quorate_notary_conflicts_total",
-                "Transactions refused because other transactions have consumed their states.",
+                "Transactions rejected because other transactions had already consumed their \
+                 states.",
             ),
-            refusals: metrics.counter(
+            rejections: metrics.counter(
                 "quorate_notary_refusals_total",
-                "Requests refused for other reasons than conflicts and overload.",
+                "Requests rejected for reasons other than a conflict or overload.",
             ),
             overloads: metrics.counter(
                 "quorate_notary_overloads_total",
-                "Requests that were not queued; the requesters were told when to ask again.",
+                "Requests rejected with a retry delay because the notary was overloaded.",
             ),
             states: metrics.counter(
                 "quorate_notary_input_states_total",
-                "States in requests (the IPS of a notary is their rate).",
+                "Input and reference states in requests. The rate is the notary's input \
+                 states per second (IPS).",
             ),
             retries: metrics.counter(
                 "quorate_notary_database_retries_total",
-                "Batches that were offered to the database again.",
+                "Retries of batch commits after a transient failure.",
             ),
             queue: metrics.gauge(
                 "quorate_notary_request_queue_size",
-                "Requests that wait for a batch.",
+                "Requests waiting in the queue for a batch.",
             ),
             eta: metrics.gauge(
                 "quorate_notary_request_processing_eta_seconds",
-                "Expected time until a request that comes now is decided, in seconds.",
+                "Estimated time to process a request that arrives now, in seconds.",
             ),
             batch_size: metrics.histogram(
                 "quorate_notary_processed_batch_size",
@@ -63,7 +65,7 @@ impl NotaryMetrics {
             ),
             batch_duration: metrics.histogram(
                 "quorate_notary_commit_seconds",
-                "Time from a batch's start to its durable decision.",
+                "Time from the start of a batch until its results are durable.",
                 DURATION_BUCKETS,
             ),
             sign: metrics.histogram(

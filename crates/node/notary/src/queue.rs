@@ -1,9 +1,8 @@
-//! The queue before the desk: how much may wait there, and what those are told who may not.
+//! The notary's request queue, with admission control.
 //!
-//! A request that would wait longer than the notary thinks right, or for which there is no room,
-//! is not queued: it is declined at once, with a time after which asking again makes sense. So
-//! whoever brings the messages never has to wait for the notary, and one flood of requests
-//! neither fills the memory nor holds up the messages behind it.
+//! If the queue is full or the expected wait is too long, a request is rejected immediately with a
+//! retry delay (load shedding). The message router therefore does not block on the notary, and a
+//! flood of requests neither exhausts memory nor delays other messages.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,197 +11,211 @@ use std::time::Duration;
 use prometheus::{IntCounter, IntGauge};
 use quorate_flow::{Envelope, InboxId, SessionId, SessionMessage};
 use quorate_identity::{Party, X500Name};
-use quorate_ledger::{NotarisationAnswer, NotarisationMessage, NotaryError};
+use quorate_ledger::{NotarisationMessage, NotarisationResponse, NotaryError};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::metrics::NotaryMetrics;
 
-/// Most bytes of requests that wait. One request is let in whatever its size if no other waits.
-const QUEUE_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum total size of the queued requests, in bytes. A request of any size is admitted if no
+/// other request holds part of this budget.
+const MAX_QUEUE_BYTES: usize = 64 * 1024 * 1024;
 
-/// Declined requests whose answers wait for the next commit. Beyond it, bringing messages waits:
-/// the database then takes hardly any commits, and declining is no cheaper than deciding.
-const DECLINED: usize = 10_000;
+/// Maximum number of overload responses that wait for the next commit. Beyond this limit,
+/// submitting a request blocks (backpressure), because the database is then so slow that rejecting
+/// a request is no cheaper than processing it.
+const MAX_DECLINED_REQUESTS: usize = 10_000;
 
-/// What declined requesters are asked to wait, before jitter: at the least and at the most.
+/// The range of the retry delay that is suggested to requesters under overload, before jitter.
 const RETRY_AFTER: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(60);
 
-/// How much the newest batch counts in the averages.
-const NEWEST: f64 = 0.2;
+/// The weight of the newest batch in the exponential moving averages.
+const SMOOTHING_FACTOR: f64 = 0.2;
 
-/// What may wait.
+/// The admission limits of the notary's request queue.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Bounds {
-    /// Requests.
+pub(crate) struct QueueLimits {
+    /// The maximum number of queued requests.
     pub(crate) requests: usize,
-    /// Requests that are let in regardless of `eta`: those that fit into the next batch.
-    pub(crate) batch: usize,
-    /// Longest expected wait.
-    pub(crate) eta: Duration,
+    /// The number of requests in one batch. This many requests are admitted regardless of
+    /// `max_eta`.
+    pub(crate) batch_size: usize,
+    /// The maximum expected wait at which a request is still admitted.
+    pub(crate) max_eta: Duration,
 }
 
-/// The session that an answer goes to.
+/// Identifies the session to which the response to a request is sent.
 #[derive(Debug, Clone)]
 pub(crate) struct ReturnAddress {
     pub(crate) peer: X500Name,
     pub(crate) session: SessionId,
-    /// Who was asked: the notary, or the node that provides it with others.
-    pub(crate) asked: X500Name,
+    /// The name to which the request was addressed: the notary service or one of its nodes.
+    pub(crate) recipient: X500Name,
 }
 
 impl ReturnAddress {
-    fn of(envelope: &Envelope) -> Self {
+    fn from_envelope(envelope: &Envelope) -> Self {
         Self {
             peer: envelope.sender.clone(),
             session: envelope.session,
-            asked: envelope.recipient.clone(),
+            recipient: envelope.recipient.clone(),
         }
     }
 }
 
-/// A request that has a place in the queue.
+/// A notarisation request that was admitted to the queue.
 pub(crate) enum Job {
-    /// A message of a peer; the answer goes to its session.
+    /// A request in a message from a peer. The response is sent to the peer's session.
     Message {
         inbox: InboxId,
-        to: ReturnAddress,
-        /// The request's bytes; none if the message carries none.
+        return_address: ReturnAddress,
+        /// The encoded request, or `None` if the message has no payload.
         request: Option<Vec<u8>>,
-        place: Place,
+        permit: Permit,
     },
-    /// A request of this node's own flow, which has verified the transaction.
+    /// A request from a local flow that has already verified the transaction.
     Call {
         requester: Party,
         message: Box<NotarisationMessage>,
-        reply: oneshot::Sender<NotarisationAnswer>,
+        reply: oneshot::Sender<NotarisationResponse>,
     },
 }
 
-/// A request that has none.
-pub(crate) struct Declined {
+/// A request that was not admitted to the queue and is waiting for its overload response to be
+/// sent.
+pub(crate) struct DeclinedRequest {
     pub(crate) inbox: InboxId,
-    pub(crate) to: ReturnAddress,
-    pub(crate) answer: NotaryError,
+    pub(crate) return_address: ReturnAddress,
+    pub(crate) error: NotaryError,
 }
 
-/// Room for the bytes of a request, given back when dropped.
-pub(crate) struct Place {
-    shared: Arc<Shared>,
+/// A share of the queue's byte budget, released on drop.
+pub(crate) struct Permit {
+    shared: Arc<QueueState>,
     bytes: usize,
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.shared.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
-struct Shared {
-    bounds: Bounds,
+struct QueueState {
+    limits: QueueLimits,
     bytes: AtomicUsize,
-    pace: Mutex<Pace>,
+    estimator: Mutex<RateEstimator>,
     length: IntGauge,
     eta: IntGauge,
     overloads: IntCounter,
 }
 
-/// How fast the desk works: moving averages.
-struct Pace {
-    /// How long a batch takes; none before the first.
-    batch: Option<Duration>,
-    /// How many requests fit into one.
-    requests: f64,
+/// Estimates the notary's throughput with exponential moving averages.
+struct RateEstimator {
+    /// The average duration of a batch, or `None` before the first batch.
+    batch_duration: Option<Duration>,
+    /// The average number of requests in a full batch.
+    requests_per_batch: f64,
 }
 
-/// Speaks to the notary. Cheap to clone.
+/// A handle for submitting requests to the notary service. Cheap to clone.
 #[derive(Clone)]
-pub struct Handle {
-    shared: Arc<Shared>,
+pub struct NotaryHandle {
+    shared: Arc<QueueState>,
     jobs: mpsc::Sender<Job>,
-    declined: mpsc::Sender<Declined>,
+    declined: mpsc::Sender<DeclinedRequest>,
 }
 
-/// The desk's end of the queue.
+/// The receiving end of the request queue, owned by the notary service.
 pub(crate) struct Queue {
-    shared: Arc<Shared>,
+    shared: Arc<QueueState>,
     pub(crate) jobs: mpsc::Receiver<Job>,
-    pub(crate) declined: mpsc::Receiver<Declined>,
+    pub(crate) declined: mpsc::Receiver<DeclinedRequest>,
 }
 
-/// A queue within these bounds.
-pub(crate) fn queue(bounds: Bounds, metrics: &NotaryMetrics) -> (Handle, Queue) {
-    let (jobs, waiting_jobs) = mpsc::channel(bounds.requests.max(1));
-    let (declined, waiting_declined) = mpsc::channel(DECLINED);
-    let shared = Arc::new(Shared {
-        bounds,
+/// Creates a request queue with the given limits, and returns its sending and receiving ends.
+pub(crate) fn queue(limits: QueueLimits, metrics: &NotaryMetrics) -> (NotaryHandle, Queue) {
+    let (jobs, job_receiver) = mpsc::channel(limits.requests.max(1));
+    let (declined, declined_receiver) = mpsc::channel(MAX_DECLINED_REQUESTS);
+    let shared = Arc::new(QueueState {
+        limits,
         bytes: AtomicUsize::new(0),
-        pace: Mutex::new(Pace {
-            batch: None,
-            requests: bounds.batch.max(1) as f64,
+        estimator: Mutex::new(RateEstimator {
+            batch_duration: None,
+            requests_per_batch: limits.batch_size.max(1) as f64,
         }),
         length: metrics.queue.clone(),
         eta: metrics.eta.clone(),
         overloads: metrics.overloads.clone(),
     });
-    let handle = Handle {
+    let handle = NotaryHandle {
         shared: Arc::clone(&shared),
         jobs,
         declined,
     };
     let queue = Queue {
         shared,
-        jobs: waiting_jobs,
-        declined: waiting_declined,
+        jobs: job_receiver,
+        declined: declined_receiver,
     };
     (handle, queue)
 }
 
-impl Handle {
-    /// Hands over a request that lies in the inbox. If it cannot be queued, its sender is told
-    /// when to ask again; this waits only if even those answers pile up.
+impl NotaryHandle {
+    /// Submits a notarisation request from the inbox. If the request is not admitted, its sender
+    /// receives an overload response with a retry delay. This method blocks only if the queue of
+    /// overload responses is full.
     pub async fn submit(&self, inbox: InboxId, envelope: Envelope) {
-        let to = ReturnAddress::of(&envelope);
+        let return_address = ReturnAddress::from_envelope(&envelope);
         let request = match envelope.body {
             SessionMessage::Initiate { first, .. } => first,
             _ => None,
         };
         let admitted = self.admit(request.as_ref().map_or(0, Vec::len));
-        let (inbox, to) = match admitted {
-            Err(_) => (inbox, to),
-            Ok(place) => {
+        let (inbox, return_address) = match admitted {
+            Err(_) => (inbox, return_address),
+            Ok(permit) => {
                 let job = Job::Message {
                     inbox,
-                    to,
+                    return_address,
                     request,
-                    place,
+                    permit,
                 };
                 match self.jobs.try_send(job) {
-                    Ok(()) => return self.show(),
-                    Err(mpsc::error::TrySendError::Full(Job::Message { inbox, to, .. })) => {
-                        (inbox, to)
-                    }
-                    // After the service has stopped the request waits in the inbox.
+                    Ok(()) => return self.update_metrics(),
+                    Err(mpsc::error::TrySendError::Full(Job::Message {
+                        inbox,
+                        return_address,
+                        ..
+                    })) => (inbox, return_address),
+                    // The service has stopped, so the request stays in the inbox.
                     Err(_) => return,
                 }
             }
         };
-        let answer = self.overloaded(to.session.as_bytes()[0]);
-        let _ = self.declined.send(Declined { inbox, to, answer }).await;
+        let error = self.overloaded(return_address.session.as_bytes()[0]);
+        let _ = self
+            .declined
+            .send(DeclinedRequest {
+                inbox,
+                return_address,
+                error,
+            })
+            .await;
     }
 
-    /// Commits a transaction that this node has verified. `None` if the notary is stopping or
-    /// could not decide: ask again.
+    /// Notarises a transaction that this node has already verified. Returns `None` if the notary is
+    /// stopping or could not produce a response, in which case the caller should retry.
     pub async fn notarise(
         &self,
         requester: Party,
         message: NotarisationMessage,
-    ) -> Option<NotarisationAnswer> {
-        let salt = message.payload.id().as_bytes()[0];
+    ) -> Option<NotarisationResponse> {
+        let jitter = message.payload.id().as_bytes()[0];
         if self.admit(0).is_err() {
-            return Some(NotarisationAnswer::Refused(self.overloaded(salt)));
+            return Some(NotarisationResponse::Refused(self.overloaded(jitter)));
         }
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let job = Job::Call {
             requester,
             message: Box::new(message),
@@ -210,105 +223,113 @@ impl Handle {
         };
         match self.jobs.try_send(job) {
             Ok(()) => {
-                self.show();
-                answer.await.ok()
+                self.update_metrics();
+                response.await.ok()
             }
             Err(mpsc::error::TrySendError::Full(_)) => {
-                Some(NotarisationAnswer::Refused(self.overloaded(salt)))
+                Some(NotarisationResponse::Refused(self.overloaded(jitter)))
             }
             Err(mpsc::error::TrySendError::Closed(_)) => None,
         }
     }
 
-    fn waiting(&self) -> usize {
+    fn queued(&self) -> usize {
         self.jobs.max_capacity() - self.jobs.capacity()
     }
 
     fn eta(&self) -> Duration {
-        self.shared.pace().eta(self.waiting())
+        self.shared.estimator().eta(self.queued())
     }
 
-    fn show(&self) {
-        self.shared.show(self.waiting());
+    fn update_metrics(&self) {
+        self.shared.update_metrics(self.queued());
     }
 
-    /// A place for a request, unless too much waits already.
-    fn admit(&self, bytes: usize) -> Result<Place, TooMuch> {
+    /// Reserves `bytes` of the queue's byte budget. Fails if the budget is exhausted or the
+    /// expected wait is too long.
+    fn admit(&self, bytes: usize) -> Result<Permit, QueueFullError> {
         let shared = &self.shared;
-        let waiting = self.waiting();
-        if waiting >= shared.bounds.batch && self.eta() > shared.bounds.eta {
-            return Err(TooMuch);
+        let queued = self.queued();
+        if queued >= shared.limits.batch_size && self.eta() > shared.limits.max_eta {
+            return Err(QueueFullError);
         }
         let before = shared.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let place = Place {
+        let permit = Permit {
             shared: Arc::clone(shared),
             bytes,
         };
-        // A refused place gives its bytes back by being dropped.
-        if before > 0 && before + bytes > QUEUE_BYTES {
-            return Err(TooMuch);
+        // On rejection, dropping the permit releases its bytes.
+        if before > 0 && before + bytes > MAX_QUEUE_BYTES {
+            return Err(QueueFullError);
         }
-        Ok(place)
+        Ok(permit)
     }
 
-    /// The declining answer. Those who are told the same time do not come back all at once: a
-    /// byte that nobody chose spreads them over half of it.
-    fn overloaded(&self, salt: u8) -> NotaryError {
+    /// Builds the overload error. `jitter` adds up to 50 % to the retry delay, so that rejected
+    /// requesters do not all retry at once.
+    fn overloaded(&self, jitter: u8) -> NotaryError {
         self.shared.overloads.inc();
-        let wait = self.eta().clamp(*RETRY_AFTER.start(), *RETRY_AFTER.end());
-        let wait = wait.mul_f64(1.0 + 0.5 * f64::from(salt) / 255.0);
+        let delay = self.eta().clamp(*RETRY_AFTER.start(), *RETRY_AFTER.end());
+        let delay = delay.mul_f64(1.0 + 0.5 * f64::from(jitter) / 255.0);
         NotaryError::Overloaded {
-            retry_after_millis: wait.as_millis() as u64,
+            retry_after_millis: delay.as_millis() as u64,
         }
     }
 }
 
 #[derive(Debug)]
-struct TooMuch;
+struct QueueFullError;
 
 impl Queue {
-    /// Takes note of how long a batch of this many requests took. A `full` one had no room for
-    /// more.
-    pub(crate) fn observe(&self, requests: usize, full: bool, took: Duration) {
+    /// Updates the throughput estimate with a batch of `requests` that took `elapsed`. `full` is
+    /// true if the batch reached a size limit.
+    pub(crate) fn observe(&self, requests: usize, full: bool, elapsed: Duration) {
         if requests == 0 {
             return;
         }
-        let mut pace = self.shared.pace();
-        pace.batch = Some(match pace.batch {
-            None => took,
-            Some(average) => average.mul_f64(1.0 - NEWEST) + took.mul_f64(NEWEST),
+        let mut estimator = self.shared.estimator();
+        estimator.batch_duration = Some(match estimator.batch_duration {
+            None => elapsed,
+            Some(average) => {
+                average.mul_f64(1.0 - SMOOTHING_FACTOR) + elapsed.mul_f64(SMOOTHING_FACTOR)
+            }
         });
         if full {
-            pace.requests = pace.requests * (1.0 - NEWEST) + requests as f64 * NEWEST;
+            estimator.requests_per_batch = estimator.requests_per_batch * (1.0 - SMOOTHING_FACTOR)
+                + requests as f64 * SMOOTHING_FACTOR;
         }
-        drop(pace);
-        self.show();
+        drop(estimator);
+        self.update_metrics();
     }
 
-    /// Shows how much waits now.
-    pub(crate) fn show(&self) {
-        self.shared.show(self.jobs.len());
+    /// Updates the gauges for the queue length and the expected wait.
+    pub(crate) fn update_metrics(&self) {
+        self.shared.update_metrics(self.jobs.len());
     }
 }
 
-impl Shared {
-    fn pace(&self) -> std::sync::MutexGuard<'_, Pace> {
-        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+impl QueueState {
+    fn estimator(&self) -> std::sync::MutexGuard<'_, RateEstimator> {
+        self.estimator
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn show(&self, waiting: usize) {
-        self.length.set(waiting as i64);
-        let eta = self.pace().eta(waiting);
+    fn update_metrics(&self, queued: usize) {
+        self.length.set(queued as i64);
+        let eta = self.estimator().eta(queued);
         self.eta.set(eta.as_secs_f64().round() as i64);
     }
 }
 
-impl Pace {
-    /// When a request is decided that comes after this many.
-    fn eta(&self, waiting: usize) -> Duration {
-        let batches = (waiting as f64 / self.requests).floor() + 1.0;
-        self.batch
-            .map_or(Duration::ZERO, |batch| batch.mul_f64(batches))
+impl RateEstimator {
+    /// Estimates the time to process a request that has `queued` requests ahead of it.
+    fn eta(&self, queued: usize) -> Duration {
+        let batches = (queued as f64 / self.requests_per_batch).floor() + 1.0;
+        self.batch_duration
+            .map_or(Duration::ZERO, |batch_duration| {
+                batch_duration.mul_f64(batches)
+            })
     }
 }
 
@@ -321,48 +342,48 @@ mod tests {
     }
 
     #[test]
-    fn the_expected_wait_follows_the_batches() {
-        let bounds = Bounds {
+    fn eta_tracks_batch_duration_and_size() {
+        let limits = QueueLimits {
             requests: 1_000,
-            batch: 10,
-            eta: Duration::from_secs(2),
+            batch_size: 10,
+            max_eta: Duration::from_secs(2),
         };
-        let (handle, queue) = queue(bounds, &metrics());
-        // Before anything was measured, only room counts.
-        assert_eq!(handle.shared.pace().eta(1_000), Duration::ZERO);
+        let (handle, queue) = queue(limits, &metrics());
+        // Before the first batch there is no estimate, so only the capacity limits apply.
+        assert_eq!(handle.shared.estimator().eta(1_000), Duration::ZERO);
         queue.observe(1, false, Duration::from_secs(1));
-        let eta = |waiting| handle.shared.pace().eta(waiting);
+        let eta = |queued| handle.shared.estimator().eta(queued);
         assert_eq!(eta(0), Duration::from_secs(1));
         assert_eq!(eta(9), Duration::from_secs(1));
         assert_eq!(eta(25), Duration::from_secs(3));
-        // Batches that are full with fewer requests, because these have many states, and quicker.
+        // Batches become faster, and fill up with fewer requests because each has many states.
         for _ in 0..100 {
             queue.observe(5, true, Duration::from_millis(500));
         }
         let eta = eta(25).as_secs_f64();
         assert!((2.4..=3.1).contains(&eta), "{eta}");
-        // Nothing to do says nothing about the pace.
+        // An empty batch does not affect the estimate.
         queue.observe(0, false, Duration::from_secs(100));
-        assert!(handle.shared.pace().eta(0) < Duration::from_secs(1));
+        assert!(handle.shared.estimator().eta(0) < Duration::from_secs(1));
     }
 
     #[test]
-    fn room_for_bytes_is_bounded_and_given_back() {
-        let bounds = Bounds {
+    fn byte_budget_is_limited_and_released() {
+        let limits = QueueLimits {
             requests: 1_000,
-            batch: 10,
-            eta: Duration::from_secs(2),
+            batch_size: 10,
+            max_eta: Duration::from_secs(2),
         };
-        let (handle, _queue) = queue(bounds, &metrics());
+        let (handle, _queue) = queue(limits, &metrics());
         let large = handle
-            .admit(QUEUE_BYTES + 1)
-            .expect("a single one is let in");
+            .admit(MAX_QUEUE_BYTES + 1)
+            .expect("an oversized request is admitted to an empty queue");
         assert!(handle.admit(1).is_err());
         drop(large);
-        let most = handle.admit(QUEUE_BYTES - 1).unwrap();
+        let almost_all = handle.admit(MAX_QUEUE_BYTES - 1).unwrap();
         let last = handle.admit(1).unwrap();
         assert!(handle.admit(1).is_err());
-        drop((most, last));
+        drop((almost_all, last));
         assert_eq!(handle.shared.bytes.load(Ordering::Relaxed), 0);
     }
 }

@@ -1,60 +1,66 @@
-//! The notary's desk: requests in, batches out.
+//! The notary service task, which takes requests from the queue and commits them in batches.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_flow::{InboxId, Owner};
 use quorate_identity::{Party, SigningKey, X500Name};
-use quorate_ledger::{NotarisationAnswer, NotarisationMessage, NotaryError, Timestamp};
-use quorate_runtime::tasks::{self, chain};
+use quorate_ledger::{NotarisationMessage, NotarisationResponse, NotaryError, Timestamp};
+use quorate_runtime::tasks::{self, error_chain};
 use quorate_runtime::{Clock, Shutdown, Tasks};
-use quorate_storage::{NotaryEntry, NotaryResult, Queued, Respond};
+use quorate_storage::{NotaryEntry, NotaryResult, Queued, ResponseBuilder};
 use tokio::sync::oneshot;
 
-use crate::answers::{Answers, Pending};
-use crate::check::{Checked, check, needs_everything};
+use crate::check::{ValidatedRequest, full_transaction_required, validate_request};
 use crate::metrics::NotaryMetrics;
-use crate::queue::{Bounds, Declined, Handle, Job, Queue, ReturnAddress, queue};
-use crate::uniqueness::{Batch, Uniqueness, UniquenessError};
+use crate::queue::{DeclinedRequest, Job, NotaryHandle, Queue, QueueLimits, ReturnAddress, queue};
+use crate::responses::{BatchResponder, RequestStatus};
+use crate::uniqueness::{Batch, UniquenessError, UniquenessProvider};
 
-/// Most requests in a batch (`notary.jpa.maxBatchSize`).
+/// The default maximum number of requests in a batch (`notary.jpa.maxBatchSize`).
 pub const BATCH_SIZE: usize = 500;
 
-/// Most states in a batch (`notary.jpa.maxBatchInputStates`); a request that has more by itself
-/// makes a batch alone.
+/// The default maximum number of states in a batch (`notary.jpa.maxBatchInputStates`). A request
+/// that exceeds the limit by itself gets its own batch.
 pub const BATCH_INPUT_STATES: usize = 10_000;
 
-/// Most requests that wait (`notary.jpa.maxQueueSize`); more are told when to ask again.
+/// The default maximum number of queued requests (`notary.jpa.maxQueueSize`). Further requests are
+/// rejected with a retry delay.
 pub const QUEUE_SIZE: usize = 100_000;
 
-/// Longest expected wait at which requests are still queued (`etaMessageThresholdSeconds`).
+/// The default maximum expected wait at which requests are still queued
+/// (`etaMessageThresholdSeconds`).
 pub const ETA_THRESHOLD: Duration = Duration::from_secs(30);
 
-/// Declined requests that are answered in one commit.
+/// Maximum number of overload responses that are sent in one commit.
 const DECLINED_PER_BATCH: usize = 1_000;
 
-/// Pause before a batch is offered to the provider again that certainly was not committed.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// The delay before a batch is retried after a transient failure.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// How often such a batch is offered again (`notary.jpa.maxDBTransactionRetryCount`, and some
-/// more). After that this instance gives up, so that another one may try.
-const RETRIES: u32 = 40;
+/// Maximum number of retries of a batch (somewhat more than
+/// `notary.jpa.maxDBTransactionRetryCount`). After that, this instance stops so that another
+/// instance can take over.
+const MAX_RETRIES: u32 = 40;
 
-/// What is signed to see whether a device answers: begins like nothing that is signed on the ledger.
-const KEY_TRIAL: &[u8] = b"Quorate notary: is this key at hand?";
+/// The message that is signed to check that the HSM responds. Its prefix differs from every domain
+/// separator used on the ledger.
+const KEY_PROBE_MESSAGE: &[u8] = b"Quorate notary: is this key at hand?";
 
-/// How the notary behaves.
+/// The configuration of the notary service.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Whether requests must carry the whole transaction, which a flow has verified.
+    /// True for a validating notary, whose requests must contain the whole transaction and be
+    /// verified by a flow first.
     pub validating: bool,
-    /// See [`BATCH_SIZE`].
+    /// The maximum number of requests in a batch. See [`BATCH_SIZE`].
     pub batch_size: usize,
-    /// See [`BATCH_INPUT_STATES`].
+    /// The maximum number of states in a batch. See [`BATCH_INPUT_STATES`].
     pub batch_input_states: usize,
-    /// See [`QUEUE_SIZE`].
+    /// The maximum number of queued requests. See [`QUEUE_SIZE`].
     pub queue_size: usize,
-    /// See [`ETA_THRESHOLD`]. Requests that fit into the next batch are queued regardless.
+    /// The maximum expected wait at which requests are still queued. Requests that fit in the next
+    /// batch are always queued. See [`ETA_THRESHOLD`].
     pub eta_threshold: Duration,
 }
 
@@ -70,69 +76,72 @@ impl Default for Options {
     }
 }
 
-/// Who the notary is.
+/// The identity and signing key of the notary service.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// The identity that transactions name.
+    /// The party that transactions specify as their notary.
     pub party: Party,
-    /// Its key.
+    /// The key with which the notary signs transactions.
     pub key: SigningKey,
-    /// The instance that writes the answers.
+    /// The node instance and lease generation that are recorded in response envelopes.
     pub owner: Owner,
 }
 
-/// Finds a party by its legal name in the network map.
+/// A callback that looks up a party in the network map by its legal name.
 pub type Directory = Arc<dyn Fn(&X500Name) -> Option<Party> + Send + Sync>;
 
-/// Takes answers that are queued durably, to send them.
+/// A callback that receives responses once they are durable in the outbox, so that they can be
+/// sent.
 pub type Sink = Arc<dyn Fn(Vec<Queued>) + Send + Sync>;
 
-/// The notary, to be started.
+/// The notary service. Call [`start`](Self::start) to run it.
 pub struct Service {
     identity: Identity,
     options: Options,
-    provider: Arc<dyn Uniqueness>,
+    provider: Arc<dyn UniquenessProvider>,
     directory: Directory,
     clock: Clock,
     metrics: NotaryMetrics,
     queue: Queue,
-    /// Taken from the queue, and too large for the batch that was being gathered.
-    held: Option<Entrant>,
+    /// A request that was dequeued but is not in a batch yet, for example because it did not fit in
+    /// the previous batch.
+    carried_over: Option<PendingRequest>,
 }
 
-/// A request with the verdict so far.
-struct Entrant {
-    asked: Asked,
-    reply: Option<oneshot::Sender<NotarisationAnswer>>,
+/// A dequeued request with its validation result and, for a local flow, its reply channel.
+struct PendingRequest {
+    data: RequestData,
+    reply: Option<oneshot::Sender<NotarisationResponse>>,
 }
 
-/// What can be asked again if the batch fails.
+/// The cloneable part of a request, which can be resubmitted if its batch fails.
 #[derive(Clone)]
-struct Asked {
-    verdict: Result<Checked, NotaryError>,
-    /// The message that brought the request, and where its answer goes.
+struct RequestData {
+    validation: Result<ValidatedRequest, NotaryError>,
+    /// The inbox ID and return address of the request, if it came from a peer.
     message: Option<(InboxId, ReturnAddress)>,
 }
 
-/// The service cannot go on.
-struct Stop;
+/// Signals that the notary service must stop.
+struct FatalError;
 
 impl Service {
-    /// A notary over `provider`, and the handle to it.
+    /// Creates a notary service that commits through `provider`, and a handle for submitting
+    /// requests to it.
     pub fn new(
         identity: Identity,
         options: Options,
-        provider: Arc<dyn Uniqueness>,
+        provider: Arc<dyn UniquenessProvider>,
         directory: Directory,
         clock: Clock,
         metrics: NotaryMetrics,
-    ) -> (Self, Handle) {
-        let bounds = Bounds {
+    ) -> (Self, NotaryHandle) {
+        let limits = QueueLimits {
             requests: options.queue_size,
-            batch: options.batch_size,
-            eta: options.eta_threshold,
+            batch_size: options.batch_size,
+            max_eta: options.eta_threshold,
         };
-        let (handle, queue) = queue(bounds, &metrics);
+        let (handle, queue) = queue(limits, &metrics);
         let service = Self {
             identity,
             options,
@@ -141,13 +150,14 @@ impl Service {
             clock,
             metrics,
             queue,
-            held: None,
+            carried_over: None,
         };
         (service, handle)
     }
 
-    /// Works until shutdown is requested or the provider fails for good; the latter ends the
-    /// process, because an instance that cannot decide must not hold the lease.
+    /// Spawns the service task, which runs until shutdown or until the provider fails permanently.
+    /// A permanent failure stops the process, because an instance that cannot notarise must not
+    /// hold the lease.
     pub fn start(self, tasks: &Tasks, sink: Sink) {
         let shutdown = tasks.shutdown().clone();
         tasks.spawn_essential("notary", async move { self.run(shutdown, sink).await });
@@ -155,104 +165,111 @@ impl Service {
 
     async fn run(mut self, shutdown: Shutdown, sink: Sink) {
         loop {
-            let (mut entrants, mut declined) = (Vec::new(), Vec::new());
-            if self.held.is_none() {
+            let (mut pending, mut declined) = (Vec::new(), Vec::new());
+            if self.carried_over.is_none() {
                 tokio::select! {
                     biased;
                     () = shutdown.requested() => return,
                     job = self.queue.jobs.recv() => match job {
-                        Some(job) => self.held = Some(self.enter(job)),
+                        Some(job) => self.carried_over = Some(self.prepare(job)),
                         None => return,
                     },
-                    Some(one) = self.queue.declined.recv() => declined.push(one),
+                    Some(request) = self.queue.declined.recv() => declined.push(request),
                 }
             }
-            let began = Instant::now();
-            let full = self.gather(&mut entrants);
+            let started_at = Instant::now();
+            let full = self.fill_batch(&mut pending);
             while declined.len() < DECLINED_PER_BATCH
-                && let Ok(one) = self.queue.declined.try_recv()
+                && let Ok(request) = self.queue.declined.try_recv()
             {
-                declined.push(one);
+                declined.push(request);
             }
-            self.queue.show();
-            let requests = entrants.len();
+            self.queue.update_metrics();
+            let requests = pending.len();
             if requests > 0 {
                 self.metrics.batch_size.observe(requests as f64);
             }
-            entrants.extend(declined.into_iter().map(Entrant::from));
-            if self.decide(entrants, &shutdown, &sink).await.is_err() {
+            pending.extend(declined.into_iter().map(PendingRequest::from));
+            if self.process(pending, &shutdown, &sink).await.is_err() {
                 return;
             }
             if requests > 0 {
-                let took = began.elapsed();
-                self.metrics.batch_duration.observe(took.as_secs_f64());
-                self.queue.observe(requests, full, took);
+                let elapsed = started_at.elapsed();
+                self.metrics.batch_duration.observe(elapsed.as_secs_f64());
+                self.queue.observe(requests, full, elapsed);
             }
         }
     }
 
-    /// Takes from the queue what makes a batch; whether there was no room for more.
-    fn gather(&mut self, entrants: &mut Vec<Entrant>) -> bool {
+    /// Fills a batch from the queue without waiting. Returns true if the batch reached a size
+    /// limit.
+    fn fill_batch(&mut self, pending: &mut Vec<PendingRequest>) -> bool {
         let mut states = 0;
         let full = loop {
-            if entrants.len() >= self.options.batch_size {
+            if pending.len() >= self.options.batch_size {
                 break true;
             }
-            let next = match self.held.take() {
-                Some(held) => held,
+            let next = match self.carried_over.take() {
+                Some(carried_over) => carried_over,
                 None => match self.queue.jobs.try_recv() {
-                    Ok(job) => self.enter(job),
+                    Ok(job) => self.prepare(job),
                     Err(_) => break false,
                 },
             };
-            if !entrants.is_empty() && states + next.states() > self.options.batch_input_states {
-                self.held = Some(next);
+            if !pending.is_empty() && states + next.state_count() > self.options.batch_input_states
+            {
+                self.carried_over = Some(next);
                 break true;
             }
-            states += next.states();
-            entrants.push(next);
+            states += next.state_count();
+            pending.push(next);
         };
         self.metrics.states.inc_by(states as u64);
         full
     }
 
-    /// Reads and checks a request.
-    fn enter(&self, job: Job) -> Entrant {
+    /// Decodes and validates a dequeued request.
+    fn prepare(&self, job: Job) -> PendingRequest {
         match job {
             Job::Call {
                 requester,
                 message,
                 reply,
-            } => Entrant {
-                asked: Asked {
-                    verdict: self.check(&requester, &message),
+            } => PendingRequest {
+                data: RequestData {
+                    validation: self.validate(&requester, &message),
                     message: None,
                 },
                 reply: Some(reply),
             },
             Job::Message {
                 inbox,
-                to,
+                return_address,
                 request,
-                // The bytes are gone when this returns.
-                place: _place,
-            } => Entrant {
-                asked: Asked {
-                    verdict: self.read(&to.peer, request.as_deref()),
-                    message: Some((inbox, to)),
+                // Hold the permit until the request's bytes are dropped.
+                permit: _place,
+            } => PendingRequest {
+                data: RequestData {
+                    validation: self.decode_and_validate(&return_address.peer, request.as_deref()),
+                    message: Some((inbox, return_address)),
                 },
                 reply: None,
             },
         }
     }
 
-    /// A request that has come without a flow: nobody has verified its transaction.
-    fn read(&self, sender: &X500Name, request: Option<&[u8]>) -> Result<Checked, NotaryError> {
+    /// Decodes and validates a request that came directly from a peer. No flow has verified its
+    /// transaction, so a validating notary rejects it.
+    fn decode_and_validate(
+        &self,
+        sender: &X500Name,
+        request: Option<&[u8]>,
+    ) -> Result<ValidatedRequest, NotaryError> {
         let Some(bytes) = request else {
             return Err(NotaryError::General("the request is empty".to_owned()));
         };
         if self.options.validating {
-            return Err(needs_everything());
+            return Err(full_transaction_required());
         }
         let requester = (self.directory)(sender).ok_or_else(|| {
             NotaryError::General(format!(
@@ -261,120 +278,135 @@ impl Service {
         })?;
         let message = NotarisationMessage::decode(bytes)
             .map_err(|error| NotaryError::TransactionInvalid(error.to_string()))?;
-        self.check(&requester, &message)
+        self.validate(&requester, &message)
     }
 
-    fn check(
+    fn validate(
         &self,
         requester: &Party,
         message: &NotarisationMessage,
-    ) -> Result<Checked, NotaryError> {
-        let me = &self.identity.party;
-        check(me, self.options.validating, requester, message)
+    ) -> Result<ValidatedRequest, NotaryError> {
+        let notary = &self.identity.party;
+        validate_request(notary, self.options.validating, requester, message)
     }
 
     fn now(&self) -> Timestamp {
         Timestamp::from_micros(self.clock.now_micros())
     }
 
-    /// Has requests decided and answered: together, or one by one if the store refuses them
-    /// together, so that one that it cannot take harms only itself.
-    async fn decide(
+    /// Commits a batch of requests and sends the responses. If the store rejects the batch, the
+    /// requests are retried individually, so that one bad request does not affect the others.
+    async fn process(
         &self,
-        entrants: Vec<Entrant>,
+        pending: Vec<PendingRequest>,
         shutdown: &Shutdown,
         sink: &Sink,
-    ) -> Result<(), Stop> {
-        let (asked, mut replies): (Vec<_>, Vec<_>) = entrants
+    ) -> Result<(), FatalError> {
+        let (batch, mut replies): (Vec<_>, Vec<_>) = pending
             .into_iter()
-            .map(|entrant| (entrant.asked, entrant.reply))
+            .map(|request| (request.data, request.reply))
             .unzip();
-        let Err(refused) = self
-            .decide_all(&asked, &mut replies, shutdown, sink)
+        let Err(rejection) = self
+            .process_batch(&batch, &mut replies, shutdown, sink)
             .await?
         else {
             return Ok(());
         };
         tracing::error!(
-            error = %chain(&refused),
-            requests = asked.len(),
-            "the store refused a batch of the notary; its requests are decided one by one"
+            error = %error_chain(&rejection),
+            requests = batch.len(),
+            "the store rejected a notary batch; retrying its requests individually"
         );
-        for (mut one, mut reply) in asked.into_iter().zip(replies) {
-            let (one, reply) = (
-                std::slice::from_mut(&mut one),
+        for (mut single, mut reply) in batch.into_iter().zip(replies) {
+            let (single, reply) = (
+                std::slice::from_mut(&mut single),
                 std::slice::from_mut(&mut reply),
             );
-            let Err(refused) = self.decide_all(one, reply, shutdown, sink).await? else {
+            let Err(rejection) = self.process_batch(single, reply, shutdown, sink).await? else {
                 continue;
             };
-            let reason = chain(&refused);
-            let inbox = one[0].message.as_ref().map(|(inbox, _)| inbox.clone());
-            let transaction = one[0].verdict.as_ref().ok().map(Checked::tx);
+            let reason = error_chain(&rejection);
+            let inbox = single[0].message.as_ref().map(|(inbox, _)| inbox.clone());
+            let transaction = single[0].validation.as_ref().ok().map(ValidatedRequest::tx);
             tracing::error!(
                 transaction = transaction.map(tracing::field::display),
                 ?inbox,
                 reason,
-                "the store refused a request to the notary"
+                "the store rejected a notarisation request"
             );
-            // What a database says is for its operator.
-            one[0].verdict = Err(NotaryError::General(
-                "its database has refused the request; its operator can see why".to_owned(),
+            // Do not disclose database errors to the requester.
+            single[0].validation = Err(NotaryError::General(
+                "the notary's database rejected the request; ask the notary's operator for \
+                 details"
+                    .to_owned(),
             ));
-            if self.decide_all(one, reply, shutdown, sink).await?.is_err() {
+            if self
+                .process_batch(single, reply, shutdown, sink)
+                .await?
+                .is_err()
+            {
                 tracing::error!(
                     reason,
                     ?inbox,
-                    "a request to the notary can be neither decided nor refused; it stays in the inbox"
+                    "cannot commit either a result or a rejection for a notarisation \
+                     request; the request stays in the inbox"
                 );
             }
         }
         Ok(())
     }
 
-    /// Has requests decided and answered in one commit. The inner error: the store refused them.
-    async fn decide_all(
+    /// Commits the requests and their responses as one batch. The inner error means that the store
+    /// rejected the batch.
+    async fn process_batch(
         &self,
-        asked: &[Asked],
-        replies: &mut [Option<oneshot::Sender<NotarisationAnswer>>],
+        requests: &[RequestData],
+        replies: &mut [Option<oneshot::Sender<NotarisationResponse>>],
         shutdown: &Shutdown,
         sink: &Sink,
-    ) -> Result<Result<(), UniquenessError>, Stop> {
+    ) -> Result<Result<(), UniquenessError>, FatalError> {
         let now = self.now();
         let mut entries: Vec<NotaryEntry> = Vec::new();
-        let mut about = Vec::new();
+        let mut transactions = Vec::new();
         let mut consumed = Vec::new();
         let mut sessions = Vec::new();
         let mut callers = Vec::new();
-        for (index, Asked { verdict, message }) in asked.iter().enumerate() {
-            let pending = match verdict {
+        for (
+            index,
+            RequestData {
+                validation,
+                message,
+            },
+        ) in requests.iter().enumerate()
+        {
+            let status = match validation {
                 Ok(checked) => {
                     let entry = checked.entry_at(now);
-                    about.push((entry.tx, checked.window));
+                    transactions.push((entry.tx, checked.window));
                     entries.push(entry);
-                    Pending::Entry(entries.len() - 1)
+                    RequestStatus::InBatch(entries.len() - 1)
                 }
-                Err(error) => Pending::Refused(error.clone()),
+                Err(error) => RequestStatus::Rejected(error.clone()),
             };
             match message {
-                Some((inbox, to)) => {
+                Some((inbox, return_address)) => {
                     consumed.push(inbox.clone());
-                    sessions.push((to.clone(), pending));
+                    sessions.push((return_address.clone(), status));
                 }
-                None => callers.push((index, pending)),
+                None => callers.push((index, status)),
             }
         }
-        let answers = Arc::new(Answers {
+        let responses = Arc::new(BatchResponder {
             identity: self.identity.clone(),
-            entries: about,
+            entries: transactions,
             sessions,
             now,
             metrics: self.metrics.clone(),
         });
-        let respond: Respond = {
-            let answers = Arc::clone(&answers);
+        let respond: ResponseBuilder = {
+            let responses = Arc::clone(&responses);
             Arc::new(move |results| {
-                answers
+                responses
                     .envelopes(results)
                     .map_err(|error| error.to_string())
             })
@@ -384,105 +416,121 @@ impl Service {
             consumed: consumed.clone(),
             respond: Arc::clone(&respond),
         };
-        let (results, queued) = match self.commit(batch, shutdown).await? {
-            Ok(decided) => decided,
-            Err(refused) => return Ok(Err(refused)),
+        let (results, queued) = match self.commit_with_retries(batch, shutdown).await? {
+            Ok(committed) => committed,
+            Err(rejection) => return Ok(Err(rejection)),
         };
-        self.count(asked, &results);
+        self.record_metrics(requests, &results);
         sink(queued);
         if !callers.is_empty() {
-            // Decided and durable. Whoever is not told now asks again, and gets the same answer.
-            let signed = match answers.signatures(&results) {
-                Ok(signed) => signed,
+            // The results are durable. A caller that gets no response retries and receives the same
+            // result.
+            let signatures = match responses.signatures(&results) {
+                Ok(signatures) => signatures,
                 Err(error) => {
-                    tracing::warn!(%error, "flows of this node will ask the notary again");
+                    tracing::warn!(%error, "cannot sign the notary batch for local flows; the flows will retry");
                     return Ok(Ok(()));
                 }
             };
-            for (index, pending) in callers {
+            for (index, status) in callers {
                 if let Some(reply) = replies[index].take() {
-                    // The flow may have been killed meanwhile.
-                    let _ = reply.send(answers.answer(&pending, &results, &signed));
+                    // The flow may have been killed in the meantime.
+                    let _ = reply.send(responses.response(&status, &results, &signatures));
                 }
             }
         }
         Ok(Ok(()))
     }
 
-    /// Has a key that is in a device sign something before a batch is offered. Answers are signed within the commit,
-    /// where a device that does not answer would hold up everybody who writes, and in the end cost the lease.
-    async fn key_is_at_hand(&self) -> Result<(), (bool, String)> {
+    /// Checks that the HSM can sign before a batch is committed. Responses are signed during the
+    /// commit, where an unresponsive HSM would block all database writers and eventually cause the
+    /// loss of the lease.
+    ///
+    /// The error consists of a flag that is true for a transient failure, and a message.
+    async fn probe_key(&self) -> Result<(), (bool, String)> {
         if !self.identity.key.is_remote() {
             return Ok(());
         }
         let key = self.identity.key.clone();
-        match tasks::blocking("trying the notary's key", move || key.sign(KEY_TRIAL)).await {
+        match tasks::blocking("probing the notary's signing key", move || {
+            key.sign(KEY_PROBE_MESSAGE)
+        })
+        .await
+        {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err((error.is_transient(), error.to_string())),
             Err(failure) => Err((false, failure.to_string())),
         }
     }
 
-    /// Offers a batch to the provider until it is certain what became of it.
-    async fn commit(
+    /// Commits a batch through the provider and retries transient failures. The inner error means
+    /// that the store rejected the batch.
+    async fn commit_with_retries(
         &self,
         batch: impl Fn() -> Batch,
         shutdown: &Shutdown,
-    ) -> Result<Result<(Vec<NotaryResult>, Vec<Queued>), UniquenessError>, Stop> {
+    ) -> Result<Result<(Vec<NotaryResult>, Vec<Queued>), UniquenessError>, FatalError> {
         let mut attempt = 0;
         loop {
-            let (transient, error) = match self.key_is_at_hand().await {
-                Err(problem) => problem,
+            let (transient, error) = match self.probe_key().await {
+                Err(key_error) => key_error,
                 Ok(()) => match self.provider.commit(batch()).await {
-                    Ok(decided) => return Ok(Ok(decided)),
-                    Err(error) if error.is_refusal() => return Ok(Err(error)),
-                    Err(error) => (error.transient, chain(&error)),
+                    Ok(committed) => return Ok(Ok(committed)),
+                    Err(error) if error.is_rejection() => return Ok(Err(error)),
+                    Err(error) => (error.transient, error_chain(&error)),
                 },
             };
-            if !transient || attempt == RETRIES || shutdown.is_requested() {
-                // The requests stay in the inbox for whoever starts next.
-                tracing::error!(error, "the notary stops");
-                return Err(Stop);
+            if !transient || attempt == MAX_RETRIES || shutdown.is_requested() {
+                // The requests stay in the inbox for the next active instance.
+                tracing::error!(error, "cannot commit a notary batch; stopping the notary");
+                return Err(FatalError);
             }
             attempt += 1;
             self.metrics.retries.inc();
-            tracing::warn!(attempt, error, "the notary tries its batch again");
+            tracing::warn!(attempt, error, "cannot commit a notary batch; retrying");
             tokio::select! {
                 () = shutdown.requested() => {}
-                () = tokio::time::sleep(RETRY_PAUSE) => {}
+                () = tokio::time::sleep(RETRY_DELAY) => {}
             }
         }
     }
 
-    fn count(&self, asked: &[Asked], results: &[NotaryResult]) {
+    fn record_metrics(&self, requests: &[RequestData], results: &[NotaryResult]) {
         for result in results {
             match result {
                 NotaryResult::Committed => self.metrics.commits.inc(),
                 NotaryResult::Conflict(_) => self.metrics.conflicts.inc(),
-                NotaryResult::OutsideTimeWindow => self.metrics.refusals.inc(),
+                NotaryResult::OutsideTimeWindow => self.metrics.rejections.inc(),
             }
         }
-        // Those for whom there is no room are counted where they are declined.
-        let refused = asked.iter().filter(|asked| {
-            matches!(&asked.verdict, Err(error) if !matches!(error, NotaryError::Overloaded { .. }))
+        // Overload rejections are counted by the queue.
+        let rejection = requests.iter().filter(|requests| {
+            matches!(&requests.validation, Err(error) if !matches!(error, NotaryError::Overloaded { .. }))
         });
-        self.metrics.refusals.inc_by(refused.count() as u64);
+        self.metrics.rejections.inc_by(rejection.count() as u64);
     }
 }
 
-impl Entrant {
-    fn states(&self) -> usize {
-        self.asked.verdict.as_ref().map_or(0, Checked::states)
+impl PendingRequest {
+    fn state_count(&self) -> usize {
+        self.data
+            .validation
+            .as_ref()
+            .map_or(0, ValidatedRequest::state_count)
     }
 }
 
-impl From<Declined> for Entrant {
-    fn from(declined: Declined) -> Self {
-        let Declined { inbox, to, answer } = declined;
+impl From<DeclinedRequest> for PendingRequest {
+    fn from(declined: DeclinedRequest) -> Self {
+        let DeclinedRequest {
+            inbox,
+            return_address,
+            error,
+        } = declined;
         Self {
-            asked: Asked {
-                verdict: Err(answer),
-                message: Some((inbox, to)),
+            data: RequestData {
+                validation: Err(error),
+                message: Some((inbox, return_address)),
             },
             reply: None,
         }

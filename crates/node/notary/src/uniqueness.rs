@@ -1,4 +1,4 @@
-//! Where spent states are remembered.
+//! Uniqueness providers, which record the states that have been consumed.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -6,73 +6,83 @@ use std::sync::Arc;
 
 use quorate_flow::InboxId;
 use quorate_storage::{
-    CommitError, NotaryCommit, NotaryEntry, NotaryResult, Queued, Refusal, Respond, UnitOfWork,
-    Writer,
+    CommitError, NotaryCommit, NotaryEntry, NotaryResult, Queued, RejectionError, ResponseBuilder,
+    UnitOfWork, Writer,
 };
 
-/// Requests that are decided together, in order.
+/// Notarisation requests that are committed together and evaluated in order.
 pub struct Batch {
-    /// The requests.
+    /// The validated requests of the batch.
     pub entries: Vec<NotaryEntry>,
-    /// The messages that brought them; they leave the inbox with the decision.
+    /// The inbox messages that carried the requests. They are deleted when the responses are
+    /// committed.
     pub consumed: Vec<InboxId>,
-    /// Makes the answers from the decisions.
-    pub respond: Respond,
+    /// Builds the response messages from the commit results.
+    pub respond: ResponseBuilder,
 }
 
-/// A batch was not decided; nothing of it is to be believed.
+/// The error returned when a batch was not confirmed as committed. None of its results may be used.
 #[derive(Debug, thiserror::Error)]
 #[error("the notary's batch was not committed")]
 pub struct UniquenessError {
-    /// What the store says.
+    /// The error from the store.
     #[source]
     pub source: CommitError,
-    /// Offering the same batch again may succeed.
+    /// True if retrying the same batch may succeed.
     pub transient: bool,
 }
 
 impl UniquenessError {
-    /// Whether something in the batch contradicts what is stored: offering it again is
-    /// pointless, and other batches are not concerned.
-    pub fn is_refusal(&self) -> bool {
-        matches!(self.source, CommitError::Refused(_)) && !unanswered(&self.source)
+    /// Returns true if the store rejected the content of the batch. Retrying the same batch is
+    /// pointless, but other batches are not affected.
+    pub fn is_rejection(&self) -> bool {
+        matches!(self.source, CommitError::Rejected(_)) && !is_signing_failure(&self.source)
     }
 }
 
-/// Whether the notary's key did not sign: nothing is wrong with the batch.
-fn unanswered(error: &CommitError) -> bool {
-    matches!(error, CommitError::Refused(refusal) if matches!(**refusal, Refusal::Unanswered(_)))
+/// Returns true if the commit failed only because the notary's key could not sign the responses.
+fn is_signing_failure(error: &CommitError) -> bool {
+    matches!(error, CommitError::Rejected(refusal) if matches!(**refusal, RejectionError::ResponseFailed(_)))
 }
 
-/// Decides batches: each request's inputs become spent, all or none, and only if no other
-/// transaction has spent them; a transaction that was committed before is confirmed. When the
-/// returned future resolves, decisions and answers are durable.
+/// Commits batches of notarisation requests and prevents double spends.
 ///
-/// One provider keeps the states in the node's own database; a replicated one orders the batch
-/// first and applies it on every member.
-pub trait Uniqueness: Send + Sync + 'static {
-    /// Decides a batch. Returns the decisions in order, and the answers as queued.
-    fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = Decided> + Send + '_>>;
+/// Each request's inputs are marked as consumed atomically, and only if no other transaction has
+/// consumed them. A transaction that was committed earlier succeeds again. The results and
+/// responses are durable when the returned future resolves.
+///
+/// A provider can keep the consumed states in the node's own database. A replicated provider would
+/// order each batch first and then apply it on every member.
+pub trait UniquenessProvider: Send + Sync + 'static {
+    /// Commits a batch. Returns the results in request order and the responses that were added to
+    /// the outbox.
+    fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = BatchResult> + Send + '_>>;
 }
 
-type Decided = Result<(Vec<NotaryResult>, Vec<Queued>), UniquenessError>;
+type BatchResult = Result<(Vec<NotaryResult>, Vec<Queued>), UniquenessError>;
 
-/// The provider over a database that the workers of a notary share, apart from each worker's own.
+/// A uniqueness provider that keeps consumed states in a database shared by all workers of a
+/// notary, separate from each worker's own database.
 ///
-/// The decisions are durable there before the answers are in the worker's own database: a worker that dies in between
-/// decides the same requests once more, and decisions are the same each time.
-pub struct Shared {
-    log: Writer,
+/// The results are committed to the shared database before the responses are committed to the
+/// worker's database. A worker that crashes in between processes the requests again, which is safe
+/// because the commit is idempotent.
+pub struct SharedDatabaseProvider {
+    shared_writer: Writer,
     writer: Writer,
 }
 
-impl Shared {
-    /// Spent states in the database behind `log`; messages in that behind `writer`.
-    pub fn new(log: Writer, writer: Writer) -> Self {
-        Self { log, writer }
+impl SharedDatabaseProvider {
+    /// Creates a provider that writes consumed states through `shared_writer` and messages through
+    /// `writer`.
+    pub fn new(shared_writer: Writer, writer: Writer) -> Self {
+        Self {
+            shared_writer,
+            writer,
+        }
     }
 
-    async fn decide(
+    async fn commit_states(
         &self,
         entries: Vec<NotaryEntry>,
     ) -> Result<Vec<NotaryResult>, UniquenessError> {
@@ -82,11 +92,11 @@ impl Shared {
         let mut unit = UnitOfWork::new();
         unit.notary = Some(NotaryCommit {
             entries,
-            respond: Arc::new(|_| Ok(Vec::new())),
+            build_responses: Arc::new(|_| Ok(Vec::new())),
         });
-        match self.log.commit(unit).await {
+        match self.shared_writer.commit(unit).await {
             Ok(committed) => Ok(committed.notary),
-            // Deciding again is harmless even if it is not known whether the first time counts.
+            // The commit is idempotent, so it can be retried even if its outcome is unknown.
             Err(source) => Err(UniquenessError {
                 transient: matches!(source, CommitError::Transient(_) | CommitError::Unknown(_)),
                 source,
@@ -95,12 +105,12 @@ impl Shared {
     }
 }
 
-impl Uniqueness for Shared {
-    fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = Decided> + Send + '_>> {
+impl UniquenessProvider for SharedDatabaseProvider {
+    fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = BatchResult> + Send + '_>> {
         Box::pin(async move {
-            let results = self.decide(batch.entries).await?;
+            let results = self.commit_states(batch.entries).await?;
             let outgoing = (batch.respond)(&results).map_err(|reason| UniquenessError {
-                source: CommitError::Refused(Arc::new(Refusal::Unanswered(reason))),
+                source: CommitError::Rejected(Arc::new(RejectionError::ResponseFailed(reason))),
                 transient: true,
             })?;
             if batch.consumed.is_empty() && outgoing.is_empty() {
@@ -118,29 +128,30 @@ impl Uniqueness for Shared {
     }
 }
 
-/// The provider over the node's own database.
-pub struct Database {
+/// A uniqueness provider that keeps consumed states in the node's own database.
+pub struct LocalDatabaseProvider {
     writer: Writer,
 }
 
-impl Database {
-    /// Spent states in the database behind `writer`.
+impl LocalDatabaseProvider {
+    /// Creates a provider that writes consumed states and messages through `writer`.
     pub fn new(writer: Writer) -> Self {
         Self { writer }
     }
 }
 
-impl Uniqueness for Database {
-    fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = Decided> + Send + '_>> {
+impl UniquenessProvider for LocalDatabaseProvider {
+    fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = BatchResult> + Send + '_>> {
         Box::pin(async move {
             let mut unit = UnitOfWork::new();
             unit.consumed = batch.consumed;
             unit.notary = Some(NotaryCommit {
                 entries: batch.entries,
-                respond: batch.respond,
+                build_responses: batch.respond,
             });
             let committed = self.writer.commit(unit).await.map_err(|source| {
-                let transient = matches!(source, CommitError::Transient(_)) || unanswered(&source);
+                let transient =
+                    matches!(source, CommitError::Transient(_)) || is_signing_failure(&source);
                 UniquenessError { source, transient }
             })?;
             Ok((committed.notary, committed.outgoing))

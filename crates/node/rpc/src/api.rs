@@ -1,8 +1,8 @@
-//! The API as plain data: what every request asks and every answer says.
+//! The request and response types of the RPC API.
 //!
-//! These are the types that applications, the node's core, the web API and the shell share. In
-//! JSON their fields are camelCase. [`crate::wire`] carries them over gRPC.
-//! Start reading at [`StartFlow`], [`FlowStatus`] and [`VaultPage`].
+//! Applications, the node, the web API and the shell share these types. Their JSON field names are
+//! camelCase. [`crate::wire`] converts them to and from protobuf for gRPC. Start reading at
+//! [`StartFlow`], [`FlowStatus`] and [`VaultPage`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,40 +21,40 @@ use serde_json::Value;
 
 use crate::Method;
 
-/// Longest client id, in bytes.
+/// The maximum length of a client id, in bytes.
 pub const MAX_CLIENT_ID_BYTES: usize = 128;
-/// Longest name of a flow class, in bytes.
+/// The maximum length of a flow class name, in bytes.
 pub const MAX_FLOW_NAME_BYTES: usize = 256;
-/// Most bytes of a flow's arguments or result as JSON.
+/// The maximum size of a flow's JSON-encoded arguments or result, in bytes.
 pub const MAX_JSON_BYTES: usize = 8 * 1024 * 1024;
-/// Largest attachment that the API carries, in bytes: the largest that the ledger has.
+/// The maximum size of an attachment in the API, in bytes. It equals the ledger's limit.
 pub const MAX_ATTACHMENT_BYTES: usize = quorate_ledger::limits::MAX_ATTACHMENT_BYTES;
-/// Largest piece of an attachment on the wire, in bytes.
+/// The maximum size, in bytes, of each chunk in which an attachment is streamed.
 pub const ATTACHMENT_CHUNK_BYTES: usize = 256 * 1024;
 
-/// An identifier was not in its text form.
+/// The error returned for a malformed flow id or client id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdError {
-    /// Not a UUID-like text.
+    /// The flow id is not in UUID format.
     #[error("'{0}' is not a flow id of the form xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx")]
     FlowId(String),
-    /// Empty, too long, or with control characters.
-    #[error("a client id has 1 to {MAX_CLIENT_ID_BYTES} bytes and no control characters")]
+    /// The client id is empty, is too long or contains control characters.
+    #[error("a client id must have 1 to {MAX_CLIENT_ID_BYTES} bytes and no control characters")]
     ClientId,
 }
 
-/// The id of one run of a flow: 32 hex digits grouped as in a UUID.
+/// The id of one run of a flow, written as 32 hex digits in UUID format.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct FlowId(String);
 
 impl FlowId {
-    /// The canonical text: lower case, with dashes.
+    /// Returns the id in canonical form: lower case, with dashes.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The id with these bytes.
+    /// Creates a flow id from its 16 bytes.
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         let mut text = String::with_capacity(36);
         for (i, byte) in bytes.iter().enumerate() {
@@ -70,10 +70,10 @@ impl FlowId {
 impl FromStr for FlowId {
     type Err = IdError;
 
-    /// Accepts any case, with the dashes of a UUID or without any; brackets as logs print them
-    /// are dropped.
+    /// Parses a flow id in upper or lower case, with or without UUID dashes. Enclosing square
+    /// brackets, as printed in logs, are ignored.
     fn from_str(text: &str) -> Result<Self, IdError> {
-        let refused = || IdError::FlowId(text.chars().take(64).collect());
+        let invalid = || IdError::FlowId(text.chars().take(64).collect());
         let bare = text
             .strip_prefix('[')
             .and_then(|rest| rest.strip_suffix(']'))
@@ -81,16 +81,17 @@ impl FromStr for FlowId {
         let digits: String = match bare.len() {
             32 => bare.to_ascii_lowercase(),
             36 => {
-                let dashes = |(i, c): (usize, char)| (c == '-') == matches!(i, 8 | 13 | 18 | 23);
-                if !bare.char_indices().all(dashes) {
-                    return Err(refused());
+                let is_dash_placement_valid =
+                    |(i, c): (usize, char)| (c == '-') == matches!(i, 8 | 13 | 18 | 23);
+                if !bare.char_indices().all(is_dash_placement_valid) {
+                    return Err(invalid());
                 }
                 bare.replace('-', "").to_ascii_lowercase()
             }
-            _ => return Err(refused()),
+            _ => return Err(invalid()),
         };
         let mut bytes = [0; 16];
-        hex::decode_to_slice(&digits, &mut bytes).map_err(|_| refused())?;
+        hex::decode_to_slice(&digits, &mut bytes).map_err(|_| invalid())?;
         Ok(Self::from_bytes(bytes))
     }
 }
@@ -115,14 +116,16 @@ impl fmt::Display for FlowId {
     }
 }
 
-/// A name that a client gives to its request to start a flow. Asking again under the same name
-/// re-attaches to the same flow, and returns the same result after it has ended.
+/// An idempotency key that a client chooses for starting a flow. Repeating the request with the
+/// same client id reattaches to the same flow, and returns the same result once the flow has
+/// finished.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ClientId(String);
 
 impl ClientId {
-    /// A client id: 1 to [`MAX_CLIENT_ID_BYTES`] bytes without control characters.
+    /// Creates a client id. Fails unless `text` has 1 to [`MAX_CLIENT_ID_BYTES`] bytes and no
+    /// control characters.
     pub fn new(text: impl Into<String>) -> Result<Self, IdError> {
         let text = text.into();
         if text.is_empty() || text.len() > MAX_CLIENT_ID_BYTES || text.chars().any(char::is_control)
@@ -132,7 +135,7 @@ impl ClientId {
         Ok(Self(text))
     }
 
-    /// The text.
+    /// Returns the client id as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -158,43 +161,44 @@ impl fmt::Display for ClientId {
     }
 }
 
-/// Asks for a flow to be started.
+/// A request to start a flow.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct StartFlow {
-    /// Under this name the request may be repeated without starting a second flow.
+    /// An optional idempotency key, which lets the client repeat the request without starting a
+    /// second flow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_id: Option<ClientId>,
-    /// The class: `cash.Payment`.
+    /// The name of the flow class, such as `cash.Payment`.
     pub flow: String,
-    /// The flow's fields.
-    #[serde(default = "no_arguments")]
+    /// The flow's arguments, as a JSON object.
+    #[serde(default = "empty_arguments")]
     pub arguments: Value,
 }
 
-fn no_arguments() -> Value {
+fn empty_arguments() -> Value {
     Value::Object(serde_json::Map::new())
 }
 
-/// A flow that was started, or found.
+/// Identifies a flow that a request started or reattached to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FlowHandle {
-    /// The flow's id.
+    /// The id of the flow.
     pub flow_id: FlowId,
-    /// The client id under which it was started.
+    /// The client id with which the flow was started, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_id: Option<ClientId>,
-    /// True if the flow had been started by an earlier request under the same client id.
+    /// Whether an earlier request with the same client id had already started the flow.
     pub reattached: bool,
 }
 
-/// How one asks for a flow.
+/// Selects a flow by flow id or by client id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FlowKey {
-    /// By its own id.
+    /// Selects the flow with this flow id.
     Flow(FlowId),
-    /// By the client id under which it was started.
+    /// Selects the flow that was started with this client id.
     Client(ClientId),
 }
 
@@ -207,32 +211,32 @@ impl fmt::Display for FlowKey {
     }
 }
 
-/// Where a flow stands.
+/// The lifecycle state of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum FlowState {
-    /// Working, or about to.
+    /// The flow is running or scheduled to run.
     Running,
-    /// Waiting for a message or a time.
+    /// The flow is waiting for a message or a timer.
     Suspended,
-    /// Stopped by something unexpected; waits under observation for a retry or a kill.
+    /// The flow hit an unexpected error and is in the flow hospital until it is retried or killed.
     Hospitalised,
-    /// Stopped by an operator.
+    /// An operator has paused the flow.
     Paused,
-    /// Ended with a result.
+    /// The flow finished with a result.
     Completed,
-    /// Ended with an error.
+    /// The flow finished with an error.
     Failed,
-    /// Ended by an operator.
+    /// An operator killed the flow.
     Killed,
-    /// Ended while nobody watched, and how is not known any more. Only a
-    /// [`FlowWatcher`](crate::FlowWatcher) says so.
+    /// The flow finished while the client was not receiving updates, and its outcome is no longer
+    /// known. Only a [`FlowWatcher`](crate::FlowWatcher) reports this state.
     Gone,
 }
 
 impl FlowState {
-    /// Whether nothing more will happen to the flow.
-    pub fn ended(self) -> bool {
+    /// Returns whether this is a terminal state: completed, failed, killed or gone.
+    pub fn is_finished(self) -> bool {
         matches!(
             self,
             Self::Completed | Self::Failed | Self::Killed | Self::Gone
@@ -240,87 +244,88 @@ impl FlowState {
     }
 }
 
-/// A flow as it stands.
+/// The current status of a flow.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FlowStatus {
-    /// The flow's id.
+    /// The id of the flow.
     pub flow_id: FlowId,
-    /// Its class.
+    /// The name of the flow class.
     pub class: String,
-    /// The client id under which it was started.
+    /// The client id with which the flow was started, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_id: Option<ClientId>,
-    /// Where it stands.
+    /// The flow's lifecycle state.
     pub state: FlowState,
-    /// The progress step that the flow named last.
+    /// The most recent progress step that the flow reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<String>,
-    /// What it waits for: a peer, a time, an operator.
+    /// A description of what the flow is waiting for, such as a peer, a timer or an operator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<String>,
-    /// When it started.
+    /// The time at which the flow started.
     pub started_at: Timestamp,
-    /// When it ended.
+    /// The time at which the flow finished, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished_at: Option<Timestamp>,
-    /// The result of a completed flow.
+    /// The flow's result, if it has completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<Value>,
-    /// Why a flow failed, or lies in the hospital.
+    /// The error that made the flow fail or sent it to the flow hospital.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// The instance that works on the flow, or did last.
+    /// The node instance that is running the flow or ran it last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
 }
 
-/// Flows that changed.
+/// A batch of flow status changes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FlowUpdates {
-    /// Ask for what comes after this next time. Cursors of flows are good for the process that
-    /// gave them out; to another one, or to the same one restarted, they mean "from the start".
+    /// The cursor to pass in the next request for updates. It is valid only for the process that
+    /// issued it. Another instance, or the same one after a restart, responds with all unfinished
+    /// flows.
     pub cursor: u64,
-    /// These are all flows that have not ended, because nothing is known of the cursor that was
-    /// asked for: whichever was told of before and is not among them has ended.
+    /// Whether `flows` lists all unfinished flows, because the node did not recognise the request's
+    /// cursor. Any previously reported flow that is missing from such a list has finished.
     pub all: bool,
-    /// Each flow that changed, as it stands now.
+    /// The current status of each flow that has changed.
     pub flows: Vec<FlowStatus>,
 }
 
-/// An ended flow whose outcome is kept under its client id.
+/// A finished flow whose outcome the node retains under its client id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FinishedFlow {
-    /// The client id.
+    /// The client id with which the flow was started.
     pub client_id: ClientId,
-    /// The flow's id.
+    /// The id of the flow.
     pub flow_id: FlowId,
-    /// Its class.
+    /// The name of the flow class.
     pub class: String,
-    /// Whether it ended with a result.
+    /// Whether the flow completed successfully.
     pub succeeded: bool,
-    /// When it ended.
+    /// The time at which the flow finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished_at: Option<Timestamp>,
 }
 
-/// What an operator does to many flows at once.
+/// A bulk operation that an operator applies to flows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum FlowControl {
-    /// Pause every flow.
+    /// Pauses all flows.
     PauseAll,
-    /// Pause every flow in the hospital.
+    /// Pauses all flows that are in the flow hospital.
     PauseAllHospitalized,
-    /// Continue every paused flow.
+    /// Resumes all paused flows.
     RetryAllPaused,
-    /// Continue every flow that was paused in the hospital.
+    /// Resumes all flows that were paused while in the flow hospital.
     RetryAllPausedHospitalized,
 }
 
 impl FlowControl {
-    /// The operation that does it.
+    /// Returns the RPC method that performs this operation.
     pub fn method(self) -> Method {
         match self {
             Self::PauseAll => Method::PauseAllFlows,
@@ -331,75 +336,78 @@ impl FlowControl {
     }
 }
 
-/// A flow in the hospital, or one that waits there for another attempt at an operation that has failed.
+/// A flow that is in the flow hospital, either under observation or waiting to retry a failed
+/// operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HospitalRecord {
-    /// The flow's id.
+    /// The id of the flow.
     pub flow_id: FlowId,
-    /// Its class.
+    /// The name of the flow class.
     pub class: String,
-    /// When it was admitted, or the operation failed first.
+    /// The time at which the flow was admitted, or at which the operation first failed.
     pub admitted_at: Timestamp,
-    /// How often it has failed without getting on in between.
+    /// The number of consecutive failures without progress.
     pub attempts: u32,
-    /// What went wrong.
+    /// The error that sent the flow to the hospital.
     pub error: String,
-    /// What is done about it: `retry`, the node tries again by itself; `observation`, it waits for an operator.
+    /// `retry` if the node retries automatically, or `observation` if the flow waits for an
+    /// operator.
     pub treatment: String,
-    /// With `retry`: when the node tries again; absent while it does.
+    /// The time of the next automatic retry. Absent while a retry is running, or if the flow is
+    /// under observation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_attempt_at: Option<Timestamp>,
 }
 
-/// A flow's checkpoint in readable form.
+/// A flow's checkpoint in human-readable form.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Checkpoint {
-    /// The flow's id.
+    /// The id of the flow.
     pub flow_id: FlowId,
-    /// Its class.
+    /// The name of the flow class.
     pub class: String,
-    /// Sessions, journal and pending operation.
+    /// The flow's sessions, journal and pending operation, as JSON.
     pub content: Value,
 }
 
-/// A flow that can be started.
+/// A flow class that clients can start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RegisteredFlow {
-    /// Its class.
+    /// The name of the flow class.
     pub name: String,
-    /// The application that brings it.
+    /// The name of the application that provides the flow.
     pub app: String,
-    /// Its arguments that are parties' legal names, or lists of them.
+    /// The names of the flow's arguments that take a party's legal name or a list of legal names.
     pub parties: Vec<String>,
 }
 
-/// A ledger state for clients.
+/// A ledger state as returned to RPC clients.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct State {
-    /// Which output of which transaction.
+    /// The id of the transaction that created the state, and the state's output index.
     pub reference: StateRef,
-    /// The contract that governs it.
+    /// The contract that governs the state.
     pub contract: ContractRef,
-    /// Its type: `cash.Cash.State`.
+    /// The name of the state's type, such as `cash.Cash.State`.
     pub state_type: String,
-    /// Its canonical bytes; base64 in JSON.
+    /// The state's canonical encoding. In JSON, it is base64.
     #[serde(with = "base64_bytes")]
     pub data: Vec<u8>,
-    /// Those who may see it.
+    /// The public keys of the state's participants.
     pub participants: Vec<PublicKey>,
-    /// The notary that guards it.
+    /// The notary that is responsible for the state.
     pub notary: Party,
-    /// Its fields, if the node has the application that can read them.
+    /// The state's fields as JSON, if the node has the application that can decode them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content: Option<Value>,
 }
 
 impl State {
-    /// The ledger's state for clients, with its readable fields if there are any.
+    /// Converts a ledger state to its API form. `content` holds the decoded fields, if available.
     pub fn new(state: StateAndRef, content: Option<Value>) -> Self {
         Self {
             reference: state.reference,
@@ -412,7 +420,7 @@ impl State {
         }
     }
 
-    /// The same as a value of the ledger.
+    /// Converts this state to the ledger's [`StateAndRef`] type.
     pub fn to_ledger(&self) -> StateAndRef {
         StateAndRef {
             state: TransactionState {
@@ -426,37 +434,37 @@ impl State {
         }
     }
 
-    /// The state as its application knows it. Fails if it is of another type, or its bytes are
-    /// not of that type.
+    /// Decodes the state as the application type `S`. Fails if the state has another type or its
+    /// bytes are invalid.
     pub fn read<S: ContractState>(&self) -> Result<S, StateError> {
         self.to_ledger().state.read::<S>()
     }
 }
 
-/// A state in the vault.
+/// A state in the vault, with its vault metadata.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VaultState {
-    /// The state.
+    /// The ledger state. In JSON, its fields are inlined.
     #[serde(flatten)]
     pub state: State,
-    /// Unconsumed or consumed.
+    /// Whether the state is unconsumed or consumed.
     pub status: StateStatus,
-    /// When its transaction was recorded.
+    /// The time at which the transaction that created the state was recorded.
     pub recorded_at: Timestamp,
-    /// When the transaction that consumed it was recorded.
+    /// The time at which the transaction that consumed the state was recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consumed_at: Option<Timestamp>,
-    /// The transaction that consumed it.
+    /// The id of the transaction that consumed the state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consumed_by: Option<TxId>,
-    /// The flow that has reserved it.
+    /// The flow that holds a soft lock on the state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locked_by: Option<FlowId>,
 }
 
 impl VaultState {
-    /// The ledger's row for clients, with its readable fields if there are any.
+    /// Converts a vault row to its API form. `content` holds the decoded fields, if available.
     pub fn new(row: vault::VaultState, content: Option<Value>) -> Self {
         Self {
             state: State::new(row.state, content),
@@ -471,33 +479,33 @@ impl VaultState {
     }
 }
 
-/// One page of the vault's answer to a query.
+/// One page of the results of a vault query.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VaultPage {
-    /// The states of this page.
+    /// The states on this page.
     pub states: Vec<VaultState>,
-    /// How many states match in all.
+    /// The total number of matching states on all pages.
     pub total: u64,
-    /// The page's number; the first is 1.
+    /// The page number, starting at 1.
     pub number: u32,
-    /// How many states a full page has.
+    /// The maximum number of states per page.
     pub size: u32,
 }
 
-/// What one transaction changed in the vault.
+/// The changes that one transaction made to the vault.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VaultUpdate {
-    /// The update's place in the stream.
+    /// The position of this update in the stream of vault updates.
     pub cursor: Cursor,
-    /// The transaction.
+    /// The id of the transaction that caused the update.
     pub tx: TxId,
-    /// States that it brought.
+    /// The states that the transaction added to the vault.
     pub produced: Vec<State>,
-    /// States that it consumed.
+    /// The vault states that the transaction consumed.
     pub consumed: Vec<State>,
-    /// When it was recorded.
+    /// The time at which the transaction was recorded.
     pub recorded_at: Timestamp,
 }
 
@@ -505,41 +513,41 @@ pub struct VaultUpdate {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VaultUpdates {
-    /// Ask for what comes after this next time.
+    /// The cursor to pass in the next request, to receive the updates after this batch.
     pub cursor: Cursor,
-    /// The updates, oldest first.
+    /// The vault updates, oldest first.
     pub updates: Vec<VaultUpdate>,
 }
 
-/// A transaction that the node has.
+/// A transaction stored by the node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Transaction {
-    /// Its id.
+    /// The id of the transaction.
     pub id: TxId,
     /// The transaction with its signatures.
     pub signed: SignedTransaction,
-    /// False while it waits for its notary.
+    /// Whether the transaction is final. It is false while the transaction awaits notarisation.
     #[serde(rename = "final")]
     pub is_final: bool,
-    /// When it was recorded.
+    /// The time at which the node recorded the transaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recorded_at: Option<Timestamp>,
-    /// Its components in readable form.
+    /// The transaction's components as human-readable JSON.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content: Option<Value>,
 }
 
 impl Transaction {
-    /// A recorded transaction for clients, laid open in [`Transaction::content`]; `read` gives an
-    /// application's value of a state, if one knows it.
+    /// Converts a recorded transaction to its API form and fills in [`Transaction::content`].
+    /// `read` decodes a state to JSON, or returns `None` if no application knows its type.
     pub fn new(
         signed: SignedTransaction,
         is_final: bool,
         recorded_at: Option<Timestamp>,
         read: impl Fn(&TransactionState) -> Option<Value>,
     ) -> Self {
-        let view = TransactionView::of_signed(&signed, read);
+        let view = TransactionView::from_signed(&signed, read);
         Self {
             id: signed.id(),
             content: serde_json::to_value(view).ok(),
@@ -550,32 +558,32 @@ impl Transaction {
     }
 }
 
-/// Which attachments to list; nothing means all.
+/// A filter for listing attachments. An empty filter matches all attachments.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AttachmentQuery {
-    /// Brought by this user or flow: `user NAME`, `flow ID`.
+    /// Matches attachments from this uploader, written as `user NAME` or `flow ID`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uploader: Option<String>,
-    /// Stored at this time or later.
+    /// Matches attachments stored at or after this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<Timestamp>,
-    /// Stored before this time.
+    /// Matches attachments stored before this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<Timestamp>,
 }
 
-/// An attachment without its bytes.
+/// The metadata of an attachment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AttachmentInfo {
-    /// Its id, which is its hash.
+    /// The attachment's id, which is the hash of its contents.
     pub id: AttachmentId,
-    /// How many bytes it has.
+    /// The size of the attachment, in bytes.
     pub size: u64,
-    /// Who brought it first: `user NAME`, or `flow ID` of the flow that recorded it.
+    /// The first uploader of the attachment: `user NAME`, or `flow ID` if a flow recorded it.
     pub uploader: String,
-    /// When, by the database's clock.
+    /// The time at which the attachment was stored, according to the database's clock.
     pub stored_at: Timestamp,
 }
 
@@ -583,49 +591,52 @@ pub struct AttachmentInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Identity {
-    /// Name and key.
+    /// The identity's legal name and public key.
     pub party: Party,
-    /// Certificates in DER, the identity's own first; base64 in JSON.
+    /// The DER certificate chain, starting with the identity's own certificate. In JSON, each
+    /// certificate is base64.
     #[serde(with = "base64_list")]
     pub certificates: Vec<Vec<u8>>,
 }
 
-/// An entry of the network map.
+/// A node's entry in the network map.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeInfo {
-    /// Where the node listens: `host:port`.
+    /// The addresses at which the node listens, as `host:port`.
     pub addresses: Vec<String>,
-    /// Who it is; the legal identity comes first.
+    /// The node's identities. The first one is its main legal identity.
     pub legal_identities: Vec<Identity>,
-    /// The platform version it runs.
+    /// The platform version that the node runs.
     pub platform_version: u32,
-    /// Grows with every new version of the entry.
+    /// A serial number that increases with each new version of the entry.
     pub serial: u64,
 }
 
-/// The network map at one moment.
+/// A snapshot of the network map.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NetworkMap {
-    /// Of the entries. Whoever asks for updates with it is answered when they are others.
+    /// The hash of the entries. A request for updates that passes this hash returns once the
+    /// entries differ.
     pub hash: SecureHash,
-    /// All entries.
+    /// The entries of all nodes in the network map.
     pub nodes: Vec<NodeInfo>,
 }
 
 impl NetworkMap {
-    /// The map with these entries. The same entries in the same order have the same hash, whichever machine says so.
+    /// Creates a network map and computes its hash. The same entries in the same order give the
+    /// same hash on every instance.
     pub fn new(nodes: Vec<NodeInfo>) -> Self {
         let bytes = serde_json::to_vec(&nodes).unwrap_or_default();
         Self {
-            hash: SecureHash::of(&bytes),
+            hash: SecureHash::sha256(&bytes),
             nodes,
         }
     }
 }
 
-/// What has changed in the network map.
+/// A change to one node's entry in the network map.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     tag = "change",
@@ -633,98 +644,99 @@ impl NetworkMap {
     rename_all_fields = "camelCase"
 )]
 pub enum NetworkMapChange {
-    /// A node is known that was not.
+    /// A node was added to the network map.
     Added {
-        /// Its entry.
+        /// The entry of the added node.
         node: NodeInfo,
     },
-    /// A node has another entry.
+    /// A node's entry in the network map changed.
     Modified {
-        /// The new one.
+        /// The node's new entry.
         node: NodeInfo,
-        /// The former one.
+        /// The node's previous entry.
         previous_node: NodeInfo,
     },
-    /// A node is not known any more.
+    /// A node was removed from the network map.
     Removed {
-        /// Its last entry.
+        /// The last entry of the removed node.
         node: NodeInfo,
     },
 }
 
-/// The network parameters of a node.
+/// A node's current network parameters and any proposed update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NetworkParameters {
-    /// The hash by which transactions refer to those in force.
+    /// The hash by which transactions refer to the current network parameters.
     pub hash: SecureHash,
-    /// Those in force.
+    /// The network parameters that are currently in effect.
     pub parameters: network::NetworkParameters,
-    /// Those that are proposed.
+    /// The proposed update to the network parameters, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub update: Option<ParametersUpdate>,
 }
 
-/// Network parameters that are proposed.
+/// A proposed update to the network parameters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ParametersUpdate {
-    /// The hash by which they are accepted.
+    /// The hash of the proposed parameters, which an operator passes to accept them.
     pub hash: SecureHash,
-    /// What would be in force.
+    /// The proposed network parameters.
     pub parameters: network::NetworkParameters,
-    /// What changes and why, in the words of whoever proposes it.
+    /// The proposer's description of the change and its reason.
     pub description: String,
-    /// Until when to accept them, and when they come into force then.
+    /// The deadline for accepting the update, and the time at which accepted parameters take
+    /// effect.
     pub update_deadline: Timestamp,
-    /// Whether an operator of this node has accepted them.
+    /// Whether an operator of this node has accepted the update.
     pub accepted: bool,
 }
 
-/// What an instance does.
+/// The current role of a node instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Role {
-    /// Not yet serving.
+    /// The instance is starting and does not serve requests yet.
     Starting,
-    /// Ready to take over.
+    /// The instance is a standby that is ready to take over from the active instance.
     Standby,
-    /// Serving.
+    /// The instance is active and serves requests.
     Active,
-    /// Answering questions, and nothing else.
+    /// The instance serves only queries.
     ReadOnly,
-    /// Ending.
+    /// The instance is shutting down.
     Stopping,
 }
 
-/// Who holds a lease.
+/// A lease and the node instance that holds it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Lease {
-    /// What it is for.
+    /// The name of the resource that the lease protects.
     pub resource: String,
-    /// Machine, directory and process.
+    /// The host, directory and process of the instance that holds the lease.
     pub holder: String,
-    /// Its generation.
+    /// The lease generation, which serves as the fencing token.
     pub generation: u64,
-    /// When it was renewed last, by the database's clock.
+    /// The time of the last lease renewal, according to the database's clock.
     pub renewed_at: Timestamp,
 }
 
-/// The outbound queue to one peer.
+/// The status of the outbound message queue to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PeerQueue {
-    /// The peer.
+    /// The legal name of the peer.
     pub peer: X500Name,
-    /// How many messages wait.
+    /// The number of messages waiting to be delivered to the peer.
     pub queued: u64,
-    /// Whether there is a connection now.
+    /// Whether the node is currently connected to the peer.
     pub connected: bool,
-    /// When the oldest waiting message was queued.
+    /// The time at which the oldest waiting message was queued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest_at: Option<Timestamp>,
-    /// Why there is no connection.
+    /// The most recent connection error, if the peer is not connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
 }
@@ -733,56 +745,56 @@ pub struct PeerQueue {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AppInfo {
-    /// Its name.
+    /// The name of the application.
     pub name: String,
-    /// Its version.
+    /// The version of the application.
     pub version: String,
 }
 
-/// How the node is.
+/// Diagnostic information about a node instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Diagnostics {
-    /// Release of the software.
+    /// The release version of the node software.
     pub version: String,
-    /// The revision it was built from.
+    /// The source revision that the node was built from.
     pub revision: String,
-    /// The platform version.
+    /// The platform version that the node runs.
     pub platform_version: u32,
-    /// Whose node it is.
+    /// The legal name of the node.
     pub legal_name: X500Name,
-    /// This process among those that serve the node.
+    /// Identifies this process among the instances of the node.
     pub instance: String,
-    /// What it does now.
+    /// The current role of this instance.
     pub role: Role,
-    /// The lease under which the node writes, if there is one.
+    /// The lease that allows the node to write to its database, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Lease>,
-    /// How many flows are in which state.
+    /// The number of flows in each lifecycle state.
     pub flows_by_state: BTreeMap<FlowState, u64>,
-    /// Outbound queues.
+    /// The outbound message queues, one per peer.
     pub queues: Vec<PeerQueue>,
-    /// Whether draining mode is on.
+    /// Whether flow draining mode is enabled.
     pub draining: bool,
-    /// Whether the node stops when its flows have ended.
+    /// Whether the node will shut down once its flows have finished.
     pub stops_when_drained: bool,
-    /// When the process started.
+    /// The time at which the process started.
     pub started_at: Timestamp,
-    /// Applications.
+    /// The applications that the node has loaded.
     pub apps: Vec<AppInfo>,
 }
 
-/// Stops the node.
+/// A request to shut down the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Shutdown {
-    /// Let running flows end first, taking no new ones.
+    /// Whether to reject new flows and wait for running flows to finish before shutting down.
     pub drain: bool,
 }
 
-/// What an attachment is named by.
+/// Computes the id of an attachment, which is the hash of its contents.
 pub fn attachment_id(bytes: &[u8]) -> AttachmentId {
-    AttachmentId::from(SecureHash::of(bytes))
+    AttachmentId::from(SecureHash::sha256(bytes))
 }
 
 mod base64_bytes {
@@ -847,14 +859,14 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_attachment_is_the_ledgers() {
+    fn attachment_limit_matches_ledger() {
         let attachment = |size| quorate_ledger::Attachment::new(vec![0_u8; size]);
         assert!(attachment(MAX_ATTACHMENT_BYTES).is_ok());
         assert!(attachment(MAX_ATTACHMENT_BYTES + 1).is_err());
     }
 
     #[test]
-    fn ids_of_nonsense_are_refused() {
+    fn invalid_ids_are_rejected() {
         let good = FlowId::from_bytes([1; 16]).to_string();
         for bad in [
             "",

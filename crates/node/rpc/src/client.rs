@@ -1,13 +1,13 @@
-//! A client that stays connected to a node over several addresses.
+//! An RPC client that stays connected to a node and fails over between its addresses.
 //!
-//! [`Client`] is cheap to clone. One background task ([`connection`]) owns the connection: it
-//! tries the addresses in turn, proves the credentials, keeps the connection under observation
-//! with HTTP/2 pings, and replaces it when it is lost. Calls wait for a connection within their
-//! time. A call that may be repeated is repeated when its answer is lost; one that may not be
-//! ends with [`ClientError::OutcomeUnknown`], because the node may have done it.
+//! [`Client`] is cheap to clone. One background task owns the connection. It tries the addresses in
+//! turn, authenticates, monitors the connection with HTTP/2 pings, and reconnects when the
+//! connection is lost. Calls wait for a connection until their timeout. If a response is lost, an
+//! idempotent call is retried. Any other call fails with [`ClientError::OutcomeUnknown`], because
+//! the node may have executed it.
 //!
-//! This page has the client, its connection's events, and how a call is made. The calls themselves
-//! are in [`flows`] and [`ledger`]; [`tracking`] has the streams that continue over a reconnection.
+//! This module contains the client, its connection events and the retry logic. Submodules add the
+//! flow calls, the ledger calls, and streams that resume after a reconnection.
 
 mod connection;
 mod error;
@@ -27,7 +27,7 @@ use tokio::sync::{Notify, broadcast, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use self::connection::{Link, Stub};
+use self::connection::{ConnectionState, Stub};
 pub use self::error::ClientError;
 pub use self::flows::RunningFlow;
 pub use self::options::{Options, OptionsError, Password, Tls};
@@ -37,39 +37,39 @@ use crate::error::{ErrorCode, RpcError};
 use crate::method::Method;
 use crate::wire::{WireError, proto};
 
-/// Events that wait for a slow listener before the oldest are dropped.
+/// The number of connection events buffered for a slow subscriber before the oldest are dropped.
 const EVENT_CAPACITY: usize = 64;
-/// Pause before a call is tried again on a connection that answered "later".
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(50);
-/// Longest such pause.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The initial backoff delay before a failed call is retried.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The maximum backoff delay between retries of a call.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// What happened to the connection.
+/// A change in the client's connection to the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The node answers at this address.
+    /// The client has connected and logged in to the node.
     Connected {
-        /// The address.
+        /// The address that the client connected to.
         address: String,
-        /// Whose node it is.
+        /// The legal name of the node.
         legal_name: X500Name,
     },
-    /// The connection is lost; the client tries to restore it.
+    /// The connection was lost, and the client is reconnecting.
     Disconnected {
-        /// The address.
+        /// The address of the lost connection.
         address: String,
-        /// Why.
+        /// The reason for the disconnection.
         reason: String,
     },
 }
 
-/// The events of a client's connection from the moment of asking.
+/// A subscription to a client's connection events, starting when it was created.
 #[derive(Debug)]
 pub struct Events(broadcast::Receiver<Event>);
 
 impl Events {
-    /// The next event, or nothing when the client is gone. A listener that falls far behind
-    /// misses the oldest events. Dropping the call halfway loses nothing.
+    /// Waits for the next connection event, or returns `None` once the client has been dropped. A
+    /// subscriber that lags far behind misses the oldest events. Cancellation-safe.
     pub async fn next(&mut self) -> Option<Event> {
         loop {
             match self.0.recv().await {
@@ -81,7 +81,7 @@ impl Events {
     }
 }
 
-/// A client of one node.
+/// An RPC client for one node. Cheap to clone.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -89,10 +89,11 @@ pub struct Client {
 
 struct Inner {
     options: Arc<Options>,
-    link: watch::Receiver<Link>,
+    connection_state: watch::Receiver<ConnectionState>,
     events: broadcast::Sender<Event>,
-    /// Tells the connection's task that this instance does not serve, so that it moves on.
-    move_on: Arc<Notify>,
+    /// Notifies the connection task that the current instance is not serving, so that it tries the
+    /// next address.
+    switch_address: Arc<Notify>,
     task: JoinHandle<()>,
 }
 
@@ -111,73 +112,75 @@ impl fmt::Debug for Client {
     }
 }
 
-/// One call: what it is, until when, and whether it may be repeated.
+/// The method name, deadline and retry policy of one RPC call.
 #[derive(Clone, Copy)]
-struct Call {
+struct CallSpec {
     method: &'static str,
     started: Instant,
     deadline: Instant,
-    /// Longest that one attempt is waited for.
-    attempt: Duration,
-    repeatable: bool,
+    /// The timeout for a single attempt.
+    attempt_timeout: Duration,
+    idempotent: bool,
 }
 
 impl Client {
-    /// A client that connects in the background. Must be called within a tokio runtime, which
-    /// also carries the client's task until the last clone is dropped.
+    /// Creates a client that connects in the background. Must be called within a Tokio runtime,
+    /// which runs the connection task until the last clone of the client is dropped.
     pub fn new(options: Options) -> Result<Self, OptionsError> {
-        options.check()?;
+        options.validate()?;
         let options = Arc::new(options);
         let (events, _) = broadcast::channel(EVENT_CAPACITY);
-        let move_on = Arc::new(Notify::new());
-        let (task, link) = connection::keep(options.clone(), events.clone(), move_on.clone())?;
+        let switch_address = Arc::new(Notify::new());
+        let (task, connection_state) =
+            connection::spawn_reconnector(options.clone(), events.clone(), switch_address.clone())?;
         Ok(Self {
             inner: Arc::new(Inner {
                 options,
-                link,
+                connection_state,
                 events,
-                move_on,
+                switch_address,
                 task,
             }),
         })
     }
 
-    /// A client that is connected and whose credentials the node has accepted; fails when that is
-    /// not so within the time of a call.
+    /// Creates a client and waits until it is connected and authenticated. Fails if the node
+    /// rejects the credentials or the call timeout expires first.
     pub async fn connect(options: Options) -> Result<Self, ClientError> {
         let client = Self::new(options)?;
         client.connected().await?;
         Ok(client)
     }
 
-    /// Waits until this client is connected and the node has accepted its credentials; fails when that is not so within
-    /// the time of a call. Dropping the call halfway changes nothing.
+    /// Waits until the client is connected and authenticated. Fails if the node rejects the
+    /// credentials or the call timeout expires first. Cancellation-safe.
     pub async fn connected(&self) -> Result<(), ClientError> {
-        let call = Call {
+        let call = CallSpec {
             method: "connect",
-            ..self.call_of(Method::NodeInfo)
+            ..self.call_spec(Method::NodeInfo)
         };
-        self.link_up(&call).await.map(drop)
+        self.wait_for_connection(&call).await.map(drop)
     }
 
-    /// What has kept this client from connecting so far, if there is no connection at this moment.
-    pub fn obstacle(&self) -> Option<String> {
-        match &*self.inner.link.borrow() {
-            Link::Up { .. } => None,
-            Link::Down { reason } => Some(reason.clone()),
-            Link::Refused(error) => Some(error.to_string()),
+    /// Returns the reason why the client is not connected, or `None` if it is connected.
+    pub fn connect_error(&self) -> Option<String> {
+        match &*self.inner.connection_state.borrow() {
+            ConnectionState::Connected { .. } => None,
+            ConnectionState::Disconnected { reason } => Some(reason.clone()),
+            ConnectionState::Rejected(error) => Some(error.to_string()),
         }
     }
 
-    /// Connects and disconnects from now on.
+    /// Subscribes to future connection and disconnection events.
     pub fn events(&self) -> Events {
         Events(self.inner.events.subscribe())
     }
 
-    /// The address and the legal name at the other end at this moment.
+    /// Returns the address and legal name of the connected node, or `None` if there is no
+    /// connection.
     pub fn connected_to(&self) -> Option<(String, X500Name)> {
-        match &*self.inner.link.borrow() {
-            Link::Up {
+        match &*self.inner.connection_state.borrow() {
+            ConnectionState::Connected {
                 address,
                 legal_name,
                 ..
@@ -186,130 +189,135 @@ impl Client {
         }
     }
 
-    /// The node's own entry in the network map.
+    /// Returns the node's own entry in the network map.
     pub async fn node_info(&self) -> Result<api::NodeInfo, ClientError> {
-        let call = self.call_of(Method::NodeInfo);
+        let call = self.call_spec(Method::NodeInfo);
         self.call(call, |mut stub, timeout| async move {
-            stub.node_info(empty(timeout)).await
+            stub.node_info(empty_request(timeout)).await
         })
         .await
     }
 
-    /// The node's clock.
+    /// Returns the current time according to the node's clock.
     pub async fn current_node_time(&self) -> Result<Timestamp, ClientError> {
-        let call = self.call_of(Method::CurrentNodeTime);
+        let call = self.call_spec(Method::CurrentNodeTime);
         let reply = self
-            .exchange(call, |mut stub, timeout| async move {
-                stub.current_node_time(empty(timeout)).await
+            .call_with_retry(call, |mut stub, timeout| async move {
+                stub.current_node_time(empty_request(timeout)).await
             })
             .await?;
         Ok(Timestamp::from_micros(reply.micros))
     }
 
-    /// Version, role, lease, flows and queues.
+    /// Returns the node's version, role, lease, flow counts and message queues.
     pub async fn diagnostics(&self) -> Result<api::Diagnostics, ClientError> {
-        let call = self.call_of(Method::NodeDiagnosticInfo);
+        let call = self.call_spec(Method::NodeDiagnosticInfo);
         self.call(call, |mut stub, timeout| async move {
-            stub.diagnostics(empty(timeout)).await
+            stub.diagnostics(empty_request(timeout)).await
         })
         .await
     }
 
-    /// Turns draining mode on or off: while it is on, the node starts no flows.
+    /// Enables or disables flow draining mode, in which the node starts no new flows.
     pub async fn set_flows_draining_mode(&self, enabled: bool) -> Result<(), ClientError> {
         let request = proto::SetDrainingRequest { enabled };
-        let call = self.call_of(Method::SetFlowsDrainingModeEnabled);
-        self.exchange(call, |mut stub, timeout| async move {
-            stub.set_flows_draining_mode(timed(request, timeout)).await
+        let call = self.call_spec(Method::SetFlowsDrainingModeEnabled);
+        self.call_with_retry(call, |mut stub, timeout| async move {
+            stub.set_flows_draining_mode(request_with_timeout(request, timeout))
+                .await
         })
         .await?;
         Ok(())
     }
 
-    /// Whether draining mode is on.
+    /// Returns whether flow draining mode is enabled.
     pub async fn is_flows_draining_mode(&self) -> Result<bool, ClientError> {
-        let call = self.call_of(Method::IsFlowsDrainingModeEnabled);
-        self.yes_or_no(call, |mut stub, timeout| async move {
-            stub.is_flows_draining_mode(empty(timeout)).await
+        let call = self.call_spec(Method::IsFlowsDrainingModeEnabled);
+        self.call_bool(call, |mut stub, timeout| async move {
+            stub.is_flows_draining_mode(empty_request(timeout)).await
         })
         .await
     }
 
-    /// Stops the node in an orderly way; with `drain`, after its flows have ended. Returns when
-    /// the node has agreed, not when it has stopped. Not repeated by itself: the repetition could
-    /// reach, and stop, the instance that has taken over.
+    /// Requests a graceful shutdown of the node. With `drain`, the node first waits for its flows
+    /// to finish.
+    ///
+    /// Returns once the node has accepted the request, not once it has stopped. The call is not
+    /// retried, because a retry could stop the instance that has taken over.
     pub async fn graceful_shutdown(&self, drain: bool) -> Result<(), ClientError> {
         let request = proto::ShutdownRequest { drain };
-        let call = self.call_of(Method::Terminate);
-        self.exchange(call, |mut stub, timeout| async move {
-            stub.graceful_shutdown(timed(request, timeout)).await
+        let call = self.call_spec(Method::Terminate);
+        self.call_with_retry(call, |mut stub, timeout| async move {
+            stub.graceful_shutdown(request_with_timeout(request, timeout))
+                .await
         })
         .await?;
         Ok(())
     }
 
-    fn call_of(&self, method: Method) -> Call {
+    fn call_spec(&self, method: Method) -> CallSpec {
         let started = Instant::now();
-        let time = self.inner.options.call_timeout;
-        Call {
+        let call_timeout = self.inner.options.call_timeout;
+        CallSpec {
             method: method.name(),
             started,
-            deadline: started + time,
-            attempt: time,
-            repeatable: method.idempotent(),
+            deadline: started + call_timeout,
+            attempt_timeout: call_timeout,
+            idempotent: method.is_idempotent(),
         }
     }
 
-    async fn yes_or_no<F, R>(&self, call: Call, ask: F) -> Result<bool, ClientError>
+    async fn call_bool<F, R>(&self, call: CallSpec, send: F) -> Result<bool, ClientError>
     where
         F: Fn(Stub, Duration) -> R,
         R: Future<Output = Result<tonic::Response<proto::BoolReply>, tonic::Status>>,
     {
-        Ok(self.exchange(call, ask).await?.value)
+        Ok(self.call_with_retry(call, send).await?.value)
     }
 
-    /// An exchange whose answer is then read.
-    async fn call<T, P, F, R>(&self, call: Call, ask: F) -> Result<T, ClientError>
+    /// Performs a call with retries and converts the protobuf response to its API type.
+    async fn call<T, P, F, R>(&self, call: CallSpec, send: F) -> Result<T, ClientError>
     where
         T: TryFrom<P, Error = WireError>,
         F: Fn(Stub, Duration) -> R,
         R: Future<Output = Result<tonic::Response<P>, tonic::Status>>,
     {
-        let answer = self.exchange(call, ask).await?;
-        T::try_from(answer).map_err(|source| bad_answer(call, source))
+        let response = self.call_with_retry(call, send).await?;
+        T::try_from(response).map_err(|source| invalid_response(call, source))
     }
 
-    /// Asks until there is an answer that counts, or the call's time is up.
-    async fn exchange<P, F, R>(&self, call: Call, ask: F) -> Result<P, ClientError>
+    /// Sends a request until it succeeds, fails with an error that must not be retried, or reaches
+    /// its deadline.
+    async fn call_with_retry<P, F, R>(&self, call: CallSpec, send: F) -> Result<P, ClientError>
     where
         F: Fn(Stub, Duration) -> R,
         R: Future<Output = Result<tonic::Response<P>, tonic::Status>>,
     {
-        let mut pause = RETRY_PAUSE_MIN;
+        let mut delay = MIN_RETRY_DELAY;
         loop {
-            let stub = self.link_up(&call).await?;
-            let until = call.deadline.min(Instant::now() + call.attempt);
-            let remaining = until.saturating_duration_since(Instant::now());
-            let failure = match timeout_at(until, ask(stub, remaining)).await {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                Ok(Err(status)) => Failure::of(&status),
-                Err(_) => Failure::Lost("the time was up".into()),
+            let stub = self.wait_for_connection(&call).await?;
+            let attempt_deadline = call.deadline.min(Instant::now() + call.attempt_timeout);
+            let remaining = attempt_deadline.saturating_duration_since(Instant::now());
+            let failure = match timeout_at(attempt_deadline, send(stub, remaining)).await {
+                Ok(Ok(response)) => return Ok(response.into_inner()),
+                Ok(Err(status)) => AttemptError::from_status(&status),
+                Err(_) => AttemptError::ResponseLost("the request timed out".into()),
             };
             match failure {
-                Failure::Answered(error) => {
+                AttemptError::Rejected(error) => {
                     if error.code == ErrorCode::NotReady {
-                        self.inner.move_on.notify_one();
+                        self.inner.switch_address.notify_one();
                     }
-                    let later = Instant::now() + pause < call.deadline;
-                    if !(error.retryable && call.repeatable && later) {
-                        return Err(ClientError::Refused {
+                    let has_time_to_retry = Instant::now() + delay < call.deadline;
+                    if !(error.retryable && call.idempotent && has_time_to_retry) {
+                        return Err(ClientError::Rejected {
                             method: call.method,
                             error,
                         });
                     }
                 }
-                Failure::Lost(reason) => {
-                    if !call.repeatable {
+                AttemptError::ResponseLost(reason) => {
+                    if !call.idempotent {
                         return Err(ClientError::OutcomeUnknown {
                             method: call.method,
                             reason,
@@ -323,31 +331,38 @@ impl Client {
                     }
                 }
             }
-            // The pause gives the connection's task time to notice that the connection is gone.
-            sleep(connection::jittered(pause)).await;
-            pause = (pause * 2).min(RETRY_PAUSE_MAX);
+            // The delay also gives the connection task time to detect a broken connection.
+            sleep(connection::with_jitter(delay)).await;
+            delay = (delay * 2).min(MAX_RETRY_DELAY);
         }
     }
 
-    /// Waits for a connection within the call's time.
-    async fn link_up(&self, call: &Call) -> Result<Stub, ClientError> {
-        let mut link = self.inner.link.clone();
-        let settled = |link: &Link| matches!(link, Link::Up { .. } | Link::Refused(_));
-        let reason = match timeout_at(call.deadline, link.wait_for(settled)).await {
-            Ok(Ok(link)) => match &*link {
-                Link::Up { stub, .. } => return Ok(stub.clone()),
-                Link::Refused(error) => {
-                    return Err(ClientError::Refused {
+    /// Waits for a connection until the call's deadline.
+    async fn wait_for_connection(&self, call: &CallSpec) -> Result<Stub, ClientError> {
+        let mut connection_state = self.inner.connection_state.clone();
+        let is_settled = |connection_state: &ConnectionState| {
+            matches!(
+                connection_state,
+                ConnectionState::Connected { .. } | ConnectionState::Rejected(_)
+            )
+        };
+        let reason = match timeout_at(call.deadline, connection_state.wait_for(is_settled)).await {
+            Ok(Ok(connection_state)) => match &*connection_state {
+                ConnectionState::Connected { stub, .. } => return Ok(stub.clone()),
+                ConnectionState::Rejected(error) => {
+                    return Err(ClientError::Rejected {
                         method: call.method,
                         error: error.clone(),
                     });
                 }
-                Link::Down { reason } => reason.clone(),
+                ConnectionState::Disconnected { reason } => reason.clone(),
             },
-            Ok(Err(_)) => "the client's task has ended with its runtime".to_owned(),
-            Err(_) => match &*self.inner.link.borrow() {
-                Link::Down { reason } => reason.clone(),
-                _ => "the time was up".to_owned(),
+            Ok(Err(_)) => {
+                "the connection task stopped because its Tokio runtime shut down".to_owned()
+            }
+            Err(_) => match &*self.inner.connection_state.borrow() {
+                ConnectionState::Disconnected { reason } => reason.clone(),
+                _ => "timed out waiting for a connection".to_owned(),
             },
         };
         Err(ClientError::Unreachable {
@@ -359,19 +374,19 @@ impl Client {
     }
 }
 
-/// How an attempt failed.
-enum Failure {
-    /// The node said so.
-    Answered(RpcError),
-    /// The connection broke, or the answer did not come.
-    Lost(String),
+/// The failure of one attempt at a call.
+enum AttemptError {
+    /// The node returned an error.
+    Rejected(RpcError),
+    /// The connection broke or the response did not arrive in time.
+    ResponseLost(String),
 }
 
-impl Failure {
-    fn of(status: &tonic::Status) -> Self {
-        // What comes from the connection has a source, or one of the codes that gRPC libraries
-        // and proxies make of a broken connection; what the node itself says carries a trailer.
-        let broken = std::error::Error::source(status).is_some()
+impl AttemptError {
+    fn from_status(status: &tonic::Status) -> Self {
+        // A transport error has a source, or a code that gRPC libraries and proxies use for broken
+        // connections. An error from the node itself carries Quorate's error trailer.
+        let is_transport_error = std::error::Error::source(status).is_some()
             || matches!(
                 status.code(),
                 tonic::Code::Unavailable
@@ -379,27 +394,27 @@ impl Failure {
                     | tonic::Code::Cancelled
                     | tonic::Code::DeadlineExceeded
             );
-        if broken && !RpcError::is_ours(status) {
-            Self::Lost(status.message().to_owned())
+        if is_transport_error && !RpcError::is_from_node(status) {
+            Self::ResponseLost(status.message().to_owned())
         } else {
-            Self::Answered(RpcError::from_status(status))
+            Self::Rejected(RpcError::from_status(status))
         }
     }
 }
 
-fn bad_answer(call: Call, source: WireError) -> ClientError {
-    ClientError::BadAnswer {
+fn invalid_response(call: CallSpec, source: WireError) -> ClientError {
+    ClientError::InvalidResponse {
         method: call.method,
         source,
     }
 }
 
-fn timed<T>(message: T, timeout: Duration) -> tonic::Request<T> {
+fn request_with_timeout<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(timeout);
     request
 }
 
-fn empty(timeout: Duration) -> tonic::Request<proto::Empty> {
-    timed(proto::Empty {}, timeout)
+fn empty_request(timeout: Duration) -> tonic::Request<proto::Empty> {
+    request_with_timeout(proto::Empty {}, timeout)
 }

@@ -1,4 +1,4 @@
-//! The one error that a node answers with, whichever way it was asked.
+//! The error type that a node returns over both gRPC and HTTP.
 
 use std::fmt;
 
@@ -6,40 +6,40 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::proto;
 
-/// What kind of refusal it is: stable, for programs to branch on.
+/// A stable, machine-readable category of an RPC error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 #[non_exhaustive]
 pub enum ErrorCode {
-    /// No credentials, or wrong ones.
+    /// The credentials are missing or wrong.
     Unauthenticated,
-    /// The user lacks a permission; the message names it.
+    /// The user lacks a required permission, which the error message names.
     PermissionDenied,
-    /// Too many failed logins from this address.
+    /// There were too many failed logins from the client's address.
     TooManyAttempts,
     /// An argument is missing, malformed or out of range.
     InvalidArgument,
-    /// A message or a list is larger than the API carries.
+    /// A message or list exceeds the API's size limit.
     TooLarge,
-    /// There is no such flow, transaction, attachment or party.
+    /// The requested flow, transaction, attachment or party does not exist.
     NotFound,
-    /// The thing exists, and its present state does not allow the call.
+    /// The target of the call exists, but its current state does not allow the operation.
     Conflict,
-    /// The node takes no new flows: draining mode is on, or it is stopping.
+    /// The node accepts no new flows because it is in draining mode or shutting down.
     Draining,
-    /// This instance does not serve now: starting, standing by, or stopping.
+    /// The instance is not serving requests because it is starting, on standby or stopping.
     NotReady,
-    /// A bound of the node is reached.
+    /// One of the node's capacity limits has been reached.
     Overloaded,
-    /// The call's time was up before the node had answered.
+    /// The call's deadline expired before the node responded.
     TimedOut,
-    /// The node does not have this operation.
+    /// The node does not support the requested operation.
     Unimplemented,
-    /// The node failed in a way it did not expect.
+    /// An unexpected error occurred in the node.
     Internal,
 }
 
-/// All codes, in the order of their declaration.
+/// Every error code with its wire name, in declaration order.
 const CODES: [(ErrorCode, &str); 13] = [
     (ErrorCode::Unauthenticated, "UNAUTHENTICATED"),
     (ErrorCode::PermissionDenied, "PERMISSION_DENIED"),
@@ -57,7 +57,7 @@ const CODES: [(ErrorCode, &str); 13] = [
 ];
 
 impl ErrorCode {
-    /// The code as it stands in answers: `NOT_FOUND`.
+    /// Returns the code's name as it appears in responses, such as `NOT_FOUND`.
     pub fn as_str(self) -> &'static str {
         CODES
             .iter()
@@ -72,7 +72,7 @@ impl ErrorCode {
             .map(|(code, _)| *code)
     }
 
-    /// The status of an HTTP answer with this error.
+    /// Returns the HTTP status for a response with this error code.
     pub fn http_status(self) -> u16 {
         match self {
             Self::Unauthenticated => 401,
@@ -89,7 +89,7 @@ impl ErrorCode {
         }
     }
 
-    fn grpc(self) -> tonic::Code {
+    fn to_grpc(self) -> tonic::Code {
         match self {
             Self::Unauthenticated => tonic::Code::Unauthenticated,
             Self::PermissionDenied => tonic::Code::PermissionDenied,
@@ -111,7 +111,7 @@ impl ErrorCode {
             tonic::Code::PermissionDenied => Self::PermissionDenied,
             tonic::Code::ResourceExhausted => Self::Overloaded,
             tonic::Code::InvalidArgument => Self::InvalidArgument,
-            // This is also how tonic's own decoder refuses a message over the limit.
+            // tonic's decoder also uses this code for a message that exceeds the size limit.
             tonic::Code::OutOfRange => Self::TooLarge,
             tonic::Code::NotFound => Self::NotFound,
             tonic::Code::FailedPrecondition | tonic::Code::Aborted => Self::Conflict,
@@ -129,17 +129,17 @@ impl fmt::Display for ErrorCode {
     }
 }
 
-/// A node's refusal or failure: what happened, and the way out.
+/// An error returned by a node, with a code, a message and an optional remedy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}{}", remedy_suffix(.remedy))]
 pub struct RpcError {
-    /// The kind.
+    /// The machine-readable category of the error.
     pub code: ErrorCode,
-    /// What was refused and why, for a person.
+    /// A human-readable description of what failed and why.
     pub message: String,
-    /// Whether the node did nothing, and the same call may succeed later.
+    /// Whether the call had no effect and may succeed if it is retried later.
     pub retryable: bool,
-    /// What the caller or the operator can do, if anything is known.
+    /// A suggested fix for the caller or the operator, if one is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
 }
@@ -151,15 +151,16 @@ fn remedy_suffix(remedy: &Option<String>) -> String {
     }
 }
 
-/// The trailer that carries what a gRPC status has no place for.
+/// The gRPC trailer that carries the error code, the retryable flag and the remedy.
 const ERROR_TRAILER: &str = "quorate-error-bin";
 
-/// Longest message that is sent: it travels in a header, and peers bound those.
+/// Error messages are truncated to this many bytes, because they are sent in an HTTP header, whose
+/// size peers limit.
 const MAX_MESSAGE_BYTES: usize = 2048;
 
 impl RpcError {
-    /// An error of this kind. Whether it is retryable follows from the kind: limits, a node that
-    /// is not ready and a deadline pass; wrong arguments do not.
+    /// Creates an error. It is marked as retryable if `code` indicates a temporary condition: too
+    /// many attempts, not ready, overloaded or timed out.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         let retryable = matches!(
             code,
@@ -176,37 +177,38 @@ impl RpcError {
         }
     }
 
-    /// Adds the way out.
+    /// Adds a suggested fix to the error.
     pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = Some(remedy.into());
         self
     }
 
-    /// Overrides whether the same call may succeed later.
+    /// Overrides whether the error is marked as retryable.
     pub fn with_retryable(mut self, retryable: bool) -> Self {
         self.retryable = retryable;
         self
     }
 
-    /// A malformed or missing argument.
+    /// Creates an error for a missing or malformed argument.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::InvalidArgument, message)
     }
 
-    /// There is no such thing.
+    /// Creates an error for an object that does not exist.
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::NotFound, message)
     }
 
-    /// Something failed that should not; the details belong into the log.
+    /// Creates an error for an unexpected failure in the node. Log the details instead of putting
+    /// them in `message`.
     pub fn internal(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::Internal, message)
     }
 
-    /// The error as a gRPC status, for the server's edge.
+    /// Converts the error to the gRPC status that the server sends.
     pub fn to_status(&self) -> tonic::Status {
         let message = truncated(&self.message);
-        let mut status = tonic::Status::new(self.code.grpc(), message);
+        let mut status = tonic::Status::new(self.code.to_grpc(), message);
         let info = proto::ErrorInfo {
             code: self.code.as_str().to_owned(),
             retryable: self.retryable,
@@ -220,13 +222,14 @@ impl RpcError {
         status
     }
 
-    /// Whether a status was made by [`RpcError::to_status`], and not by a library or a proxy.
-    pub(crate) fn is_ours(status: &tonic::Status) -> bool {
+    /// Returns whether `status` was created by [`RpcError::to_status`] instead of by a gRPC library
+    /// or a proxy.
+    pub(crate) fn is_from_node(status: &tonic::Status) -> bool {
         status.metadata().get_bin(ERROR_TRAILER).is_some()
     }
 
-    /// The error that a gRPC status carries. A status of somebody else (a proxy, the gRPC library)
-    /// is translated by its code.
+    /// Extracts the error from a gRPC status. A status from a proxy or the gRPC library is mapped
+    /// by its gRPC code.
     pub fn from_status(status: &tonic::Status) -> Self {
         let info = status
             .metadata()
@@ -259,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_survives_the_way_through_a_grpc_status() {
+    fn errors_round_trip_through_grpc_status() {
         for (code, name) in CODES {
             assert_eq!(serde_json::to_value(code).unwrap(), name);
             for retryable in [true, false] {
@@ -272,10 +275,10 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_status_is_translated_and_a_long_message_is_cut_between_characters() {
-        let foreign = RpcError::from_status(&tonic::Status::unavailable("no healthy upstream"));
-        assert_eq!(foreign.code, ErrorCode::NotReady);
-        assert!(foreign.retryable);
+    fn proxy_status_is_mapped_and_long_message_is_truncated() {
+        let proxy_error = RpcError::from_status(&tonic::Status::unavailable("no healthy upstream"));
+        assert_eq!(proxy_error.code, ErrorCode::NotReady);
+        assert!(proxy_error.retryable);
         let long = RpcError::internal("ä".repeat(MAX_MESSAGE_BYTES)).to_status();
         assert_eq!(long.message().len(), MAX_MESSAGE_BYTES);
     }

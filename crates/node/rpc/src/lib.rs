@@ -1,9 +1,10 @@
-//! The API of a node for applications and operators: plain data, its protobuf form, and a client
-//! that survives failovers. The server is the node's.
+//! The RPC API of a Quorate node, for applications and operators. This crate contains the data
+//! types, their protobuf encoding, and a client that survives failovers. The server is part of the
+//! node.
 //!
-//! Start reading at [`api`] for what can be asked and answered, at [`Client`] for asking, and at
-//! [`Method`] for the names by which permissions and the shell know the operations. [`wire`] is
-//! for the node's gRPC edge; an application never needs it.
+//! Start reading at [`api`] for the request and response types, at [`Client`] for making calls, and
+//! at [`Method`] for the operation names that permissions and the shell use. Only the node's gRPC
+//! server needs [`wire`].
 
 pub mod api;
 mod client;
@@ -16,11 +17,11 @@ pub use client::{
     Password, RunningFlow, Tls, TrackFrom, VaultTracker,
 };
 pub use error::{ErrorCode, RpcError};
-pub use method::{Method, UnknownMethod};
+pub use method::{Method, UnknownMethodError};
 
-/// The version of this API; client and server tell each other theirs on connecting.
+/// The version of the RPC API. The client and the server exchange their versions when connecting.
 pub const API_VERSION: u32 = 1;
 
-/// Largest message in either direction, in bytes. A transaction or attachment of the largest
-/// permitted size fits with what is around it.
+/// The maximum size of a gRPC message in either direction, in bytes. It fits the largest allowed
+/// transaction or attachment plus encoding overhead.
 pub const MAX_MESSAGE_BYTES: usize = 10_485_760 + 64 * 1024;

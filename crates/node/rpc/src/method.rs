@@ -1,112 +1,112 @@
-//! The operations of the API by the names that permissions, the shell and the audit log use.
+//! The names of the RPC operations, as used in permissions, the shell and the audit log.
 //!
-//! The names are those of Corda's operations where Corda has the operation, so that a node.conf's
-//! `permissions` and an operator's habits carry over.
+//! Operations that Corda also has use Corda's names, so that existing `permissions` settings in
+//! `node.conf` and familiar shell commands keep working.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// One operation.
+/// An operation of the RPC API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Method {
-    /// Starts a flow, or re-attaches to it by client id.
+    /// Starts a flow, or reattaches to an existing flow by client id.
     StartFlow,
-    /// The state of one flow by its id, and its result when it has ended.
+    /// Returns the status of a flow by flow id, including its result if it has finished.
     FlowStatus,
-    /// The same by the client id under which the user has started it.
+    /// Returns the status and result of the flow that the user started with a given client id.
     ReattachFlowWithClientId,
-    /// Forgets a client id of the user's and the result kept under it.
+    /// Removes one of the user's client ids and the flow result stored under it.
     RemoveClientId,
-    /// The same, whoever's it is.
+    /// Removes any user's client id and the flow result stored under it.
     RemoveClientIdAsAdmin,
-    /// The user's ended flows whose results are kept under client ids.
+    /// Lists the user's finished flows whose results are stored under client ids.
     FinishedFlowsWithClientIds,
-    /// The same of all users.
+    /// Lists the finished flows of all users whose results are stored under client ids.
     FinishedFlowsWithClientIdsAsAdmin,
-    /// All flows now.
+    /// Lists all current flows.
     StateMachinesSnapshot,
-    /// All flows now, and then every change.
+    /// Lists all current flows and then streams their changes.
     StateMachinesFeed,
-    /// Ends a flow.
+    /// Kills a flow.
     KillFlow,
-    /// Stops a flow until it is retried.
+    /// Pauses a flow until it is retried.
     PauseFlow,
-    /// Continues a paused or hospitalised flow.
+    /// Resumes a paused or hospitalised flow.
     RetryFlow,
-    /// Pauses every flow.
+    /// Pauses all flows.
     PauseAllFlows,
-    /// Pauses every flow in the hospital.
+    /// Pauses all flows that are in the flow hospital.
     PauseAllHospitalizedFlows,
-    /// Continues every paused flow.
+    /// Resumes all paused flows.
     RetryAllPausedFlows,
-    /// Continues every flow that was paused in the hospital.
+    /// Resumes all flows that were paused while in the flow hospital.
     RetryAllPausedHospitalizedFlows,
-    /// The flows in the hospital and why they are there.
+    /// Lists the flows in the flow hospital with their errors.
     HospitalSnapshot,
-    /// All checkpoints in readable form.
+    /// Returns all flow checkpoints in human-readable form.
     DumpCheckpoints,
-    /// The flows that can be started.
+    /// Lists the flow classes that clients can start.
     RegisteredFlows,
-    /// States that match a query.
+    /// Returns the vault states that match a query.
     VaultQuery,
-    /// Updates of the vault from a cursor on.
+    /// Streams vault updates, starting from a cursor.
     VaultTrack,
-    /// A recorded transaction.
+    /// Returns a recorded transaction by id.
     Transaction,
-    /// Stores an attachment.
+    /// Uploads an attachment to the node.
     UploadAttachment,
-    /// Whether an attachment is there.
+    /// Returns whether the node has an attachment.
     AttachmentExists,
-    /// Which attachments there are.
+    /// Lists the attachments that match a filter.
     QueryAttachments,
-    /// An attachment's bytes.
+    /// Downloads the contents of an attachment.
     OpenAttachment,
-    /// The node's own entry in the network map.
+    /// Returns the node's own entry in the network map.
     NodeInfo,
-    /// All entries of the network map.
+    /// Returns all entries of the network map.
     NetworkMapSnapshot,
-    /// All entries of the network map, and then every change.
+    /// Returns all entries of the network map and then streams its changes.
     NetworkMapFeed,
-    /// The notaries of the network.
+    /// Lists the notaries of the network.
     NotaryIdentities,
-    /// The network parameters in force, and those that are proposed.
+    /// Returns the current network parameters and any proposed update.
     NetworkParameters,
-    /// Accepts proposed network parameters.
+    /// Accepts a proposed update to the network parameters.
     AcceptNewNetworkParameters,
-    /// The party of a legal name.
+    /// Looks up the party with a given legal name.
     WellKnownPartyFromX500Name,
-    /// The node's clock.
+    /// Returns the current time according to the node's clock.
     CurrentNodeTime,
-    /// Version, role, lease, flows and queues.
+    /// Returns the node's version, role, lease, flow counts and message queues.
     NodeDiagnosticInfo,
-    /// Turns draining mode on or off.
+    /// Enables or disables flow draining mode.
     SetFlowsDrainingModeEnabled,
-    /// Whether draining mode is on.
+    /// Returns whether flow draining mode is enabled.
     IsFlowsDrainingModeEnabled,
-    /// Stops the node in an orderly way.
+    /// Shuts the node down gracefully.
     Terminate,
 }
 
-/// What is known about an operation.
-struct Facts {
+/// The names, help text and retry policy of an RPC operation.
+struct MethodSpec {
     method: Method,
     name: &'static str,
-    /// Further names that a permission or the shell may use.
+    /// Alternative names that are accepted in permissions and in the shell.
     aliases: &'static [&'static str],
-    /// Arguments as the shell writes them; `?` marks the optional ones.
+    /// The arguments in shell notation. A `?` marks an optional argument.
     arguments: &'static str,
     about: &'static str,
-    /// Whether repeating the call after a lost answer does no harm.
+    /// Whether the call can safely be retried after its response was lost.
     idempotent: bool,
 }
 
-const fn facts(
+const fn spec(
     method: Method,
     name: &'static str,
     arguments: &'static str,
     about: &'static str,
-) -> Facts {
-    Facts {
+) -> MethodSpec {
+    MethodSpec {
         method,
         name,
         aliases: &[],
@@ -116,7 +116,7 @@ const fn facts(
     }
 }
 
-impl Facts {
+impl MethodSpec {
     const fn aliases(mut self, aliases: &'static [&'static str]) -> Self {
         self.aliases = aliases;
         self
@@ -129,142 +129,142 @@ impl Facts {
 }
 
 #[rustfmt::skip]
-static METHODS: [Facts; 38] = [
-    facts(Method::StartFlow, "startFlow", "flow: <class>, arguments?: {…}, clientId?: <id>",
-        "Start a flow, or re-attach to the one with this client id")
+static METHODS: [MethodSpec; 38] = [
+    spec(Method::StartFlow, "startFlow", "flow: <class>, arguments?: {…}, clientId?: <id>",
+        "Start a flow, or reattach to the flow with this client id")
         .aliases(&["startFlowDynamic", "startTrackedFlow", "startTrackedFlowDynamic", "startFlowWithClientId",
             "startFlowDynamicWithClientId"])
         .not_idempotent(),
-    facts(Method::FlowStatus, "flowStatus", "flowId: <id>, waitMillis?: <n>",
-        "The state of a flow, and its result when it has ended")
+    spec(Method::FlowStatus, "flowStatus", "flowId: <id>, waitMillis?: <n>",
+        "Show the status of a flow, and its result if it has finished")
         .aliases(&["flowResult"]),
-    facts(Method::ReattachFlowWithClientId, "reattachFlowWithClientId", "clientId: <id>, waitMillis?: <n>",
-        "The state and result of the flow that you started under a client id"),
-    facts(Method::RemoveClientId, "removeClientId", "clientId: <id>",
-        "Forget a client id of yours and its result"),
-    facts(Method::RemoveClientIdAsAdmin, "removeClientIdAsAdmin", "clientId: <id>",
-        "Forget a client id, whoever's it is, and its result"),
-    facts(Method::FinishedFlowsWithClientIds, "finishedFlowsWithClientIds", "",
-        "Your ended flows whose results are kept under client ids"),
-    facts(Method::FinishedFlowsWithClientIdsAsAdmin, "finishedFlowsWithClientIdsAsAdmin", "",
-        "Everybody's ended flows whose results are kept under client ids"),
-    facts(Method::StateMachinesSnapshot, "stateMachinesSnapshot", "",
-        "All flows now")
+    spec(Method::ReattachFlowWithClientId, "reattachFlowWithClientId", "clientId: <id>, waitMillis?: <n>",
+        "Show the status and result of the flow that you started with a client id"),
+    spec(Method::RemoveClientId, "removeClientId", "clientId: <id>",
+        "Remove one of your client ids and its stored result"),
+    spec(Method::RemoveClientIdAsAdmin, "removeClientIdAsAdmin", "clientId: <id>",
+        "Remove any user's client id and its stored result"),
+    spec(Method::FinishedFlowsWithClientIds, "finishedFlowsWithClientIds", "",
+        "List your finished flows whose results are stored under client ids"),
+    spec(Method::FinishedFlowsWithClientIdsAsAdmin, "finishedFlowsWithClientIdsAsAdmin", "",
+        "List all users' finished flows whose results are stored under client ids"),
+    spec(Method::StateMachinesSnapshot, "stateMachinesSnapshot", "",
+        "List all current flows")
         .aliases(&["flowList"]),
-    facts(Method::StateMachinesFeed, "stateMachinesFeed", "",
-        "All flows now, then every change")
+    spec(Method::StateMachinesFeed, "stateMachinesFeed", "",
+        "List all current flows, then stream their changes")
         .aliases(&["flowWatch"]),
-    facts(Method::KillFlow, "killFlow", "flowId: <id>",
-        "End a flow"),
-    facts(Method::PauseFlow, "pauseFlow", "flowId: <id>",
-        "Stop a flow until it is retried"),
-    facts(Method::RetryFlow, "retryFlow", "flowId: <id>",
-        "Continue a paused or hospitalised flow"),
-    facts(Method::PauseAllFlows, "pauseAllFlows", "",
-        "Pause every flow"),
-    facts(Method::PauseAllHospitalizedFlows, "pauseAllHospitalizedFlows", "",
-        "Pause every flow in the hospital"),
-    facts(Method::RetryAllPausedFlows, "retryAllPausedFlows", "",
-        "Continue every paused flow"),
-    facts(Method::RetryAllPausedHospitalizedFlows, "retryAllPausedHospitalizedFlows", "",
-        "Continue every flow that was paused in the hospital"),
-    facts(Method::HospitalSnapshot, "hospitalSnapshot", "",
-        "Flows in the hospital and why"),
-    facts(Method::DumpCheckpoints, "dumpCheckpoints", "",
-        "All checkpoints, readable"),
-    facts(Method::RegisteredFlows, "registeredFlows", "",
-        "Flows that can be started"),
-    facts(Method::VaultQuery, "vaultQuery",
+    spec(Method::KillFlow, "killFlow", "flowId: <id>",
+        "Kill a flow"),
+    spec(Method::PauseFlow, "pauseFlow", "flowId: <id>",
+        "Pause a flow until it is retried"),
+    spec(Method::RetryFlow, "retryFlow", "flowId: <id>",
+        "Resume a paused or hospitalised flow"),
+    spec(Method::PauseAllFlows, "pauseAllFlows", "",
+        "Pause all flows"),
+    spec(Method::PauseAllHospitalizedFlows, "pauseAllHospitalizedFlows", "",
+        "Pause all flows in the flow hospital"),
+    spec(Method::RetryAllPausedFlows, "retryAllPausedFlows", "",
+        "Resume all paused flows"),
+    spec(Method::RetryAllPausedHospitalizedFlows, "retryAllPausedHospitalizedFlows", "",
+        "Resume all flows that were paused in the flow hospital"),
+    spec(Method::HospitalSnapshot, "hospitalSnapshot", "",
+        "List the flows in the flow hospital with their errors"),
+    spec(Method::DumpCheckpoints, "dumpCheckpoints", "",
+        "Show all flow checkpoints in readable form"),
+    spec(Method::RegisteredFlows, "registeredFlows", "",
+        "List the flows that can be started"),
+    spec(Method::VaultQuery, "vaultQuery",
         "contractStateType?: <type>, status?: UNCONSUMED|CONSUMED|ALL, page?: <n>, pageSize?: <n>, query?: {…}",
-        "States in the vault")
+        "Query states in the vault")
         .aliases(&["vaultQueryBy", "vaultQueryByCriteria", "vaultQueryByWithPagingSpec", "vaultQueryByWithSorting"]),
-    facts(Method::VaultTrack, "vaultTrack", "contractStateType?: <type>, cursor?: <n>, fromNow?: true",
-        "Updates of the vault from a cursor on")
+    spec(Method::VaultTrack, "vaultTrack", "contractStateType?: <type>, cursor?: <n>, fromNow?: true",
+        "Stream vault updates, starting from a cursor")
         .aliases(&["vaultTrackBy", "vaultTrackByCriteria", "vaultTrackByWithPagingSpec", "vaultTrackByWithSorting"]),
-    facts(Method::Transaction, "transaction", "id: <hash>",
-        "A recorded transaction")
+    spec(Method::Transaction, "transaction", "id: <hash>",
+        "Show a recorded transaction")
         .aliases(&["internalFindVerifiedTransaction", "findTransaction"]),
-    facts(Method::UploadAttachment, "uploadAttachment", "file: <path>",
-        "Store a file as an attachment")
+    spec(Method::UploadAttachment, "uploadAttachment", "file: <path>",
+        "Upload a file as an attachment")
         .aliases(&["uploadAttachmentWithMetadata"]),
-    facts(Method::AttachmentExists, "attachmentExists", "id: <hash>",
-        "Whether an attachment is there"),
-    facts(Method::QueryAttachments, "queryAttachments", "uploader?: user <name>|flow <id>, from?: <time>, until?: <time>",
-        "Which attachments there are, by whom and since when"),
-    facts(Method::OpenAttachment, "openAttachment", "id: <hash>, file: <path>",
+    spec(Method::AttachmentExists, "attachmentExists", "id: <hash>",
+        "Check whether the node has an attachment"),
+    spec(Method::QueryAttachments, "queryAttachments", "uploader?: user <name>|flow <id>, from?: <time>, until?: <time>",
+        "List attachments with their uploader and upload time"),
+    spec(Method::OpenAttachment, "openAttachment", "id: <hash>, file: <path>",
         "Save an attachment to a file"),
-    facts(Method::NodeInfo, "nodeInfo", "",
-        "The node's own entry in the network map")
+    spec(Method::NodeInfo, "nodeInfo", "",
+        "Show the node's own entry in the network map")
         .aliases(&["waitUntilNetworkReady"]),
-    facts(Method::NetworkMapSnapshot, "networkMapSnapshot", "",
-        "All entries of the network map")
+    spec(Method::NetworkMapSnapshot, "networkMapSnapshot", "",
+        "List all entries of the network map")
         .aliases(&["partiesFromName", "partyFromKey", "nodeInfoFromParty"]),
-    facts(Method::NetworkMapFeed, "networkMapFeed", "",
-        "All entries of the network map, then every change"),
-    facts(Method::NotaryIdentities, "notaryIdentities", "",
-        "The notaries of the network")
+    spec(Method::NetworkMapFeed, "networkMapFeed", "",
+        "List all entries of the network map, then stream its changes"),
+    spec(Method::NotaryIdentities, "notaryIdentities", "",
+        "List the notaries of the network")
         .aliases(&["notaryPartyFromX500Name"]),
-    facts(Method::NetworkParameters, "networkParameters", "",
-        "The network parameters, and what is proposed instead")
+    spec(Method::NetworkParameters, "networkParameters", "",
+        "Show the current network parameters and any proposed update")
         .aliases(&["getNetworkParameters", "networkParametersFeed"]),
-    facts(Method::AcceptNewNetworkParameters, "acceptNewNetworkParameters", "parametersHash: <hash>",
+    spec(Method::AcceptNewNetworkParameters, "acceptNewNetworkParameters", "parametersHash: <hash>",
         "Accept proposed network parameters"),
-    facts(Method::WellKnownPartyFromX500Name, "wellKnownPartyFromX500Name", "name: \"O=…, L=…, C=…\"",
-        "The party of a legal name")
+    spec(Method::WellKnownPartyFromX500Name, "wellKnownPartyFromX500Name", "name: \"O=…, L=…, C=…\"",
+        "Look up the party with a legal name")
         .aliases(&["partyFromName"]),
-    facts(Method::CurrentNodeTime, "currentNodeTime", "",
-        "The node's clock"),
-    facts(Method::NodeDiagnosticInfo, "nodeDiagnosticInfo", "",
-        "Version, role, lease, flows and queues")
+    spec(Method::CurrentNodeTime, "currentNodeTime", "",
+        "Show the current time on the node"),
+    spec(Method::NodeDiagnosticInfo, "nodeDiagnosticInfo", "",
+        "Show the node's version, role, lease, flow counts and message queues")
         .aliases(&["diagnostics"]),
-    facts(Method::SetFlowsDrainingModeEnabled, "setFlowsDrainingModeEnabled", "enabled: true|false",
-        "Draining mode: while it is on, no flow starts"),
-    facts(Method::IsFlowsDrainingModeEnabled, "isFlowsDrainingModeEnabled", "",
-        "Whether draining mode is on"),
-    facts(Method::Terminate, "terminate", "drainPendingFlows: true|false",
-        "Stop the node, letting its flows end first or not")
+    spec(Method::SetFlowsDrainingModeEnabled, "setFlowsDrainingModeEnabled", "enabled: true|false",
+        "Enable or disable draining mode, in which no new flows start"),
+    spec(Method::IsFlowsDrainingModeEnabled, "isFlowsDrainingModeEnabled", "",
+        "Check whether draining mode is enabled"),
+    spec(Method::Terminate, "terminate", "drainPendingFlows: true|false",
+        "Stop the node, optionally waiting for its flows to finish")
         .aliases(&["gracefulShutdown", "shutdown"])
         .not_idempotent(),
 ];
 
 impl Method {
-    /// All operations, in the order in which help shows them.
+    /// Iterates over all operations, in the order in which help lists them.
     pub fn all() -> impl Iterator<Item = Self> {
-        METHODS.iter().map(|facts| facts.method)
+        METHODS.iter().map(|spec| spec.method)
     }
 
-    fn facts(self) -> &'static Facts {
-        // The table is in the order of the enum; a test holds it to that.
+    fn spec(self) -> &'static MethodSpec {
+        // A test checks that the table is in the same order as the enum.
         &METHODS[self as usize]
     }
 
-    /// The name: `vaultQuery`.
+    /// Returns the operation's primary name, such as `vaultQuery`.
     pub fn name(self) -> &'static str {
-        self.facts().name
+        self.spec().name
     }
 
-    /// Other names under which the operation is known.
+    /// Returns the alternative names of the operation.
     pub fn aliases(self) -> &'static [&'static str] {
-        self.facts().aliases
+        self.spec().aliases
     }
 
-    /// The arguments in the shell's notation, for help.
+    /// Returns the operation's arguments in shell notation, for help output.
     pub fn arguments(self) -> &'static str {
-        self.facts().arguments
+        self.spec().arguments
     }
 
-    /// One line for help.
+    /// Returns a one-line description of the operation, for help output.
     pub fn about(self) -> &'static str {
-        self.facts().about
+        self.spec().about
     }
 
-    /// Whether the call may be repeated when its answer was lost. Starting a flow is repeatable
-    /// only under a client id.
-    pub fn idempotent(self) -> bool {
-        self.facts().idempotent
+    /// Returns whether the call can safely be retried after its response was lost. This is false
+    /// for starting a flow, which is safe to retry only with a client id.
+    pub fn is_idempotent(self) -> bool {
+        self.spec().idempotent
     }
 
-    /// The permission that allows the operation: `InvokeRpc.vaultQuery`.
+    /// Returns the permission that allows the operation, such as `InvokeRpc.vaultQuery`.
     pub fn permission(self) -> String {
         format!("InvokeRpc.{}", self.name())
     }
@@ -276,20 +276,20 @@ impl fmt::Display for Method {
     }
 }
 
-/// There is no operation of this name.
+/// The error returned when a string is not the name or alias of an RPC operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("there is no operation '{0}'")]
-pub struct UnknownMethod(pub String);
+pub struct UnknownMethodError(pub String);
 
 impl FromStr for Method {
-    type Err = UnknownMethod;
+    type Err = UnknownMethodError;
 
-    fn from_str(name: &str) -> Result<Self, UnknownMethod> {
+    fn from_str(name: &str) -> Result<Self, UnknownMethodError> {
         METHODS
             .iter()
-            .find(|facts| facts.name == name || facts.aliases.contains(&name))
-            .map(|facts| facts.method)
-            .ok_or_else(|| UnknownMethod(name.chars().take(64).collect()))
+            .find(|spec| spec.name == name || spec.aliases.contains(&name))
+            .map(|spec| spec.method)
+            .ok_or_else(|| UnknownMethodError(name.chars().take(64).collect()))
     }
 }
 
@@ -299,13 +299,13 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn the_table_is_in_the_order_of_the_enum_and_names_are_unique() {
+    fn table_matches_enum_order_and_names_are_unique() {
         let mut names = BTreeSet::new();
-        for (index, facts) in METHODS.iter().enumerate() {
-            assert_eq!(facts.method as usize, index, "{}", facts.name);
-            for name in std::iter::once(&facts.name).chain(facts.aliases) {
-                assert!(names.insert(*name), "{name} twice");
-                assert_eq!(name.parse::<Method>(), Ok(facts.method));
+        for (index, spec) in METHODS.iter().enumerate() {
+            assert_eq!(spec.method as usize, index, "{}", spec.name);
+            for name in std::iter::once(&spec.name).chain(spec.aliases) {
+                assert!(names.insert(*name), "duplicate name {name}");
+                assert_eq!(name.parse::<Method>(), Ok(spec.method));
             }
         }
         assert!("vaultquery".parse::<Method>().is_err());

@@ -1,7 +1,8 @@
-//! Between the API's plain data and its protobuf messages.
+//! Converts between the API's data types and their protobuf messages.
 //!
-//! Only this crate and the node's gRPC edge see the generated types. Going out cannot fail;
-//! coming in, every field is checked, and the error names the field.
+//! Only this crate and the node's gRPC server use the generated types. Conversion to protobuf
+//! cannot fail. Conversion from protobuf validates every field, and the error names the invalid
+//! field.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -13,19 +14,19 @@ use serde_json::Value;
 
 use crate::api;
 
-/// The generated messages, client and server of `quorate.rpc.v1`.
+/// The generated messages, client and server of the protobuf package `quorate.rpc.v1`.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod proto {
     tonic::include_proto!("quorate.rpc.v1");
 }
 
-/// A message of the other side has a field that cannot be.
+/// The error returned when a received protobuf message has an invalid field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {reason}")]
 pub struct WireError {
-    /// The field.
+    /// The name of the invalid field.
     pub field: &'static str,
-    /// What is wrong with it.
+    /// The reason why the field is invalid.
     pub reason: String,
 }
 
@@ -39,13 +40,15 @@ impl WireError {
     }
 }
 
-/// Longest reason in an error, in characters: it may quote the other side's nonsense.
+/// The maximum length of an error reason, in characters. The limit is needed because the reason may
+/// quote untrusted input.
 const MAX_REASON_CHARS: usize = 300;
 
-type Checked<T> = Result<T, WireError>;
+type WireResult<T> = Result<T, WireError>;
 
-/// Parses a field that travels as text.
-pub fn parsed<T>(field: &'static str, text: &str) -> Checked<T>
+/// Parses a string field of a protobuf message with [`FromStr`]. `field` names the field in the
+/// error.
+pub fn parse_field<T>(field: &'static str, text: &str) -> WireResult<T>
 where
     T: FromStr,
     T::Err: Display,
@@ -53,13 +56,16 @@ where
     text.parse().map_err(|error| WireError::new(field, error))
 }
 
-/// Parses a field that holds a JSON value.
-pub fn json<T: serde::de::DeserializeOwned>(field: &'static str, text: &str) -> Checked<T> {
+/// Parses a string field that contains JSON, after checking its size limit.
+pub fn parse_json<T: serde::de::DeserializeOwned>(
+    field: &'static str,
+    text: &str,
+) -> WireResult<T> {
     if text.len() > api::MAX_JSON_BYTES {
         return Err(WireError::new(
             field,
             format_args!(
-                "{} bytes of JSON; at most {} are carried",
+                "{} bytes of JSON exceed the limit of {} bytes",
                 text.len(),
                 api::MAX_JSON_BYTES
             ),
@@ -68,29 +74,29 @@ pub fn json<T: serde::de::DeserializeOwned>(field: &'static str, text: &str) -> 
     serde_json::from_str(text).map_err(|error| WireError::new(field, error))
 }
 
-/// Of a value whose JSON cannot fail.
-fn json_text<T: serde::Serialize>(value: &T) -> String {
+/// Serialises a value whose conversion to JSON cannot fail.
+fn to_json_string<T: serde::Serialize>(value: &T) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
-fn maybe_json(field: &'static str, text: Option<String>) -> Checked<Option<Value>> {
-    text.map(|text| json(field, &text)).transpose()
+fn parse_optional_json(field: &'static str, text: Option<String>) -> WireResult<Option<Value>> {
+    text.map(|text| parse_json(field, &text)).transpose()
 }
 
-fn required<T>(field: &'static str, value: Option<T>) -> Checked<T> {
+fn required<T>(field: &'static str, value: Option<T>) -> WireResult<T> {
     value.ok_or_else(|| WireError::new(field, "is missing"))
 }
 
-fn time(micros: i64) -> Timestamp {
+fn timestamp(micros: i64) -> Timestamp {
     Timestamp::from_micros(micros)
 }
 
-fn list<P, T: TryFrom<P, Error = WireError>>(items: Vec<P>) -> Checked<Vec<T>> {
+fn convert_list<P, T: TryFrom<P, Error = WireError>>(items: Vec<P>) -> WireResult<Vec<T>> {
     items.into_iter().map(T::try_from).collect()
 }
 
-/// A client id of a message.
-pub fn client_id(text: String) -> Checked<api::ClientId> {
+/// Validates the `client_id` field of a received message.
+pub fn client_id(text: String) -> WireResult<api::ClientId> {
     api::ClientId::new(text).map_err(|error| WireError::new("client_id", error))
 }
 
@@ -107,10 +113,10 @@ impl From<api::StartFlow> for proto::StartFlowRequest {
 impl TryFrom<proto::StartFlowRequest> for api::StartFlow {
     type Error = WireError;
 
-    fn try_from(request: proto::StartFlowRequest) -> Checked<Self> {
+    fn try_from(request: proto::StartFlowRequest) -> WireResult<Self> {
         let arguments = match request.arguments_json.trim() {
             "" => Value::Object(serde_json::Map::new()),
-            text => json("arguments_json", text)?,
+            text => parse_json("arguments_json", text)?,
         };
         Ok(Self {
             client_id: request.client_id.map(client_id).transpose()?,
@@ -133,9 +139,9 @@ impl From<api::FlowHandle> for proto::FlowHandle {
 impl TryFrom<proto::FlowHandle> for api::FlowHandle {
     type Error = WireError;
 
-    fn try_from(handle: proto::FlowHandle) -> Checked<Self> {
+    fn try_from(handle: proto::FlowHandle) -> WireResult<Self> {
         Ok(Self {
-            flow_id: parsed("flow_id", &handle.flow_id)?,
+            flow_id: parse_field("flow_id", &handle.flow_id)?,
             client_id: handle.client_id.map(client_id).transpose()?,
             reattached: handle.reattached,
         })
@@ -154,9 +160,11 @@ impl From<api::FlowKey> for proto::flow_status_request::Key {
 impl TryFrom<Option<proto::flow_status_request::Key>> for api::FlowKey {
     type Error = WireError;
 
-    fn try_from(key: Option<proto::flow_status_request::Key>) -> Checked<Self> {
+    fn try_from(key: Option<proto::flow_status_request::Key>) -> WireResult<Self> {
         match required("key", key)? {
-            proto::flow_status_request::Key::FlowId(id) => Ok(Self::Flow(parsed("flow_id", &id)?)),
+            proto::flow_status_request::Key::FlowId(id) => {
+                Ok(Self::Flow(parse_field("flow_id", &id)?))
+            }
             proto::flow_status_request::Key::ClientId(id) => Ok(Self::Client(client_id(id)?)),
         }
     }
@@ -180,7 +188,7 @@ impl From<api::FlowState> for proto::FlowState {
 impl TryFrom<proto::FlowState> for api::FlowState {
     type Error = WireError;
 
-    fn try_from(state: proto::FlowState) -> Checked<Self> {
+    fn try_from(state: proto::FlowState) -> WireResult<Self> {
         match state {
             proto::FlowState::Unspecified => Err(WireError::new("state", "is missing")),
             proto::FlowState::Running => Ok(Self::Running),
@@ -205,7 +213,7 @@ impl From<api::FlowStatus> for proto::FlowStatus {
             progress: flow.progress,
             waiting_for: flow.waiting_for,
             started_at: flow.started_at.as_micros(),
-            finished_at: flow.finished_at.map(|at| at.as_micros()),
+            finished_at: flow.finished_at.map(|instant| instant.as_micros()),
             result_json: flow.result.map(|value| value.to_string()),
             error: flow.error,
             owner: flow.owner,
@@ -216,17 +224,17 @@ impl From<api::FlowStatus> for proto::FlowStatus {
 impl TryFrom<proto::FlowStatus> for api::FlowStatus {
     type Error = WireError;
 
-    fn try_from(flow: proto::FlowStatus) -> Checked<Self> {
+    fn try_from(flow: proto::FlowStatus) -> WireResult<Self> {
         Ok(Self {
-            flow_id: parsed("flow_id", &flow.flow_id)?,
+            flow_id: parse_field("flow_id", &flow.flow_id)?,
             state: flow.state().try_into()?,
             class: flow.class,
             client_id: flow.client_id.map(client_id).transpose()?,
             progress: flow.progress,
             waiting_for: flow.waiting_for,
-            started_at: time(flow.started_at),
-            finished_at: flow.finished_at.map(time),
-            result: maybe_json("result_json", flow.result_json)?,
+            started_at: timestamp(flow.started_at),
+            finished_at: flow.finished_at.map(timestamp),
+            result: parse_optional_json("result_json", flow.result_json)?,
             error: flow.error,
             owner: flow.owner,
         })
@@ -236,19 +244,19 @@ impl TryFrom<proto::FlowStatus> for api::FlowStatus {
 impl TryFrom<proto::FlowList> for Vec<api::FlowStatus> {
     type Error = WireError;
 
-    fn try_from(reply: proto::FlowList) -> Checked<Self> {
-        list(reply.flows)
+    fn try_from(reply: proto::FlowList) -> WireResult<Self> {
+        convert_list(reply.flows)
     }
 }
 
 impl TryFrom<proto::FlowUpdates> for api::FlowUpdates {
     type Error = WireError;
 
-    fn try_from(updates: proto::FlowUpdates) -> Checked<Self> {
+    fn try_from(updates: proto::FlowUpdates) -> WireResult<Self> {
         Ok(Self {
             cursor: updates.cursor,
             all: updates.all,
-            flows: list(updates.flows)?,
+            flows: convert_list(updates.flows)?,
         })
     }
 }
@@ -260,7 +268,7 @@ impl From<Vec<api::FinishedFlow>> for proto::FinishedFlows {
             flow_id: flow.flow_id.into(),
             class: flow.class,
             succeeded: flow.succeeded,
-            finished_at: flow.finished_at.map(|at| at.as_micros()),
+            finished_at: flow.finished_at.map(|instant| instant.as_micros()),
         });
         Self {
             flows: flows.collect(),
@@ -271,14 +279,14 @@ impl From<Vec<api::FinishedFlow>> for proto::FinishedFlows {
 impl TryFrom<proto::FinishedFlows> for Vec<api::FinishedFlow> {
     type Error = WireError;
 
-    fn try_from(reply: proto::FinishedFlows) -> Checked<Self> {
+    fn try_from(reply: proto::FinishedFlows) -> WireResult<Self> {
         let flows = reply.flows.into_iter().map(|flow| {
             Ok(api::FinishedFlow {
                 client_id: client_id(flow.client_id)?,
-                flow_id: parsed("flow_id", &flow.flow_id)?,
+                flow_id: parse_field("flow_id", &flow.flow_id)?,
                 class: flow.class,
                 succeeded: flow.succeeded,
-                finished_at: flow.finished_at.map(time),
+                finished_at: flow.finished_at.map(timestamp),
             })
         });
         flows.collect()
@@ -299,7 +307,7 @@ impl From<api::FlowControl> for proto::FlowControl {
 impl TryFrom<proto::FlowControl> for api::FlowControl {
     type Error = WireError;
 
-    fn try_from(action: proto::FlowControl) -> Checked<Self> {
+    fn try_from(action: proto::FlowControl) -> WireResult<Self> {
         match action {
             proto::FlowControl::Unspecified => Err(WireError::new("action", "is missing")),
             proto::FlowControl::PauseAll => Ok(Self::PauseAll),
@@ -319,7 +327,7 @@ impl From<api::HospitalRecord> for proto::HospitalRecord {
             attempts: record.attempts,
             error: record.error,
             treatment: record.treatment,
-            next_attempt_at: record.next_attempt_at.map(|at| at.as_micros()),
+            next_attempt_at: record.next_attempt_at.map(|instant| instant.as_micros()),
         }
     }
 }
@@ -327,16 +335,16 @@ impl From<api::HospitalRecord> for proto::HospitalRecord {
 impl TryFrom<proto::HospitalList> for Vec<api::HospitalRecord> {
     type Error = WireError;
 
-    fn try_from(reply: proto::HospitalList) -> Checked<Self> {
+    fn try_from(reply: proto::HospitalList) -> WireResult<Self> {
         let records = reply.records.into_iter().map(|record| {
             Ok(api::HospitalRecord {
-                flow_id: parsed("flow_id", &record.flow_id)?,
+                flow_id: parse_field("flow_id", &record.flow_id)?,
                 class: record.class,
-                admitted_at: time(record.admitted_at),
+                admitted_at: timestamp(record.admitted_at),
                 attempts: record.attempts,
                 error: record.error,
                 treatment: record.treatment,
-                next_attempt_at: record.next_attempt_at.map(time),
+                next_attempt_at: record.next_attempt_at.map(timestamp),
             })
         });
         records.collect()
@@ -356,12 +364,12 @@ impl From<api::Checkpoint> for proto::Checkpoint {
 impl TryFrom<proto::Checkpoints> for Vec<api::Checkpoint> {
     type Error = WireError;
 
-    fn try_from(reply: proto::Checkpoints) -> Checked<Self> {
+    fn try_from(reply: proto::Checkpoints) -> WireResult<Self> {
         let checkpoints = reply.checkpoints.into_iter().map(|checkpoint| {
             Ok(api::Checkpoint {
-                flow_id: parsed("flow_id", &checkpoint.flow_id)?,
+                flow_id: parse_field("flow_id", &checkpoint.flow_id)?,
                 class: checkpoint.class,
-                content: json("content_json", &checkpoint.content_json)?,
+                content: parse_json("content_json", &checkpoint.content_json)?,
             })
         });
         checkpoints.collect()
@@ -384,7 +392,7 @@ impl From<Vec<api::RegisteredFlow>> for proto::RegisteredFlowsReply {
 impl TryFrom<proto::RegisteredFlowsReply> for Vec<api::RegisteredFlow> {
     type Error = WireError;
 
-    fn try_from(reply: proto::RegisteredFlowsReply) -> Checked<Self> {
+    fn try_from(reply: proto::RegisteredFlowsReply) -> WireResult<Self> {
         let flows = reply.flows.into_iter().map(|flow| api::RegisteredFlow {
             name: flow.name,
             app: flow.app,
@@ -394,19 +402,19 @@ impl TryFrom<proto::RegisteredFlowsReply> for Vec<api::RegisteredFlow> {
     }
 }
 
-/// A party as a message.
-pub fn party_out(party: Party) -> proto::Party {
+/// Converts a party to its protobuf message.
+pub fn party_to_proto(party: Party) -> proto::Party {
     proto::Party {
         name: party.name.to_string(),
         owning_key: party.owning_key.to_string(),
     }
 }
 
-/// A party of a message.
-pub fn party_in(party: proto::Party) -> Checked<Party> {
+/// Validates a protobuf party and converts it to a [`Party`].
+pub fn party_from_proto(party: proto::Party) -> WireResult<Party> {
     Ok(Party {
-        name: parsed("party.name", &party.name)?,
-        owning_key: parsed("party.owning_key", &party.owning_key)?,
+        name: parse_field("party.name", &party.name)?,
+        owning_key: parse_field("party.owning_key", &party.owning_key)?,
     })
 }
 
@@ -419,7 +427,7 @@ impl From<api::State> for proto::State {
             state_type: state.state_type,
             data: state.data,
             participants: state.participants.iter().map(ToString::to_string).collect(),
-            notary: Some(party_out(state.notary)),
+            notary: Some(party_to_proto(state.notary)),
             content_json: state.content.map(|value| value.to_string()),
         }
     }
@@ -428,22 +436,22 @@ impl From<api::State> for proto::State {
 impl TryFrom<proto::State> for api::State {
     type Error = WireError;
 
-    fn try_from(state: proto::State) -> Checked<Self> {
+    fn try_from(state: proto::State) -> WireResult<Self> {
         Ok(Self {
-            reference: parsed("reference", &state.reference)?,
+            reference: parse_field("reference", &state.reference)?,
             contract: ContractRef {
                 name: state.contract,
-                code: parsed("contract_code", &state.contract_code)?,
+                code: parse_field("contract_code", &state.contract_code)?,
             },
             state_type: state.state_type,
             data: state.data,
             participants: state
                 .participants
                 .iter()
-                .map(|key| parsed("participants", key))
-                .collect::<Checked<_>>()?,
-            notary: party_in(required("notary", state.notary)?)?,
-            content: maybe_json("content_json", state.content_json)?,
+                .map(|key| parse_field("participants", key))
+                .collect::<WireResult<_>>()?,
+            notary: party_from_proto(required("notary", state.notary)?)?,
+            content: parse_optional_json("content_json", state.content_json)?,
         })
     }
 }
@@ -452,14 +460,14 @@ impl From<api::VaultState> for proto::VaultState {
     fn from(row: api::VaultState) -> Self {
         let status = match row.status {
             StateStatus::Consumed => proto::StateStatus::Consumed,
-            // A state is one or the other; "all" exists only in questions.
+            // A stored state is either consumed or unconsumed. `All` occurs only in queries.
             StateStatus::Unconsumed | StateStatus::All => proto::StateStatus::Unconsumed,
         };
         Self {
             state: Some(row.state.into()),
             status: status.into(),
             recorded_at: row.recorded_at.as_micros(),
-            consumed_at: row.consumed_at.map(|at| at.as_micros()),
+            consumed_at: row.consumed_at.map(|instant| instant.as_micros()),
             consumed_by: row.consumed_by.map(|tx| tx.to_string()),
             locked_by: row.locked_by.map(String::from),
         }
@@ -469,7 +477,7 @@ impl From<api::VaultState> for proto::VaultState {
 impl TryFrom<proto::VaultState> for api::VaultState {
     type Error = WireError;
 
-    fn try_from(row: proto::VaultState) -> Checked<Self> {
+    fn try_from(row: proto::VaultState) -> WireResult<Self> {
         let status = match row.status() {
             proto::StateStatus::Unspecified => return Err(WireError::new("status", "is missing")),
             proto::StateStatus::Unconsumed => StateStatus::Unconsumed,
@@ -478,15 +486,15 @@ impl TryFrom<proto::VaultState> for api::VaultState {
         Ok(Self {
             state: required("state", row.state)?.try_into()?,
             status,
-            recorded_at: time(row.recorded_at),
-            consumed_at: row.consumed_at.map(time),
+            recorded_at: timestamp(row.recorded_at),
+            consumed_at: row.consumed_at.map(timestamp),
             consumed_by: row
                 .consumed_by
-                .map(|tx| parsed("consumed_by", &tx))
+                .map(|tx| parse_field("consumed_by", &tx))
                 .transpose()?,
             locked_by: row
                 .locked_by
-                .map(|flow| parsed("locked_by", &flow))
+                .map(|flow| parse_field("locked_by", &flow))
                 .transpose()?,
         })
     }
@@ -506,9 +514,9 @@ impl From<api::VaultPage> for proto::VaultPage {
 impl TryFrom<proto::VaultPage> for api::VaultPage {
     type Error = WireError;
 
-    fn try_from(page: proto::VaultPage) -> Checked<Self> {
+    fn try_from(page: proto::VaultPage) -> WireResult<Self> {
         Ok(Self {
-            states: list(page.states)?,
+            states: convert_list(page.states)?,
             total: page.total,
             number: page.number,
             size: page.size,
@@ -532,13 +540,13 @@ impl From<api::VaultUpdate> for proto::VaultUpdate {
 impl TryFrom<proto::VaultUpdate> for api::VaultUpdate {
     type Error = WireError;
 
-    fn try_from(update: proto::VaultUpdate) -> Checked<Self> {
+    fn try_from(update: proto::VaultUpdate) -> WireResult<Self> {
         Ok(Self {
             cursor: Cursor(update.cursor),
-            tx: parsed("tx", &update.tx)?,
-            produced: list(update.produced)?,
-            consumed: list(update.consumed)?,
-            recorded_at: time(update.recorded_at),
+            tx: parse_field("tx", &update.tx)?,
+            produced: convert_list(update.produced)?,
+            consumed: convert_list(update.consumed)?,
+            recorded_at: timestamp(update.recorded_at),
         })
     }
 }
@@ -549,7 +557,7 @@ impl From<api::Transaction> for proto::TransactionReply {
             tx: transaction.id.to_string(),
             signed: transaction.signed.encode(),
             r#final: transaction.is_final,
-            recorded_at: transaction.recorded_at.map(|at| at.as_micros()),
+            recorded_at: transaction.recorded_at.map(|instant| instant.as_micros()),
             content_json: transaction.content.map(|value| value.to_string()),
         }
     }
@@ -558,19 +566,22 @@ impl From<api::Transaction> for proto::TransactionReply {
 impl TryFrom<proto::TransactionReply> for api::Transaction {
     type Error = WireError;
 
-    fn try_from(reply: proto::TransactionReply) -> Checked<Self> {
+    fn try_from(reply: proto::TransactionReply) -> WireResult<Self> {
         let signed = SignedTransaction::decode(&reply.signed)
             .map_err(|error| WireError::new("signed", error))?;
-        let id = parsed("tx", &reply.tx)?;
+        let id = parse_field("tx", &reply.tx)?;
         if signed.id() != id {
-            return Err(WireError::new("tx", "is not the id of the transaction"));
+            return Err(WireError::new(
+                "tx",
+                "does not match the id of the signed transaction",
+            ));
         }
         Ok(Self {
             id,
             signed,
             is_final: reply.r#final,
-            recorded_at: reply.recorded_at.map(time),
-            content: maybe_json("content_json", reply.content_json)?,
+            recorded_at: reply.recorded_at.map(timestamp),
+            content: parse_optional_json("content_json", reply.content_json)?,
         })
     }
 }
@@ -579,8 +590,8 @@ impl From<api::AttachmentQuery> for proto::AttachmentQuery {
     fn from(query: api::AttachmentQuery) -> Self {
         Self {
             uploader: query.uploader,
-            from: query.from.map(|at| at.as_micros()),
-            until: query.until.map(|at| at.as_micros()),
+            from: query.from.map(|instant| instant.as_micros()),
+            until: query.until.map(|instant| instant.as_micros()),
         }
     }
 }
@@ -589,19 +600,19 @@ impl From<proto::AttachmentQuery> for api::AttachmentQuery {
     fn from(query: proto::AttachmentQuery) -> Self {
         Self {
             uploader: query.uploader,
-            from: query.from.map(time),
-            until: query.until.map(time),
+            from: query.from.map(timestamp),
+            until: query.until.map(timestamp),
         }
     }
 }
 
 impl From<Vec<api::AttachmentInfo>> for proto::AttachmentList {
     fn from(attachments: Vec<api::AttachmentInfo>) -> Self {
-        let attachments = attachments.into_iter().map(|it| proto::AttachmentInfo {
-            id: it.id.to_string(),
-            size: it.size,
-            uploader: it.uploader,
-            stored_at: it.stored_at.as_micros(),
+        let attachments = attachments.into_iter().map(|value| proto::AttachmentInfo {
+            id: value.id.to_string(),
+            size: value.size,
+            uploader: value.uploader,
+            stored_at: value.stored_at.as_micros(),
         });
         Self {
             attachments: attachments.collect(),
@@ -612,13 +623,13 @@ impl From<Vec<api::AttachmentInfo>> for proto::AttachmentList {
 impl TryFrom<proto::AttachmentList> for Vec<api::AttachmentInfo> {
     type Error = WireError;
 
-    fn try_from(reply: proto::AttachmentList) -> Checked<Self> {
-        let attachments = reply.attachments.into_iter().map(|it| {
+    fn try_from(reply: proto::AttachmentList) -> WireResult<Self> {
+        let attachments = reply.attachments.into_iter().map(|value| {
             Ok(api::AttachmentInfo {
-                id: parsed("id", &it.id)?,
-                size: it.size,
-                uploader: it.uploader,
-                stored_at: time(it.stored_at),
+                id: parse_field("id", &value.id)?,
+                size: value.size,
+                uploader: value.uploader,
+                stored_at: timestamp(value.stored_at),
             })
         });
         attachments.collect()
@@ -631,7 +642,7 @@ impl From<api::NodeInfo> for proto::NodeInfoReply {
             .legal_identities
             .into_iter()
             .map(|identity| proto::Identity {
-                party: Some(party_out(identity.party)),
+                party: Some(party_to_proto(identity.party)),
                 certificates: identity.certificates,
             });
         Self {
@@ -646,16 +657,16 @@ impl From<api::NodeInfo> for proto::NodeInfoReply {
 impl TryFrom<proto::NodeInfoReply> for api::NodeInfo {
     type Error = WireError;
 
-    fn try_from(reply: proto::NodeInfoReply) -> Checked<Self> {
+    fn try_from(reply: proto::NodeInfoReply) -> WireResult<Self> {
         let identities = reply.identities.into_iter().map(|identity| {
             Ok(api::Identity {
-                party: party_in(required("identities.party", identity.party)?)?,
+                party: party_from_proto(required("identities.party", identity.party)?)?,
                 certificates: identity.certificates,
             })
         });
         Ok(Self {
             addresses: reply.addresses,
-            legal_identities: identities.collect::<Checked<_>>()?,
+            legal_identities: identities.collect::<WireResult<_>>()?,
             platform_version: reply.platform_version,
             serial: reply.serial,
         })
@@ -673,15 +684,15 @@ impl From<Vec<api::NodeInfo>> for proto::NetworkMap {
 impl TryFrom<proto::NetworkMap> for Vec<api::NodeInfo> {
     type Error = WireError;
 
-    fn try_from(reply: proto::NetworkMap) -> Checked<Self> {
-        list(reply.nodes)
+    fn try_from(reply: proto::NetworkMap) -> WireResult<Self> {
+        convert_list(reply.nodes)
     }
 }
 
 impl From<Vec<Party>> for proto::PartyList {
     fn from(parties: Vec<Party>) -> Self {
         Self {
-            parties: parties.into_iter().map(party_out).collect(),
+            parties: parties.into_iter().map(party_to_proto).collect(),
         }
     }
 }
@@ -689,19 +700,19 @@ impl From<Vec<Party>> for proto::PartyList {
 impl TryFrom<proto::PartyList> for Vec<Party> {
     type Error = WireError;
 
-    fn try_from(reply: proto::PartyList) -> Checked<Self> {
-        reply.parties.into_iter().map(party_in).collect()
+    fn try_from(reply: proto::PartyList) -> WireResult<Self> {
+        reply.parties.into_iter().map(party_from_proto).collect()
     }
 }
 
 impl From<api::NetworkParameters> for proto::NetworkParametersReply {
-    fn from(it: api::NetworkParameters) -> Self {
+    fn from(value: api::NetworkParameters) -> Self {
         Self {
-            hash: it.hash.to_string(),
-            parameters_json: json_text(&it.parameters),
-            update: it.update.map(|update| proto::ParametersUpdate {
+            hash: value.hash.to_string(),
+            parameters_json: to_json_string(&value.parameters),
+            update: value.update.map(|update| proto::ParametersUpdate {
                 hash: update.hash.to_string(),
-                parameters_json: json_text(&update.parameters),
+                parameters_json: to_json_string(&update.parameters),
                 description: update.description,
                 update_deadline: update.update_deadline.as_micros(),
                 accepted: update.accepted,
@@ -713,49 +724,49 @@ impl From<api::NetworkParameters> for proto::NetworkParametersReply {
 impl TryFrom<proto::NetworkParametersReply> for api::NetworkParameters {
     type Error = WireError;
 
-    fn try_from(reply: proto::NetworkParametersReply) -> Checked<Self> {
+    fn try_from(reply: proto::NetworkParametersReply) -> WireResult<Self> {
         let update = reply.update.map(|update| {
             Ok(api::ParametersUpdate {
-                hash: parsed("update.hash", &update.hash)?,
-                parameters: json("update.parameters_json", &update.parameters_json)?,
+                hash: parse_field("update.hash", &update.hash)?,
+                parameters: parse_json("update.parameters_json", &update.parameters_json)?,
                 description: update.description,
-                update_deadline: time(update.update_deadline),
+                update_deadline: timestamp(update.update_deadline),
                 accepted: update.accepted,
             })
         });
         Ok(Self {
-            hash: parsed("hash", &reply.hash)?,
-            parameters: json("parameters_json", &reply.parameters_json)?,
+            hash: parse_field("hash", &reply.hash)?,
+            parameters: parse_json("parameters_json", &reply.parameters_json)?,
             update: update.transpose()?,
         })
     }
 }
 
 impl From<api::Diagnostics> for proto::DiagnosticsReply {
-    fn from(it: api::Diagnostics) -> Self {
-        let flows_by_state = it.flows_by_state.into_iter().map(|(state, count)| {
+    fn from(value: api::Diagnostics) -> Self {
+        let flows_by_state = value.flows_by_state.into_iter().map(|(state, count)| {
             let name = proto::FlowState::from(state).as_str_name();
             (name.to_owned(), count)
         });
-        let queues = it.queues.into_iter().map(|queue| proto::PeerQueue {
+        let queues = value.queues.into_iter().map(|queue| proto::PeerQueue {
             peer: queue.peer.to_string(),
             queued: queue.queued,
             connected: queue.connected,
-            oldest_at: queue.oldest_at.map(|at| at.as_micros()),
+            oldest_at: queue.oldest_at.map(|instant| instant.as_micros()),
             last_error: queue.last_error,
         });
-        let apps = it.apps.into_iter().map(|app| proto::App {
+        let apps = value.apps.into_iter().map(|app| proto::App {
             name: app.name,
             version: app.version,
         });
         Self {
-            version: it.version,
-            revision: it.revision,
-            platform_version: it.platform_version,
-            legal_name: it.legal_name.to_string(),
-            instance: it.instance,
-            role: role_name(it.role).to_owned(),
-            lease: it.lease.map(|lease| proto::Lease {
+            version: value.version,
+            revision: value.revision,
+            platform_version: value.platform_version,
+            legal_name: value.legal_name.to_string(),
+            instance: value.instance,
+            role: role_name(value.role).to_owned(),
+            lease: value.lease.map(|lease| proto::Lease {
                 resource: lease.resource,
                 holder: lease.holder,
                 generation: lease.generation,
@@ -763,15 +774,15 @@ impl From<api::Diagnostics> for proto::DiagnosticsReply {
             }),
             flows_by_state: flows_by_state.collect(),
             queues: queues.collect(),
-            draining: it.draining,
-            stops_when_drained: it.stops_when_drained,
-            started_at: it.started_at.as_micros(),
+            draining: value.draining,
+            stops_when_drained: value.stops_when_drained,
+            started_at: value.started_at.as_micros(),
             apps: apps.collect(),
         }
     }
 }
 
-/// The roles by their names.
+/// Every instance role with its wire name.
 const ROLES: [(api::Role, &str); 5] = [
     (api::Role::Starting, "STARTING"),
     (api::Role::Standby, "STANDBY"),
@@ -790,19 +801,20 @@ fn role_name(role: api::Role) -> &'static str {
 impl TryFrom<proto::DiagnosticsReply> for api::Diagnostics {
     type Error = WireError;
 
-    fn try_from(reply: proto::DiagnosticsReply) -> Checked<Self> {
+    fn try_from(reply: proto::DiagnosticsReply) -> WireResult<Self> {
         let role = ROLES.iter().find(|(_, name)| *name == reply.role);
         let flows_by_state = reply.flows_by_state.into_iter().map(|(state, count)| {
-            let state = proto::FlowState::from_str_name(&state)
-                .ok_or_else(|| WireError::new("flows_by_state", "has a state of no known name"))?;
+            let state = proto::FlowState::from_str_name(&state).ok_or_else(|| {
+                WireError::new("flows_by_state", "contains an unknown flow state")
+            })?;
             Ok((state.try_into()?, count))
         });
         let queues = reply.queues.into_iter().map(|queue| {
             Ok(api::PeerQueue {
-                peer: parsed("queues.peer", &queue.peer)?,
+                peer: parse_field("queues.peer", &queue.peer)?,
                 queued: queue.queued,
                 connected: queue.connected,
-                oldest_at: queue.oldest_at.map(time),
+                oldest_at: queue.oldest_at.map(timestamp),
                 last_error: queue.last_error,
             })
         });
@@ -814,20 +826,20 @@ impl TryFrom<proto::DiagnosticsReply> for api::Diagnostics {
             version: reply.version,
             revision: reply.revision,
             platform_version: reply.platform_version,
-            legal_name: parsed("legal_name", &reply.legal_name)?,
+            legal_name: parse_field("legal_name", &reply.legal_name)?,
             instance: reply.instance,
             role: required("role", role)?.0,
             lease: reply.lease.map(|lease| api::Lease {
                 resource: lease.resource,
                 holder: lease.holder,
                 generation: lease.generation,
-                renewed_at: time(lease.renewed_at),
+                renewed_at: timestamp(lease.renewed_at),
             }),
-            flows_by_state: flows_by_state.collect::<Checked<_>>()?,
-            queues: queues.collect::<Checked<_>>()?,
+            flows_by_state: flows_by_state.collect::<WireResult<_>>()?,
+            queues: queues.collect::<WireResult<_>>()?,
             draining: reply.draining,
             stops_when_drained: reply.stops_when_drained,
-            started_at: time(reply.started_at),
+            started_at: timestamp(reply.started_at),
             apps: apps.collect(),
         })
     }

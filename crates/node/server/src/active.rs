@@ -1,8 +1,10 @@
-//! Everything that only the holder of the lease runs. It exists from the moment the lease is
-//! ours until it is given back; a standby has none of it, and so none of its ports open.
+//! Starts and stops the services that only the lease holder runs.
 //!
-//! The order of starting matters: flows are restored before messages reach them, the inbox is
-//! taken up before peers can add to it, and clients come last.
+//! These services exist from the moment the lease is acquired until it is released. A standby runs
+//! none of them, so their ports stay closed.
+//!
+//! The start order matters. Flows are restored before messages reach them, the inbox is replayed
+//! before peers can add to it, and clients are admitted last.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,120 +19,127 @@ use quorate_messaging::{Handle as Messaging, Security};
 use quorate_runtime::tasks::StopReport;
 use quorate_runtime::{Clock, Shutdown, Tasks, Traces, in_use};
 use quorate_storage::{
-    CommitError, Fence, Filling, Relevance, Store, UnitOfWork, WriterEnd, Writes,
+    Backfill, CommitError, Fence, Relevance, Store, UnitOfWork, WriteHealth, WriterExit,
 };
 use tokio::sync::{Mutex, watch};
 
-use crate::agreement::Consent;
-use crate::driver::{self, Driver, Flows, Parts};
-use crate::host::Host;
-use crate::instance::{NodeError, Prepared, unrecorded_identities};
-use crate::introductions::{self, Introductions};
-use crate::journeys::Journeys;
-use crate::maintenance::{Maintenance, Tables, Task};
+use crate::agreement::ParametersAcceptor;
+use crate::driver::{self, DriverContext, DriverHandle, FlowDriver};
+use crate::host::FlowHost;
+use crate::instance::{NodeError, PreparedNode, unrecorded_identities};
+use crate::introductions::{self, NodeInfoExchange};
+use crate::maintenance::{MaintenanceScheduler, MaintenanceTask, TableCleaner};
+use crate::message_spans::MessageSpans;
 use crate::metrics::{
-    FlowMetrics, InFlightMetrics, MaintenanceMetrics, NotaryCheckMetrics, PostMetrics,
+    FlowMetrics, InFlightMetrics, MaintenanceMetrics, NotaryCheckMetrics, RouterMetrics,
 };
 use crate::network_map::NetworkSnapshot;
 use crate::notary::notary;
-use crate::operations::Operations;
-use crate::post::{self, Post};
-use crate::reading::{DRAINING, Reading};
-use crate::rpc::{ListenOptions, NodeOperations, RpcOptions, RpcServer, Users, WebServer, desk};
+use crate::operations::ActiveOperations;
+use crate::queries::{DRAINING_SETTING, Queries};
+use crate::router::{self, MessageRouter};
+use crate::rpc::{
+    ListenOptions, NodeOperations, RpcOptions, RpcServer, Users, WebServer, new_dispatcher,
+};
 use crate::rpc_audit::RpcAudit;
 use crate::system_flows::SystemFlows;
 
-/// How long requests under way may take when the node stops.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long each group of services may take to finish its requests during a graceful stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long everything together may take when this instance may serve no longer: enough to say
-/// goodbye to who is connected.
-const CUT_OFF: Duration = Duration::from_millis(200);
+/// How long all services together may take to stop once this instance may no longer serve. This is
+/// enough to close connections cleanly.
+const ABORT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Flows that are read at a time.
-const FLOWS_PAGE: u32 = 1_000;
+/// The number of flows read per database query when flows are restored.
+const FLOWS_PAGE_SIZE: u32 = 1_000;
 
-/// The tasks of an active node. They are not children of the process's tasks: they stop one after
-/// the other, see [`Active::stop`].
+/// The task groups of an active node.
+///
+/// The groups are not children of the process's tasks, because they must stop in a fixed order. See
+/// [`ActiveNode::stop`].
 #[derive(Clone)]
-pub(crate) struct Services {
-    /// Clients and operators.
-    doors: Tasks,
-    /// Flows, post, notary, peers.
+pub(crate) struct ServiceTasks {
+    /// The gRPC and HTTP servers for clients and operators.
+    api: Tasks,
+    /// The flow driver, message router, notary and peer connections.
     core: Tasks,
-    /// The store's writer.
-    writing: Tasks,
-    /// When the writer has last been heard of by the database, once there is one.
-    written: Arc<OnceLock<watch::Receiver<Option<Instant>>>>,
+    /// The database writers.
+    writers: Tasks,
+    /// The start time of the writer's last successful commit. Set once the writer exists.
+    last_commit: Arc<OnceLock<watch::Receiver<Option<Instant>>>>,
 }
 
-impl Services {
-    /// None yet.
+impl ServiceTasks {
+    /// Creates empty task groups.
     pub(crate) fn new() -> Self {
         let tasks = |name| Tasks::with_shutdown(name, Shutdown::new());
         Self {
-            doors: tasks("doors"),
+            api: tasks("api"),
             core: tasks("core"),
-            writing: tasks("writing"),
-            written: Arc::default(),
+            writers: tasks("writers"),
+            last_commit: Arc::default(),
         }
     }
 
-    /// The lease was renewed by a commit that began at this time.
-    pub(crate) fn written_at(&self) -> Option<Instant> {
-        *self.written.get()?.borrow()
+    /// Returns the start time of the last successful commit. Every commit also renews the lease.
+    pub(crate) fn last_commit_at(&self) -> Option<Instant> {
+        *self.last_commit.get()?.borrow()
     }
 
-    /// Ends them at once: every port is closed, nothing more is answered, sent or written. What was
-    /// under way is found in the store by whoever serves next.
-    pub(crate) async fn cut_off(&self) -> Vec<StopReport> {
+    /// Stops all services immediately. Every port is closed, and nothing more is sent or written.
+    ///
+    /// The next active instance recovers unfinished work from the database.
+    pub(crate) async fn abort(&self) -> Vec<StopReport> {
         let reports = tokio::join!(
-            self.doors.stop(CUT_OFF),
-            self.core.stop(CUT_OFF),
-            self.writing.stop(CUT_OFF)
+            self.api.stop(ABORT_TIMEOUT),
+            self.core.stop(ABORT_TIMEOUT),
+            self.writers.stop(ABORT_TIMEOUT)
         );
         vec![reports.0, reports.1, reports.2]
     }
 }
 
 /// The running services of an active node.
-pub(crate) struct Active {
-    services: Services,
+pub(crate) struct ActiveNode {
+    services: ServiceTasks,
     messaging: Messaging,
-    post: Post,
-    flows: Flows,
-    writes: Writes,
-    drains: watch::Receiver<bool>,
-    pub(crate) addresses: Addresses,
+    router: MessageRouter,
+    flows: DriverHandle,
+    writes: WriteHealth,
+    draining: watch::Receiver<bool>,
+    pub(crate) addresses: ListenAddresses,
 }
 
-/// Where an active node listens.
+/// The addresses on which an active node listens.
 #[derive(Debug, Clone)]
-pub struct Addresses {
-    /// Peers.
+pub struct ListenAddresses {
+    /// The address for connections from other nodes.
     pub p2p: SocketAddr,
-    /// Clients by gRPC.
+    /// The address for gRPC clients.
     pub rpc: SocketAddr,
-    /// Clients and probes by HTTP.
+    /// The address for HTTP clients and health probes, if configured.
     pub web: Option<SocketAddr>,
 }
 
-impl Active {
-    /// Starts everything under the lease `fence`, with tasks in `services`. If this fails, or is
-    /// dropped halfway, they have to be [cut off](Services::cut_off).
+impl ActiveNode {
+    /// Starts all services under the lease `fence`, spawning their tasks in `services`.
+    ///
+    /// If this function fails or is cancelled, the caller must [abort](ServiceTasks::abort) the
+    /// services.
     pub(crate) async fn start(
-        prepared: &Prepared,
+        prepared: &PreparedNode,
         fence: Fence,
         tasks: &Tasks,
-        services: &Services,
+        services: &ServiceTasks,
     ) -> Result<Self, NodeError> {
-        let Services {
-            doors,
+        let ServiceTasks {
+            api,
             core,
-            writing,
-            written,
+            writers,
+            last_commit,
         } = services;
-        let Prepared {
+        let PreparedNode {
             configuration,
             keys,
             applications,
@@ -139,7 +148,7 @@ impl Active {
             clock,
             entropy,
             metrics,
-            identification,
+            instance_info: identification,
             ..
         } = prepared;
 
@@ -154,15 +163,15 @@ impl Active {
             .iter()
             .map(|identity| identity.key().public().clone())
             .collect();
-        let (writer, service) = store.writer(fence, Relevance::of_keys(our_keys));
-        let _ = written.set(writer.signs_of_life());
-        let failed = core.shutdown().clone();
+        let (writer, service) = store.writer(fence, Relevance::from_keys(our_keys));
+        let _ = last_commit.set(writer.heartbeats());
+        let core_shutdown = core.shutdown().clone();
         let service = service.with_metrics(metrics);
-        // Ends by itself when nobody can write any more, after everybody else.
-        writing.spawn("writer", async move {
-            if let WriterEnd::Fenced(error) = service.run().await {
+        // The writer exits last, once all handles to it have been dropped.
+        writers.spawn("writer", async move {
+            if let WriterExit::Fenced(error) = service.run().await {
                 let error = CommitError::Fenced(error);
-                failed.fail(Arc::new(NodeError::Commit(error)));
+                core_shutdown.fail(Arc::new(NodeError::Commit(error)));
             }
         });
 
@@ -170,28 +179,30 @@ impl Active {
             let unit = UnitOfWork::setting(setting, Some(identity));
             writer.commit(unit).await?;
         }
-        // Before anybody asks for states by what is in these tables.
-        let mut filling = Filling::new(store).await?;
-        while let Some(unit) = filling.next_unit().await? {
+        // Backfill the application tables before any vault query can filter on them.
+        let mut backfill = Backfill::new(store).await?;
+        while let Some(unit) = backfill.next_unit().await? {
             writer.commit(unit).await?;
         }
-        // What follows is made for the parameters in force.
-        let terms = prepared.agreement.recall().await?;
-        let consent = Consent::new(prepared.agreement.clone(), terms, writer.clone());
-        let consent = Arc::new(consent);
-        let decide = Arc::clone(&consent).decide(core.shutdown().clone());
-        core.spawn("agreement to network parameters", decide);
-        introductions::recall(store, &prepared.introducer).await?;
-        let known = Arc::clone(&network.borrow());
-        let surroundings = known.surroundings(
+        // Load the accepted network parameters first: the services below depend on the current
+        // ones.
+        let agreement_state = prepared.agreement.reload().await?;
+        let acceptor =
+            ParametersAcceptor::new(prepared.agreement.clone(), agreement_state, writer.clone());
+        let acceptor = Arc::new(acceptor);
+        let activation = Arc::clone(&acceptor).run(core.shutdown().clone());
+        core.spawn("network parameter activation", activation);
+        introductions::load_stored_node_infos(store, &prepared.introducer).await?;
+        let snapshot = Arc::clone(&network.borrow());
+        let network_view = snapshot.network_view(
             applications.contract_codes(),
             configuration.flow_timeout.clone(),
         );
-        // What flows have been told of the network.
-        let (tell, told) = watch::channel(known);
+        // The network map snapshot that flows currently see.
+        let (snapshot_tx, snapshot_rx) = watch::channel(snapshot);
         let mut machine = Machine::new(
             Arc::clone(&applications.registry),
-            Arc::new(surroundings),
+            Arc::new(network_view),
             owner.clone(),
             Limits::default(),
             RetryPolicy {
@@ -199,13 +210,13 @@ impl Active {
                 ..RetryPolicy::default()
             },
         );
-        let (draining, drains) =
-            watch::channel(store.setting(DRAINING).await?.as_deref() == Some("true"));
-        machine.set_draining(*drains.borrow());
-        machine.set_taking_up(true);
+        let (draining, draining_rx) =
+            watch::channel(store.setting(DRAINING_SETTING).await?.as_deref() == Some("true"));
+        machine.set_draining(*draining_rx.borrow());
+        machine.set_replaying_inbox(true);
 
         let traces = match &configuration.telemetry {
-            None => Traces::off(),
+            None => Traces::disabled(),
             Some(endpoint) => {
                 let resource = vec![
                     ("service.name", identification.legal_name.to_string()),
@@ -215,29 +226,29 @@ impl Active {
                 Traces::start(endpoint.clone(), resource, metrics, core)
             }
         };
-        let (flows, intake) = driver::intake(clock, core);
-        let notary = notary(prepared, owner, &writer, core, writing).await?;
+        let (flows, command_channel) = driver::command_channel(clock, core);
+        let notary = notary(prepared, owner, &writer, core, writers).await?;
         let (notary_service, notary_handle) = notary.unzip();
-        let own: BTreeSet<X500Name> = keys.served_names().into_iter().collect();
-        let post = Post::new(
-            post::Parts {
+        let own_names: BTreeSet<X500Name> = keys.served_names().into_iter().collect();
+        let router = MessageRouter::new(
+            router::RouterContext {
                 store: store.clone(),
                 writer: writer.clone(),
                 flows: flows.clone(),
-                desk: notary_handle.clone(),
+                notary: notary_handle.clone(),
                 network: network.clone(),
-                own: own.clone(),
-                metrics: PostMetrics::new(metrics),
-                journeys: Journeys::new(traces.clone(), clock.clone()),
+                own_names: own_names.clone(),
+                metrics: RouterMetrics::new(metrics),
+                spans: MessageSpans::new(traces.clone(), clock.clone()),
             },
             core,
         );
-        let introductions = Introductions {
+        let introductions = NodeInfoExchange {
             map: prepared.introducer.clone(),
-            told,
+            flow_snapshot: snapshot_rx,
             writer: writer.clone(),
         };
-        let host = Host::new(
+        let host = FlowHost::new(
             store.clone(),
             writer.clone(),
             identities.iter().map(|i| i.key().clone()).collect(),
@@ -248,44 +259,44 @@ impl Active {
         );
         let host = Arc::new(host.with_effect(NODE_INFOS, Arc::new(introductions)));
 
-        let driver = Driver::new(
-            Parts {
+        let driver = FlowDriver::new(
+            DriverContext {
                 machine,
                 writer: writer.clone(),
                 store: store.clone(),
                 host: Arc::clone(&host),
-                post: post.clone(),
+                router: router.clone(),
                 clock: clock.clone(),
                 entropy: entropy.clone(),
                 metrics: FlowMetrics::new(metrics),
                 traces: traces.clone(),
                 tasks: core.clone(),
             },
-            intake,
+            command_channel,
         );
         core.spawn_essential("flows", driver.run());
         if let Some(service) = notary_service {
-            let post = post.clone();
-            service.start(core, Arc::new(move |queued| post.enqueued(queued)));
+            let router = router.clone();
+            service.start(core, Arc::new(move |queued| router.enqueued(queued)));
         }
         if prepared.pause_flows.load(Ordering::Relaxed) {
             writer.commit(UnitOfWork::paused()).await?;
             prepared.pause_flows.store(false, Ordering::Relaxed);
-            tracing::info!("flows of before are paused until they are retried");
+            tracing::info!("existing flows are paused until an operator retries them");
         }
-        take_up_flows(store, &flows).await?;
-        let waiting = post.take_up_inbox().await?;
-        if waiting > 0 {
-            tracing::info!(messages = waiting, "taking up messages");
+        restore_flows(store, &flows).await?;
+        let pending = router.replay_inbox().await?;
+        if pending > 0 {
+            tracing::info!(messages = pending, "replaying messages from the inbox");
         }
-        flows.taken_up().await;
+        flows.notify_inbox_replayed().await;
 
         let options = prepared.messaging_options()?;
-        let largest = options.max_message_bytes;
+        let max_message_bytes = options.max_message_bytes;
         let messaging = {
             let network = network.clone();
-            let mut security = Security::of_node(keys, certificate_clock(clock))
-                .with_answering(move |party| network.borrow().answering(party));
+            let mut security = Security::from_node_keys(keys, certificate_clock(clock))
+                .with_serving_names(move |party| network.borrow().serving_nodes(party));
             if configuration.external_bridge.is_some() {
                 security = security.behind_firewall(prepared.bridge_link.clone());
             }
@@ -293,8 +304,8 @@ impl Active {
                 quorate_messaging::Messaging::bind(
                     options.clone(),
                     security.clone(),
-                    Arc::new(post.clone()),
-                    Arc::new(post.clone()),
+                    Arc::new(router.clone()),
+                    Arc::new(router.clone()),
                     entropy.clone(),
                 )
             })
@@ -302,16 +313,24 @@ impl Active {
         };
         let p2p = messaging.address();
         let messaging = messaging.start(core);
-        follow_network(prepared, &flows, &messaging, largest, tell, own, core);
-        post.open(messaging.clone()).await?;
+        spawn_network_follower(
+            prepared,
+            &flows,
+            &messaging,
+            max_message_bytes,
+            snapshot_tx,
+            own_names,
+            core,
+        );
+        router.open(messaging.clone()).await?;
 
         if let Some(mode) = &configuration.maintenance {
-            let tables = Tables {
+            let tables = TableCleaner {
                 store: store.clone(),
                 writer: writer.clone(),
                 shutdown: core.shutdown().clone(),
             };
-            let maintenance = Maintenance {
+            let maintenance = MaintenanceScheduler {
                 mode: mode.clone(),
                 clock: clock.clone(),
                 shutdown: core.shutdown().clone(),
@@ -320,7 +339,7 @@ impl Active {
             let (mode, network) = (mode.clone(), network.clone());
             let tasks = move || {
                 let horizon = network.borrow().parameters().event_horizon();
-                Task::of(&mode, horizon)
+                MaintenanceTask::from_config(&mode, horizon)
             };
             core.spawn("maintenance", maintenance.run(tables, tasks));
         }
@@ -334,12 +353,12 @@ impl Active {
             let checks = system_flows
                 .clone()
                 .check_notaries(check, network.clone(), metrics);
-            core.spawn("checks of notaries", checks);
+            core.spawn("notary health checks", checks);
         }
         let in_flight = InFlightMetrics::new(metrics);
-        let review = system_flows.review_in_flight(store.clone(), in_flight);
-        core.spawn("transactions in flight", review);
-        let audit = configuration.events_to_record.rpc().then(|| {
+        let review = system_flows.recover_in_flight(store.clone(), in_flight);
+        core.spawn("in-flight transaction recovery", review);
+        let audit = configuration.events_to_record.includes_rpc().then(|| {
             Arc::new(RpcAudit::new(
                 writer.clone(),
                 clock.clone(),
@@ -347,104 +366,109 @@ impl Active {
                 metrics,
             ))
         });
-        let operations = Arc::new(Operations {
+        let operations = Arc::new(ActiveOperations {
             flows: flows.clone(),
-            reading: Reading::of(prepared),
-            consent,
+            queries: Queries::new(prepared),
+            acceptor,
             writer: writer.clone(),
             host,
-            post: post.clone(),
+            router: router.clone(),
             draining: Arc::new(Mutex::new(draining)),
             audit,
             shutdown: tasks.shutdown().root(),
         });
-        let (rpc, web) = open_doors(prepared, operations, traces, doors).await?;
-        let addresses = Addresses { p2p, rpc, web };
+        let (rpc, web) = start_rpc_servers(prepared, operations, traces, api).await?;
+        let addresses = ListenAddresses { p2p, rpc, web };
         Ok(Self {
             services: services.clone(),
             messaging,
-            post,
+            router,
             flows,
-            writes: writer.writes().clone(),
-            drains,
+            writes: writer.health().clone(),
+            draining: draining_rx,
             addresses,
         })
     }
 
-    /// A handle to the flows, for health checks.
-    pub(crate) fn flows(&self) -> &Flows {
+    /// Returns a handle to the flow driver, for health checks.
+    pub(crate) fn flows(&self) -> &DriverHandle {
         &self.flows
     }
 
-    /// Whether the database takes what is written.
-    pub(crate) fn writes(&self) -> &Writes {
+    /// Returns the status that shows whether the database accepts writes.
+    pub(crate) fn writes(&self) -> &WriteHealth {
         &self.writes
     }
 
-    /// Whether no flow is started, because an operator wants none to run.
-    pub(crate) fn drains(&self) -> watch::Receiver<bool> {
-        self.drains.clone()
+    /// Returns a receiver that is `true` while the node is in draining mode and starts no new
+    /// flows.
+    pub(crate) fn draining(&self) -> watch::Receiver<bool> {
+        self.draining.clone()
     }
 
-    /// Resolves when something has failed without which there is no serving.
-    pub(crate) async fn failed(&self) -> Arc<NodeError> {
+    /// Waits until an essential service fails and returns the failure.
+    pub(crate) async fn wait_for_failure(&self) -> Arc<NodeError> {
         let core = self.services.core.shutdown();
-        let doors = self.services.doors.shutdown();
-        let failed = tokio::select! {
+        let api = self.services.api.shutdown();
+        let stopped = tokio::select! {
             () = core.requested() => core,
-            () = doors.requested() => doors,
+            () = api.requested() => api,
         };
-        let reason = || failed.reason().unwrap_or_default();
-        let failure = failed.failure();
-        failure.unwrap_or_else(|| Arc::new(NodeError::Part(reason())))
+        let reason = || stopped.reason().unwrap_or_default();
+        let failure = stopped.failure();
+        failure.unwrap_or_else(|| Arc::new(NodeError::ServiceStopped(reason())))
     }
 
-    /// Stops in the reverse order: clients first, then peers, then flows; what is being
-    /// committed is finished, and the writer ends when nobody is left who could write.
+    /// Stops gracefully, in the reverse of the start order: client servers, peer connections, then
+    /// flows.
+    ///
+    /// Commits in progress are completed. The database writer exits last, once nothing can write
+    /// any more.
     pub(crate) async fn stop(self) -> Vec<StopReport> {
         let Self {
             services:
-                Services {
-                    doors,
+                ServiceTasks {
+                    api,
                     core,
-                    writing,
-                    written: _,
+                    writers,
+                    last_commit: _,
                 },
             messaging,
-            post,
+            router,
             flows,
             writes: _,
-            drains: _,
+            draining: _,
             addresses: _,
         } = self;
-        let doors = doors.stop(PATIENCE).await;
-        let peers = messaging.shutdown(PATIENCE).await;
-        let core = core.stop(PATIENCE).await;
-        // The writer ends when nobody holds it any more.
-        post.close();
-        drop((messaging, post, flows));
-        let writing = writing.stop(PATIENCE).await;
-        vec![doors, peers, core, writing]
+        let api = api.stop(STOP_TIMEOUT).await;
+        let peers = messaging.shutdown(STOP_TIMEOUT).await;
+        let core = core.stop(STOP_TIMEOUT).await;
+        // The writer exits only after all handles to it have been dropped.
+        router.close();
+        drop((messaging, router, flows));
+        let writers = writers.stop(STOP_TIMEOUT).await;
+        vec![api, peers, core, writers]
     }
 
-    /// Stops at once, because this instance may no longer serve.
-    pub(crate) async fn cut_off(self) -> Vec<StopReport> {
-        let reports = self.services.cut_off().await;
-        self.post.close();
+    /// Stops all services immediately, because this instance may no longer serve.
+    pub(crate) async fn abort(self) -> Vec<StopReport> {
+        let reports = self.services.abort().await;
+        self.router.close();
         reports
     }
 }
 
-/// Opens the ports for clients, by gRPC and, if there is to be one, by HTTP; answers where they are.
-pub(crate) async fn open_doors(
-    prepared: &Prepared,
+/// Starts the gRPC server and, if configured, the HTTP server. Returns the addresses they listen
+/// on.
+pub(crate) async fn start_rpc_servers(
+    prepared: &PreparedNode,
     operations: Arc<dyn NodeOperations>,
     traces: Traces,
     tasks: &Tasks,
 ) -> Result<(SocketAddr, Option<SocketAddr>), NodeError> {
     let configuration = &prepared.configuration;
-    let identification = &prepared.identification;
-    let desk = desk(
+    let identification = &prepared.instance_info;
+    let dispatcher = new_dispatcher(
         operations,
         RpcOptions {
             users: Users::new(configuration.rpc_users.iter().cloned())?,
@@ -455,7 +479,7 @@ pub(crate) async fn open_doors(
             clock: prepared.clock.clone(),
         },
     );
-    // The same passwords pass through both.
+    // Both servers carry the same passwords, so both use the same TLS configuration.
     let tls = prepared.rpc_tls()?;
     let listen = |address: String| ListenOptions::new(address, tls.clone());
     let options = listen(configuration.rpc.address.to_string());
@@ -466,23 +490,25 @@ pub(crate) async fn open_doors(
         let options = listen(address.to_string());
         let server = in_use::retry_bind(|| WebServer::bind(&options)).await?;
         web = Some(server.address());
-        server.serve(tasks, Arc::clone(&desk));
+        server.serve(tasks, Arc::clone(&dispatcher));
     }
-    rpc.serve(tasks, desk);
+    rpc.serve(tasks, dispatcher);
     Ok((address, web))
 }
 
-/// Hands all flows that have not ended to the driver. Those whose rows cannot be read wait for an operator.
-async fn take_up_flows(store: &Store, flows: &Flows) -> Result<(), NodeError> {
+/// Loads all unfinished flows into the driver. A flow whose database rows are unreadable waits for
+/// an operator.
+async fn restore_flows(store: &Store, flows: &DriverHandle) -> Result<(), NodeError> {
     let (mut count, mut after) = (0, None);
     loop {
-        let page = store.unfinished_flows(after, FLOWS_PAGE).await?;
+        let page = store.unfinished_flows(after, FLOWS_PAGE_SIZE).await?;
         for checkpoint in &page.flows {
             if let Some(damage) = &checkpoint.damage {
                 tracing::error!(
                     flow = %checkpoint.flow,
                     damage,
-                    "a flow's rows in the database cannot be read; mend them and retry it, or kill it"
+                    "cannot read a flow's database rows; repair the rows and retry the flow, \
+                     or kill it"
                 );
             }
         }
@@ -491,23 +517,25 @@ async fn take_up_flows(store: &Store, flows: &Flows) -> Result<(), NodeError> {
         flows.restore(page.flows).await;
         if after.is_none() {
             if count > 0 {
-                tracing::info!(flows = count, "took up flows");
+                tracing::info!(flows = count, "restored flows");
             }
             return Ok(());
         }
     }
 }
 
-/// Keeps flows and messaging up to date with the network map. `largest` is the size of messages that messaging
-/// carries for as long as it runs, also when the network goes over to larger ones. `tell` is what flows have been told,
-/// for others who wait for that.
-fn follow_network(
-    prepared: &Prepared,
-    flows: &Flows,
+/// Spawns a task that passes network map changes on to flows and messaging.
+///
+/// `max_message_bytes` is the limit that messaging was started with. It applies until messaging
+/// stops, even if the network parameters raise the limit. Each snapshot is published on
+/// `snapshot_tx` after it has been handed to the flows, so that other tasks can wait for that.
+fn spawn_network_follower(
+    prepared: &PreparedNode,
+    flows: &DriverHandle,
     messaging: &Messaging,
-    largest: usize,
-    tell: watch::Sender<Arc<NetworkSnapshot>>,
-    own: BTreeSet<X500Name>,
+    max_message_bytes: usize,
+    snapshot_tx: watch::Sender<Arc<NetworkSnapshot>>,
+    own_names: BTreeSet<X500Name>,
     tasks: &Tasks,
 ) {
     let mut network = prepared.network.clone();
@@ -517,15 +545,16 @@ fn follow_network(
     let set_addresses = move |snapshot: &NetworkSnapshot| {
         for party in snapshot
             .parties()
-            .filter(|party| !own.contains(&party.name))
+            .filter(|party| !own_names.contains(&party.name))
         {
             messaging.set_addresses(&party.name, snapshot.addresses(&party.name));
         }
     };
-    // Not marked as seen: flows began with what the map said earlier, and are told of every change since.
+    // Do not mark the snapshot as seen. Flows started with an earlier snapshot and must receive
+    // every change since then.
     set_addresses(&network.borrow());
     let shutdown = tasks.shutdown().clone();
-    tasks.spawn("network map to flows", async move {
+    tasks.spawn("network map follower", async move {
         loop {
             tokio::select! {
                 () = shutdown.requested() => return,
@@ -533,15 +562,15 @@ fn follow_network(
             }
             let snapshot = Arc::clone(&network.borrow_and_update());
             set_addresses(&snapshot);
-            let mut surroundings = snapshot.surroundings(codes.clone(), timeout.clone());
-            surroundings.max_message_size = surroundings.max_message_size.min(largest);
-            flows.set_surroundings(Arc::new(surroundings)).await;
-            tell.send_replace(snapshot);
+            let mut network_view = snapshot.network_view(codes.clone(), timeout.clone());
+            network_view.max_message_size = network_view.max_message_size.min(max_message_bytes);
+            flows.set_network_view(Arc::new(network_view)).await;
+            snapshot_tx.send_replace(snapshot);
         }
     });
 }
 
-/// The node's clock as certificates are judged by.
+/// Adapts the node's clock for use in certificate validation.
 pub(crate) fn certificate_clock(clock: &Clock) -> quorate_identity::Clock {
     let clock = clock.clone();
     Arc::new(move || UnixTime(clock.now_seconds()))

@@ -1,11 +1,13 @@
-//! Which network parameters the node's operator has agreed to ahead of time, and when they come into force.
+//! Tracks which proposed network parameters the operator has accepted, and when they take effect.
 //!
-//! The network map shows what is proposed. An operator accepts it at the instance that serves, and the database keeps that for
-//! all machines of the node. Only the instance that serves decides ([`Consent`]): at the deadline it writes down that the
-//! accepted parameters are in force, or before that they were withdrawn, because others were proposed. All instances follow
-//! what is written down ([`Agreement`]), whichever files they have.
+//! The network map shows the proposal. The operator accepts it on the active instance, and the
+//! database stores the acceptance for all instances of the node. Only the active instance decides
+//! what happens next ([`ParametersAcceptor`]). It records that the accepted parameters took effect
+//! at their deadline, or that a newer proposal withdrew them before it. Every instance follows the
+//! stored state ([`AgreementFollower`]), regardless of its local files.
 //!
-//! That other parties follow other parameters shows in the transactions that they make ([`HeardOf`]).
+//! [`SeenParameters`] detects, from their transactions, that other parties use different
+//! parameters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,90 +15,100 @@ use std::time::Duration;
 
 use quorate_identity::{Certificate, SecureHash, UnixTime, X500Name};
 use quorate_ledger::network::{NetworkError, SignedNetworkParameters, SignedParametersUpdate};
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Shutdown};
 use quorate_storage::{CommitError, Error as StoreError, Store, UnitOfWork, Writer};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 
-use crate::network_map::{Agreed, BelievedParameters, NetworkSnapshot, Proposal};
+use crate::network_map::{
+    AcceptedParametersSender, NetworkSnapshot, ParametersProposal, VerifiedParameters,
+};
 
-/// The setting of the database that keeps it.
-const KEPT: &str = "agreedNetworkParameters";
+/// The key of the database setting that stores the [`AgreementState`].
+const AGREEMENT_SETTING: &str = "agreedNetworkParameters";
 
-/// Between two looks of an instance that does not serve at what the one that does has written down.
-const FOLLOW_EVERY: Duration = Duration::from_secs(10);
+/// How often an instance reloads the accepted parameters that the active instance has stored.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Between two looks at the clock and at what is proposed.
-const DECIDE_EVERY: Duration = Duration::from_secs(1);
+/// How often the active instance checks the deadline and the current proposal.
+const ACTIVATION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the network map may take to follow. It does so at once; only a stopping one does not.
-const FOLLOWED_WITHIN: Duration = Duration::from_secs(5);
+/// How long to wait for the network map to apply new parameters. The map applies them immediately
+/// unless it is stopping.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What was agreed to.
+/// The network parameters that the operator has accepted.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(crate) struct Terms {
-    /// Came into force by an acceptance.
-    in_force: Option<Arc<BelievedParameters>>,
-    /// Comes into force at its deadline.
-    accepted: Option<Arc<Proposal>>,
+pub(crate) struct AgreementState {
+    /// Accepted parameters that have already taken effect.
+    current: Option<Arc<VerifiedParameters>>,
+    /// An accepted proposal that takes effect at its deadline.
+    accepted: Option<Arc<ParametersProposal>>,
 }
 
-/// How the database keeps [`Terms`].
+/// The form in which [`AgreementState`] is stored in the database.
 #[derive(Default, Serialize, Deserialize)]
-struct KeptTerms {
-    in_force: Option<SignedNetworkParameters>,
+struct StoredAgreement {
+    current: Option<SignedNetworkParameters>,
     accepted: Option<SignedParametersUpdate>,
 }
 
-impl Terms {
-    /// The proposal that waits for its deadline.
-    pub(crate) fn accepted(&self) -> Option<&Arc<Proposal>> {
+impl AgreementState {
+    /// Returns the accepted proposal that is waiting for its deadline.
+    pub(crate) fn accepted(&self) -> Option<&Arc<ParametersProposal>> {
         self.accepted.as_ref()
     }
 
-    fn read(kept: &str, trust_root: &Certificate, now: UnixTime) -> Result<Self, String> {
-        let kept: KeptTerms = serde_json::from_str(kept).map_err(|error| error.to_string())?;
-        let in_force = kept.in_force.map(|signed| {
+    fn from_json(stored: &str, trust_root: &Certificate, now: UnixTime) -> Result<Self, String> {
+        let stored: StoredAgreement =
+            serde_json::from_str(stored).map_err(|error| error.to_string())?;
+        let current = stored.current.map(|signed| {
             let parameters = signed.verify(trust_root, now)?;
-            Ok::<_, NetworkError>(Arc::new(BelievedParameters { signed, parameters }))
+            Ok::<_, NetworkError>(Arc::new(VerifiedParameters { signed, parameters }))
         });
-        let accepted = kept
+        let accepted = stored
             .accepted
-            .map(|signed| Proposal::verified(signed, trust_root, now).map(Arc::new));
+            .map(|signed| ParametersProposal::verify(signed, trust_root, now).map(Arc::new));
         Ok(Self {
-            in_force: in_force.transpose().map_err(|error| chain(&error))?,
-            accepted: accepted.transpose().map_err(|error| chain(&error))?,
+            current: current.transpose().map_err(|error| error_chain(&error))?,
+            accepted: accepted.transpose().map_err(|error| error_chain(&error))?,
         })
     }
 
-    fn to_text(&self) -> String {
-        let kept = KeptTerms {
-            in_force: self.in_force.as_ref().map(|found| found.signed.clone()),
-            accepted: self.accepted.as_ref().map(|found| found.signed.clone()),
+    fn to_json(&self) -> String {
+        let stored = StoredAgreement {
+            current: self.current.as_ref().map(|entry| entry.signed.clone()),
+            accepted: self.accepted.as_ref().map(|entry| entry.signed.clone()),
         };
-        serde_json::to_string(&kept).expect("texts and options are JSON")
+        serde_json::to_string(&stored).expect("strings and options always serialise to JSON")
     }
 
-    /// What becomes of it at `now`, while parameters of this epoch are in force and these are proposed; none if it stays as
-    /// it is.
-    fn after(&self, epoch: u32, proposed: Option<&Proposal>, now: UnixTime) -> Option<Self> {
+    /// Returns the next state at time `now`, given the current parameters' `epoch` and the latest
+    /// proposal. Returns `None` if the state does not change.
+    fn transition(
+        &self,
+        epoch: u32,
+        proposed: Option<&ParametersProposal>,
+        now: UnixTime,
+    ) -> Option<Self> {
         let accepted = self.accepted.as_ref()?;
         let deadline = accepted.update.update_deadline;
-        let overtaken = epoch >= accepted.parameters.epoch;
-        // Whoever learns of the later proposal only after the deadline decides as all others did.
+        let superseded = epoch >= accepted.parameters.epoch;
+        // Compare with the deadline, not with `now`. A node that sees the later proposal only after
+        // the deadline must reach the same decision as all other nodes.
         let withdrawn = proposed.is_some_and(|other| {
-            let made = other.parameters.modified_time;
-            made > accepted.parameters.modified_time && made < deadline
+            let modified_at = other.parameters.modified_time;
+            modified_at > accepted.parameters.modified_time && modified_at < deadline
         });
-        if overtaken || withdrawn {
+        if superseded || withdrawn {
             return Some(Self {
                 accepted: None,
                 ..self.clone()
             });
         }
         (now >= UnixTime::from(deadline)).then(|| Self {
-            in_force: Some(Arc::new(BelievedParameters {
+            current: Some(Arc::new(VerifiedParameters {
                 signed: accepted.update.parameters.clone(),
                 parameters: accepted.parameters.clone(),
             })),
@@ -105,178 +117,193 @@ impl Terms {
     }
 }
 
-/// Follows what is written down. Cheap to clone.
+/// Applies the stored [`AgreementState`] to the network map. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Agreement {
+pub(crate) struct AgreementFollower {
     pub(crate) store: Store,
     pub(crate) trust_root: Certificate,
     pub(crate) clock: Clock,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
-    /// The network map is told here.
-    pub(crate) agreed: Agreed,
+    /// Sends the network map the accepted parameters that have taken effect.
+    pub(crate) agreed: AcceptedParametersSender,
 }
 
-impl Agreement {
-    /// What is written down.
-    pub(crate) async fn terms(&self) -> Result<Terms, StoreError> {
-        let Some(kept) = self.store.setting(KEPT).await? else {
-            return Ok(Terms::default());
+impl AgreementFollower {
+    /// Reads the agreement state from the database.
+    pub(crate) async fn load_state(&self) -> Result<AgreementState, StoreError> {
+        let Some(stored) = self.store.setting(AGREEMENT_SETTING).await? else {
+            return Ok(AgreementState::default());
         };
         let now = UnixTime(self.clock.now_seconds());
         Ok(
-            Terms::read(&kept, &self.trust_root, now).unwrap_or_else(|error| {
+            AgreementState::from_json(&stored, &self.trust_root, now).unwrap_or_else(|error| {
                 tracing::error!(
                     error,
-                    "the network parameters that were accepted can no longer be used; this node goes on with those it has"
+                    "the accepted network parameters are no longer usable; the node keeps \
+                     its current parameters"
                 );
-                Terms::default()
+                AgreementState::default()
             }),
         )
     }
 
-    /// Has the network map follow what is written down, and returns when it does.
-    pub(crate) async fn recall(&self) -> Result<Terms, StoreError> {
-        let terms = self.terms().await?;
-        self.tell(&terms).await;
-        Ok(terms)
+    /// Reads the stored state, applies it to the network map and waits for the map to update.
+    pub(crate) async fn reload(&self) -> Result<AgreementState, StoreError> {
+        let state = self.load_state().await?;
+        self.apply(&state).await;
+        Ok(state)
     }
 
-    async fn tell(&self, terms: &Terms) {
-        let Some(agreed) = &terms.in_force else {
+    async fn apply(&self, state: &AgreementState) {
+        let Some(agreed) = &state.current else {
             return;
         };
         let epoch = agreed.parameters.epoch;
         self.agreed.send_if_modified(|known| {
-            let news = known.as_ref() != Some(agreed);
+            let changed = known.as_ref() != Some(agreed);
             *known = Some(Arc::clone(agreed));
-            news
+            changed
         });
         let mut network = self.network.clone();
-        let followed = network.wait_for(|network| network.parameters().epoch >= epoch);
-        let _ = tokio::time::timeout(FOLLOWED_WITHIN, followed).await;
+        let applied = network.wait_for(|network| network.parameters().epoch >= epoch);
+        let _ = tokio::time::timeout(APPLY_TIMEOUT, applied).await;
     }
 
-    /// Follows for as long as the instance runs. A database that does not answer is asked again.
+    /// Reloads the stored state periodically until shutdown. A failed read is retried at the next
+    /// interval.
     pub(crate) async fn follow(self, shutdown: Shutdown) {
-        while next_look(&self.clock, FOLLOW_EVERY, &shutdown).await {
-            if let Err(error) = self.recall().await {
-                tracing::debug!(error = %chain(&error), "the agreed network parameters could not be read");
+        while next_tick(&self.clock, FOLLOW_INTERVAL, &shutdown).await {
+            if let Err(error) = self.reload().await {
+                tracing::debug!(error = %error_chain(&error), "cannot read the accepted network parameters");
             }
         }
     }
 }
 
-/// Decides, at the instance that serves.
-pub(crate) struct Consent {
-    agreement: Agreement,
+/// Records the operator's acceptance of proposed network parameters and activates them at their
+/// deadline. Runs only on the active instance.
+pub(crate) struct ParametersAcceptor {
+    agreement: AgreementFollower,
     writer: Writer,
-    terms: Mutex<Terms>,
+    state: Mutex<AgreementState>,
 }
 
-impl Consent {
-    pub(crate) fn new(agreement: Agreement, terms: Terms, writer: Writer) -> Self {
+impl ParametersAcceptor {
+    pub(crate) fn new(agreement: AgreementFollower, state: AgreementState, writer: Writer) -> Self {
         Self {
             agreement,
             writer,
-            terms: Mutex::new(terms),
+            state: Mutex::new(state),
         }
     }
 
-    /// The operator agrees to a proposal, and to none that was accepted before.
-    pub(crate) async fn accept(&self, proposal: Arc<Proposal>) -> Result<(), CommitError> {
-        let mut terms = self.terms.lock().await;
-        tracing::info!(hash = %proposal.hash(), deadline = %proposal.update.update_deadline, "new network parameters are accepted");
-        let next = Terms {
+    /// Records that the operator accepts `proposal`, replacing any proposal accepted earlier.
+    pub(crate) async fn accept(
+        &self,
+        proposal: Arc<ParametersProposal>,
+    ) -> Result<(), CommitError> {
+        let mut state = self.state.lock().await;
+        tracing::info!(hash = %proposal.hash(), deadline = %proposal.update.update_deadline, "accepted new network parameters");
+        let next = AgreementState {
             accepted: Some(proposal),
-            ..terms.clone()
+            ..state.clone()
         };
-        self.write_down(&mut terms, next).await
+        self.persist(&mut state, next).await
     }
 
-    async fn write_down(&self, terms: &mut Terms, next: Terms) -> Result<(), CommitError> {
-        let unit = UnitOfWork::setting(KEPT, Some(next.to_text()));
+    async fn persist(
+        &self,
+        state: &mut AgreementState,
+        next: AgreementState,
+    ) -> Result<(), CommitError> {
+        let unit = UnitOfWork::setting(AGREEMENT_SETTING, Some(next.to_json()));
         self.writer.commit(unit).await?;
-        self.agreement.tell(&next).await;
-        *terms = next;
+        self.agreement.apply(&next).await;
+        *state = next;
         Ok(())
     }
 
-    /// Decides for as long as the instance serves.
-    pub(crate) async fn decide(self: Arc<Self>, shutdown: Shutdown) {
+    /// Activates or discards the accepted proposal when that becomes due. Runs until shutdown.
+    pub(crate) async fn run(self: Arc<Self>, shutdown: Shutdown) {
         let clock = &self.agreement.clock;
-        // Of which it was said that its deadline has passed without an acceptance.
+        // The hash of the last proposal that was logged as past its deadline without being
+        // accepted.
         let mut overdue = None;
-        while next_look(clock, DECIDE_EVERY, &shutdown).await {
+        while next_tick(clock, ACTIVATION_INTERVAL, &shutdown).await {
             let now = UnixTime(clock.now_seconds());
             let (epoch, proposed) = {
                 let network = self.agreement.network.borrow();
                 let proposed = network.proposed_parameters().cloned();
                 (network.parameters().epoch, proposed)
             };
-            let mut terms = self.terms.lock().await;
-            if let Some(next) = terms.after(epoch, proposed.as_deref(), now) {
-                if next.in_force == terms.in_force {
+            let mut state = self.state.lock().await;
+            if let Some(next) = state.transition(epoch, proposed.as_deref(), now) {
+                if next.current == state.current {
                     tracing::warn!(
-                        "the accepted network parameters will not come into force: the network has gone over to others, or \
-                         others are proposed, which have to be accepted anew"
+                        "the accepted network parameters will not take effect: the network \
+                         has moved to other parameters, or there is a newer proposal that \
+                         must be accepted separately"
                     );
                 }
-                if let Err(error) = self.write_down(&mut terms, next).await {
-                    tracing::warn!(error = %chain(&error), "what became of the accepted network parameters could not be written down");
+                if let Err(error) = self.persist(&mut state, next).await {
+                    tracing::warn!(error = %error_chain(&error), "cannot store the new state of the accepted network parameters");
                 }
             } else if let Some(proposal) = proposed
-                && terms.accepted.is_none()
+                && state.accepted.is_none()
                 && now >= UnixTime::from(proposal.update.update_deadline)
             {
-                say_once(&mut overdue, &proposal);
+                log_overdue_once(&mut overdue, &proposal);
             }
         }
     }
 }
 
-/// Of how many network parameters one party can be the first to tell: whoever makes them up must not keep others from being
-/// heard.
-const MAX_NEWS_OF_ONE: usize = 10;
+/// The maximum number of unknown network parameter hashes recorded per party. The limit stops a
+/// party that forges hashes from crowding out other parties.
+const MAX_REPORTS_PER_PARTY: usize = 10;
 
-/// Network parameters that were in force here, or that others have followed.
+/// The hashes of network parameters that this node has used or has seen other parties use.
 #[derive(Default)]
-pub(crate) struct HeardOf {
+pub(crate) struct SeenParameters {
     parameters: BTreeSet<SecureHash>,
-    /// How many of them each party was the first to tell of.
-    told: BTreeMap<X500Name, usize>,
+    /// The number of hashes that each party was the first to use.
+    reported: BTreeMap<X500Name, usize>,
 }
 
-impl HeardOf {
-    /// Whether these parameters were heard of before. Those in force here are known from now on.
-    pub(crate) fn knows(&mut self, named: SecureHash, in_force: SecureHash) -> bool {
-        self.parameters.insert(in_force);
-        self.parameters.contains(&named)
+impl SeenParameters {
+    /// Returns whether `hash` has been seen before. Also records `current`, the hash of this node's
+    /// parameters, as seen.
+    pub(crate) fn is_known(&mut self, hash: SecureHash, current: SecureHash) -> bool {
+        self.parameters.insert(current);
+        self.parameters.contains(&hash)
     }
 
-    /// Whether it is news that this party follows these parameters.
-    pub(crate) fn is_news(&mut self, named: SecureHash, party: &X500Name) -> bool {
-        let told = self.told.entry(party.clone()).or_default();
-        let is_news = *told < MAX_NEWS_OF_ONE && self.parameters.insert(named);
-        *told += usize::from(is_news);
-        is_news
+    /// Records that `party` uses the parameters `hash`. Returns `true` if the hash is new and the
+    /// party is within its limit.
+    pub(crate) fn record_if_new(&mut self, hash: SecureHash, party: &X500Name) -> bool {
+        let reported = self.reported.entry(party.clone()).or_default();
+        let is_new = *reported < MAX_REPORTS_PER_PARTY && self.parameters.insert(hash);
+        *reported += usize::from(is_new);
+        is_new
     }
 }
 
-/// Waits; the answer is whether there is anything to be done afterwards.
-async fn next_look(clock: &Clock, pause: Duration, shutdown: &Shutdown) -> bool {
+/// Sleeps for `interval`. Returns `false` if shutdown was requested first.
+async fn next_tick(clock: &Clock, interval: Duration, shutdown: &Shutdown) -> bool {
     tokio::select! {
         () = shutdown.requested() => false,
-        () = clock.sleep(pause) => true,
+        () = clock.sleep(interval) => true,
     }
 }
 
-fn say_once(said: &mut Option<SecureHash>, overdue: &Proposal) {
+fn log_overdue_once(last_logged: &mut Option<SecureHash>, overdue: &ParametersProposal) {
     let hash = overdue.hash();
-    if said.replace(hash) != Some(hash) {
+    if last_logged.replace(hash) != Some(hash) {
         tracing::error!(
             epoch = overdue.parameters.epoch,
-            "the deadline for accepting new network parameters has passed: others may follow them now, this node follows the \
-             former ones until somebody says `run acceptNewNetworkParameters parametersHash: {hash}` in the shell"
+            "the deadline for accepting new network parameters has passed; other nodes may \
+             already use them, but this node keeps the old ones until an operator runs `run \
+             acceptNewNetworkParameters parametersHash: {hash}` in the shell"
         );
     }
 }
@@ -291,88 +318,92 @@ mod tests {
 
     const NOW: i64 = 1_800_000_000;
 
-    /// Parameters that were made and have their deadline so many seconds from now.
-    fn proposal(epoch: u32, made: i64, deadline: i64) -> Proposal {
-        let authority = CertificateAuthority::development();
-        let made = Timestamp::from_seconds(NOW + made);
+    /// Builds a proposal. Its modification time and deadline are given in seconds after `NOW`.
+    fn proposal(epoch: u32, modified_at: i64, deadline: i64) -> ParametersProposal {
+        let ca = CertificateAuthority::development();
+        let modified_at = Timestamp::from_seconds(NOW + modified_at);
         let parameters = NetworkParameters {
             epoch,
-            ..NetworkParameters::first(Vec::new(), made)
+            ..NetworkParameters::initial(Vec::new(), modified_at)
         };
-        let signer = authority.network_map();
+        let signer = ca.network_map();
         let update = ParametersUpdate {
             parameters: SignedNetworkParameters::sign(&parameters, signer).unwrap(),
             description: String::new(),
             update_deadline: Timestamp::from_seconds(NOW + deadline),
         };
         let signed = SignedParametersUpdate::sign(&update, signer).unwrap();
-        Proposal::verified(signed, authority.root(), UnixTime(NOW)).unwrap()
+        ParametersProposal::verify(signed, ca.root(), UnixTime(NOW)).unwrap()
     }
 
     #[test]
-    fn what_is_accepted_comes_into_force_unless_the_authority_thinks_better_of_it() {
+    fn accepted_parameters_take_effect_unless_withdrawn() {
         let ours = proposal(2, 0, 100);
-        let terms = Terms {
-            in_force: None,
+        let state = AgreementState {
+            current: None,
             accepted: Some(Arc::new(ours.clone())),
         };
-        let after = |epoch, proposed: Option<Proposal>, seconds| {
-            let after = terms.after(epoch, proposed.as_ref(), UnixTime(NOW + seconds));
-            after.map(|terms| {
-                assert_eq!(terms.accepted, None);
-                terms.in_force.map(|found| found.parameters.epoch)
+        let after = |epoch, proposed: Option<ParametersProposal>, seconds| {
+            let after = state.transition(epoch, proposed.as_ref(), UnixTime(NOW + seconds));
+            after.map(|state| {
+                assert_eq!(state.accepted, None);
+                state.current.map(|entry| entry.parameters.epoch)
             })
         };
         assert_eq!(after(1, Some(ours.clone()), 99), None);
         assert_eq!(after(1, None, 99), None);
         assert_eq!(after(1, Some(ours.clone()), 100), Some(Some(2)));
         assert_eq!(after(1, None, 100), Some(Some(2)));
-        // Something else is proposed in time, or in force already.
+        // Other parameters are proposed before the deadline, or are already in effect.
         assert_eq!(after(1, Some(proposal(3, 50, 300)), 50), Some(None));
         assert_eq!(after(3, None, 50), Some(None));
-        // A machine that was off when the deadline passed decides as all others did.
+        // An instance that was down at the deadline reaches the same decision as the others.
         assert_eq!(after(1, Some(proposal(3, 50, 300)), 200), Some(None));
         assert_eq!(after(1, Some(proposal(3, 150, 300)), 200), Some(Some(2)));
-        assert_eq!(Terms::default().after(1, Some(&ours), UnixTime(NOW)), None);
+        assert_eq!(
+            AgreementState::default().transition(1, Some(&ours), UnixTime(NOW)),
+            None
+        );
     }
 
     #[test]
-    fn that_others_follow_other_parameters_is_news_once() {
-        let [old, new, newest] = [1_u8, 2, 3].map(|epoch| SecureHash::of(&[epoch]));
+    fn unknown_parameters_are_reported_once() {
+        let [old, new, newest] = [1_u8, 2, 3].map(|epoch| SecureHash::sha256(&[epoch]));
         let [a, b] = ["PartyA", "PartyB"].map(|name| X500Name::new(name, "London", "GB").unwrap());
-        let mut heard = HeardOf::default();
-        assert!(heard.knows(old, old));
-        assert!(!heard.knows(new, old));
-        assert!(heard.is_news(new, &a));
-        assert!(heard.knows(new, old));
-        assert!(!heard.is_news(new, &b));
-        // What is under way when this node goes over to others, and whoever does not.
-        let mut heard = HeardOf::default();
-        assert!(heard.knows(old, old));
-        assert!(heard.knows(new, new));
-        assert!(heard.knows(old, new));
-        // Whoever makes them up is soon ignored, and nobody else is.
-        let invented = (0..1_000_u32).map(|n| SecureHash::of(&n.to_le_bytes()));
-        let told = invented.filter(|hash| heard.is_news(*hash, &a)).count();
-        assert_eq!(told, MAX_NEWS_OF_ONE);
-        assert!(!heard.is_news(newest, &a));
-        assert!(heard.is_news(newest, &b));
+        let mut seen = SeenParameters::default();
+        assert!(seen.is_known(old, old));
+        assert!(!seen.is_known(new, old));
+        assert!(seen.record_if_new(new, &a));
+        assert!(seen.is_known(new, old));
+        assert!(!seen.record_if_new(new, &b));
+        // After this node switches, the old parameters stay known. Transactions in progress and
+        // nodes that have not switched still use them.
+        let mut seen = SeenParameters::default();
+        assert!(seen.is_known(old, old));
+        assert!(seen.is_known(new, new));
+        assert!(seen.is_known(old, new));
+        // A party that forges hashes soon reaches its limit. Other parties are unaffected.
+        let forged = (0..1_000_u32).map(|n| SecureHash::sha256(&n.to_le_bytes()));
+        let reported = forged.filter(|hash| seen.record_if_new(*hash, &a)).count();
+        assert_eq!(reported, MAX_REPORTS_PER_PARTY);
+        assert!(!seen.record_if_new(newest, &a));
+        assert!(seen.record_if_new(newest, &b));
     }
 
     #[test]
-    fn terms_are_kept_as_text() {
+    fn state_round_trips_through_json() {
         let later = proposal(3, 0, 100);
-        let terms = Terms {
-            in_force: Some(Arc::new(BelievedParameters {
+        let state = AgreementState {
+            current: Some(Arc::new(VerifiedParameters {
                 signed: later.update.parameters.clone(),
                 parameters: later.parameters.clone(),
             })),
             accepted: Some(Arc::new(later)),
         };
         let root = CertificateAuthority::development().root().clone();
-        for terms in [terms, Terms::default()] {
-            let read = Terms::read(&terms.to_text(), &root, UnixTime(NOW));
-            assert_eq!(read, Ok(terms));
+        for state in [state, AgreementState::default()] {
+            let read = AgreementState::from_json(&state.to_json(), &root, UnixTime(NOW));
+            assert_eq!(read, Ok(state));
         }
     }
 }

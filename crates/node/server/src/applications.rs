@@ -1,78 +1,78 @@
-//! The installed applications, taken together: their flows, contracts, schemas, side effects.
+//! The combined flows, contracts, schemas and side effects of the installed applications.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use quorate_flow::standard::Standard;
+use quorate_flow::standard::StandardApp;
 use quorate_flow::{App, FlowRegistry, RegistryError, SideEffect};
 use quorate_identity::SecureHash;
 use quorate_ledger::schema::MappedSchema;
-use quorate_ledger::{Contracts, DuplicateContract, TransactionState};
+use quorate_ledger::{ContractRegistry, DuplicateContractError, TransactionState};
 
-/// Applications that cannot live in one node.
+/// A conflict between applications installed on the same node.
 #[derive(Debug, thiserror::Error)]
 pub enum AppError {
-    /// Two claim the same flow.
+    /// Two applications register the same flow.
     #[error(transparent)]
     Flow(#[from] RegistryError),
-    /// Two bring the same contract.
-    #[error("application '{app}' brings a contract that is installed already")]
+    /// Two applications provide the same contract.
+    #[error("application '{app}' provides a contract that is already installed")]
     Contract {
         /// The application being installed.
         app: String,
-        /// Which contract.
+        /// Identifies the duplicate contract.
         #[source]
-        source: DuplicateContract,
+        source: DuplicateContractError,
     },
-    /// Two bring the same side effect.
-    #[error("application '{app}' brings the side effect '{name}', which is installed already")]
+    /// Two applications provide the same side effect.
+    #[error("application '{app}' provides the side effect '{name}', which is already installed")]
     SideEffect {
         /// The application being installed.
         app: String,
-        /// The name.
+        /// The name of the duplicate side effect.
         name: String,
     },
-    /// Two bring a schema of the same name.
-    #[error("application '{app}' brings the schema '{name}', which is installed already")]
+    /// Two applications provide a schema with the same name.
+    #[error("application '{app}' provides the schema '{name}', which is already installed")]
     Schema {
         /// The application being installed.
         app: String,
-        /// The name.
+        /// The name of the duplicate schema.
         name: String,
     },
 }
 
-/// Everything that the installed applications bring.
+/// Everything that the installed applications provide to the node.
 pub struct Applications {
-    /// Name and version of each, in the order of installation.
+    /// The name and version of each application, in installation order.
     pub names: Vec<(String, u32)>,
-    /// Flows and responders.
+    /// The registered flows and responder flows.
     pub registry: Arc<FlowRegistry>,
-    /// Contracts.
-    pub contracts: Arc<Contracts>,
-    /// Tables about states.
+    /// The contracts used to verify transactions.
+    pub contracts: Arc<ContractRegistry>,
+    /// The application-defined tables that states are mapped to.
     pub schemas: Vec<MappedSchema>,
-    /// Side effects by name.
+    /// The side effect handlers, by name.
     pub effects: BTreeMap<String, Arc<dyn SideEffect>>,
-    /// Which application a startable flow belongs to.
+    /// Maps the name of each startable flow to the name of its application.
     pub owners: BTreeMap<String, String>,
-    /// By contract: the version of the application that brings the code, and the code.
+    /// Maps each contract name to the providing application's version and the contract's code hash.
     codes: BTreeMap<String, (u32, SecureHash)>,
     apps: Vec<Arc<dyn App>>,
 }
 
 impl Applications {
-    /// Installs the standard application and these.
+    /// Installs the standard application, followed by `apps`.
     pub fn install(apps: &[Arc<dyn App>]) -> Result<Self, AppError> {
         let mut registry = FlowRegistry::new();
-        let mut contracts = Contracts::new();
+        let mut contracts = ContractRegistry::new();
         let mut names = Vec::new();
         let mut schemas: Vec<MappedSchema> = Vec::new();
         let mut effects = BTreeMap::new();
         let mut owners = BTreeMap::new();
         let mut codes = BTreeMap::new();
-        let standard: Arc<dyn App> = Arc::new(Standard);
+        let standard: Arc<dyn App> = Arc::new(StandardApp);
         for app in std::iter::once(&standard).chain(apps) {
             let name = || app.name().to_owned();
             registry.install(app.as_ref())?;
@@ -102,8 +102,8 @@ impl Applications {
                 }
                 schemas.push(schema);
             }
-            for (effect, performer) in app.side_effects() {
-                if effects.insert(effect.to_owned(), performer).is_some() {
+            for (effect, handler) in app.side_effects() {
+                if effects.insert(effect.to_owned(), handler).is_some() {
                     return Err(AppError::SideEffect {
                         app: name(),
                         name: effect.to_owned(),
@@ -124,18 +124,22 @@ impl Applications {
         })
     }
 
-    /// A state as readable fields, if an installed application knows it.
+    /// Decodes a state into JSON fields. Returns `None` if no installed application recognises the
+    /// state.
     pub fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
-        // A counterparty may have made it: what the application's code cannot digest has no fields.
+        // The state may come from a counterparty. If application code panics on it, show it without
+        // fields.
         let read = |app: &Arc<dyn App>| {
             catch_unwind(AssertUnwindSafe(|| app.read_state(state))).unwrap_or_default()
         };
         self.apps.iter().find_map(read)
     }
 
-    /// The hash of each contract's code, by name: what flows put into new states. Where several
-    /// versions of a contract are installed, because states under the older ones still live, it
-    /// is that of the application with the highest version; of several, the one installed last.
+    /// Returns the code hash of each contract, by name. Flows put these hashes into new states.
+    ///
+    /// Several versions of a contract may be installed while states of older versions are
+    /// unconsumed. The hash then comes from the application with the highest version. On a tie, the
+    /// application installed last wins.
     pub fn contract_codes(&self) -> BTreeMap<String, SecureHash> {
         self.codes
             .iter()
@@ -151,9 +155,9 @@ mod tests {
 
     use super::*;
 
-    struct Version(u32, SecureHash);
+    struct VersionedApp(u32, SecureHash);
 
-    impl Contract for Version {
+    impl Contract for VersionedApp {
         fn name(&self) -> &str {
             "coin.Coins"
         }
@@ -167,7 +171,7 @@ mod tests {
         }
     }
 
-    impl App for Version {
+    impl App for VersionedApp {
         fn name(&self) -> &str {
             "coin"
         }
@@ -183,10 +187,10 @@ mod tests {
         fn register_flows(&self, _: &mut FlowRegistry) {}
     }
 
-    /// Expects something in every state.
-    struct Careless;
+    /// An application that panics when it reads a state with no data.
+    struct PanickingApp;
 
-    impl App for Careless {
+    impl App for PanickingApp {
         fn name(&self) -> &str {
             "careless"
         }
@@ -207,8 +211,8 @@ mod tests {
     }
 
     #[test]
-    fn a_state_over_which_code_panics_is_shown_without_fields() {
-        let applications = Applications::install(&[Arc::new(Careless)]).unwrap();
+    fn panic_in_read_state_yields_no_fields() {
+        let applications = Applications::install(&[Arc::new(PanickingApp)]).unwrap();
         let key = KeyPair::generate(SignatureScheme::Ed25519);
         let name = X500Name::new("Notary", "London", "GB").unwrap();
         let state = |data: &[u8]| TransactionState {
@@ -226,8 +230,8 @@ mod tests {
     }
 
     #[test]
-    fn new_states_are_under_the_newest_code_whatever_its_hash() {
-        let codes = [b"a", b"b", b"c", b"d"].map(|text| SecureHash::of(text));
+    fn new_states_use_newest_contract_code() {
+        let codes = [b"a", b"b", b"c", b"d"].map(|text| SecureHash::sha256(text));
         for (installed, newest) in [
             ([(1, 0), (2, 1), (3, 2)], 2),
             ([(3, 2), (2, 1), (1, 0)], 2),
@@ -235,7 +239,7 @@ mod tests {
             ([(2, 3), (2, 0), (1, 2)], 0),
         ] {
             let apps = installed.map(|(version, code): (u32, usize)| {
-                Arc::new(Version(version, codes[code])) as Arc<dyn App>
+                Arc::new(VersionedApp(version, codes[code])) as Arc<dyn App>
             });
             let found = Applications::install(&apps).unwrap().contract_codes();
             assert_eq!(found["coin.Coins"], codes[newest], "{installed:?}");

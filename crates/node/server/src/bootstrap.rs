@@ -1,15 +1,16 @@
-//! Making a network out of configurations: directories, keys, node infos and network parameters, in one go.
+//! The network bootstrapper: generates node directories, keys, node infos and network parameters
+//! from a set of node configurations.
 //!
-//! For development, and for networks whose members trust whoever runs this: one machine makes the keys of all nodes.
-//! The directories are then moved to where the nodes live. It may be run again whenever something was added or changed:
-//! identities that exist are kept, whatever has not changed stays as it is to the byte, and the epoch of the network
-//! parameters grows only when they say something else.
+//! It is meant for development, and for networks whose members trust the operator who runs it,
+//! because one host generates the keys of all nodes. The directories are then moved to the hosts
+//! that run the nodes.
 //!
-//! Everything that can be judged is judged before anything is written. If the work is interrupted, running it again
-//! finishes it.
+//! The bootstrapper can be run again after a configuration is added or changed. Existing identities
+//! are kept, unchanged files stay byte-identical, and the epoch of the network parameters increases
+//! only if their content changes. All possible validation happens before anything is written. An
+//! interrupted run is completed by running it again.
 //!
-//! [`bootstrap`] tells the steps. `plan` finds and checks the configurations, `authority` decides who certifies,
-//! `parameters` what the network agrees on, and `report` is what the caller prints.
+//! Start reading at [`bootstrap`].
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,10 +24,12 @@ use quorate_runtime::{Clock, Entropy};
 use crate::config::{FILE_NAME, LoadOptions};
 use crate::network_map::files::{read_node_info, write_public};
 use crate::network_map::{
-    ADDITIONAL_NODE_INFOS_DIRECTORY, NETWORK_PARAMETERS_FILE, OwnInfo, PARAMETERS_UPDATE_FILE,
-    PublishedInfo, node_info_file,
+    ADDITIONAL_NODE_INFOS_DIRECTORY, LocalNodeInfo, NETWORK_PARAMETERS_FILE,
+    PARAMETERS_UPDATE_FILE, PublishedNodeInfo, node_info_file,
 };
-use crate::node_keys::{Folder, Found, IDENTITY_SCHEME, KeysOptions, NodeKeysError, open_lock};
+use crate::node_keys::{
+    CertificatesDirectory, DirectoryContents, IDENTITY_SCHEME, KeyOptions, NodeKeysError, open_lock,
+};
 
 mod authority;
 mod error;
@@ -34,84 +37,92 @@ mod parameters;
 mod plan;
 mod report;
 
-use authority::Authority;
+use authority::NetworkCa;
 pub use error::BootstrapError;
-use parameters::{ExistingParameters, FinishedParameters, sign};
+use parameters::{ExistingParameters, FinalParameters, sign};
 pub use plan::{CONFIGURATION_SUFFIX, MAX_NODES};
-use plan::{Origin, Plan, PlannedNode};
+use plan::{ConfigSource, NetworkPlan, PlannedNode};
 pub use report::{
     BootstrapReport, BootstrappedNode, ConfigurationChange, KeysChange, ParametersChange,
 };
 
-/// The folder in which the bootstrapper keeps what it needs when it is run again.
+/// The name of the directory in which the bootstrapper keeps its state between runs.
 pub const BOOTSTRAPPER_DIRECTORY: &str = ".bootstrapper";
 
-/// What shall be made.
+/// Options for the network bootstrapper.
 #[derive(Debug, Clone, Default)]
 pub struct BootstrapOptions {
-    /// The folder with `*_node.conf` files, node directories, or both.
+    /// The directory that contains `*_node.conf` files, node directories, or both.
     pub directory: PathBuf,
-    /// The oldest platform version that may take part.
+    /// The lowest platform version that may join the network.
     pub minimum_platform_version: Option<u32>,
-    /// Largest message in bytes. Without it (as with the following) what is in force stays; at first the default.
+    /// The maximum message size in bytes. If this or one of the following limits is `None`, an
+    /// existing network keeps its current value and a new network gets the default.
     pub max_message_size: Option<u64>,
-    /// Largest transaction in bytes.
+    /// The maximum transaction size in bytes.
     pub max_transaction_size: Option<u64>,
-    /// After how many days a node that has not been heard of may be forgotten.
+    /// The number of days after which an inactive node may be dropped from the network.
     pub event_horizon_days: Option<u32>,
-    /// Former notaries whose signatures count no longer, those of the past included: for stolen keys.
+    /// Former notaries whose signatures, including past ones, are no longer trusted. Use this after
+    /// a notary key is stolen.
     pub distrusted_notaries: Vec<X500Name>,
-    /// Changed parameters are proposed to the nodes, and not put in force at once.
+    /// If set, changed network parameters are proposed to the nodes instead of taking effect
+    /// immediately.
     pub proposal: Option<ProposalOptions>,
-    /// How the configurations are read. Overrides from the environment would count for all nodes alike.
+    /// Options for loading the node configurations. Environment overrides apply to all nodes alike.
     pub load: LoadOptions,
 }
 
-/// How new network parameters are proposed.
+/// The details of a proposal to update the network parameters.
 #[derive(Debug, Clone)]
 pub struct ProposalOptions {
-    /// What changes and why, for those who are to accept it.
+    /// A description of the change and its reason, for the node operators who must accept it.
     pub description: String,
-    /// Until when they should, and when the new parameters come into force.
+    /// The time by which operators should accept the proposal. The new parameters take effect at
+    /// this time.
     pub update_deadline: Timestamp,
 }
 
-/// Makes a network of the configurations in a folder, or completes one that was made before. Blocks for about a tenth of
-/// a second per node.
+/// Creates a network from the node configurations in a directory, or updates a network created
+/// earlier. Blocks for about 100 ms per node.
 ///
 /// # Errors
-/// [`BootstrapError`] names the file or node at fault and the way out. Most are found before anything is written.
+/// Returns a [`BootstrapError`] that names the file or node at fault and the remedy. Most errors
+/// are detected before anything is written.
 pub fn bootstrap(
     options: &BootstrapOptions,
     clock: &Clock,
     entropy: &Entropy,
 ) -> Result<BootstrapReport, BootstrapError> {
     let now = Timestamp::from_micros(clock.now_micros());
-    // Before the lock leaves a trace in a folder that was named by mistake.
-    plan::check_folder(&options.directory)?;
-    let work = options.directory.join(BOOTSTRAPPER_DIRECTORY);
-    let lock = open_lock(&work).map_err(BootstrapError::io(&work, "written"))?;
+    // Check first, so that no lock file is left in a directory that was named by mistake.
+    plan::check_directory(&options.directory)?;
+    let work_dir = options.directory.join(BOOTSTRAPPER_DIRECTORY);
+    let lock = open_lock(&work_dir).map_err(BootstrapError::io(&work_dir, "write"))?;
     lock.try_lock().map_err(|error| match error {
         fs::TryLockError::WouldBlock => BootstrapError::Busy {
             directory: options.directory.clone(),
         },
-        fs::TryLockError::Error(source) => BootstrapError::io(&work, "written")(source),
+        fs::TryLockError::Error(source) => BootstrapError::io(&work_dir, "write")(source),
     })?;
 
-    let plan = Plan::read(options)?;
-    let existing = existing_keys(&plan, now.into())?;
+    let plan = NetworkPlan::read(options)?;
+    let existing = read_existing_keys(&plan, now.into())?;
     let roots = existing
         .iter()
         .filter_map(|(name, found)| Some((*name, found.root()?)));
-    let authority = Authority::choose(&plan, roots, &work, now.into(), entropy)?;
-    let mut warnings = authority.warnings();
+    let ca = NetworkCa::select(&plan, roots, &work_dir, now.into(), entropy)?;
+    let mut warnings = ca.warnings();
     let services = services(&plan, &existing)?;
-    let parameters = ExistingParameters::read(&plan, &authority, now.into(), &mut warnings)?;
-    refuse_replacements(&plan, &existing, &services, &parameters)?;
-    refuse_successors(&plan, &existing, authority.root(), now.into())?;
-    // The options are judged with the notaries of before, for new ones may not have keys yet.
-    let before = parameters.notaries().to_vec();
-    sign(&parameters.changed(options, before, now), &authority)?;
+    let parameters = ExistingParameters::read(&plan, &ca, now.into(), &mut warnings)?;
+    check_no_identity_lost(&plan, &existing, &services, &parameters)?;
+    check_no_identity_replaced(&plan, &existing, ca.root(), now.into())?;
+    // Validate the options with the existing notaries, because new notaries may not have keys yet.
+    let previous_notaries = parameters.notaries().to_vec();
+    sign(
+        &parameters.apply_options(options, previous_notaries, now),
+        &ca,
+    )?;
     if let Some(proposal) = &options.proposal
         && proposal.update_deadline <= now
     {
@@ -120,18 +131,18 @@ pub fn bootstrap(
         });
     }
 
-    authority.save()?;
+    ca.save()?;
     let mut nodes = Vec::with_capacity(plan.nodes.len());
-    let mut made = Made {
-        authority: &authority,
+    let mut generator = KeyGenerator {
+        ca: &ca,
         services,
         identities: BTreeMap::new(),
         now,
     };
     for node in &plan.nodes {
-        let configuration = place_configuration(node)?;
-        let (keys, keys_change) = made.keys(node, existing.get(node.name()))?;
-        let info = publish(node, &keys, now)?;
+        let configuration = install_configuration(node)?;
+        let (keys, keys_change) = generator.keys(node, existing.get(node.name()))?;
+        let info = publish_node_info(node, &keys, now)?;
         nodes.push(BootstrappedNode {
             name: node.name().clone(),
             directory: node.directory.clone(),
@@ -153,24 +164,25 @@ pub fn bootstrap(
         .collect::<BTreeMap<_, _>>()
         .into_values()
         .collect();
-    let wanted = parameters.changed(options, notaries, now);
-    warnings.extend(parameters.losses(&wanted));
-    warnings.extend(parameters.vain_distrust(options, &wanted));
-    if wanted.notaries.is_empty() {
+    let desired = parameters.apply_options(options, notaries, now);
+    warnings.extend(parameters.removed_notary_warnings(&desired));
+    warnings.extend(parameters.ineffective_distrust_warnings(options, &desired));
+    if desired.notaries.is_empty() {
         warnings.push(
-            "no configuration has a notary: no states can be made in this network".to_owned(),
+            "no configuration defines a notary, so no states can be created in this network"
+                .to_owned(),
         );
     }
     let proposal = options.proposal.as_ref();
-    let parameters = parameters.finish(wanted, proposal, &authority, &mut warnings)?;
+    let parameters = parameters.finish(desired, proposal, &ca, &mut warnings)?;
     distribute(&nodes, &parameters)?;
     for warning in &warnings {
         tracing::warn!("network bootstrapper: {warning}");
     }
     Ok(BootstrapReport {
         nodes,
-        root: authority.root().clone(),
-        development: authority.is_development(),
+        root: ca.root().clone(),
+        development: ca.is_development(),
         parameters_hash: parameters.signed.hash(),
         parameters: parameters.content,
         parameters_change: parameters.change,
@@ -178,74 +190,76 @@ pub fn bootstrap(
     })
 }
 
-/// What was in a node's certificates folder.
-struct Existing {
-    found: Found,
+/// The contents of a node's certificates directory before this run.
+struct ExistingKeys {
+    contents: DirectoryContents,
 }
 
-impl Existing {
+impl ExistingKeys {
     fn root(&self) -> Option<&Certificate> {
-        match &self.found {
-            Found::Nothing => None,
-            Found::Remains(root) => Some(root),
-            Found::Keys(keys) => Some(keys.trust_root()),
+        match &self.contents {
+            DirectoryContents::Empty => None,
+            DirectoryContents::Partial(root) => Some(root),
+            DirectoryContents::Keys(keys) => Some(keys.trust_root()),
         }
     }
 
     fn keys(&self) -> Option<&NodeKeys> {
-        match &self.found {
-            Found::Keys(keys) => Some(keys),
-            Found::Nothing | Found::Remains(_) => None,
+        match &self.contents {
+            DirectoryContents::Keys(keys) => Some(keys),
+            DirectoryContents::Empty | DirectoryContents::Partial(_) => None,
         }
     }
 }
 
-/// Reads and judges the keys that are there.
-fn existing_keys(
-    plan: &Plan,
+/// Reads and validates the existing keys of every node.
+fn read_existing_keys(
+    plan: &NetworkPlan,
     now: UnixTime,
-) -> Result<BTreeMap<&X500Name, Existing>, BootstrapError> {
+) -> Result<BTreeMap<&X500Name, ExistingKeys>, BootstrapError> {
     let mut existing = BTreeMap::new();
     for node in &plan.nodes {
-        let found = node.with_folder(|folder| {
-            let found = folder.find()?;
-            if let Found::Keys(keys) = &found {
-                // The key of a service may still be added.
-                folder.judge_names(keys)?;
-                folder.judge_certificates(keys, now)?;
+        let found = node.with_certificates_dir(|dir| {
+            let found = dir.read()?;
+            if let DirectoryContents::Keys(keys) = &found {
+                // Skip the check for a missing notary service key: this run may still add the key.
+                dir.validate_names(keys)?;
+                dir.validate_certificates(keys, now)?;
             }
             Ok(found)
         })?;
-        existing.insert(node.name(), Existing { found });
+        existing.insert(node.name(), ExistingKeys { contents: found });
     }
     Ok(existing)
 }
 
-/// The keys of notary services that exist, by the names of the services.
+/// Returns the existing notary service identities, by service name.
 fn services(
-    plan: &Plan,
-    existing: &BTreeMap<&X500Name, Existing>,
+    plan: &NetworkPlan,
+    existing: &BTreeMap<&X500Name, ExistingKeys>,
 ) -> Result<BTreeMap<X500Name, Identity>, BootstrapError> {
     let mut services: BTreeMap<X500Name, (Identity, &X500Name)> = BTreeMap::new();
     for node in &plan.nodes {
         let name = node.name();
-        let held = existing
+        let held_identity = existing
             .get(name)
-            .and_then(Existing::keys)
+            .and_then(ExistingKeys::keys)
             .and_then(NodeKeys::notary_service)
-            .filter(|held| Some(held.name()) == node.service());
-        let Some(held) = held else { continue };
-        match services.get(held.name()) {
-            Some((other, holder)) if other.key().public() != held.key().public() => {
-                return Err(BootstrapError::ServiceKeys {
-                    service: held.name().clone(),
+            .filter(|held_identity| Some(held_identity.name()) == node.service_name());
+        let Some(held_identity) = held_identity else {
+            continue;
+        };
+        match services.get(held_identity.name()) {
+            Some((other, holder)) if other.key().public() != held_identity.key().public() => {
+                return Err(BootstrapError::ServiceKeyMismatch {
+                    service: held_identity.name().clone(),
                     first: (*holder).clone(),
                     second: name.clone(),
                 });
             }
             Some(_) => {}
             None => {
-                services.insert(held.name().clone(), (held.clone(), name));
+                services.insert(held_identity.name().clone(), (held_identity.clone(), name));
             }
         }
     }
@@ -255,19 +269,21 @@ fn services(
         .collect())
 }
 
-/// A new identity cannot stand in for one that was lost: nobody could move the states of the former one any more.
-fn refuse_replacements(
-    plan: &Plan,
-    existing: &BTreeMap<&X500Name, Existing>,
+/// Fails if a node or notary has lost its keys. A new identity cannot replace a lost one, because
+/// the states of the old identity could never be spent.
+fn check_no_identity_lost(
+    plan: &NetworkPlan,
+    existing: &BTreeMap<&X500Name, ExistingKeys>,
     services: &BTreeMap<X500Name, Identity>,
     parameters: &ExistingParameters,
 ) -> Result<(), BootstrapError> {
     for node in &plan.nodes {
-        let keys = existing.get(node.name()).and_then(Existing::keys);
-        // A module has the keys still when the files are gone, and gives them back.
-        let in_module = node.configuration.crypto_services.identity.is_some();
+        let keys = existing.get(node.name()).and_then(ExistingKeys::keys);
+        // An HSM still holds the keys when the files are gone, so the identity is recovered from
+        // it.
+        let in_hsm = node.configuration.crypto_services.identity.is_some();
         if keys.is_none()
-            && !in_module
+            && !in_hsm
             && let Some(database) = node.database_file()
         {
             return Err(BootstrapError::IdentityLost {
@@ -279,19 +295,19 @@ fn refuse_replacements(
         if node.configuration.notary.is_none() {
             continue;
         }
-        let (name, held) = match node.service() {
+        let (name, held_identity) = match node.service_name() {
             Some(service) => (service, services.get(service).map(Identity::party)),
             None => (node.name(), keys.map(NodeKeys::party)),
         };
         let Some(known) = parameters.notary(name) else {
             continue;
         };
-        let lost = match held {
-            Some(held) => held.owning_key != known.owning_key,
-            None => !in_module,
+        let lost = match held_identity {
+            Some(held_identity) => held_identity.owning_key != known.owning_key,
+            None => !in_hsm,
         };
         if lost {
-            return Err(BootstrapError::NotaryLost {
+            return Err(BootstrapError::NotaryKeyLost {
                 notary: name.clone(),
                 key: known.owning_key.to_string_short(),
                 directory: node.configuration.certificates_directory.clone(),
@@ -301,16 +317,16 @@ fn refuse_replacements(
     Ok(())
 }
 
-/// Nor can it for a party that the network knows already, whose database may be on another machine: all nodes would
-/// believe the newer info.
-fn refuse_successors(
-    plan: &Plan,
-    existing: &BTreeMap<&X500Name, Existing>,
+/// Fails if a node without keys already has a node info in the network. Its database may be on
+/// another host, and all nodes would trust the newer node info of a new identity.
+fn check_no_identity_replaced(
+    plan: &NetworkPlan,
+    existing: &BTreeMap<&X500Name, ExistingKeys>,
     root: &Certificate,
     now: UnixTime,
 ) -> Result<(), BootstrapError> {
     for node in &plan.nodes {
-        let keys = existing.get(node.name()).and_then(Existing::keys);
+        let keys = existing.get(node.name()).and_then(ExistingKeys::keys);
         if keys.is_some() || node.configuration.crypto_services.identity.is_some() {
             continue;
         }
@@ -319,14 +335,15 @@ fn refuse_successors(
             .nodes
             .iter()
             .map(|other| other.directory.join(ADDITIONAL_NODE_INFOS_DIRECTORY));
-        for folder in std::iter::once(node.directory.clone()).chain(received) {
-            let path = folder.join(&file);
-            // One that nobody believes says nothing: it is emptied where a node was expelled.
+        for dir in std::iter::once(node.directory.clone()).chain(received) {
+            let path = dir.join(&file);
+            // Ignore an invalid node info. Operators empty this file to remove a node from the
+            // network.
             let Ok((_, info)) = read_node_info(&path, root, now) else {
                 continue;
             };
             if info.identities[0].name() == node.name() {
-                return Err(BootstrapError::IdentityKnown {
+                return Err(BootstrapError::IdentityAlreadyPublished {
                     node: node.name().clone(),
                     directory: node.configuration.certificates_directory.clone(),
                     info: path,
@@ -337,44 +354,44 @@ fn refuse_successors(
     Ok(())
 }
 
-/// What has been made so far and is shared by nodes.
-struct Made<'a> {
-    authority: &'a Authority,
+/// Generates node keys, and tracks what the nodes of one run share.
+struct KeyGenerator<'a> {
+    ca: &'a NetworkCa,
     services: BTreeMap<X500Name, Identity>,
-    /// Whose identity key it is.
+    /// Maps each identity key to the node that owns it, to detect shared keys.
     identities: BTreeMap<PublicKey, X500Name>,
     now: Timestamp,
 }
 
-impl Made<'_> {
+impl KeyGenerator<'_> {
     fn service(&mut self, node: &PlannedNode, name: &X500Name) -> Result<Identity, BootstrapError> {
         if let Some(identity) = self.services.get(name) {
-            return node.with_folder(|folder| folder.share_service(identity));
+            return node.with_certificates_dir(|dir| dir.share_service(identity));
         }
-        let authority = self.authority.certifies();
+        let ca = self.ca.certificate_authority();
         let now = self.now.into();
         let identity =
-            node.with_folder(|folder| Ok(folder.make_service(authority, name, now)))??;
+            node.with_certificates_dir(|dir| Ok(dir.generate_service_identity(ca, name, now)))??;
         self.services.insert(name.clone(), identity.clone());
         Ok(identity)
     }
 
-    /// Keeps the keys of a node, or makes them.
+    /// Returns a node's keys, generating and saving any that are missing.
     fn keys(
         &mut self,
         node: &PlannedNode,
-        existing: Option<&Existing>,
+        existing: Option<&ExistingKeys>,
     ) -> Result<(NodeKeys, KeysChange), BootstrapError> {
-        let (mut keys, mut change) = match existing.and_then(Existing::keys) {
+        let (mut keys, mut change) = match existing.and_then(ExistingKeys::keys) {
             Some(keys) => (keys.clone(), KeysChange::Kept),
             None => {
-                let authority = self.authority.certifies();
+                let ca = self.ca.certificate_authority();
                 let now = self.now.into();
-                let keys = node.with_folder(|folder| Ok(folder.make_keys(authority, now)))??;
-                (keys, KeysChange::Made)
+                let keys = node.with_certificates_dir(|dir| Ok(dir.generate_keys(ca, now)))??;
+                (keys, KeysChange::Created)
             }
         };
-        if let Some(service) = node.service()
+        if let Some(service) = node.service_name()
             && keys.notary_service().is_none()
         {
             keys = keys.with_notary_service(self.service(node, service)?);
@@ -390,9 +407,9 @@ impl Made<'_> {
             });
         }
         if change != KeysChange::Kept {
-            node.with_folder(|folder| {
-                folder.judge(&keys, self.now.into())?;
-                folder.save(&keys)
+            node.with_certificates_dir(|dir| {
+                dir.validate(&keys, self.now.into())?;
+                dir.save(&keys)
             })?;
         }
         Ok((keys, change))
@@ -400,13 +417,13 @@ impl Made<'_> {
 }
 
 impl PlannedNode {
-    fn with_folder<T>(
+    fn with_certificates_dir<T>(
         &self,
-        work: impl FnOnce(&Folder<'_>) -> Result<T, NodeKeysError>,
+        operation: impl FnOnce(&CertificatesDirectory<'_>) -> Result<T, NodeKeysError>,
     ) -> Result<T, BootstrapError> {
-        let options = KeysOptions::of(&self.configuration);
-        Folder::new(&options)
-            .and_then(|folder| work(&folder))
+        let options = KeyOptions::from_config(&self.configuration);
+        CertificatesDirectory::new(&options)
+            .and_then(|dir| operation(&dir))
             .map_err(|source| BootstrapError::Keys {
                 directory: self.directory.clone(),
                 source: Box::new(source),
@@ -426,34 +443,34 @@ impl PlannedNode {
     }
 }
 
-/// Puts the configuration where the node looks for it.
-fn place_configuration(node: &PlannedNode) -> Result<ConfigurationChange, BootstrapError> {
-    let Origin::File(source) = &node.origin else {
+/// Moves a `*_node.conf` file into the node's directory as `node.conf`.
+fn install_configuration(node: &PlannedNode) -> Result<ConfigurationChange, BootstrapError> {
+    let ConfigSource::File(source) = &node.origin else {
         return Ok(ConfigurationChange::Kept);
     };
-    fs::create_dir_all(&node.directory).map_err(BootstrapError::io(&node.directory, "written"))?;
+    fs::create_dir_all(&node.directory).map_err(BootstrapError::io(&node.directory, "write"))?;
     let target = node.directory.join(FILE_NAME);
-    let moved = BootstrapError::io(source, "moved");
+    let move_error = BootstrapError::io(source, "move");
     let change = match target.exists() {
         true => {
             let previous = node.directory.join(format!("{FILE_NAME}.previous"));
-            fs::rename(&target, &previous).map_err(BootstrapError::io(&target, "moved"))?;
+            fs::rename(&target, &previous).map_err(BootstrapError::io(&target, "move"))?;
             ConfigurationChange::Replaced
         }
-        false => ConfigurationChange::Placed,
+        false => ConfigurationChange::Installed,
     };
     fs::rename(source, &target)
         .and_then(|()| fs::File::open(&node.directory)?.sync_all())
-        .map_err(moved)?;
+        .map_err(move_error)?;
     Ok(change)
 }
 
-fn publish(
+fn publish_node_info(
     node: &PlannedNode,
     keys: &NodeKeys,
     now: Timestamp,
-) -> Result<PublishedInfo, BootstrapError> {
-    OwnInfo::of(&node.configuration, keys)
+) -> Result<PublishedNodeInfo, BootstrapError> {
+    LocalNodeInfo::from_config(&node.configuration, keys)
         .publish(&node.directory, &[], now)
         .map_err(|source| BootstrapError::NodeInfo {
             directory: node.directory.clone(),
@@ -461,10 +478,11 @@ fn publish(
         })
 }
 
-/// Gives every node the parameters and the infos of all. Running nodes pick them up.
+/// Writes the network parameters and all node infos into every node's directory. Running nodes pick
+/// up the files.
 fn distribute(
     nodes: &[BootstrappedNode],
-    parameters: &FinishedParameters,
+    parameters: &FinalParameters,
 ) -> Result<(), BootstrapError> {
     let infos: Vec<_> = nodes
         .iter()
@@ -473,12 +491,13 @@ fn distribute(
     let update = parameters.proposal.as_ref().map(|update| update.encode());
     let parameters = parameters.signed.encode();
     for node in nodes {
-        let folder = node.directory.join(ADDITIONAL_NODE_INFOS_DIRECTORY);
-        fs::create_dir_all(&folder).map_err(BootstrapError::io(&folder, "written"))?;
+        let dir = node.directory.join(ADDITIONAL_NODE_INFOS_DIRECTORY);
+        fs::create_dir_all(&dir).map_err(BootstrapError::io(&dir, "write"))?;
         for (file, bytes) in &infos {
-            write_if_changed(&folder.join(file), bytes)?;
+            write_if_changed(&dir.join(file), bytes)?;
         }
-        // Last: the infos of new notaries are there when their names come into force.
+        // Write the parameters last, so that the node infos of new notaries exist when the
+        // parameters take effect.
         write_if_changed(&node.directory.join(NETWORK_PARAMETERS_FILE), &parameters)?;
         if let Some(update) = &update {
             write_if_changed(&node.directory.join(PARAMETERS_UPDATE_FILE), update)?;
@@ -492,5 +511,5 @@ fn write_if_changed(path: &Path, bytes: &[u8]) -> Result<(), BootstrapError> {
     if same_size && fs::read(path).is_ok_and(|present| present == bytes) {
         return Ok(());
     }
-    write_public(path, bytes).map_err(BootstrapError::io(path, "written"))
+    write_public(path, bytes).map_err(BootstrapError::io(path, "write"))
 }

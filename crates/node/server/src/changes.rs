@@ -1,11 +1,14 @@
-//! What has changed among the flows, for whoever follows them all or waits for one of them to end.
+//! An in-memory log of flow changes, for readers that follow all flows or wait for one flow to
+//! finish.
 //!
-//! Thousands may wait, each for a flow of its own, and flows change thousands of times a second. So those who wait for ends
-//! are spread over several bells, and a bell rings only when a flow of its own has ended.
+//! Thousands of readers may each wait for a different flow, while flows change thousands of times a
+//! second. To avoid waking them all, waiters are sharded by flow id, and a shard is notified only
+//! when one of its flows finishes.
 //!
-//! How a flow has ended is kept here with the change: of most flows nothing is left in the store by the time that a reader
-//! comes. So a reader either hears of every end, or is told that it came too late. Whoever asks for one such flow finds its
-//! end here, too.
+//! The log stores the final record of a finished flow with the change, because most flows have been
+//! deleted from the database by the time a reader arrives. A reader therefore either sees every
+//! flow finish or learns that it has fallen behind. Recent results can also be looked up by flow
+//! id.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,85 +17,91 @@ use quorate_flow::{FlowId, FlowOutcome, Origin};
 use quorate_storage::FlowRecord;
 use tokio::sync::watch;
 
-/// Changes that a slow reader may lag behind before it has to read all flows again. As many ends are found by their flows.
-const KEPT: usize = 16_384;
+/// The number of changes that a reader may lag behind before it must reload all flows. Also the
+/// maximum number of cached flow results.
+const MAX_CHANGES: usize = 16_384;
 
-/// Bytes of the ends among them.
-const KEPT_BYTES: usize = 16 * 1024 * 1024;
+/// The maximum total size, in bytes, of the finished flow records in one buffer.
+const MAX_RECORD_BYTES: usize = 16 * 1024 * 1024;
 
-/// Bytes of ends that a reader gets at once. One end may exceed it.
-const BATCH_BYTES: usize = 1024 * 1024;
+/// The maximum size, in bytes, of the finished flow records returned in one batch. A single record
+/// may exceed it.
+const MAX_BATCH_BYTES: usize = 1024 * 1024;
 
-/// Over how many bells those who wait for ends are spread.
-const BELLS: usize = 32;
+/// The number of notification channels across which waiters for finished flows are sharded.
+const NOTIFY_SHARDS: usize = 32;
 
-/// The latest changes of flows, numbered. The numbers begin at the process's start in microseconds, so that a number of an
-/// earlier process is below all of this one's.
-pub(crate) struct Changes {
-    log: Mutex<Log>,
+/// A numbered log of the most recent flow changes.
+///
+/// Numbering starts at the process start time in microseconds, so that every number from an earlier
+/// process is lower than the numbers of this process.
+pub(crate) struct FlowChangeLog {
+    log: Mutex<LogState>,
     /// The number of the latest change.
     latest: watch::Sender<u64>,
-    /// The number of the latest end, of each bell's flows.
-    ends: [watch::Sender<u64>; BELLS],
+    /// For each shard, the number of the latest change that finished one of the shard's flows.
+    finish_shards: [watch::Sender<u64>; NOTIFY_SHARDS],
 }
 
-/// A flow that has changed, and how it has ended if that is what has changed.
-pub(crate) type Change = (FlowId, Option<Arc<FlowRecord>>);
+/// The id of a changed flow, and its final record if the change finished the flow.
+pub(crate) type FlowChange = (FlowId, Option<Arc<FlowRecord>>);
 
-struct Log {
+struct LogState {
     latest: u64,
-    kept: Kept,
-    ended: Ended,
+    buffer: ChangeBuffer,
+    finished: FinishedFlows,
 }
 
-/// The latest of some changes.
+/// A queue of recent changes, limited by count and size.
 #[derive(Default)]
-struct Kept {
-    changes: VecDeque<Change>,
+struct ChangeBuffer {
+    changes: VecDeque<FlowChange>,
     bytes: usize,
 }
 
-impl Kept {
-    fn push(&mut self, change: Change) {
-        self.bytes += weight(&change);
+impl ChangeBuffer {
+    fn push(&mut self, change: FlowChange) {
+        self.bytes += record_bytes(&change);
         self.changes.push_back(change);
     }
 
-    /// Takes out the oldest change if there is no room for all. The latest stays, however large it is.
-    fn surplus(&mut self) -> Option<Change> {
-        let is_full = self.changes.len() > KEPT || self.bytes > KEPT_BYTES;
+    /// Removes and returns the oldest change if the buffer exceeds a limit. The newest change is
+    /// always kept, however large it is.
+    fn evict_one(&mut self) -> Option<FlowChange> {
+        let is_full = self.changes.len() > MAX_CHANGES || self.bytes > MAX_RECORD_BYTES;
         if !is_full || self.changes.len() == 1 {
             return None;
         }
         let oldest = self.changes.pop_front()?;
-        self.bytes -= weight(&oldest);
+        self.bytes -= record_bytes(&oldest);
         Some(oldest)
     }
 }
 
-/// Ends that the store does not keep, by their flows.
+/// The results of recently finished flows that the database does not store, by flow id.
 #[derive(Default)]
-struct Ended {
+struct FinishedFlows {
     records: HashMap<FlowId, Arc<FlowRecord>>,
-    kept: Kept,
+    buffer: ChangeBuffer,
 }
 
-impl Ended {
-    fn insert(&mut self, end: &Arc<FlowRecord>) {
-        self.records.insert(end.flow, Arc::clone(end));
-        self.kept.push((end.flow, Some(Arc::clone(end))));
-        while let Some((oldest, _)) = self.kept.surplus() {
+impl FinishedFlows {
+    fn insert(&mut self, finished: &Arc<FlowRecord>) {
+        self.records.insert(finished.flow, Arc::clone(finished));
+        self.buffer
+            .push((finished.flow, Some(Arc::clone(finished))));
+        while let Some((oldest, _)) = self.buffer.evict_one() {
             self.records.remove(&oldest);
         }
     }
 }
 
-/// Bytes of how a flow has ended, if it has.
-fn weight((_, end): &Change) -> usize {
-    let Some(end) = end else {
+/// Returns the size in bytes of the final record in a change, or 0 if the flow has not finished.
+fn record_bytes((_, record): &FlowChange) -> usize {
+    let Some(record) = record else {
         return 0;
     };
-    let outcome = match &end.outcome {
+    let outcome = match &record.outcome {
         Some(FlowOutcome::Completed { result }) => result.len(),
         Some(FlowOutcome::Failed { error }) => error.len(),
         Some(FlowOutcome::Killed) | None => 0,
@@ -100,60 +109,63 @@ fn weight((_, end): &Change) -> usize {
     size_of::<FlowRecord>() + outcome
 }
 
-/// Whether somebody may ask here how a flow has ended. The store tells of those under client ids, and nobody asks for the
-/// results of those that answer peers.
-fn may_be_asked_for(end: &FlowRecord) -> bool {
-    end.start.client_id.is_none() && !matches!(end.start.origin, Origin::Peer { .. })
+/// Returns whether a finished flow's result must be cached here. The database stores the results of
+/// flows with a client id, and no caller requests the result of a responder flow.
+fn needs_result_cache(record: &FlowRecord) -> bool {
+    record.start.client_id.is_none() && !matches!(record.start.origin, Origin::Peer { .. })
 }
 
-impl Changes {
-    /// Nothing has changed yet; the next number follows `number`.
-    pub(crate) fn after(number: u64) -> Self {
+impl FlowChangeLog {
+    /// Creates an empty log whose first change will be `number + 1`.
+    pub(crate) fn starting_after(number: u64) -> Self {
         Self {
-            log: Mutex::new(Log {
+            log: Mutex::new(LogState {
                 latest: number,
-                kept: Kept::default(),
-                ended: Ended::default(),
+                buffer: ChangeBuffer::default(),
+                finished: FinishedFlows::default(),
             }),
             latest: watch::Sender::new(number),
-            ends: std::array::from_fn(|_| watch::Sender::new(number)),
+            finish_shards: std::array::from_fn(|_| watch::Sender::new(number)),
         }
     }
 
-    /// Takes note of a flow that has changed; with its `end` if it is no longer among those that run.
-    pub(crate) fn push(&self, flow: FlowId, end: Option<Arc<FlowRecord>>) {
-        let ended = end.is_some();
+    /// Appends a change of `flow`. `record` is the final record if the flow has finished.
+    pub(crate) fn push(&self, flow: FlowId, record: Option<Arc<FlowRecord>>) {
+        let is_finished = record.is_some();
         let number = {
             let mut log = self.log();
-            if let Some(end) = end.as_ref().filter(|end| may_be_asked_for(end)) {
-                log.ended.insert(end);
+            if let Some(record) = record.as_ref().filter(|record| needs_result_cache(record)) {
+                log.finished.insert(record);
             }
             log.latest += 1;
-            log.kept.push((flow, end));
-            while log.kept.surplus().is_some() {}
+            log.buffer.push((flow, record));
+            while log.buffer.evict_one().is_some() {}
             log.latest
         };
         self.latest.send_replace(number);
-        if ended {
-            self.bell(flow).send_replace(number);
+        if is_finished {
+            self.shard(flow).send_replace(number);
         }
     }
 
-    /// The number of the latest change.
+    /// Returns the number of the latest change.
     pub(crate) fn latest(&self) -> u64 {
         self.log().latest
     }
 
-    /// What has changed after a number, as much of it as a reader gets at once, and the number of the last of these
-    /// changes; `None` if the number is not of this process or too long ago.
-    pub(crate) fn since(&self, after: u64) -> Option<(u64, Vec<Change>)> {
+    /// Returns one batch of the changes that follow number `after`, together with the number of the
+    /// last change in the batch.
+    ///
+    /// Returns `None` if `after` was not issued by this process or the changes that follow it have
+    /// been evicted.
+    pub(crate) fn since(&self, after: u64) -> Option<(u64, Vec<FlowChange>)> {
         let log = self.log();
-        let news = usize::try_from(log.latest.checked_sub(after)?).ok()?;
-        let known = log.kept.changes.len().checked_sub(news)?;
+        let new_count = usize::try_from(log.latest.checked_sub(after)?).ok()?;
+        let seen_count = log.buffer.changes.len().checked_sub(new_count)?;
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        for change in log.kept.changes.range(known..) {
-            bytes += weight(change);
-            if bytes > BATCH_BYTES && !batch.is_empty() {
+        for change in log.buffer.changes.range(seen_count..) {
+            bytes += record_bytes(change);
+            if bytes > MAX_BATCH_BYTES && !batch.is_empty() {
                 break;
             }
             batch.push(change.clone());
@@ -161,36 +173,37 @@ impl Changes {
         Some((after + batch.len() as u64, batch))
     }
 
-    /// How a flow has ended of which the store keeps nothing, if that was lately, and in this process. Flows that answer
-    /// peers are not found.
-    pub(crate) fn ended_lately(&self, flow: FlowId) -> Option<Arc<FlowRecord>> {
-        self.log().ended.records.get(&flow).cloned()
+    /// Returns the final record of a flow that recently finished in this process. Flows with a
+    /// client id and responder flows are not cached.
+    pub(crate) fn recently_finished(&self, flow: FlowId) -> Option<Arc<FlowRecord>> {
+        self.log().finished.records.get(&flow).cloned()
     }
 
-    /// Resolves when there is a later change than this one.
-    pub(crate) async fn later_than(&self, number: u64) {
-        wait(&self.latest, number).await;
+    /// Waits until the log has a change later than `number`.
+    pub(crate) async fn wait_for_change(&self, number: u64) {
+        wait_past(&self.latest, number).await;
     }
 
-    /// Resolves when the flow may have ended after this change.
-    pub(crate) async fn may_have_ended(&self, flow: FlowId, after: u64) {
-        wait(self.bell(flow), after).await;
+    /// Waits until any flow in the same shard as `flow` finishes after change number `after`. The
+    /// caller must then check whether `flow` itself has finished.
+    pub(crate) async fn wait_for_possible_finish(&self, flow: FlowId, after: u64) {
+        wait_past(self.shard(flow), after).await;
     }
 
-    fn bell(&self, flow: FlowId) -> &watch::Sender<u64> {
-        // Ids are random.
-        &self.ends[usize::from(flow.as_bytes()[0]) % BELLS]
+    fn shard(&self, flow: FlowId) -> &watch::Sender<u64> {
+        // Flow ids are random, so the first byte spreads them evenly.
+        &self.finish_shards[usize::from(flow.as_bytes()[0]) % NOTIFY_SHARDS]
     }
 
-    fn log(&self) -> MutexGuard<'_, Log> {
+    fn log(&self) -> MutexGuard<'_, LogState> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-async fn wait(bell: &watch::Sender<u64>, number: u64) {
-    let mut heard = bell.subscribe();
-    // It cannot be closed: the sender is borrowed.
-    let _ = heard.wait_for(|latest| *latest > number).await;
+async fn wait_past(shard: &watch::Sender<u64>, number: u64) {
+    let mut receiver = shard.subscribe();
+    // The channel cannot close while its sender is borrowed.
+    let _ = receiver.wait_for(|latest| *latest > number).await;
 }
 
 #[cfg(test)]
@@ -205,7 +218,7 @@ mod tests {
         FlowId::from_bytes([first; 16])
     }
 
-    fn end(flow: FlowId, result: String) -> Option<Arc<FlowRecord>> {
+    fn finished_record(flow: FlowId, result: String) -> Option<Arc<FlowRecord>> {
         Some(Arc::new(FlowRecord {
             flow,
             start: FlowStart {
@@ -225,69 +238,80 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_an_end_hears_of_it_and_not_of_other_changes() {
-        let changes = Changes::after(100);
-        let mut waiting = Box::pin(changes.may_have_ended(flow(1), changes.latest()));
-        let mut any = Box::pin(changes.later_than(changes.latest()));
+    fn finish_waiter_ignores_other_changes() {
+        let changes = FlowChangeLog::starting_after(100);
+        let mut waiting = Box::pin(changes.wait_for_possible_finish(flow(1), changes.latest()));
+        let mut any = Box::pin(changes.wait_for_change(changes.latest()));
         assert!(waiting.as_mut().now_or_never().is_none());
         assert!(any.as_mut().now_or_never().is_none());
         changes.push(flow(1), None);
-        changes.push(flow(2), end(flow(2), String::new()));
+        changes.push(flow(2), finished_record(flow(2), String::new()));
         assert!(any.as_mut().now_or_never().is_some());
         assert!(waiting.as_mut().now_or_never().is_none());
         let before = changes.latest();
-        changes.push(flow(1), end(flow(1), String::new()));
+        changes.push(flow(1), finished_record(flow(1), String::new()));
         assert!(waiting.as_mut().now_or_never().is_some());
-        // Also if it came between looking and waiting.
+        // The waiter also wakes if the flow finished between the check and the wait.
         assert!(
             changes
-                .may_have_ended(flow(1), before)
+                .wait_for_possible_finish(flow(1), before)
                 .now_or_never()
                 .is_some()
         );
         let now = changes.latest();
         assert!(
             changes
-                .may_have_ended(flow(1), now)
+                .wait_for_possible_finish(flow(1), now)
                 .now_or_never()
                 .is_none()
         );
     }
 
     #[test]
-    fn a_reader_that_lags_too_far_behind_is_told_so() {
-        let changes = Changes::after(100);
-        assert_eq!(changes.since(99), None, "of an earlier process");
-        assert_eq!(changes.since(101), None, "not given out yet");
+    fn lagging_reader_gets_none() {
+        let changes = FlowChangeLog::starting_after(100);
+        assert_eq!(
+            changes.since(99),
+            None,
+            "the number is from an earlier process"
+        );
+        assert_eq!(
+            changes.since(101),
+            None,
+            "the number has not been issued yet"
+        );
         changes.push(flow(1), None);
-        let second = end(flow(2), "done".to_owned());
+        let second = finished_record(flow(2), "done".to_owned());
         changes.push(flow(2), second.clone());
         assert_eq!(changes.since(101), Some((102, vec![(flow(2), second)])));
-        for _ in 0..KEPT {
+        for _ in 0..MAX_CHANGES {
             changes.push(flow(3), None);
         }
-        assert_eq!(changes.since(101), None, "flow 2 is forgotten");
-        let kept = changes.since(102).unwrap().1;
-        assert_eq!(kept, vec![(flow(3), None); KEPT]);
+        assert_eq!(changes.since(101), None, "the change of flow 2 was evicted");
+        let buffer = changes.since(102).unwrap().1;
+        assert_eq!(buffer, vec![(flow(3), None); MAX_CHANGES]);
     }
 
     #[test]
-    fn large_results_are_not_kept_for_long() {
-        let changes = Changes::after(100);
+    fn large_results_are_evicted() {
+        let changes = FlowChangeLog::starting_after(100);
         let large = || {
-            end(
+            finished_record(
                 flow(1),
-                "x".repeat(KEPT_BYTES / 2 - size_of::<FlowRecord>()),
+                "x".repeat(MAX_RECORD_BYTES / 2 - size_of::<FlowRecord>()),
             )
         };
         changes.push(flow(1), large());
         changes.push(flow(1), large());
         assert!(changes.since(100).is_some());
-        changes.push(flow(2), end(flow(2), "done".to_owned()));
+        changes.push(flow(2), finished_record(flow(2), "done".to_owned()));
         assert!(changes.since(100).is_none());
         assert!(changes.since(101).is_some());
-        // One alone may be larger.
-        changes.push(flow(1), end(flow(1), "x".repeat(2 * KEPT_BYTES)));
+        // A single record may exceed the limit.
+        changes.push(
+            flow(1),
+            finished_record(flow(1), "x".repeat(2 * MAX_RECORD_BYTES)),
+        );
         assert_eq!(changes.since(103).unwrap().1.len(), 1);
         assert!(changes.since(102).is_none());
         changes.push(flow(2), None);
@@ -295,14 +319,17 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_reader_gets_large_results_a_few_at_a_time() {
-        let changes = Changes::after(100);
-        let third = || end(flow(1), "x".repeat(BATCH_BYTES / 3));
+    fn large_results_are_returned_in_batches() {
+        let changes = FlowChangeLog::starting_after(100);
+        let third = || finished_record(flow(1), "x".repeat(MAX_BATCH_BYTES / 3));
         for _ in 0..5 {
             changes.push(flow(1), third());
         }
-        // One alone may be larger.
-        changes.push(flow(2), end(flow(2), "x".repeat(2 * BATCH_BYTES)));
+        // A single record may exceed the batch size.
+        changes.push(
+            flow(2),
+            finished_record(flow(2), "x".repeat(2 * MAX_BATCH_BYTES)),
+        );
         changes.push(flow(3), None);
         let mut number = 100;
         for expected in [2, 2, 1, 1, 1] {
@@ -314,8 +341,8 @@ mod tests {
     }
 
     #[test]
-    fn only_ends_that_nobody_else_keeps_are_found_by_their_flows() {
-        let changes = Changes::after(100);
+    fn only_unstored_results_are_cached() {
+        let changes = FlowChangeLog::starting_after(100);
         let client_id = ClientId::new("pay-1").unwrap();
         let name = "O=PartyB, L=Osaka, C=JP".parse().unwrap();
         for (first, client_id, origin) in [
@@ -323,16 +350,22 @@ mod tests {
             (2, Some(client_id), Origin::Service),
             (3, None, Origin::Peer { name }),
         ] {
-            let mut record = end(flow(first), "done".to_owned()).unwrap();
+            let mut record = finished_record(flow(first), "done".to_owned()).unwrap();
             let start = &mut Arc::get_mut(&mut record).unwrap().start;
             start.client_id = client_id;
             start.origin = origin;
             changes.push(flow(first), Some(record));
         }
-        let found = [1, 2, 3].map(|first| changes.ended_lately(flow(first)).is_some());
+        let found = [1, 2, 3].map(|first| changes.recently_finished(flow(first)).is_some());
         assert_eq!(found, [true, false, false]);
-        changes.push(flow(4), end(flow(4), "x".repeat(KEPT_BYTES)));
-        assert!(changes.ended_lately(flow(1)).is_none(), "it has given way");
-        assert!(changes.ended_lately(flow(4)).is_some());
+        changes.push(
+            flow(4),
+            finished_record(flow(4), "x".repeat(MAX_RECORD_BYTES)),
+        );
+        assert!(
+            changes.recently_finished(flow(1)).is_none(),
+            "the result of flow 1 was evicted"
+        );
+        assert!(changes.recently_finished(flow(4)).is_some());
     }
 }

@@ -1,16 +1,22 @@
-//! `node.conf`: HOCON with Corda's keys, decoded into [`NodeConfiguration`].
+//! Decodes `node.conf`, a HOCON file with Corda's keys, into a [`NodeConfiguration`].
 //!
-//! The files of the published guides are accepted as they stand. Every key of Corda's is known here and belongs to one
-//! of four kinds: it has its meaning; it is *not needed* (accepted with a note); it *has no effect* (accepted with a
-//! warning, because its author expects something); or it asks for something that we do not have, and is refused by
-//! name with the way out. A key that is none of these is refused with the nearest known one. All problems of a file
-//! are reported at once.
+//! The example files in Corda's documentation are accepted unchanged. Every Corda key falls into
+//! one of four groups:
 //!
-//! Keys of our own: `operations.address`, `logging`, and `whenHeld` and `whenLost` of the mutual exclusion.
+//! * *Supported*: the key has the same meaning as in Corda.
+//! * *Not needed*: the key is accepted with a note.
+//! * *No effect*: the key is accepted with a warning, because its author expects behaviour that
+//!   Quorate does not have.
+//! * *Unsupported*: the key is rejected, with a remedy.
 //!
-//! This module reads files and nothing else: it opens no port and no database, and creates no directory. Start reading
-//! at [`NodeConfiguration::load`]; the chapters are `database`, `rpc`, `availability`, `maintenance`, `crypto_service`,
-//! `notary` and, for the keys that mean nothing to us, `foreign`.
+//! An unknown key is rejected, and the error suggests the closest known key. All problems in a file
+//! are reported together.
+//!
+//! Quorate adds the keys `operations.address` and `logging`, and `whenHeld` and `whenLost` in the
+//! mutual exclusion section.
+//!
+//! This module only reads files. It opens no port or database and creates no directory. Start
+//! reading at [`NodeConfiguration::load`].
 
 mod availability;
 mod crypto_service;
@@ -35,18 +41,18 @@ use quorate_identity::obfuscation::{self, ObfuscationKey};
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_runtime::Secret;
 use quorate_runtime::config::{
-    Findings, OnUnknownKeys, Problem, Problems, REDACTED, Report, Section, apply_environment,
-    expand_dotted_keys,
+    ConfigError, DecodeSummary, OnUnknownKeys, Problem, REDACTED, Report, Section,
+    apply_environment, expand_dotted_keys,
 };
 use quorate_runtime::hocon::{self, Environment, Kind, Value};
-use quorate_runtime::telemetry::{DEFAULT_KEPT_FILES, DEFAULT_MAX_FILE_BYTES, LogSpec};
+use quorate_runtime::telemetry::{DEFAULT_MAX_FILE_BYTES, DEFAULT_MAX_ROTATED_FILES, LogSpec};
 use quorate_runtime::traces::Endpoint;
 
 pub use availability::{
-    ChoiceError, DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, MutualExclusion, WhenHeld,
+    DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, InvalidChoiceError, MutualExclusion, WhenHeld,
     WhenLost,
 };
-pub use crypto_service::{Aliases, CryptoServices, Device};
+pub use crypto_service::{CryptoServices, HsmConfiguration, KeyAliases};
 pub use database::{DEFAULT_FILE as DEFAULT_DATABASE_FILE, DatabaseConfiguration};
 pub use firewall::ExternalBridge;
 pub use maintenance::{
@@ -56,136 +62,146 @@ pub use maintenance::{
 pub use notary::NotaryConfiguration;
 pub use rpc::{RpcSettings, RpcTls};
 
-/// The file in a node's base directory.
+/// The name of the configuration file in a node's base directory.
 pub const FILE_NAME: &str = "node.conf";
 
-/// How often `additional-node-infos` is looked at, unless configured otherwise. Looking costs little, and a network
-/// whose nodes are started in any order should find together at once.
-pub const DEFAULT_NODE_INFO_POLLING: Duration = Duration::from_secs(1);
+/// The default interval for polling `additional-node-infos`. Polling is cheap, and nodes that start
+/// in any order should discover each other quickly.
+pub const DEFAULT_NODE_INFO_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most advertised addresses.
+/// The maximum number of P2P addresses that a node may advertise.
 pub const MAX_ADVERTISED_ADDRESSES: usize = 16;
 
-/// One node's configuration, complete with defaults and free of contradictions.
+/// A node's validated configuration, with all defaults filled in.
 #[derive(Debug, Clone)]
 pub struct NodeConfiguration {
-    /// The node's directory; absolute if it was given so. Relative paths in the file are relative to it.
+    /// The node's base directory, absolute only if it was given as an absolute path. Relative paths
+    /// in the configuration are resolved against it.
     pub base_directory: PathBuf,
-    /// Who the node is.
+    /// The node's X.500 legal name.
     pub my_legal_name: X500Name,
-    /// Whether development certificates are made and well-known passwords accepted.
+    /// Whether the node generates development certificates and accepts the well-known passwords.
     pub dev_mode: bool,
-    /// Where peers reach the node: `p2pAddress`, then `additionalP2PAddresses`. These go into the node info.
+    /// The addresses that the node info advertises to peers: `p2pAddress`, then
+    /// `additionalP2PAddresses`.
     pub advertised_addresses: Vec<NetworkHostAndPort>,
-    /// Where the node listens for peers: `messagingServerAddress`, or else every interface at `p2pAddress`'s port,
-    /// because behind a load balancer the advertised address is not this machine's.
+    /// The address on which the node listens for peers.
+    ///
+    /// This is `messagingServerAddress` if set. Otherwise it is the port of `p2pAddress` on all
+    /// interfaces, because the advertised host may be a load balancer.
     pub p2p_listen: NetworkHostAndPort,
-    /// Where applications and operators reach it.
+    /// The settings of the RPC server for applications and operators.
     pub rpc: RpcSettings,
-    /// `rpcUsers` or `security.authService`.
+    /// The RPC users, from `rpcUsers` or `security.authService`.
     pub rpc_users: Vec<crate::rpc::RpcUser>,
-    /// Where JSON over HTTP is served, if anywhere.
+    /// The listen address of the JSON-over-HTTP API, if enabled.
     pub web_address: Option<NetworkHostAndPort>,
-    /// Where health, metrics and log levels are served, if anywhere.
+    /// The listen address of the operations endpoint (health, metrics and log levels), if enabled.
     pub operations_address: Option<NetworkHostAndPort>,
-    /// The folder with key stores and trust store.
+    /// The directory that holds the key stores and the trust store.
     pub certificates_directory: PathBuf,
-    /// Protects the node's private keys at rest.
+    /// The password that protects the node's private keys at rest.
     pub key_store_password: Secret,
-    /// Protects the trust store.
+    /// The password that protects the trust store.
     pub trust_store_password: Secret,
-    /// Where everything durable is.
+    /// The database that holds all of the node's durable state.
     pub database: DatabaseConfiguration,
-    /// Present if this node is a notary.
+    /// The notary settings, if this node is a notary.
     pub notary: Option<NotaryConfiguration>,
-    /// Hot-cold operation.
+    /// The settings for hot-cold high availability.
     pub mutual_exclusion: MutualExclusion,
-    /// Whether this instance only answers questions.
+    /// Whether this instance only serves queries.
     pub read_only: bool,
-    /// A firewall between the node and its peers.
+    /// The firewall between the node and its peers, if there is one.
     pub external_bridge: Option<ExternalBridge>,
-    /// Which events are recorded in the database.
+    /// The audit events that are recorded in the database.
     pub events_to_record: EventsToRecord,
-    /// Maintenance at certain times, if there is to be any.
+    /// The schedule and tasks of maintenance windows, if enabled.
     pub maintenance: Option<MaintenanceMode>,
-    /// How often to ask the network's notaries whether they work; `None`: never.
+    /// The settings for periodic health checks of the network's notaries. `None` disables the
+    /// checks.
     pub notary_health_check: Option<NotaryHealthCheck>,
-    /// Which private keys a hardware security module keeps.
+    /// Which private keys are stored in an HSM, and how to reach it.
     pub crypto_services: CryptoServices,
-    /// How long flows wait for a notary before they ask another node of it.
+    /// How long a flow waits for a notary before it tries another worker of that notary.
     pub flow_timeout: FlowTimeout,
-    /// `smmStartMode = "Safe"`: flows of before are not continued at start, but wait paused for an operator.
+    /// Whether existing flows are paused at startup until an operator retries them
+    /// (`smmStartMode = "Safe"`).
     pub pause_all_flows: bool,
-    /// How often `additional-node-infos` is looked at.
-    pub node_info_polling: Duration,
-    /// The collector that gets spans, if there is one.
+    /// How often the node polls `additional-node-infos` for changes.
+    pub node_info_poll_interval: Duration,
+    /// The OpenTelemetry collector that receives spans, if enabled.
     pub telemetry: Option<Endpoint>,
-    /// Levels and bounds of the log.
+    /// The log levels, format and rotation limits.
     pub logging: LoggingConfiguration,
-    /// Warnings, notes and every effective value.
-    pub findings: Findings,
+    /// The warnings and notes produced while decoding, and the effective value of every key.
+    pub findings: DecodeSummary,
 }
 
-/// `logging { … }`
+/// The `logging` section of the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoggingConfiguration {
-    /// Levels at start.
+    /// The log levels at startup.
     pub spec: LogSpec,
-    /// Size in bytes at which a log file is set aside.
+    /// The size in bytes at which the log file is rotated.
     pub max_file_bytes: u64,
-    /// How many files set aside are kept.
+    /// The number of rotated log files to keep.
     pub kept_files: u32,
-    /// Lines as JSON.
+    /// Whether log lines are written as JSON.
     pub json: bool,
 }
 
-/// What the command line and the environment contribute.
+/// Inputs from the command line and the environment that affect how a configuration is loaded.
 #[derive(Debug, Clone, Default)]
 pub struct LoadOptions {
-    /// Environment variables: for substitution and for overrides.
+    /// The environment variables used for substitutions and for overriding keys.
     pub environment: Environment,
-    /// Variables of ours that are not overrides, such as those which the command line reads.
+    /// Quorate environment variables that must not be treated as overrides, such as those read by
+    /// the command-line parser.
     pub reserved_variables: Vec<&'static str>,
-    /// `--dev-mode`: wins over the file.
+    /// The value of `--dev-mode`, which overrides `devMode` in the file.
     pub dev_mode: Option<bool>,
-    /// `--on-unknown-config-keys`
+    /// How unknown keys are handled (`--on-unknown-config-keys`).
     pub on_unknown_keys: OnUnknownKeys,
-    /// The default of `machineName`; the host's name if this is absent.
+    /// The default value of `machineName`. If `None`, the host name is the default.
     pub machine_name: Option<String>,
-    /// Reveals the values that were obfuscated, if the operator has given seed and passphrase.
+    /// The key that decrypts obfuscated values, if the operator has supplied the seed and
+    /// passphrase.
     pub obfuscation: Option<Arc<ObfuscationKey>>,
 }
 
-/// The configuration cannot be used.
+/// An error that prevents a node configuration from being loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigurationError {
-    /// The file cannot be read as HOCON: where and why.
-    #[error("the configuration cannot be read: {0}")]
+    /// The file cannot be read or is not valid HOCON. The error gives the position and the reason.
+    #[error("cannot read the configuration: {0}")]
     Unreadable(hocon::Error, #[source] Option<std::io::Error>),
-    /// It can be read, but not followed: everything that is wrong.
+    /// The file is valid HOCON but has invalid settings. The error lists every problem.
     #[error(transparent)]
-    Invalid(Problems),
+    Invalid(ConfigError),
 }
 
 impl From<hocon::Error> for ConfigurationError {
     fn from(mut error: hocon::Error) -> Self {
-        // The text above tells the place and reason; what the system said comes behind it, once.
+        // The message already gives the position and reason. Move the I/O error out, so that it
+        // appears only once in the error chain.
         let source = error.source.take();
         Self::Unreadable(error, source)
     }
 }
 
-impl From<Problems> for ConfigurationError {
-    fn from(problems: Problems) -> Self {
+impl From<ConfigError> for ConfigurationError {
+    fn from(problems: ConfigError) -> Self {
         Self::Invalid(problems)
     }
 }
 
 impl NodeConfiguration {
-    /// Reads the configuration of the node in `base_directory` from `file`, or from its `node.conf`.
+    /// Loads a node's configuration from `file`, or from `node.conf` in `base_directory` if `file`
+    /// is `None`.
     ///
     /// # Errors
-    /// The file cannot be read, or something in it is wrong.
+    /// Returns an error if the file cannot be read or contains invalid settings.
     pub fn load(
         base_directory: &Path,
         file: Option<&Path>,
@@ -193,27 +209,32 @@ impl NodeConfiguration {
     ) -> Result<Self, ConfigurationError> {
         let path = file.map_or_else(|| base_directory.join(FILE_NAME), Path::to_owned);
         let mut configuration = Self::from_tree(
-            hocon::parse_file(&path, &variables(&options.environment, base_directory))?,
+            hocon::parse_file(
+                &path,
+                &substitution_variables(&options.environment, base_directory),
+            )?,
             base_directory,
             options,
         )?;
         if file.is_some() {
-            // The commands that errors name have to read this file, too, wherever they are given.
+            // Commands suggested in error messages must read the same file, from any working
+            // directory.
             let path = std::path::absolute(&path).unwrap_or(path);
             let file = format!(" -f {}", path.display());
-            configuration.database.place.push_str(&file);
+            configuration.database.command_args.push_str(&file);
             let notary = configuration.notary.as_mut();
             if let Some(shared) = notary.and_then(|notary| notary.shared_database.as_mut()) {
-                shared.place.push_str(&file);
+                shared.command_args.push_str(&file);
             }
         }
         Ok(configuration)
     }
 
-    /// Reads a configuration from text, which `source` names in errors.
+    /// Parses a configuration from `text`. `source` is the name used for the text in error
+    /// messages.
     ///
     /// # Errors
-    /// The text is malformed, or something in it is wrong.
+    /// Returns an error if the text is malformed or contains invalid settings.
     pub fn parse(
         text: &str,
         source: &str,
@@ -224,18 +245,19 @@ impl NodeConfiguration {
             hocon::parse_str(
                 text,
                 source,
-                &variables(&options.environment, base_directory),
+                &substitution_variables(&options.environment, base_directory),
             )?,
             base_directory,
             options,
         )
     }
 
-    /// Everything that is wrong with the configuration of the node in `base_directory`: what
-    /// `quorate node validate-configuration` prints. Empty if nothing is.
+    /// Returns all problems in a node's configuration, or an empty list if it is valid.
+    /// `quorate node validate-configuration` prints this list.
     ///
     /// # Errors
-    /// The file cannot be read as HOCON, so that nothing further can be said.
+    /// Returns an error if the file cannot be read or parsed as HOCON, because no further checks
+    /// are possible.
     pub fn validate(
         base_directory: &Path,
         file: Option<&Path>,
@@ -248,7 +270,8 @@ impl NodeConfiguration {
         }
     }
 
-    /// The configuration in force, one key to a line with where it comes from, secrets redacted.
+    /// Formats the effective configuration, one key per line with the origin of its value. Secrets
+    /// are redacted.
     pub fn describe(&self) -> String {
         self.findings.describe()
     }
@@ -266,25 +289,26 @@ impl NodeConfiguration {
             &options.reserved_variables,
             &report,
         );
-        let mut hidden = BTreeSet::new();
-        reveal(
+        let mut obfuscated_keys = BTreeSet::new();
+        deobfuscate(
             &mut tree,
             "",
             options.obfuscation.as_deref(),
             &report,
-            &mut hidden,
+            &mut obfuscated_keys,
         );
         let root = Section::root(&tree, &report);
         let decoded = decode(&root, &report, base, options);
         root.finish();
         let mut findings = report.finish()?;
         for setting in &mut findings.settings {
-            // Whoever hid a value did not want it to be shown, whatever its key.
-            if hidden.contains(&setting.key) {
+            // A value that was obfuscated is secret, whatever its key.
+            if obfuscated_keys.contains(&setting.key) {
                 setting.value = REDACTED.to_owned();
             }
         }
-        // Whatever is missing has been reported as a problem above.
+        // Any missing value was reported as a problem, so the function has already returned in that
+        // case.
         let configuration = decoded.expect("a configuration without problems is complete");
         Ok(Self {
             findings,
@@ -293,20 +317,21 @@ impl NodeConfiguration {
     }
 }
 
-/// What `${…}` stands for where the file does not say it: the environment, and the base directory, as in Corda's files.
-fn variables(environment: &Environment, base: &Path) -> Environment {
+/// Returns the variables for `${…}` substitutions that the file does not define: the environment
+/// and, as in Corda, `baseDirectory`.
+fn substitution_variables(environment: &Environment, base: &Path) -> Environment {
     let base = base.to_string_lossy();
     let directory = ("baseDirectory", &*base);
     environment.iter().chain([directory]).collect()
 }
 
-/// Replaces every obfuscated string by what it hides, and collects their keys.
-fn reveal(
+/// Decrypts every obfuscated string in place and adds its key path to `obfuscated_keys`.
+fn deobfuscate(
     value: &mut Value,
     path: &str,
     key: Option<&ObfuscationKey>,
     report: &Report,
-    hidden: &mut BTreeSet<String>,
+    obfuscated_keys: &mut BTreeSet<String>,
 ) {
     match &mut value.kind {
         Kind::Object(members) => {
@@ -316,33 +341,34 @@ fn reveal(
                 } else {
                     format!("{path}.{name}")
                 };
-                reveal(member, &path, key, report, hidden);
+                deobfuscate(member, &path, key, report, obfuscated_keys);
             }
         }
         Kind::Array(elements) => {
             for element in elements {
-                reveal(element, path, key, report, hidden);
+                deobfuscate(element, path, key, report, obfuscated_keys);
             }
         }
-        Kind::String(text) if obfuscation::is_marked(text) => report.problem(
+        Kind::String(text) if obfuscation::is_marked(text) => report.add_problem(
             Some(value.origin.clone()),
             path,
-            "is marked for obfuscation but still readable; run quorate node obfuscate-config",
+            "is marked for obfuscation but is still plain text; run quorate node \
+             obfuscate-config",
         ),
         Kind::String(text) if obfuscation::is_obfuscated(text) => match key {
-            None => report.problem(
+            None => report.add_problem(
                 Some(value.origin.clone()),
                 path,
-                "is obfuscated; give the seed and passphrase in CONFIG_OBFUSCATION_SEED and \
+                "is obfuscated; set the seed and passphrase in CONFIG_OBFUSCATION_SEED and \
                  CONFIG_OBFUSCATION_PASSPHRASE",
             ),
             Some(key) => match key.reveal(text) {
                 Ok(revealed) => {
                     *text = revealed.to_string();
-                    hidden.insert(path.to_owned());
+                    obfuscated_keys.insert(path.to_owned());
                 }
                 Err(error) => {
-                    report.problem(Some(value.origin.clone()), path, error.to_string());
+                    report.add_problem(Some(value.origin.clone()), path, error.to_string());
                 }
             },
         },
@@ -350,7 +376,7 @@ fn reveal(
     }
 }
 
-/// `None` only if a problem has been reported.
+/// Decodes the whole configuration. Returns `None` only after reporting a problem.
 fn decode(
     root: &Section<'_>,
     report: &Report,
@@ -359,14 +385,14 @@ fn decode(
 ) -> Option<NodeConfiguration> {
     let my_legal_name = root.required::<X500Name>(
         "myLegalName",
-        "write for example \"O=PartyA, L=London, C=GB\"",
+        "set it to a legal name such as \"O=PartyA, L=London, C=GB\"",
     );
-    let written_dev_mode = root.boolean_or("devMode", false);
-    let dev_mode = options.dev_mode.unwrap_or(written_dev_mode);
+    let configured_dev_mode = root.boolean_or("devMode", false);
+    let dev_mode = options.dev_mode.unwrap_or(configured_dev_mode);
 
     let p2p = root.required::<NetworkHostAndPort>(
         "p2pAddress",
-        "write the address at which peers reach this node",
+        "set it to the address at which peers reach this node",
     );
     let additional = root.parsed_list::<NetworkHostAndPort>("additionalP2PAddresses");
     let listen = root.parsed::<NetworkHostAndPort>("messagingServerAddress");
@@ -378,40 +404,41 @@ fn decode(
             "additionalP2PAddresses"
         };
         if is_wildcard(address) {
-            root.problem(
+            root.report_problem(
                 key,
                 format!(
-                    "{address} means every interface of this machine, but peers need a real address"
+                    "{address} is a wildcard address, but peers need a real address to \
+                     connect to"
                 ),
             );
         }
         if advertised[..index].contains(address) {
-            root.problem(key, format!("{address} is given twice"));
+            root.report_problem(key, format!("{address} is listed twice"));
         }
     }
     if advertised.len() > MAX_ADVERTISED_ADDRESSES {
-        root.problem(
+        root.report_problem(
             "additionalP2PAddresses",
-            format!("more than {MAX_ADVERTISED_ADDRESSES} addresses"),
+            format!("has more than {MAX_ADVERTISED_ADDRESSES} addresses"),
         );
     }
-    let listens_by = match &listen {
+    let listen_key = match &listen {
         Some(_) => "messagingServerAddress",
         None => "p2pAddress",
     };
     let p2p_listen =
         listen.or_else(|| NetworkHostAndPort::new("0.0.0.0", p2p.as_ref()?.port()).ok());
 
-    let rpc = rpc::settings(root, base);
+    let rpc = rpc::decode_settings(root, base);
     let rpc_users = rpc::users(root);
     let web_address = root.parsed::<NetworkHostAndPort>("webAddress");
     let operations = root.section("operations");
     let operations_address = operations.parsed::<NetworkHostAndPort>("address");
     operations.finish();
-    refuse_shared_ports(
+    check_distinct_ports(
         root,
         &[
-            (listens_by, p2p_listen.as_ref()),
+            (listen_key, p2p_listen.as_ref()),
             ("rpcSettings", rpc.as_ref().map(|rpc| &rpc.address)),
             ("webAddress", web_address.as_ref()),
             ("operations", operations_address.as_ref()),
@@ -439,15 +466,15 @@ fn decode(
     let read_only = enterprise.boolean_or("readOnlyMode", false);
     let external_bridge = firewall::decode(&enterprise, base);
     let events_to_record = maintenance::events_to_record(&enterprise);
-    let maintenance = maintenance::mode(&enterprise);
+    let maintenance = maintenance::decode_mode(&enterprise);
     let crypto_services = crypto_service::decode(root, &enterprise, report, base, options);
     let pause_all_flows = pause_all_flows(root, &enterprise);
     enterprise.finish();
     let flow_timeout = flow_timeout(root);
-    let node_info_polling = root.duration_or(
+    let node_info_poll_interval = root.duration_or(
         "additionalNodeInfoPollingFrequencyMsec",
         "milliseconds",
-        DEFAULT_NODE_INFO_POLLING,
+        DEFAULT_NODE_INFO_POLL_INTERVAL,
         Duration::from_millis(100)..=Duration::from_secs(3600),
     );
     let notary_health_check = maintenance::notary_health_check(root);
@@ -478,11 +505,11 @@ fn decode(
         crypto_services,
         flow_timeout,
         pause_all_flows,
-        node_info_polling,
+        node_info_poll_interval,
         notary_health_check,
         telemetry,
         logging,
-        findings: Findings::default(),
+        findings: DecodeSummary::default(),
     })
 }
 
@@ -490,19 +517,19 @@ fn is_wildcard(address: &NetworkHostAndPort) -> bool {
     matches!(address.host(), "0.0.0.0" | "::")
 }
 
-/// Two of our own ports must not be the same one.
-fn refuse_shared_ports(root: &Section<'_>, opened: &[(&str, Option<&NetworkHostAndPort>)]) {
-    for (index, (key, address)) in opened.iter().enumerate() {
+/// Reports a problem if two of the node's listeners would bind the same port.
+fn check_distinct_ports(root: &Section<'_>, listeners: &[(&str, Option<&NetworkHostAndPort>)]) {
+    for (index, (key, address)) in listeners.iter().enumerate() {
         let Some(address) = address else { continue };
-        for (other_key, other) in &opened[..index] {
+        for (other_key, other) in &listeners[..index] {
             let Some(other) = other else { continue };
             let overlaps =
                 address.host() == other.host() || is_wildcard(address) || is_wildcard(other);
             if overlaps && address.port() == other.port() {
-                root.problem(
+                root.report_problem(
                     key,
                     format!(
-                        "port {} is also that of `{other_key}`; give each its own port",
+                        "port {} is also used by `{other_key}`; give each a different port",
                         address.port()
                     ),
                 );
@@ -511,40 +538,48 @@ fn refuse_shared_ports(root: &Section<'_>, opened: &[(&str, Option<&NetworkHostA
     }
 }
 
-fn password(root: &Section<'_>, key: &str, dev_mode: bool, well_known: &str) -> Option<Secret> {
+fn password(
+    root: &Section<'_>,
+    key: &str,
+    dev_mode: bool,
+    development_password: &str,
+) -> Option<Secret> {
     match root.secret(key) {
         Some(password) if password.is_empty() => {
-            root.problem(key, "is empty; choose a password");
+            root.report_problem(key, "is empty; choose a password");
             None
         }
         Some(password) => {
-            if !dev_mode && password.expose() == well_known {
-                root.warning(
+            if !dev_mode && password.expose() == development_password {
+                root.report_warning(
                     key,
-                    "is the development password that everybody knows; choose another one",
+                    "is the development password, which is publicly known; choose another \
+                     password",
                 );
             }
             Some(password)
         }
-        None if dev_mode => Some(Secret::new(well_known)),
+        None if dev_mode => Some(Secret::new(development_password)),
         None => {
-            root.problem(
+            root.report_problem(
                 key,
-                "is missing; choose a password, or set devMode = true for a network to play with",
+                "is missing; choose a password, or set devMode = true for a development \
+                 network",
             );
             None
         }
     }
 }
 
-/// `smmStartMode`, which files of Corda's have at either place.
+/// Decodes `smmStartMode`, which Corda configurations set either at the top level or in
+/// `enterpriseConfiguration`.
 fn pause_all_flows(root: &Section<'_>, enterprise: &Section<'_>) -> bool {
     const KEY: &str = "smmStartMode";
     let section = if enterprise.has(KEY) {
         if root.has(KEY) {
-            root.problem(
+            root.report_problem(
                 KEY,
-                "is given besides enterpriseConfiguration.smmStartMode; keep one of the two",
+                "is also set as enterpriseConfiguration.smmStartMode; keep one of the two",
             );
         }
         enterprise
@@ -555,7 +590,7 @@ fn pause_all_flows(root: &Section<'_>, enterprise: &Section<'_>) -> bool {
         "normal" => false,
         "safe" => true,
         _ => {
-            section.problem(KEY, "must be Normal or Safe");
+            section.report_problem(KEY, "must be Normal or Safe");
             false
         }
     }
@@ -574,7 +609,7 @@ fn flow_timeout(root: &Section<'_>) -> FlowTimeout {
     let max_restart_count = section.integer_or("maxRestartCount", restarts, 0..=1_000_000) as u32;
     let mut backoff_base = section.parsed_or::<f64>("backoffBase", defaults.backoff_base);
     if !(1.0..=100.0).contains(&backoff_base) {
-        section.problem("backoffBase", "must be a number from 1 to 100");
+        section.report_problem("backoffBase", "must be a number from 1 to 100");
         backoff_base = defaults.backoff_base;
     }
     section.finish();
@@ -594,15 +629,16 @@ fn telemetry(root: &Section<'_>) -> Option<Endpoint> {
         "copyBaggageToTags",
         "simpleLogTelemetryEnabled",
     ] {
-        section.unneeded(
+        section.note_unneeded(
             key,
-            "each span is sent once, when it is over, and to the collector only",
+            "each span is sent once, when it finishes, and only to the collector",
         );
     }
     if on && endpoint.is_none() && !section.has("endpoint") {
-        section.problem(
+        section.report_problem(
             "endpoint",
-            "is missing; write the address of a collector, such as \"http://127.0.0.1:4318\"",
+            "is missing; set it to the address of a collector, such as \
+             \"http://127.0.0.1:4318\"",
         );
     }
     section.finish();
@@ -615,7 +651,7 @@ fn logging(root: &Section<'_>) -> LoggingConfiguration {
     let max_file_bytes =
         section.bytes_or("maxFileSize", DEFAULT_MAX_FILE_BYTES, 64 * 1024..=1 << 40);
     let kept_files =
-        section.integer_or("keptFiles", u64::from(DEFAULT_KEPT_FILES), 0..=1000) as u32;
+        section.integer_or("keptFiles", u64::from(DEFAULT_MAX_ROTATED_FILES), 0..=1000) as u32;
     let json = section.boolean_or("json", false);
     section.finish();
     LoggingConfiguration {

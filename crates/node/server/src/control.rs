@@ -1,9 +1,9 @@
-//! An operator on the same machine speaks to the running process: status, promote, hand over,
-//! self-check.
+//! The control socket, through which a local operator queries the running process, promotes it,
+//! requests a handover or runs a self-check.
 //!
-//! The way is a socket in the node's base directory, which only the process's own user may use:
-//! a question is one line of JSON, and so is the answer. The socket is there in every role, also
-//! while the node has no other port open.
+//! The socket is a Unix domain socket in the node's base directory, accessible only to the
+//! process's user. Each request and each response is one line of JSON. The socket is available in
+//! every role, even while no other port is open.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -12,111 +12,113 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_flow::standard::SelfCheck;
-use quorate_flow::{Flow, FlowOutcome, FlowStart, Origin, StartRefused};
+use quorate_flow::{Flow, FlowOutcome, FlowStart, FlowStartError, Origin};
 use quorate_ledger::Timestamp;
-use quorate_runtime::operations::ReadyReport;
+use quorate_runtime::operations::ReadinessReport;
 use quorate_runtime::{Clock, Tasks};
-use quorate_storage::Writes;
+use quorate_storage::WriteHealth;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, watch};
 
-use crate::driver::{Flows, StartError, failure_text};
+use crate::driver::{DriverHandle, StartError, failure_message};
 use crate::instance::NodeError;
 use crate::read_only::READ_ONLY;
-use crate::roles::{HANDED_OVER, Promotion, TAKEOVER_IN, TROUBLE};
+use crate::roles::{FAILURE_KEY, HANDED_OVER_KEY, Promotion, TAKEOVER_IN_KEY};
 
-/// The socket's name in the base directory.
+/// The file name of the control socket in the node's base directory.
 pub const CONTROL_SOCKET: &str = "control.sock";
 
-/// Longest path of a socket on Linux, in bytes.
-const MAX_SOCKET_PATH: usize = 107;
+/// The maximum length of a Unix socket path on Linux, in bytes.
+const MAX_SOCKET_PATH_BYTES: usize = 107;
 
-/// Longest question and answer, in bytes.
-const MAX_LINE: u64 = 64 * 1024;
+/// The maximum length of a request or response, in bytes.
+const MAX_LINE_BYTES: u64 = 64 * 1024;
 
-/// Conversations at a time.
-const MAX_CONVERSATIONS: usize = 16;
+/// The maximum number of control connections served concurrently.
+const MAX_CONNECTIONS: usize = 16;
 
-/// How long one may take.
-const CONVERSATION: Duration = Duration::from_secs(60);
+/// The time limit for one control connection, from request to response.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Pause after the system could not give us a connection.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
+/// The delay before accepting again after `accept` has failed.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(500);
 
-/// How long a self-check may take before it has failed.
-pub const SELF_CHECK_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a self-check may take before it counts as failed.
+pub const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a hand-over may take.
-const HANDOVER_PATIENCE: Duration = Duration::from_secs(30);
+/// How long a handover request waits for this instance to step down.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the answer to a hand-over waits for another instance: one that stands by takes over within a second.
-const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(3);
+/// How long a handover request waits for another instance to take over before it responds. A
+/// standby normally takes over within a second.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What an operator asks.
+/// A request from an operator to the running node process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "camelCase", deny_unknown_fields)]
-pub enum Question {
-    /// Which role, since when, who holds the lease.
+pub enum ControlRequest {
+    /// Returns the instance's role, and which instance has held the lease since when.
     Status,
-    /// This standby may take over.
+    /// Allows this standby to take over.
     Promote {
-        /// Without waiting for the lease to lapse.
+        /// Whether to take over immediately, without waiting for the lease to expire.
         force: bool,
     },
-    /// This active instance shall let another one serve.
+    /// Makes this active instance release the lease, so that another instance takes over.
     HandOver,
-    /// Does everything work?
+    /// Runs a self-check of the instance.
     Check,
 }
 
-/// What the process answers.
+/// The node process's response to a [`ControlRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Answer {
-    /// Whether it was done, or is well.
+pub struct ControlResponse {
+    /// Whether the request succeeded or the self-check passed.
     pub ok: bool,
-    /// For people.
+    /// A human-readable description of the result.
     pub message: String,
-    /// The role: `active`, `standby`, `read-only`, `starting`, `stopping`.
+    /// The instance's role: `active`, `standby`, `read-only`, `starting` or `stopping`.
     pub role: String,
-    /// What `/readyz` says.
+    /// The readiness report, as served at `/readyz`.
     pub report: serde_json::Value,
 }
 
-/// The process could not be asked.
+/// The node process could not be reached through its control socket.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "no node answers at {}: is it running, with this base directory and as this user?",
+    "no node responds at {}; check that it is running, with this base directory and as this \
+     user",
     .socket.display()
 )]
-pub struct Unreachable {
-    /// The socket.
+pub struct UnreachableError {
+    /// The path of the control socket.
     pub socket: PathBuf,
-    /// What the system says.
+    /// The underlying I/O error.
     #[source]
     pub source: io::Error,
 }
 
-/// Steers the node from within its process. Cheap to clone.
+/// An in-process handle for querying and controlling the node's role. Cheap to clone.
 #[derive(Clone)]
-pub struct Control {
+pub struct NodeControl {
     inner: Arc<Inner>,
 }
 
 struct Inner {
-    /// Whether other instances may stand by.
+    /// Whether mutual exclusion is enabled, so that other instances may be on standby.
     exclusive: bool,
     promotion: Mutex<Option<Promotion>>,
     promoted: Notify,
     handover: Notify,
-    serving: Mutex<Option<(Flows, Writes)>>,
-    report: watch::Sender<ReadyReport>,
+    serving: Mutex<Option<(DriverHandle, WriteHealth)>>,
+    report: watch::Sender<ReadinessReport>,
 }
 
-impl Control {
-    /// Steers an instance that other ones can stand by for, if there is mutual exclusion.
+impl NodeControl {
+    /// Creates the handle. `exclusive` is whether mutual exclusion is enabled.
     pub(crate) fn new(exclusive: bool) -> Self {
         Self {
             inner: Arc::new(Inner {
@@ -125,7 +127,7 @@ impl Control {
                 promoted: Notify::new(),
                 handover: Notify::new(),
                 serving: Mutex::new(None),
-                report: watch::Sender::new(ReadyReport::new(false, "starting")),
+                report: watch::Sender::new(ReadinessReport::new(false, "starting")),
             }),
         }
     }
@@ -134,7 +136,7 @@ impl Control {
         *self.promotion_slot()
     }
 
-    pub(crate) fn promotion_done(&self) {
+    pub(crate) fn clear_promotion(&self) {
         *self.promotion_slot() = None;
     }
 
@@ -143,56 +145,57 @@ impl Control {
         slot.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Resolves when somebody has just promoted this instance.
-    pub(crate) async fn promoted_now(&self) {
+    /// Waits until an operator promotes this instance. Earlier promotions do not wake the caller.
+    pub(crate) async fn wait_for_promotion(&self) {
         self.inner.promoted.notified().await;
     }
 
-    /// Resolves when somebody wants this instance to hand over.
-    pub(crate) async fn handover_wanted(&self) {
+    /// Waits until an operator requests a handover.
+    pub(crate) async fn wait_for_handover_request(&self) {
         self.inner.handover.notified().await;
     }
 
-    /// This instance serves from now on. A hand-over that was asked of its former term is over.
-    pub(crate) fn serving(&self, flows: Flows, writes: Writes) {
+    /// Marks this instance as active. Discards any handover request left from the last time it was
+    /// active.
+    pub(crate) fn set_serving(&self, flows: DriverHandle, writes: WriteHealth) {
         use futures::FutureExt as _;
         let _ = self.inner.handover.notified().now_or_never();
         *self.serving_slot() = Some((flows, writes));
     }
 
-    pub(crate) fn not_serving(&self) {
+    pub(crate) fn clear_serving(&self) {
         *self.serving_slot() = None;
     }
 
-    fn serving_slot(&self) -> std::sync::MutexGuard<'_, Option<(Flows, Writes)>> {
+    fn serving_slot(&self) -> std::sync::MutexGuard<'_, Option<(DriverHandle, WriteHealth)>> {
         let slot = self.inner.serving.lock();
         slot.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why this standby could not serve now, as far as that is known.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    /// Returns the reason why this standby could not take over now, if one is known.
+    pub(crate) fn standby_failure(&self) -> Option<String> {
         let report = self.inner.report.borrow();
-        Some(report.detail.get(TROUBLE)?.as_str()?.to_owned())
+        Some(report.detail.get(FAILURE_KEY)?.as_str()?.to_owned())
     }
 
-    pub(crate) fn publish(&self, report: &ReadyReport) {
+    pub(crate) fn publish(&self, report: &ReadinessReport) {
         self.inner.report.send_replace(report.clone());
     }
 
-    /// Answers a question.
-    pub async fn answer(&self, question: Question, clock: &Clock) -> Answer {
-        let outcome = match question {
-            Question::Status => Ok(String::new()),
-            Question::Promote { force } => self.promote(force),
-            Question::HandOver => self.hand_over().await,
-            Question::Check => self.check(clock).await,
+    /// Executes a control request and returns the response.
+    pub async fn handle(&self, request: ControlRequest, clock: &Clock) -> ControlResponse {
+        let outcome = match request {
+            ControlRequest::Status => Ok(String::new()),
+            ControlRequest::Promote { force } => self.promote(force),
+            ControlRequest::HandOver => self.hand_over().await,
+            ControlRequest::Check => self.check(clock).await,
         };
         let report = self.inner.report.borrow().clone();
         let (ok, message) = match outcome {
             Ok(message) => (true, message),
             Err(message) => (false, message),
         };
-        Answer {
+        ControlResponse {
             ok,
             message,
             role: report.status.clone(),
@@ -215,9 +218,11 @@ impl Control {
         });
         self.inner.promoted.notify_waiters();
         Ok(if force {
-            "this instance takes over now; whoever served can write no more".to_owned()
+            "this instance takes over now; the previously active instance can no longer \
+             write"
+                .to_owned()
         } else {
-            "this instance takes over as soon as the lease lapses or is given back".to_owned()
+            "this instance takes over as soon as the lease expires or is released".to_owned()
         })
     }
 
@@ -226,53 +231,54 @@ impl Control {
             return Err(format!("this instance is {}, not active", self.role()));
         }
         if !self.inner.exclusive {
-            return Err(
-                "no other instance stands by, because enterpriseConfiguration.mutualExclusionConfiguration.on is not \
-                 true: nobody would serve"
-                    .to_owned(),
-            );
+            return Err("cannot hand over: no instance would be active, because \
+                 enterpriseConfiguration.mutualExclusionConfiguration.on is not true and so \
+                 there is no standby"
+                .to_owned());
         }
         let mut report = self.inner.report.subscribe();
         self.inner.handover.notify_one();
         let stepped_down = report.wait_for(|report| report.status == "standby");
-        let stepped_down = tokio::time::timeout(HANDOVER_PATIENCE, stepped_down)
+        let stepped_down = tokio::time::timeout(HANDOVER_TIMEOUT, stepped_down)
             .await
             .is_ok_and(|report| report.is_ok());
         if !stepped_down {
             return Err("this instance has not stepped down yet; see its log".to_owned());
         }
-        let succeeded = report.wait_for(|report| !report.detail.contains_key(HANDED_OVER));
-        let _ = tokio::time::timeout(SUCCESSOR_PATIENCE, succeeded).await;
-        Ok(match self.unserved() {
-            Some(unserved) => format!("this instance has given the lease back, and {unserved}"),
-            None => "this instance has given the lease back and stands by".to_owned(),
+        let taken_over = report.wait_for(|report| !report.detail.contains_key(HANDED_OVER_KEY));
+        let _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, taken_over).await;
+        Ok(match self.no_active_instance_notice() {
+            Some(notice) => format!("this instance has released the lease, and {notice}"),
+            None => "this instance has released the lease and is now a standby".to_owned(),
         })
     }
 
-    /// What there is to say while nobody serves after a hand-over.
-    fn unserved(&self) -> Option<String> {
+    /// Returns a warning for the operator if no instance has taken over since a handover.
+    fn no_active_instance_notice(&self) -> Option<String> {
         let report = self.inner.report.borrow();
-        report.detail.get(HANDED_OVER)?;
-        let pause = report.detail.get(TAKEOVER_IN)?.as_u64()?;
+        report.detail.get(HANDED_OVER_KEY)?;
+        let delay_millis = report.detail.get(TAKEOVER_IN_KEY)?.as_u64()?;
         Some(format!(
-            "NOBODY SERVES: unless another instance takes over, this one serves again in {} s, or after `quorate node promote`",
-            pause.div_ceil(1_000)
+            "NO INSTANCE IS ACTIVE: unless another instance takes over, this one becomes \
+             active again in {} s, or after `quorate node promote`",
+            delay_millis.div_ceil(1_000)
         ))
     }
 
-    /// On an active instance, runs a flow that talks to its own node. A standby says what would keep it from serving.
+    /// Runs the self-check. An active instance runs a flow that sends messages to its own node. A
+    /// standby reports anything that would prevent it from taking over.
     async fn check(&self, clock: &Clock) -> Result<String, String> {
         let Some((flows, writes)) = self.serving_slot().clone() else {
             return match self.role().as_str() {
-                "standby" => match (self.trouble(), self.unserved()) {
-                    (Some(trouble), _) => Err(trouble),
-                    (None, unserved) => Ok(unserved.unwrap_or_else(|| "standing by".to_owned())),
+                "standby" => match (self.standby_failure(), self.no_active_instance_notice()) {
+                    (Some(failure), _) => Err(failure),
+                    (None, notice) => Ok(notice.unwrap_or_else(|| "standing by".to_owned())),
                 },
-                READ_ONLY => Ok("answering questions".to_owned()),
+                READ_ONLY => Ok("serving read-only queries".to_owned()),
                 role => Err(format!("this instance is {role}")),
             };
         };
-        let begun = Instant::now();
+        let start_time = Instant::now();
         let checked = async {
             let started = flows
                 .start(FlowStart {
@@ -284,35 +290,40 @@ impl Control {
                 })
                 .await;
             match started {
-                // It takes no flows, and is well.
-                Err(StartError::Refused(StartRefused::Draining)) => {
-                    Ok("draining: flows end, and none is started")
+                // A draining node rejects new flows but is healthy.
+                Err(StartError::Rejected(FlowStartError::Draining)) => {
+                    Ok("draining: running flows finish, and no new flows start")
                 }
                 Err(error) => Err(error.to_string()),
-                Ok(started) => match flows.outcome(started.flow).await {
+                Ok(started) => match flows.wait_for_outcome(started.flow).await {
                     Some(FlowOutcome::Completed { .. }) => Ok("flows, messages and database work"),
-                    Some(FlowOutcome::Failed { error }) => Err(failure_text(&error)),
-                    Some(FlowOutcome::Killed) | None => Err("the check was cut off".to_owned()),
+                    Some(FlowOutcome::Failed { error }) => Err(failure_message(&error)),
+                    Some(FlowOutcome::Killed) | None => Err("the check was interrupted".to_owned()),
                 },
             }
         };
-        match tokio::time::timeout(SELF_CHECK_PATIENCE, checked).await {
-            Ok(Ok(found)) => Ok(format!("{found} ({} ms)", begun.elapsed().as_millis())),
-            Ok(Err(why)) => Err(format!("the self-check failed: {why}")),
+        match tokio::time::timeout(SELF_CHECK_TIMEOUT, checked).await {
+            Ok(Ok(summary)) => Ok(format!(
+                "{summary} ({} ms)",
+                start_time.elapsed().as_millis()
+            )),
+            Ok(Err(reason)) => Err(format!("the self-check failed: {reason}")),
             Err(_) => {
-                let why = writes.trouble().map_or_else(
+                let reason = writes.outage().map_or_else(
                     || "flows, messages or the database are stuck".to_owned(),
-                    |trouble| format!("{trouble} [errorCode=database]"),
+                    |failure| format!("{failure} [errorCode=database]"),
                 );
                 Err(format!(
-                    "the self-check did not end within {SELF_CHECK_PATIENCE:?}: {why}"
+                    "the self-check did not finish within {SELF_CHECK_TIMEOUT:?}: {reason}"
                 ))
             }
         }
     }
 
-    /// Opens the socket in `base_directory` and answers there until the owner stops. A socket
-    /// that a dead process has left is replaced; one that a living process serves is not.
+    /// Opens the control socket in `base_directory` and serves requests until `tasks` is stopped.
+    ///
+    /// A socket left by a dead process is replaced. A socket that a running process serves is left
+    /// alone, and an error is returned.
     pub fn listen(
         &self,
         base_directory: &Path,
@@ -320,22 +331,23 @@ impl Control {
         tasks: &Tasks,
     ) -> Result<(), NodeError> {
         let path = base_directory.join(CONTROL_SOCKET);
-        if path.as_os_str().len() > MAX_SOCKET_PATH {
-            // The node serves without it; its operator has other ways, and less comfort.
+        if path.as_os_str().len() > MAX_SOCKET_PATH_BYTES {
+            // The node can run without the socket. Only the local operator commands are
+            // unavailable.
             tracing::warn!(
                 path = %path.display(),
-                "there is no control socket, because its path is longer than {MAX_SOCKET_PATH} \
-                 bytes: move the base directory to a shorter path to use `quorate node status`, \
-                 `promote`, `handover`, `health` and the watchdog"
+                "the control socket is disabled, because its path is longer than \
+                 {MAX_SOCKET_PATH_BYTES} bytes; move the base directory to a shorter path to \
+                 use `quorate node status`, `promote`, `handover`, `health` and the watchdog"
             );
             return Ok(());
         }
-        check_alone(base_directory)?;
-        let listener = open(&path).map_err(NodeError::ControlSocket)?;
+        check_not_running(base_directory)?;
+        let listener = bind_socket(&path).map_err(NodeError::ControlSocket)?;
         let owner = tasks.child("control");
         let shutdown = owner.shutdown().clone();
-        let permits = Arc::new(tokio::sync::Semaphore::new(MAX_CONVERSATIONS));
-        let (control, conversations) = (self.clone(), owner.clone());
+        let permits = Arc::new(tokio::sync::Semaphore::new(MAX_CONNECTIONS));
+        let (control, connection_tasks) = (self.clone(), owner.clone());
         owner.spawn("accept", async move {
             loop {
                 let accepted = tokio::select! {
@@ -345,8 +357,8 @@ impl Control {
                 let stream = match accepted {
                     Ok((stream, _)) => stream,
                     Err(error) => {
-                        tracing::warn!(%error, "the control socket takes nobody just now");
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        tracing::warn!(%error, "cannot accept a connection on the control socket");
+                        tokio::time::sleep(ACCEPT_BACKOFF).await;
                         continue;
                     }
                 };
@@ -356,15 +368,15 @@ impl Control {
                 };
                 let Ok(permit) = permit else { break };
                 let (control, clock) = (control.clone(), clock.clone());
-                conversations.spawn("conversation", async move {
+                connection_tasks.spawn("connection", async move {
                     let _permit = permit;
-                    let conversation = converse(stream, &control, &clock);
-                    match tokio::time::timeout(CONVERSATION, conversation).await {
+                    let exchange = serve_connection(stream, &control, &clock);
+                    match tokio::time::timeout(CONNECTION_TIMEOUT, exchange).await {
                         Ok(Ok(())) => {}
                         Ok(Err(error)) => {
-                            tracing::debug!(%error, "a conversation over the control socket ended early");
+                            tracing::debug!(%error, "a control socket connection closed early");
                         }
-                        Err(_) => tracing::debug!("a conversation over the control socket took too long"),
+                        Err(_) => tracing::debug!("a control socket connection timed out"),
                     }
                 });
             }
@@ -374,9 +386,10 @@ impl Control {
     }
 }
 
-/// That no other process runs in this base directory. Whoever asks before it writes anything there leaves the other one's log
-/// alone.
-pub fn check_alone(base_directory: &Path) -> Result<(), NodeError> {
+/// Checks that no other node process is running in `base_directory`.
+///
+/// Call this before writing to the directory, so that the other process's log is not disturbed.
+pub fn check_not_running(base_directory: &Path) -> Result<(), NodeError> {
     let socket = base_directory.join(CONTROL_SOCKET);
     match std::os::unix::net::UnixStream::connect(socket) {
         Ok(_) => Err(NodeError::AlreadyRunning {
@@ -386,7 +399,7 @@ pub fn check_alone(base_directory: &Path) -> Result<(), NodeError> {
     }
 }
 
-fn open(socket: &Path) -> io::Result<UnixListener> {
+fn bind_socket(socket: &Path) -> io::Result<UnixListener> {
     match std::fs::remove_file(socket) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -396,41 +409,48 @@ fn open(socket: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn converse(stream: UnixStream, control: &Control, clock: &Clock) -> io::Result<()> {
+async fn serve_connection(
+    stream: UnixStream,
+    control: &NodeControl,
+    clock: &Clock,
+) -> io::Result<()> {
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
-    BufReader::new(read.take(MAX_LINE))
+    BufReader::new(read.take(MAX_LINE_BYTES))
         .read_line(&mut line)
         .await?;
-    let answer = match serde_json::from_str(&line) {
-        Ok(question) => control.answer(question, clock).await,
-        Err(error) => Answer {
+    let response = match serde_json::from_str(&line) {
+        Ok(request) => control.handle(request, clock).await,
+        Err(error) => ControlResponse {
             ok: false,
-            message: format!("not a question: {error}"),
+            message: format!("invalid control request: {error}"),
             role: control.role(),
             report: serde_json::Value::Null,
         },
     };
-    let mut text = serde_json::to_vec(&answer)?;
+    let mut text = serde_json::to_vec(&response)?;
     text.push(b'\n');
     write.write_all(&text).await
 }
 
-/// Asks the process that serves from this base directory.
-pub async fn ask(base_directory: &Path, question: &Question) -> Result<Answer, Unreachable> {
+/// Sends a request to the node process running in `base_directory` and returns its response.
+pub async fn send_request(
+    base_directory: &Path,
+    request: &ControlRequest,
+) -> Result<ControlResponse, UnreachableError> {
     let socket = base_directory.join(CONTROL_SOCKET);
-    let answer = async {
+    let response = async {
         let mut stream = UnixStream::connect(&socket).await?;
-        let mut text = serde_json::to_vec(question)?;
+        let mut text = serde_json::to_vec(request)?;
         text.push(b'\n');
         stream.write_all(&text).await?;
         let mut line = String::new();
-        BufReader::new(stream.take(MAX_LINE))
+        BufReader::new(stream.take(MAX_LINE_BYTES))
             .read_line(&mut line)
             .await?;
         Ok(serde_json::from_str(&line)?)
     };
-    answer
+    response
         .await
-        .map_err(|source| Unreachable { socket, source })
+        .map_err(|source| UnreachableError { socket, source })
 }

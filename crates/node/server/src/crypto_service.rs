@@ -1,38 +1,38 @@
-//! The hardware security modules of a node as the keeper of its keys.
+//! Provides a node's private keys from its HSMs.
 //!
-//! Certificates stay in the certificates folder, private keys are in the module, found by their labels. A key that is
-//! there under the label is used and never replaced; what is missing is made in the module. Start reading at `Devices`;
-//! [`list`] and [`generate`] are what `quorate node hsm` does.
+//! Certificates stay in the certificates directory. Private keys are in the HSM and are found by
+//! label. An existing key is always reused and never replaced, and a missing key is generated in
+//! the HSM. [`list`] and [`generate`] implement `quorate node hsm`.
 
 use quorate_hsm::{Hsm, HsmError, StoredKey};
-use quorate_identity::node_keys::{KeyKeeper, KeyPurpose};
+use quorate_identity::node_keys::{KeyProvider, KeyPurpose};
 use quorate_identity::{KeyPair, PublicKey, RemoteError, SignatureScheme, SigningKey};
 
-use crate::config::{Aliases, CryptoServices, Device};
+use crate::config::{CryptoServices, HsmConfiguration, KeyAliases};
 
-/// The modules that a configuration names, logged in to. Without any, keys are in files.
-pub(crate) struct Devices {
+/// Logged-in connections to the configured HSMs. If no HSM is configured, keys are stored in files.
+pub(crate) struct HsmKeyProvider {
     identity: Option<(Hsm, SignatureScheme)>,
     tls: Option<Hsm>,
-    aliases: Aliases,
+    aliases: KeyAliases,
 }
 
-impl Devices {
-    /// Logs in to the modules of a configuration. Blocks.
+impl HsmKeyProvider {
+    /// Logs in to the configured HSMs. Blocks the calling thread.
     pub(crate) fn open(services: Option<&CryptoServices>) -> Result<Self, HsmError> {
         let Some(services) = services else {
             return Ok(Self {
                 identity: None,
                 tls: None,
-                aliases: Aliases::default(),
+                aliases: KeyAliases::default(),
             });
         };
         let identity = match &services.identity {
-            Some(Device { options, scheme }) => Some((Hsm::open(options)?, *scheme)),
+            Some(HsmConfiguration { options, scheme }) => Some((Hsm::open(options)?, *scheme)),
             None => None,
         };
         let tls = match &services.tls {
-            Some(device) => Some(Hsm::open(&device.options)?),
+            Some(config) => Some(Hsm::open(&config.options)?),
             None => None,
         };
         Ok(Self {
@@ -42,21 +42,22 @@ impl Devices {
         })
     }
 
-    fn of(&self, purpose: KeyPurpose) -> Option<&Hsm> {
+    fn hsm_for(&self, purpose: KeyPurpose) -> Option<&Hsm> {
         match purpose {
             KeyPurpose::Tls => self.tls.as_ref(),
             _ => self.identity.as_ref().map(|(hsm, _)| hsm),
         }
     }
 
-    /// The key for a purpose: that under its label, or one that is made now.
-    fn ensure(&self, purpose: KeyPurpose) -> Option<Result<(PublicKey, bool), HsmError>> {
-        let hsm = self.of(purpose)?;
+    /// Finds or generates the HSM key for `purpose`. Returns its public key and whether it was
+    /// generated, or `None` if no HSM stores keys for this purpose.
+    fn ensure_key(&self, purpose: KeyPurpose) -> Option<Result<(PublicKey, bool), HsmError>> {
+        let hsm = self.hsm_for(purpose)?;
         let scheme = match (purpose, &self.identity) {
             (KeyPurpose::Tls, _) | (_, None) => SignatureScheme::EcdsaP256,
             (_, Some((_, scheme))) => *scheme,
         };
-        let alias = self.aliases.of(purpose);
+        let alias = self.aliases.get(purpose);
         Some(match hsm.public_key(alias) {
             Ok(Some(public)) => Ok((public, false)),
             Ok(None) => hsm.generate(alias, scheme).map(|public| (public, true)),
@@ -65,103 +66,105 @@ impl Devices {
     }
 }
 
-impl KeyKeeper for Devices {
-    fn keeps(&self, purpose: KeyPurpose) -> bool {
-        self.of(purpose).is_some()
+impl KeyProvider for HsmKeyProvider {
+    fn is_in_hsm(&self, purpose: KeyPurpose) -> bool {
+        self.hsm_for(purpose).is_some()
     }
 
-    fn make(
+    fn generate_key(
         &self,
         purpose: KeyPurpose,
         scheme: SignatureScheme,
     ) -> Result<SigningKey, RemoteError> {
-        let Some(ensured) = self.ensure(purpose) else {
+        let Some(ensured) = self.ensure_key(purpose) else {
             return Ok(KeyPair::generate(scheme).into());
         };
-        let (public, made) = ensured?;
-        let alias = self.aliases.of(purpose);
+        let (public, generated) = ensured?;
+        let alias = self.aliases.get(purpose);
         tracing::info!(
             alias,
             key = public.to_string_short(),
-            made,
-            "a key of the hardware security module is used"
+            generated,
+            "using a key in the HSM"
         );
-        self.find(purpose, &public)
+        self.find_key(purpose, &public)
     }
 
-    fn find(&self, purpose: KeyPurpose, public: &PublicKey) -> Result<SigningKey, RemoteError> {
-        let hsm = self.of(purpose).ok_or_else(|| RemoteError {
-            reason: "no hardware security module is configured for it".to_owned(),
+    fn find_key(&self, purpose: KeyPurpose, public: &PublicKey) -> Result<SigningKey, RemoteError> {
+        let hsm = self.hsm_for(purpose).ok_or_else(|| RemoteError {
+            reason: "no HSM is configured for this key".to_owned(),
             transient: false,
         })?;
-        Ok(hsm.signing_key(self.aliases.of(purpose), public)?)
+        Ok(hsm.signing_key(self.aliases.get(purpose), public)?)
     }
 }
 
-/// A key that a node has, or could have, in a module.
+/// A key in one of the node's HSM tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedKey {
-    /// The label of the token.
+    /// The label of the token that holds the key.
     pub token: String,
-    /// The key.
+    /// The key's label and public key.
     pub key: StoredKey,
-    /// What this node uses it for, if it does.
+    /// What this node uses the key for, or `None` if the node does not use it.
     pub purpose: Option<KeyPurpose>,
-    /// Whether it was made just now.
-    pub made: bool,
+    /// Whether this call generated the key.
+    pub generated: bool,
 }
 
-/// All keys in the tokens that a configuration names. Blocks.
+/// Lists all keys in the configured HSM tokens. Blocks the calling thread.
 ///
 /// # Errors
-/// A module does not answer.
+/// Returns an error if an HSM is unavailable.
 pub fn list(services: &CryptoServices) -> Result<Vec<ListedKey>, HsmError> {
-    let devices = Devices::open(Some(services))?;
+    let provider = HsmKeyProvider::open(Some(services))?;
     let mut listed: Vec<ListedKey> = Vec::new();
-    let identity = devices.identity.as_ref().map(|(hsm, _)| hsm);
-    for hsm in identity.into_iter().chain(&devices.tls) {
+    let identity = provider.identity.as_ref().map(|(hsm, _)| hsm);
+    for hsm in identity.into_iter().chain(&provider.tls) {
         if listed.iter().any(|known| known.token == hsm.token()) {
             continue;
         }
         for key in hsm.keys()? {
             let purpose = KeyPurpose::ALL.into_iter().find(|purpose| {
-                let here = devices.of(*purpose).map(Hsm::token) == Some(hsm.token());
-                here && devices.aliases.of(*purpose) == key.label
+                let in_this_token = provider.hsm_for(*purpose).map(Hsm::token) == Some(hsm.token());
+                in_this_token && provider.aliases.get(*purpose) == key.label
             });
             listed.push(ListedKey {
                 token: hsm.token().to_owned(),
                 key,
                 purpose,
-                made: false,
+                generated: false,
             });
         }
     }
     Ok(listed)
 }
 
-/// Makes the keys that a node lacks in its modules; the notary service's only if `with_service`. Blocks.
+/// Generates the node's missing keys in its HSMs. The notary service key is included only if
+/// `with_service` is set. Blocks the calling thread.
 ///
 /// # Errors
-/// A module does not answer, or makes no such keys.
+/// Returns an error if an HSM is unavailable or does not support the key type.
 pub fn generate(services: &CryptoServices, with_service: bool) -> Result<Vec<ListedKey>, HsmError> {
-    let devices = Devices::open(Some(services))?;
+    let provider = HsmKeyProvider::open(Some(services))?;
     let mut keys = Vec::new();
     for purpose in KeyPurpose::ALL {
         if purpose == KeyPurpose::NotaryService && !with_service {
             continue;
         }
-        let (Some(hsm), Some(ensured)) = (devices.of(purpose), devices.ensure(purpose)) else {
+        let (Some(hsm), Some(ensured)) = (provider.hsm_for(purpose), provider.ensure_key(purpose))
+        else {
             continue;
         };
-        let (public, made) = ensured?;
+        let (public, generated) = ensured?;
         keys.push(ListedKey {
             token: hsm.token().to_owned(),
             key: StoredKey {
-                label: devices.aliases.of(purpose).to_owned(),
+                label: provider.aliases.get(purpose).to_owned(),
                 public,
             },
             purpose: Some(purpose),
-            made,
+            generated,
         });
     }
     Ok(keys)

@@ -1,14 +1,16 @@
-//! Drives the flow machine: one task that owns it, feeds it events and carries out its actions.
+//! The flow driver: the task that owns the flow state machine, feeds it events and executes its
+//! actions.
 //!
-//! Commits go to the store's writer, which merges those of many flows; requests of flows are
-//! answered by [`Host`] in tasks of their own; messages go out through the [`Post`] once their
-//! commit is durable. Nothing here decides anything about a flow: the [`Machine`] does.
+//! Commits go to the database writer, which groups the commits of many flows. Requests from flows
+//! are handled by [`FlowHost`] in separate tasks. Messages are sent through the [`Post`] once their
+//! commit is durable. The driver makes no decisions about a flow. Those are all made by the
+//! [`Machine`].
 //!
-//! Others speak to it through [`Flows`] (`handle`). Who has started what, and whose a client id is, is in `starts`.
+//! Other components reach the driver through [`DriverHandle`].
 
 mod handle;
-mod setbacks;
 mod starts;
+mod transient_failures;
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
@@ -23,155 +25,162 @@ use quorate_flow::{
     FlowStatus, FlowTrace, HostError, Machine, Origin, Recording, StepCommit, standard,
 };
 use quorate_ledger::Timestamp;
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::traces::{Span, SpanKind};
 use quorate_runtime::{Clock, Entropy, Tasks, Traces};
 use quorate_storage::{CommitError, Committed, FlowRecord, Store, UnitOfWork, Writer};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-pub(crate) use self::handle::{Flows, Order, intake};
-use self::handle::{Input, Intake};
-use self::setbacks::Setbacks;
-pub(crate) use self::starts::{StartError, is_owner, origin_of, start_by_client};
-use self::starts::{Started, Starts, Wanted};
-use crate::host::{Host, Pool};
+use self::handle::{CommandChannel, DriverCommand};
+pub(crate) use self::handle::{DriverHandle, OperatorAction, command_channel};
+pub(crate) use self::starts::{StartError, client_flow_start, is_owner, rpc_origin};
+use self::starts::{StartRegistry, StartRequest, StartedFlow};
+use self::transient_failures::RetryLog;
+use crate::host::{FlowCategory, FlowHost};
 use crate::instance::NodeError;
 use crate::metrics::FlowMetrics;
-use crate::post::Post;
+use crate::router::MessageRouter;
 
-/// Events applied before the loop looks at time and finished commits again.
-const EVENTS_PER_TURN: usize = 256;
+/// The maximum number of events that the driver applies before it checks timers and completed
+/// commits again.
+const EVENTS_PER_ITERATION: usize = 256;
 
-/// Pause before a step is offered to the store again that certainly was not committed.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The delay before retrying a flow step that is known not to have been committed.
+const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// How often such a step is offered.
-const RETRIES: u32 = 20;
+/// The maximum number of retries of a commit that failed with a transient error.
+const MAX_COMMIT_RETRIES: u32 = 20;
 
-/// Pause before a flow or a message is read from the store again.
-const READ_PAUSE: Duration = Duration::from_secs(1);
+/// The delay before retrying a failed database read of a flow or message.
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How often that is tried.
-const READ_RETRIES: u32 = 30;
+/// The maximum number of attempts to read a flow or message from the database.
+const MAX_READ_ATTEMPTS: u32 = 30;
 
-/// Flows and messages that are being read from the store, or wait to be applied after that. When thousands of flows wake up
-/// together, whoever else reads from the store still gets a turn, and they do not all come into memory at once.
-const READS: usize = 32;
+/// The maximum number of flows and messages that are being read from the database or are waiting to
+/// be applied.
+///
+/// When thousands of flows wake up together, this limit keeps them from starving other database
+/// readers and from all being loaded into memory at once.
+const MAX_CONCURRENT_READS: usize = 32;
 
-/// Longest sleep of the driver: a clock that was put forward is noticed after it.
-const LONGEST_SLEEP: Duration = Duration::from_secs(10);
+/// The longest time that the driver sleeps while a timer is pending. A forward jump of the clock is
+/// noticed within this time.
+const MAX_SLEEP: Duration = Duration::from_secs(10);
 
-/// What the driver needs.
-pub(crate) struct Parts {
+/// The components that the flow driver works with.
+pub(crate) struct DriverContext {
     pub(crate) machine: Machine,
     pub(crate) writer: Writer,
     pub(crate) store: Store,
-    pub(crate) host: Arc<Host>,
-    pub(crate) post: Post,
+    pub(crate) host: Arc<FlowHost>,
+    pub(crate) router: MessageRouter,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
     pub(crate) metrics: FlowMetrics,
     pub(crate) traces: Traces,
-    /// Tasks that answer flows' requests.
+    /// The task group in which requests from flows are handled.
     pub(crate) tasks: Tasks,
 }
 
-struct Done {
+struct CommitResult {
     flow: Option<FlowId>,
-    summary: Summary,
+    summary: StepSummary,
     result: Result<Committed, CommitError>,
 }
 
-/// What is remembered of a step while it is being committed.
-struct Summary {
+/// The parts of a flow step that the driver needs again after the step is committed.
+struct StepSummary {
     outcome: Option<FlowOutcome>,
     recorded: Vec<Recording>,
-    /// Of a flow that ends with this step.
+    /// The flow's trace span, if the flow finishes with this step.
     span: Option<Box<Span>>,
 }
 
-/// The owner of the machine.
-pub(crate) struct Driver {
-    parts: Parts,
-    intake: Intake,
-    commits: FuturesUnordered<BoxFuture<'static, Done>>,
-    starts: Starts,
-    /// Breaks off the request that a flow has made.
-    requests: HashMap<FlowId, oneshot::Sender<()>>,
-    /// Places for what is read from the store, see [`READS`].
-    reads: Arc<Semaphore>,
-    setbacks: Setbacks,
+/// The task that owns the flow state machine.
+pub(crate) struct FlowDriver {
+    context: DriverContext,
+    channel: CommandChannel,
+    commits: FuturesUnordered<BoxFuture<'static, CommitResult>>,
+    starts: StartRegistry,
+    /// For each flow with a host request in progress, a sender that cancels the request.
+    request_cancellers: HashMap<FlowId, oneshot::Sender<()>>,
+    /// Permits for database reads. See [`MAX_CONCURRENT_READS`].
+    read_permits: Arc<Semaphore>,
+    retry_log: RetryLog,
 }
 
-impl Driver {
-    /// A driver over these parts; it does nothing before [`Driver::run`].
-    pub(crate) fn new(parts: Parts, intake: Intake) -> Self {
+impl FlowDriver {
+    /// Creates a driver. It does nothing until [`FlowDriver::run`] is called.
+    pub(crate) fn new(context: DriverContext, channel: CommandChannel) -> Self {
         Self {
-            starts: Starts::new(parts.store.clone()),
-            parts,
-            intake,
+            starts: StartRegistry::new(context.store.clone()),
+            context,
+            channel,
             commits: FuturesUnordered::new(),
-            requests: HashMap::new(),
-            reads: Arc::new(Semaphore::new(READS)),
-            setbacks: Setbacks::default(),
+            request_cancellers: HashMap::new(),
+            read_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
+            retry_log: RetryLog::default(),
         }
     }
 
-    /// Works until shutdown is requested. Steps that are being committed then are finished; the
-    /// rest is taken up by whoever starts next.
+    /// Runs until shutdown is requested, then completes the commits in progress. The next active
+    /// instance resumes all other work.
     pub(crate) async fn run(mut self) {
-        let shutdown = self.parts.tasks.shutdown().clone();
+        let shutdown = self.context.tasks.shutdown().clone();
         loop {
-            let running = self.parts.machine.len();
-            self.intake
+            let running = self.context.machine.len();
+            self.channel
                 .running
-                .send_if_modified(|known| std::mem::replace(known, running) != running);
-            self.parts.metrics.census(
-                &self.parts.machine.census(),
-                self.parts.machine.held(),
-                self.intake.inputs.len(),
+                .send_if_modified(|published| std::mem::replace(published, running) != running);
+            self.context.metrics.set_flow_counts(
+                &self.context.machine.counts(),
+                self.context.machine.held(),
+                self.channel.commands.len(),
             );
             tokio::select! {
                 biased;
                 () = shutdown.requested() => break,
-                () = self.turn() => {}
+                () = self.run_once() => {}
             }
         }
-        while let Some(done) = self.commits.next().await {
-            // Only waiters are told; the machine goes no further.
-            if let (Some(flow), Ok(committed)) = (done.flow, done.result) {
-                self.tell_started(flow);
-                self.parts.post.enqueued(committed.outgoing);
+        while let Some(completed) = self.commits.next().await {
+            // Notify waiting callers and the router, but do not advance the state machine.
+            if let (Some(flow), Ok(committed)) = (completed.flow, completed.result) {
+                self.notify_started(flow);
+                self.context.router.enqueued(committed.outgoing);
             }
         }
     }
 
-    /// Waits for something to happen and applies it. Whatever happens without a pause, the rest
-    /// gets its turn: the branches are looked at in any order, and time is looked at every time.
-    async fn turn(&mut self) {
+    /// Waits for the next event and applies it.
+    ///
+    /// No event source can starve the others: the branches are polled in random order, and timers
+    /// are checked on every call.
+    async fn run_once(&mut self) {
         let sleep = self.until_next_wakeup();
         tokio::select! {
             Some(done) = self.commits.next(), if !self.commits.is_empty() => {
-                self.committed(done);
-                // Whatever else is finished by now belongs to the same group commit.
-                for _ in 1..EVENTS_PER_TURN {
+                self.on_commit_result(done);
+                // Other commits that are already complete belong to the same group commit.
+                for _ in 1..EVENTS_PER_ITERATION {
                     match self.commits.next().now_or_never() {
-                        Some(Some(done)) => self.committed(done),
+                        Some(Some(done)) => self.on_commit_result(done),
                         _ => break,
                     }
                 }
             }
-            (stored, waiting) = self.starts.looked_up() => {
-                for wanted in waiting {
-                    if let Some(wanted) = self.starts.settle(&stored, wanted) {
-                        self.start(wanted);
+            (stored, waiting) = self.starts.next_lookup() => {
+                for request in waiting {
+                    if let Some(request) = self.starts.resolve(&stored, request) {
+                        self.start(request);
                     }
                 }
             }
-            Some(input) = self.intake.inputs.recv() => {
+            Some(input) = self.channel.commands.recv() => {
                 self.apply(input);
-                for _ in 1..EVENTS_PER_TURN {
-                    match self.intake.inputs.try_recv() {
+                for _ in 1..EVENTS_PER_ITERATION {
+                    match self.channel.commands.try_recv() {
                         Ok(input) => self.apply(input),
                         Err(_) => break,
                     }
@@ -180,183 +189,193 @@ impl Driver {
             () = sleep => {}
         }
         if self
-            .parts
+            .context
             .machine
             .next_wakeup()
             .is_some_and(|at| at <= self.now())
         {
-            self.feed(Event::Tick);
+            self.handle_event(Event::Tick);
         }
     }
 
     fn until_next_wakeup(&self) -> impl Future<Output = ()> + Send + 'static {
         let wait = self
-            .parts
+            .context
             .machine
             .next_wakeup()
             .map(|at| at.since(self.now()));
         async move {
             match wait {
-                Some(wait) => tokio::time::sleep(wait.min(LONGEST_SLEEP)).await,
+                Some(wait) => tokio::time::sleep(wait.min(MAX_SLEEP)).await,
                 None => std::future::pending().await,
             }
         }
     }
 
     fn now(&self) -> Timestamp {
-        Timestamp::from_micros(self.parts.clock.now_micros())
+        Timestamp::from_micros(self.context.clock.now_micros())
     }
 
     fn restore(&mut self, checkpoint: Box<Checkpoint>) {
         let (flow, start) = (checkpoint.flow, checkpoint.start.clone());
-        let seed = self.parts.entropy.bytes();
-        self.feed(Event::Restore { checkpoint, seed });
-        // One that was killed while it was being read is gone, and its client id free.
-        if self.parts.machine.view(flow).is_some() {
-            self.starts.remember(flow, &start, None);
+        let seed = self.context.entropy.bytes();
+        self.handle_event(Event::Restore { checkpoint, seed });
+        // A flow that was killed while it was being loaded no longer exists, and its client id is
+        // free.
+        if self.context.machine.view(flow).is_some() {
+            self.starts.register(flow, &start, None);
         }
     }
 
-    fn apply(&mut self, input: Input) {
-        match input {
-            Input::Start(wanted) => {
-                if let Some(wanted) = self.starts.admit(wanted) {
-                    self.start(wanted);
+    fn apply(&mut self, command: DriverCommand) {
+        match command {
+            DriverCommand::Start(request) => {
+                if let Some(request) = self.starts.admit(request) {
+                    self.start(request);
                 }
             }
-            Input::Deliver {
+            DriverCommand::Deliver {
                 inbox, envelope, ..
             } => {
-                let seed = self.parts.entropy.bytes();
-                self.feed(Event::Deliver {
+                let seed = self.context.entropy.bytes();
+                self.handle_event(Event::Deliver {
                     inbox,
                     envelope: Box::new(envelope),
                     seed,
                 });
             }
-            Input::Restore(flows, done) => {
+            DriverCommand::Restore(flows, completed) => {
                 for checkpoint in flows {
                     self.restore(Box::new(checkpoint));
                 }
-                let _ = done.send(());
+                let _ = completed.send(());
             }
-            Input::HostResult {
+            DriverCommand::HostResult {
                 flow,
                 sequence,
                 result,
             } => {
-                self.requests.remove(&flow);
+                self.request_cancellers.remove(&flow);
                 let failed = result.is_err();
-                self.feed(Event::HostResult {
+                self.handle_event(Event::HostResult {
                     flow,
                     sequence,
                     result,
                 });
-                if failed && let Some(setback) = self.parts.machine.setback(flow) {
-                    let now = self.parts.clock.monotonic();
-                    self.setbacks.tell(now, flow, setback);
+                if failed && let Some(failure) = self.context.machine.transient_failure(flow) {
+                    let now = self.context.clock.monotonic();
+                    self.retry_log.log_failure(now, flow, failure);
                 }
             }
-            Input::Loaded { flow, result, .. } => match result {
+            DriverCommand::Loaded { flow, result, .. } => match result {
                 Ok(checkpoint) => self.restore(checkpoint),
-                Err(reason) => self.feed(Event::NotRestored { flow, reason }),
+                Err(reason) => self.handle_event(Event::NotRestored { flow, reason }),
             },
-            Input::Fetched {
+            DriverCommand::Fetched {
                 flow,
                 inbox,
                 result,
                 ..
-            } => self.feed(Event::Fetched {
+            } => self.handle_event(Event::Fetched {
                 flow,
                 inbox,
                 result,
             }),
-            Input::TakenUp => {
-                self.parts.machine.set_taking_up(false);
-                self.feed(Event::Tick);
+            DriverCommand::InboxReplayed => {
+                self.context.machine.set_replaying_inbox(false);
+                self.handle_event(Event::Tick);
             }
-            Input::Order { flow, order, reply } => {
-                let known = self.parts.machine.view(flow).is_some();
-                if known {
-                    tracing::info!(%flow, ?order, "an operator gave an order for a flow");
-                    // It may hang: a flow that is set going again asks anew, and is answered the same.
-                    if let Some(break_off) = self.requests.remove(&flow) {
-                        let _ = break_off.send(());
+            DriverCommand::OperatorAction {
+                flow,
+                action,
+                reply,
+            } => {
+                let exists = self.context.machine.view(flow).is_some();
+                if exists {
+                    tracing::info!(%flow, ?action, "applying an operator action to a flow");
+                    // Cancel the flow's host request, which may be hanging. A retried flow repeats
+                    // the request and gets the same result.
+                    if let Some(cancel) = self.request_cancellers.remove(&flow) {
+                        let _ = cancel.send(());
                     }
-                    self.feed(match order {
-                        Order::Kill => Event::Kill { flow },
-                        Order::Pause => Event::Pause { flow },
-                        Order::Retry => Event::Retry { flow },
+                    self.handle_event(match action {
+                        OperatorAction::Kill => Event::Kill { flow },
+                        OperatorAction::Pause => Event::Pause { flow },
+                        OperatorAction::Retry => Event::Retry { flow },
                     });
                 }
-                let _ = reply.send(known);
+                let _ = reply.send(exists);
             }
-            Input::Draining(draining) => {
-                self.parts.machine.set_draining(draining);
-                // Lets in what was held, if it may.
-                self.feed(Event::Tick);
+            DriverCommand::SetDraining(draining) => {
+                self.context.machine.set_draining(draining);
+                // The tick admits any held messages that may now start flows.
+                self.handle_event(Event::Tick);
             }
-            Input::Surroundings(surroundings) => self.parts.machine.set_surroundings(surroundings),
-            Input::Snapshot(reply) => {
-                // Only here is anything noted, so nothing comes between the two.
-                let latest = self.intake.flows.changes.latest();
-                let _ = reply.send((latest, self.parts.machine.views().collect()));
+            DriverCommand::SetNetworkView(network_view) => {
+                self.context.machine.set_network_view(network_view)
             }
-            Input::Views(flows, reply) => {
+            DriverCommand::Snapshot(reply) => {
+                // Only this task appends to the change log, so the number and the views are
+                // consistent.
+                let latest = self.channel.flows.changes.latest();
+                let _ = reply.send((latest, self.context.machine.views().collect()));
+            }
+            DriverCommand::Views(flows, reply) => {
                 let views = flows.into_iter();
-                let views = views.filter_map(|flow| self.parts.machine.view(flow));
+                let views = views.filter_map(|flow| self.context.machine.view(flow));
                 let _ = reply.send(views.collect());
             }
-            Input::OfClient(client_id, reply) => {
-                let _ = reply.send(self.starts.of_client(&client_id));
+            DriverCommand::FindByClientId(client_id, reply) => {
+                let _ = reply.send(self.starts.find_by_client_id(&client_id));
             }
         }
     }
 
-    fn start(&mut self, wanted: Wanted) {
-        let Wanted {
+    fn start(&mut self, request: StartRequest) {
+        let StartRequest {
             start,
             parent,
             reply,
-        } = wanted;
-        if let Err(refused) = self
-            .parts
+        } = request;
+        if let Err(rejection) = self
+            .context
             .machine
             .check_start(&start.class, &start.arguments)
         {
-            let _ = reply.send(Err(refused.into()));
+            let _ = reply.send(Err(rejection.into()));
             return;
         }
-        // It would wait for as long as whoever asks, who would never hear why.
-        if let Some(trouble) = self.parts.writer.writes().trouble() {
-            let _ = reply.send(Err(StartError::Store(trouble.to_string())));
+        // Fail fast during a database outage. Otherwise the start would block, and the caller would
+        // time out without learning the cause.
+        if let Some(outage) = self.context.writer.health().outage() {
+            let _ = reply.send(Err(StartError::Store(outage.to_string())));
             return;
         }
-        let flow = FlowId::from_bytes(self.parts.entropy.bytes());
-        self.starts.remember(flow, &start, Some(reply));
-        self.parts.metrics.started.inc();
-        let seed = self.parts.entropy.bytes();
-        let traced = self.parts.traces.is_on();
-        self.feed(Event::Start {
+        let flow = FlowId::from_bytes(self.context.entropy.bytes());
+        self.starts.register(flow, &start, Some(reply));
+        self.context.metrics.started.inc();
+        let seed = self.context.entropy.bytes();
+        let traced = self.context.traces.is_enabled();
+        self.handle_event(Event::Start {
             flow,
             start,
-            trace: traced.then(|| FlowTrace::of(flow, parent)),
+            trace: traced.then(|| FlowTrace::new(flow, parent)),
             seed,
         });
     }
 
-    fn feed(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         let now = self.now();
-        for action in self.parts.machine.handle(now, event) {
-            self.carry_out(action);
+        for action in self.context.machine.handle(now, event) {
+            self.execute(action);
         }
     }
 
-    fn carry_out(&mut self, action: Action) {
+    fn execute(&mut self, action: Action) {
         match action {
             Action::Commit(step) => self.commit(*step),
             Action::Discard { inbox, reply } => {
-                let writer = self.parts.writer.clone();
+                let writer = self.context.writer.clone();
                 self.commits.push(Box::pin(async move {
                     let unit = || {
                         let mut unit = UnitOfWork::new();
@@ -364,14 +383,14 @@ impl Driver {
                         unit.outgoing.extend(reply.as_deref().cloned());
                         unit
                     };
-                    Done {
+                    CommitResult {
                         flow: None,
-                        summary: Summary {
+                        summary: StepSummary {
                             outcome: None,
                             recorded: Vec::new(),
                             span: None,
                         },
-                        result: commit_stubbornly(&writer, unit).await,
+                        result: commit_with_retries(&writer, unit).await,
                     }
                 }));
             }
@@ -380,36 +399,38 @@ impl Driver {
                 sequence,
                 request,
             } => {
-                let host = Arc::clone(&self.parts.host);
-                let pool = self.pool(flow);
-                let (break_off, broken_off) = oneshot::channel();
-                self.requests.insert(flow, break_off);
-                let inputs = self.intake.flows.inputs.clone();
-                let timer = self.parts.metrics.request(request.kind());
-                self.parts.tasks.spawn("request", async move {
-                    // It is large, and a task is moved a few times before it starts.
-                    let answered = Box::pin(host.answer(flow, pool, sequence, request));
-                    let answer = async {
+                let host = Arc::clone(&self.context.host);
+                let category = self.flow_category(flow);
+                let (cancel, cancelled) = oneshot::channel();
+                self.request_cancellers.insert(flow, cancel);
+                let commands = self.channel.flows.commands.clone();
+                let timer = self.context.metrics.start_request_timer(request.kind());
+                self.context.tasks.spawn("request", async move {
+                    // Box the future: it is large, and a task is moved several times before it
+                    // starts.
+                    let response_future = Box::pin(host.handle_request(flow, category, sequence, request));
+                    let response = async {
                         tokio::select! {
-                            answer = answered => answer,
-                            Ok(()) = broken_off => {
-                                Err(HostError::Transient("an operator has broken it off".to_owned()))
+                            response = response_future => response,
+                            Ok(()) = cancelled => {
+                                Err(HostError::Transient("an operator cancelled the request".to_owned()))
                             }
                         }
                     };
-                    let answer = AssertUnwindSafe(answer);
-                    // An answer there must be: the machine waits for it, however long it takes.
-                    let result = answer.catch_unwind().await.unwrap_or_else(|panic| {
-                        let why = format!(
-                            "answering operation {sequence} panicked: {}",
-                            panic_text(panic.as_ref())
+                    let response = AssertUnwindSafe(response);
+                    // Turn a panic into an error, because the state machine waits indefinitely for
+                    // a result.
+                    let result = response.catch_unwind().await.unwrap_or_else(|panic| {
+                        let reason = format!(
+                            "the handler of operation {sequence} panicked: {}",
+                            panic_message(panic.as_ref())
                         );
-                        tracing::error!(%flow, "{why}");
-                        Err(FlowError::NeedsCare(why).into())
+                        tracing::error!(%flow, "{reason}");
+                        Err(FlowError::NeedsOperator(reason).into())
                     });
                     drop(timer);
-                    let _ = inputs
-                        .send(Input::HostResult {
+                    let _ = commands
+                        .send(DriverCommand::HostResult {
                             flow,
                             sequence,
                             result,
@@ -418,55 +439,62 @@ impl Driver {
                 });
             }
             Action::Load { flow } => {
-                let store = self.parts.store.clone();
+                let store = self.context.store.clone();
                 let read = move || {
                     let store = store.clone();
                     async move { Ok(store.checkpoint(flow).await?.map(Box::new)) }
                 };
-                self.read("load flow", read, move |result, _place| Input::Loaded {
-                    flow,
-                    result,
-                    _place,
+                self.spawn_read("load flow", read, move |result, _permit| {
+                    DriverCommand::Loaded {
+                        flow,
+                        result,
+                        _permit,
+                    }
                 });
             }
             Action::Fetch { flow, inbox } => {
-                let (store, id) = (self.parts.store.clone(), inbox.clone());
+                let (store, id) = (self.context.store.clone(), inbox.clone());
                 let read = move || {
                     let (store, id) = (store.clone(), id.clone());
                     async move { store.inbox_message(&id).await }
                 };
-                self.read("fetch message", read, move |bytes, _place| Input::Fetched {
-                    flow,
-                    inbox,
-                    result: bytes.and_then(|bytes| match Envelope::decode(&bytes) {
-                        Ok(envelope) => Ok(Box::new(envelope)),
-                        Err(error) => Err(chain(&error)),
-                    }),
-                    _place,
+                self.spawn_read("fetch message", read, move |bytes, _permit| {
+                    DriverCommand::Fetched {
+                        flow,
+                        inbox,
+                        result: bytes.and_then(|bytes| match Envelope::decode(&bytes) {
+                            Ok(envelope) => Ok(Box::new(envelope)),
+                            Err(error) => Err(error_chain(&error)),
+                        }),
+                        _permit,
+                    }
                 });
             }
         }
     }
 
-    /// Reads something that a flow needs, again and again while the store is out of reach, and says what came of it.
-    fn read<T, F>(
+    /// Spawns a task that reads data for a flow, retrying while the database is unavailable. The
+    /// result is sent back to the driver as a command.
+    fn spawn_read<T, F>(
         &self,
-        what: &'static str,
+        task_name: &'static str,
         read: impl Fn() -> F + Send + 'static,
-        answer: impl FnOnce(Result<T, String>, OwnedSemaphorePermit) -> Input + Send + 'static,
+        into_command: impl FnOnce(Result<T, String>, OwnedSemaphorePermit) -> DriverCommand
+        + Send
+        + 'static,
     ) where
         T: Send + 'static,
         F: Future<Output = Result<Option<T>, quorate_storage::Error>> + Send,
     {
-        let inputs = self.intake.flows.inputs.clone();
-        let places = Arc::clone(&self.reads);
-        let shutdown = self.parts.tasks.shutdown().clone();
-        self.parts.tasks.spawn(what, async move {
-            let place = tokio::select! {
+        let commands = self.channel.flows.commands.clone();
+        let permits = Arc::clone(&self.read_permits);
+        let shutdown = self.context.tasks.shutdown().clone();
+        self.context.tasks.spawn(task_name, async move {
+            let permit = tokio::select! {
                 () = shutdown.requested() => return,
-                place = places.acquire_owned() => place,
+                permit = permits.acquire_owned() => permit,
             };
-            let Ok(place) = place else {
+            let Ok(permit) = permit else {
                 return;
             };
             let mut attempt = 0;
@@ -474,29 +502,29 @@ impl Driver {
                 attempt += 1;
                 match read().await {
                     Ok(Some(found)) => break Ok(found),
-                    Ok(None) => break Err("it is no longer in the database".to_owned()),
-                    Err(error) if error.is_transient() && attempt < READ_RETRIES => {
-                        tracing::warn!(error = %chain(&error), "cannot {what} yet");
+                    Ok(None) => break Err("the record is no longer in the database".to_owned()),
+                    Err(error) if error.is_transient() && attempt < MAX_READ_ATTEMPTS => {
+                        tracing::warn!(error = %error_chain(&error), "cannot {task_name}, retrying");
                     }
-                    Err(error) => break Err(chain(&error)),
+                    Err(error) => break Err(error_chain(&error)),
                 }
                 tokio::select! {
                     () = shutdown.requested() => return,
-                    () = tokio::time::sleep(READ_PAUSE) => {}
+                    () = tokio::time::sleep(READ_RETRY_DELAY) => {}
                 }
             };
-            let _ = inputs.send(answer(result, place)).await;
+            let _ = commands.send(into_command(result, permit)).await;
         });
     }
 
-    /// The span of a flow that ends with this step.
-    fn span_of(&self, step: &StepCommit) -> Option<Span> {
+    /// Returns the flow's trace span if tracing is on and the flow finishes with this step.
+    fn final_span(&self, step: &StepCommit) -> Option<Span> {
         let outcome = step
             .outcome
             .as_ref()
-            .filter(|_| self.parts.traces.is_on())?;
-        let FlowTrace { own, parent } = self.parts.machine.trace(step.flow)?;
-        let view = self.parts.machine.view(step.flow)?;
+            .filter(|_| self.context.traces.is_enabled())?;
+        let FlowTrace { own, parent } = self.context.machine.trace(step.flow)?;
+        let view = self.context.machine.view(step.flow)?;
         let (kind, peer) = match &view.origin {
             Origin::Peer { name } => (SpanKind::Server, Some(name.to_string())),
             _ => (SpanKind::Internal, None),
@@ -505,9 +533,9 @@ impl Driver {
         attributes.extend(peer.map(|peer| ("flow.counterparty", peer)));
         attributes.extend(view.client_id.map(|id| ("flow.client.id", id.to_string())));
         Some(Span {
-            trace: own.trace,
-            span: own.span,
-            parent: parent.map(|parent| parent.span),
+            trace_id: own.trace,
+            span_id: own.span,
+            parent_id: parent.map(|parent| parent.span),
             name: view.class,
             kind,
             times: (view.started_at.as_micros(), 0),
@@ -520,73 +548,79 @@ impl Driver {
         })
     }
 
-    fn pool(&self, flow: FlowId) -> Pool {
-        match self.parts.machine.class(flow) {
-            Some((class, _)) if standard::is_system(class) => Pool::System,
-            Some((_, true)) => Pool::Answering,
-            _ => Pool::Own,
+    fn flow_category(&self, flow: FlowId) -> FlowCategory {
+        match self.context.machine.class(flow) {
+            Some((class, _)) if standard::is_system(class) => FlowCategory::System,
+            Some((_, true)) => FlowCategory::Responder,
+            _ => FlowCategory::Initiator,
         }
     }
 
     fn commit(&mut self, step: StepCommit) {
         let flow = step.flow;
         if step.status == FlowStatus::Hospitalised {
-            let why = self.parts.machine.view(flow).and_then(|view| view.ailment);
-            self.parts.metrics.hospitalised.inc();
+            let reason = self
+                .context
+                .machine
+                .view(flow)
+                .and_then(|view| view.hospital_reason);
+            self.context.metrics.hospitalised.inc();
             tracing::warn!(
                 %flow,
-                why = why.unwrap_or_default(),
+                reason = reason.unwrap_or_default(),
                 "the flow was hospitalised; see `flow list`, then retry or kill it"
             );
         }
-        let summary = Summary {
+        let summary = StepSummary {
             outcome: step.outcome.clone(),
             recorded: step.recordings.clone(),
-            span: self.span_of(&step).map(Box::new),
+            span: self.final_span(&step).map(Box::new),
         };
-        let writer = self.parts.writer.clone();
+        let writer = self.context.writer.clone();
         self.commits.push(Box::pin(async move {
             let unit = || UnitOfWork::step(step.clone());
-            Done {
+            CommitResult {
                 flow: Some(flow),
                 summary,
-                result: commit_stubbornly(&writer, unit).await,
+                result: commit_with_retries(&writer, unit).await,
             }
         }));
     }
 
-    fn committed(&mut self, done: Done) {
-        let Done {
+    fn on_commit_result(&mut self, completed: CommitResult) {
+        let CommitResult {
             flow,
             summary,
             result,
-        } = done;
+        } = completed;
         match (flow, result) {
             (flow, Ok(committed)) => {
-                self.parts.post.enqueued(committed.outgoing);
+                self.context.router.enqueued(committed.outgoing);
                 if let Some(mut span) = summary.span {
-                    span.times.1 = self.parts.clock.now_micros();
-                    self.parts.traces.record(*span);
+                    span.times.1 = self.context.clock.now_micros();
+                    self.context.traces.record(*span);
                 }
                 if !summary.recorded.is_empty() {
-                    self.parts.host.recorded(&committed.vault_updates);
-                    self.parts.host.remember(&summary.recorded);
+                    self.context
+                        .host
+                        .publish_vault_updates(&committed.vault_updates);
+                    self.context.host.cache_recorded(&summary.recorded);
                 }
                 let Some(flow) = flow else {
                     return;
                 };
-                self.parts.metrics.checkpoints.inc();
-                self.tell_started(flow);
-                let end = summary.outcome.and_then(|outcome| {
-                    self.tell_failure(flow, &outcome);
-                    self.ended(flow, outcome)
+                self.context.metrics.checkpoints.inc();
+                self.notify_started(flow);
+                let final_record = summary.outcome.and_then(|outcome| {
+                    self.log_failure(flow, &outcome);
+                    self.on_flow_finished(flow, outcome)
                 });
-                self.feed(Event::Committed { flow });
-                self.intake.flows.changes.push(flow, end);
+                self.handle_event(Event::Committed { flow });
+                self.channel.flows.changes.push(flow, final_record);
             }
-            (Some(flow), Err(CommitError::Refused(reason))) => {
-                let reason = chain(reason.as_ref());
-                tracing::error!(%flow, reason, "the store refused a flow's step");
+            (Some(flow), Err(CommitError::Rejected(reason))) => {
+                let reason = error_chain(reason.as_ref());
+                tracing::error!(%flow, reason, "the database rejected a flow step");
                 for reply in self.starts.take_waiting(flow) {
                     let _ = reply.send(Err(StartError::Store(reason.clone())));
                 }
@@ -594,62 +628,66 @@ impl Driver {
                     flow,
                     reason: reason.clone(),
                 };
-                self.feed(event);
-                let end = match self.parts.machine.view(flow) {
+                self.handle_event(event);
+                let final_record = match self.context.machine.view(flow) {
                     Some(_) => None,
-                    None => self.never_started(flow, reason),
+                    None => self.on_start_rejected(flow, reason),
                 };
-                self.intake.flows.changes.push(flow, end);
+                self.channel.flows.changes.push(flow, final_record);
             }
-            (None, Err(CommitError::Refused(reason))) => {
-                // The message was dealt with before, so nothing is left to do.
+            (None, Err(CommitError::Rejected(reason))) => {
+                // The message was already processed, so nothing is left to do.
                 tracing::warn!(
-                    reason = chain(reason.as_ref()),
-                    "the store refused to discard a message"
+                    reason = error_chain(reason.as_ref()),
+                    "the database rejected the deletion of an inbox message"
                 );
             }
             (_, Err(error)) => {
-                // Without the store, or no longer its owner: this instance must not serve.
+                // The database is unavailable or the lease is lost, so this instance must stop
+                // serving.
                 let failure = Arc::new(NodeError::Commit(error));
-                self.parts.tasks.shutdown().root().fail(failure);
+                self.context.tasks.shutdown().root().fail(failure);
             }
         }
     }
 
-    /// The first step of a flow was refused: there is no such flow, and its client id is free. Whoever has seen it
-    /// meanwhile hears why.
-    fn never_started(&mut self, flow: FlowId, reason: String) -> Option<Arc<FlowRecord>> {
+    /// Handles the rejection of a flow's first commit: the flow does not exist, and its client id
+    /// is freed.
+    ///
+    /// Returns a failure record for readers that have already seen the flow.
+    fn on_start_rejected(&mut self, flow: FlowId, reason: String) -> Option<Arc<FlowRecord>> {
         let start = FlowStart {
             arguments: String::new(),
             ..self.starts.get(flow)?.clone()
         };
         let error = serde_json::to_string(&FlowError::failed(reason)).unwrap_or_default();
-        Some(self.close(flow, start, None, FlowOutcome::Failed { error }))
+        Some(self.finish_flow(flow, start, None, FlowOutcome::Failed { error }))
     }
 
-    fn tell_started(&mut self, flow: FlowId) {
+    fn notify_started(&mut self, flow: FlowId) {
         let waiting = self.starts.take_waiting(flow);
         if !waiting.is_empty()
             && let Some(start) = self.starts.get(flow)
         {
-            let took = self.now().since(start.started_at);
-            self.parts.metrics.start.observe(took.as_secs_f64());
+            let elapsed = self.now().since(start.started_at);
+            self.context.metrics.start.observe(elapsed.as_secs_f64());
         }
-        for (place, reply) in waiting.into_iter().enumerate() {
-            let reattached = place > 0;
-            let _ = reply.send(Ok(Started { flow, reattached }));
+        for (index, reply) in waiting.into_iter().enumerate() {
+            let reattached = index > 0;
+            let _ = reply.send(Ok(StartedFlow { flow, reattached }));
         }
     }
 
-    /// Whoever started the flow hears of it, but may not be the one who is asked why.
-    fn tell_failure(&self, flow: FlowId, outcome: &FlowOutcome) {
+    /// Logs the failure of a flow. The client that started the flow also receives the error, but
+    /// operators need it in the log.
+    fn log_failure(&self, flow: FlowId, outcome: &FlowOutcome) {
         let FlowOutcome::Failed { error } = outcome else {
             return;
         };
-        let Some(view) = self.parts.machine.view(flow) else {
+        let Some(view) = self.context.machine.view(flow) else {
             return;
         };
-        let asked_by = match &view.origin {
+        let started_by = match &view.origin {
             Origin::Rpc { user } => format!("user {user}"),
             Origin::Peer { name } => name.to_string(),
             _ => "the node".to_owned(),
@@ -658,19 +696,21 @@ impl Driver {
         tracing::info!(
             %flow,
             class = view.class,
-            asked_by,
+            started_by,
             client_id,
-            error = failure_text(error),
+            error = failure_message(error),
             "the flow failed"
         );
     }
 
-    /// Takes note of how a flow has ended that has run.
-    fn ended(&mut self, flow: FlowId, outcome: FlowOutcome) -> Option<Arc<FlowRecord>> {
-        let view = self.parts.machine.view(flow)?;
+    /// Records the metrics of a finished flow and returns its final record.
+    fn on_flow_finished(&mut self, flow: FlowId, outcome: FlowOutcome) -> Option<Arc<FlowRecord>> {
+        let view = self.context.machine.view(flow)?;
         let success = matches!(outcome, FlowOutcome::Completed { .. });
-        let took = self.now().since(view.started_at);
-        self.parts.metrics.ended(&view.class, success, took);
+        let elapsed = self.now().since(view.started_at);
+        self.context
+            .metrics
+            .record_finished(&view.class, success, elapsed);
         let start = FlowStart {
             class: view.class,
             arguments: String::new(),
@@ -678,25 +718,26 @@ impl Driver {
             origin: view.origin,
             started_at: view.started_at,
         };
-        Some(self.close(flow, start, view.progress, outcome))
+        Some(self.finish_flow(flow, start, view.progress, outcome))
     }
 
-    /// Takes a flow that has ended out of the books; what is told of its end comes back. `start` is without arguments:
-    /// they may be large, and nobody asks for them any more.
-    fn close(
+    /// Stops tracking a finished flow and builds its final record.
+    ///
+    /// `start` carries no arguments, because they may be large and are no longer needed.
+    fn finish_flow(
         &mut self,
         flow: FlowId,
         start: FlowStart,
         progress: Option<String>,
         outcome: FlowOutcome,
     ) -> Arc<FlowRecord> {
-        self.starts.forget(flow);
+        self.starts.remove(flow);
         let status = match &outcome {
             FlowOutcome::Completed { .. } => FlowStatus::Completed,
             FlowOutcome::Failed { .. } => FlowStatus::Failed,
             FlowOutcome::Killed => FlowStatus::Killed,
         };
-        let fence = self.parts.writer.fence();
+        let fence = self.context.writer.fence();
         Arc::new(FlowRecord {
             flow,
             start,
@@ -710,39 +751,40 @@ impl Driver {
     }
 }
 
-/// The text of a flow's stored error.
-pub(crate) fn failure_text(json: &str) -> String {
+/// Returns the message of a flow error that was stored as JSON.
+pub(crate) fn failure_message(json: &str) -> String {
     match serde_json::from_str::<FlowError>(json) {
         Ok(error) => error.to_string(),
         Err(_) => json.to_owned(),
     }
 }
 
-/// What certainly was not committed is offered again.
-async fn commit_stubbornly(
+/// Commits a unit of work, retrying after transient errors, which guarantee that nothing was
+/// committed.
+async fn commit_with_retries(
     writer: &Writer,
     unit: impl Fn() -> UnitOfWork,
 ) -> Result<Committed, CommitError> {
     let mut attempt = 0;
     loop {
         match writer.commit(unit()).await {
-            Err(CommitError::Transient(error)) if attempt < RETRIES => {
+            Err(CommitError::Transient(error)) if attempt < MAX_COMMIT_RETRIES => {
                 attempt += 1;
-                tracing::debug!(attempt, error = %error, "the store did not take a step, trying again");
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tracing::debug!(attempt, error = %error, "cannot commit a flow step, retrying");
+                tokio::time::sleep(COMMIT_RETRY_DELAY).await;
             }
             result => return result,
         }
     }
 }
 
-/// What a panic says.
-pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
+/// Returns the message of a panic payload.
+pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
     panic
         .downcast_ref::<&str>()
         .copied()
         .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("with a value that is not text")
+        .unwrap_or("the panic payload is not a string")
 }
 
 #[cfg(test)]

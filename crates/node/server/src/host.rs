@@ -1,7 +1,8 @@
-//! Answers what flows ask of their node: signatures, verification, history, vault.
+//! Handles the requests that flows make to their node: signing, verification, backchain lookups and
+//! vault queries.
 //!
-//! Requests may come twice (the journal entry of the first answer was lost in a crash), so each
-//! either changes nothing or is recognised by flow and operation number.
+//! A request is repeated if a crash loses the journal entry of its result. Every request therefore
+//! either changes nothing or is deduplicated by flow id and operation number.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,51 +16,55 @@ use quorate_identity::{Party, PublicKey, SigningError, SigningKey};
 use quorate_ledger::network::NetworkParameters;
 use quorate_ledger::vault::VaultUpdate;
 use quorate_ledger::{
-    Attachment, AttachmentId, Contracts, LedgerTransaction, NotarisationRequest, SignedTransaction,
-    StateAndRef, StateRef, Timestamp, TransactionState, TxId, WireTransaction,
+    Attachment, AttachmentId, ContractRegistry, LedgerTransaction, NotarisationRequest,
+    SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionState, TxId, WireTransaction,
     try_sign_transaction,
 };
-use quorate_notary::Handle as Notary;
-use quorate_runtime::tasks::{blocking, chain};
+use quorate_notary::NotaryHandle as Notary;
+use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_storage::{
-    CommitError, InFlight, LockError, LockRequest, NewAttachment, Store, UnitOfWork, Writer,
+    CommitError, InFlightTransaction, LockError, LockRequest, NewAttachment, Store, UnitOfWork,
+    Writer,
 };
 use tokio::sync::{Semaphore, broadcast, watch};
 
-use crate::agreement::HeardOf;
+use crate::agreement::SeenParameters;
 use crate::applications::Applications;
-use crate::driver::panic_text;
+use crate::driver::panic_message;
 use crate::network_map::NetworkSnapshot;
 
-/// Requests of one kind of flow that are being answered at a time, see [`Pool`].
-const MAX_CONCURRENT: usize = 128;
+/// The maximum number of requests handled concurrently for one [`FlowCategory`].
+const MAX_CONCURRENT_REQUESTS: usize = 128;
 
-/// Side effects of one kind of flow that are performed at a time. They are counted apart: when those of an application
-/// hang, flows can still sign and verify.
-const MAX_EFFECTS: usize = 32;
+/// The maximum number of side effects performed concurrently for one [`FlowCategory`]. Side effects
+/// have a separate limit, so that flows can still sign and verify while an application's side
+/// effects hang.
+const MAX_CONCURRENT_EFFECTS: usize = 32;
 
-/// Requests of the node's own checks that are being answered at a time.
-const MAX_OF_SYSTEM: usize = 8;
+/// The maximum number of requests handled concurrently for system flows.
+const MAX_SYSTEM_REQUESTS: usize = 8;
 
-/// Kinds of flows that cannot take each other's turns: a node that is flooded by peers still serves its own clients, one whose
-/// clients keep it busy still answers peers, and its own checks work in any case.
+/// A category of flows with its own concurrency limits.
+///
+/// The limits isolate the categories. A node flooded by peers still serves its clients, a node busy
+/// with clients still responds to peers, and the node's own health checks always run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pool {
-    /// Flows that clients or services of this node have started.
-    Own,
-    /// Flows that answer other parties'.
-    Answering,
-    /// The node's own checks, on both sides.
+pub(crate) enum FlowCategory {
+    /// Flows started by this node's clients or services.
+    Initiator,
+    /// Flows that respond to other parties' flows.
+    Responder,
+    /// The node's own health check flows, both initiators and responders.
     System,
 }
 
-/// The turns of one kind of flow.
-struct Permits {
+/// The concurrency limits of one flow category.
+struct CategoryPermits {
     requests: Semaphore,
     effects: Semaphore,
 }
 
-impl Permits {
+impl CategoryPermits {
     fn new(requests: usize, effects: usize) -> Self {
         Self {
             requests: Semaphore::new(requests),
@@ -68,74 +73,78 @@ impl Permits {
     }
 }
 
-/// Verified transactions that are kept in memory: the inputs of the near future.
-const CACHED_TRANSACTIONS: usize = 4_096;
+/// The maximum number of verified transactions cached in memory. Their outputs are likely to be
+/// spent soon.
+const MAX_CACHED_TRANSACTIONS: usize = 4_096;
 
-/// Bytes of their states and commands, roughly.
-const CACHED_BYTES: usize = 64 * 1024 * 1024;
+/// The approximate maximum size of the cached transactions, in bytes.
+const MAX_CACHED_BYTES: usize = 64 * 1024 * 1024;
 
-/// Transactions that are read at a time for a flow that wants many, for they may be large and it may have room for few.
-const READ_AT_A_TIME: usize = 16;
+/// The number of transactions read per query when a flow requests many. Transactions may be large,
+/// and the flow's byte limit may admit only a few.
+const READ_BATCH_SIZE: usize = 16;
 
-/// Transactions in flight that a flow looks after at a time.
-const MAX_IN_FLIGHT: u32 = 100;
+/// The maximum number of in-flight transactions that a recovery flow receives per request.
+const IN_FLIGHT_PAGE_SIZE: u32 = 100;
 
-/// Vault updates that a slow tracker may lag behind before it reads them from the store.
-const UPDATES_KEPT: usize = 4_096;
+/// The number of vault updates that a subscriber may lag behind before it must read them from the
+/// database.
+const VAULT_UPDATE_CAPACITY: usize = 4_096;
 
-/// The node's services to flows.
-pub(crate) struct Host {
+/// The services that the node provides to flows.
+pub(crate) struct FlowHost {
     store: Store,
     writer: Writer,
     keys: BTreeMap<PublicKey, SigningKey>,
     identity: PublicKey,
-    contracts: Arc<Contracts>,
+    contracts: Arc<ContractRegistry>,
     effects: BTreeMap<String, Arc<dyn SideEffect>>,
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     notary: Option<Notary>,
-    own: Permits,
-    answering: Permits,
-    system: Permits,
-    cache: Mutex<Cache>,
+    initiator_permits: CategoryPermits,
+    responder_permits: CategoryPermits,
+    system_permits: CategoryPermits,
+    cache: Mutex<TransactionCache>,
     updates: broadcast::Sender<VaultUpdate>,
-    /// The last transaction in flight that a flow has asked for.
-    looked_after: tokio::sync::Mutex<Option<InFlight>>,
-    /// Under which network parameters transactions are made.
-    parameters: Mutex<HeardOf>,
+    /// The last in-flight transaction returned to a flow. The next page starts after it.
+    in_flight_cursor: tokio::sync::Mutex<Option<InFlightTransaction>>,
+    /// The network parameter hashes seen in transactions so far.
+    parameters: Mutex<SeenParameters>,
 }
 
-/// Finds what a transaction refers to.
-struct Found {
+/// The states and attachments that a transaction refers to.
+struct ResolvedReferences {
     states: HashMap<StateRef, TransactionState>,
     attachments: HashMap<AttachmentId, Attachment>,
 }
 
-/// Most recently recorded transactions, oldest out.
+/// A FIFO cache of recently recorded transactions.
 #[derive(Default)]
-struct Cache {
+struct TransactionCache {
     transactions: HashMap<TxId, SignedTransaction>,
     order: VecDeque<TxId>,
     bytes: usize,
 }
 
-impl Cache {
+impl TransactionCache {
     fn insert(&mut self, transaction: &SignedTransaction) {
         let id = transaction.id();
         if self.transactions.insert(id, transaction.clone()).is_none() {
             self.order.push_back(id);
             self.bytes += Self::size(transaction);
         }
-        while self.order.len() > CACHED_TRANSACTIONS || self.bytes > CACHED_BYTES {
+        while self.order.len() > MAX_CACHED_TRANSACTIONS || self.bytes > MAX_CACHED_BYTES {
             let Some(oldest) = self.order.pop_front() else {
                 return;
             };
-            if let Some(gone) = self.transactions.remove(&oldest) {
-                self.bytes -= Self::size(&gone);
+            if let Some(evicted) = self.transactions.remove(&oldest) {
+                self.bytes -= Self::size(&evicted);
             }
         }
     }
 
-    /// Of what can be large, and is the same however many signatures there are.
+    /// Estimates a transaction's size in bytes from its large parts. Signatures are excluded, so
+    /// that the estimate does not change when one is added.
     fn size(transaction: &SignedTransaction) -> usize {
         let wire = transaction.wire();
         let outputs = wire.outputs().iter().map(|state| state.data.len());
@@ -145,7 +154,7 @@ impl Cache {
     }
 }
 
-/// Has a key sign. That of a device signs beside the asynchronous threads, for it may take its time.
+/// Signs with `key`. An HSM key signs on a blocking thread, because the HSM may be slow.
 async fn sign_with<T: Send + 'static>(
     key: &SigningKey,
     sign: impl FnOnce(&SigningKey) -> Result<T, SigningError> + Send + 'static,
@@ -160,13 +169,13 @@ async fn sign_with<T: Send + 'static>(
     };
     signed.map_err(|error| match error.is_transient() {
         true => HostError::KeyUnavailable(error.to_string()),
-        false => FlowError::NeedsCare(error.to_string()).into(),
+        false => FlowError::NeedsOperator(error.to_string()).into(),
     })
 }
 
-impl Host {
-    /// Services over this store, for the holder of these keys. `identity` is the legal
-    /// identity's key, and one of them.
+impl FlowHost {
+    /// Creates the services for a node that holds `keys`. `identity` is the public key of the
+    /// node's legal identity and must belong to one of `keys`.
     pub(crate) fn new(
         store: Store,
         writer: Writer,
@@ -188,70 +197,78 @@ impl Host {
             effects: applications.effects.clone(),
             network,
             notary,
-            own: Permits::new(MAX_CONCURRENT, MAX_EFFECTS),
-            answering: Permits::new(MAX_CONCURRENT, MAX_EFFECTS),
-            system: Permits::new(MAX_OF_SYSTEM, MAX_OF_SYSTEM),
-            cache: Mutex::new(Cache::default()),
-            updates: broadcast::Sender::new(UPDATES_KEPT),
-            looked_after: tokio::sync::Mutex::default(),
+            initiator_permits: CategoryPermits::new(
+                MAX_CONCURRENT_REQUESTS,
+                MAX_CONCURRENT_EFFECTS,
+            ),
+            responder_permits: CategoryPermits::new(
+                MAX_CONCURRENT_REQUESTS,
+                MAX_CONCURRENT_EFFECTS,
+            ),
+            system_permits: CategoryPermits::new(MAX_SYSTEM_REQUESTS, MAX_SYSTEM_REQUESTS),
+            cache: Mutex::new(TransactionCache::default()),
+            updates: broadcast::Sender::new(VAULT_UPDATE_CAPACITY),
+            in_flight_cursor: tokio::sync::Mutex::default(),
             parameters: Mutex::default(),
         }
     }
 
-    /// The same, with a side effect that is the node's own.
+    /// Adds a side effect that the node itself provides.
     pub(crate) fn with_effect(mut self, name: &str, effect: Arc<dyn SideEffect>) -> Self {
         self.effects.insert(name.to_owned(), effect);
         self
     }
 
-    /// Tells those who follow the vault.
-    pub(crate) fn recorded(&self, updates: &[VaultUpdate]) {
+    /// Broadcasts vault updates to all subscribers.
+    pub(crate) fn publish_vault_updates(&self, updates: &[VaultUpdate]) {
         for update in updates {
-            // Nobody may be listening.
+            // Sending fails only if there are no subscribers.
             let _ = self.updates.send(update.clone());
         }
     }
 
-    /// Vault updates from now on.
+    /// Subscribes to future vault updates.
     pub(crate) fn updates(&self) -> broadcast::Receiver<VaultUpdate> {
         self.updates.subscribe()
     }
 
-    /// Remembers what has just been recorded: it is spent or sent on soon.
-    pub(crate) fn remember(&self, recorded: &[Recording]) {
-        // The store may know of signatures that this copy lacks.
-        let whole = |recording: &&Recording| {
+    /// Caches transactions that were just recorded, because they are likely to be spent or sent to
+    /// peers soon.
+    pub(crate) fn cache_recorded(&self, recorded: &[Recording]) {
+        // Skip partly signed copies, because the database may hold signatures that they lack.
+        let is_complete = |recording: &&Recording| {
             recording.finality == Finality::Final
                 && recording.transaction.missing_signers().is_empty()
         };
-        let recorded = recorded.iter().filter(whole);
-        self.keep(recorded.map(|recording| &recording.transaction));
+        let recorded = recorded.iter().filter(is_complete);
+        self.cache_transactions(recorded.map(|recording| &recording.transaction));
     }
 
-    /// Keeps transactions in memory that are in the store as final.
-    fn keep<'a>(&self, transactions: impl Iterator<Item = &'a SignedTransaction>) {
+    /// Adds transactions to the cache. They must already be stored as final.
+    fn cache_transactions<'a>(&self, transactions: impl Iterator<Item = &'a SignedTransaction>) {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         for transaction in transactions {
             cache.insert(transaction);
         }
     }
 
-    /// Answers operation `sequence` of `flow`, which is of the kind `pool`.
-    pub(crate) async fn answer(
+    /// Handles the request with operation number `sequence` from `flow`, within the concurrency
+    /// limits of `category`.
+    pub(crate) async fn handle_request(
         &self,
         flow: FlowId,
-        pool: Pool,
+        category: FlowCategory,
         sequence: u32,
         request: HostRequest,
     ) -> Result<Reply, HostError> {
-        let pool = match pool {
-            Pool::Own => &self.own,
-            Pool::Answering => &self.answering,
-            Pool::System => &self.system,
+        let category = match category {
+            FlowCategory::Initiator => &self.initiator_permits,
+            FlowCategory::Responder => &self.responder_permits,
+            FlowCategory::System => &self.system_permits,
         };
         let permits = match &request {
-            HostRequest::SideEffect { .. } => &pool.effects,
-            _ => &pool.requests,
+            HostRequest::SideEffect { .. } => &category.effects,
+            _ => &category.requests,
         };
         let Ok(_permit) = permits.acquire().await else {
             return Err(HostError::Transient("the node is stopping".to_owned()));
@@ -261,10 +278,12 @@ impl Host {
             HostRequest::SignNotarisation { request } => self.sign_notarisation(request).await,
             HostRequest::Notarise { requester, message } => {
                 let notary = self.notary.as_ref().ok_or_else(|| {
-                    FlowError::internal("this node is not a notary: its node.conf has no notary {}")
+                    FlowError::internal(
+                        "this node is not a notary: its node.conf has no notary {} section",
+                    )
                 })?;
                 match notary.notarise(requester, *message).await {
-                    Some(answer) => Ok(Reply::NotaryAnswer(answer)),
+                    Some(response) => Ok(Reply::NotaryAnswer(response)),
                     None => Err(HostError::Transient("the notary is stopping".to_owned())),
                 }
             }
@@ -278,7 +297,7 @@ impl Host {
                     .await?;
                 Ok(Reply::Done)
             }
-            HostRequest::Missing { ids } => {
+            HostRequest::MissingTransactions { ids } => {
                 let known: BTreeSet<TxId> =
                     self.final_transactions(&ids).await?.into_keys().collect();
                 let missing = ids.into_iter().filter(|id| !known.contains(id)).collect();
@@ -289,19 +308,19 @@ impl Host {
                 Ok(Reply::Transactions(found))
             }
             HostRequest::InFlight { id, before } => self.in_flight(id, before).await,
-            HostRequest::NoteConsumed { states } => {
+            HostRequest::MarkConsumed { states } => {
                 let unit = UnitOfWork::consumed_elsewhere(states);
                 match self.writer.commit(unit).await {
                     Ok(committed) => {
-                        self.recorded(&committed.vault_updates);
+                        self.publish_vault_updates(&committed.vault_updates);
                         Ok(Reply::Done)
                     }
-                    Err(error) => Err(from_commit(&error)),
+                    Err(error) => Err(commit_error(&error)),
                 }
             }
             HostRequest::States { refs } => self.states(&refs).await,
             HostRequest::Query(query) => {
-                let page = self.store.vault_query(&query).await.map_err(from_store)?;
+                let page = self.store.vault_query(&query).await.map_err(store_error)?;
                 Ok(Reply::Page(page))
             }
             HostRequest::Lock {
@@ -318,21 +337,22 @@ impl Host {
                 };
                 match self.writer.lock_states(request).await {
                     Ok(states) => Ok(Reply::States(states)),
-                    Err(LockError::Insufficient { available, wanted }) => {
-                        Err(FlowError::Insufficient { wanted, available }.into())
-                    }
+                    Err(LockError::Insufficient {
+                        available,
+                        requested: wanted,
+                    }) => Err(FlowError::Insufficient { wanted, available }.into()),
                     Err(LockError::FlowEnded(flow)) => {
-                        Err(FlowError::internal(format!("flow {flow} has ended")).into())
+                        Err(FlowError::internal(format!("flow {flow} has already finished")).into())
                     }
-                    Err(LockError::Commit(error)) => Err(from_commit(&error)),
+                    Err(LockError::Commit(error)) => Err(commit_error(&error)),
                 }
             }
             HostRequest::MissingAttachments { ids } => {
                 let missing = self.store.missing_attachments(&ids).await;
-                Ok(Reply::Attachments(missing.map_err(from_store)?))
+                Ok(Reply::Attachments(missing.map_err(store_error)?))
             }
             HostRequest::Attachment { id } => {
-                match self.store.attachment(&id).await.map_err(from_store)? {
+                match self.store.attachment(&id).await.map_err(store_error)? {
                     Some(stored) => Ok(Reply::Payload(stored.bytes)),
                     None => Err(FlowError::unknown(format_args!("attachment {id}")).into()),
                 }
@@ -347,11 +367,12 @@ impl Host {
                 });
                 match self.writer.commit(unit).await {
                     Ok(_) => Ok(Reply::Done),
-                    Err(error) => Err(from_commit(&error)),
+                    Err(error) => Err(commit_error(&error)),
                 }
             }
             HostRequest::SideEffect { name, arguments } => {
-                self.perform(flow, sequence, &name, &arguments).await
+                self.perform_side_effect(flow, sequence, &name, &arguments)
+                    .await
             }
         }
     }
@@ -377,7 +398,7 @@ impl Host {
         Ok(Reply::RequestSignature(signature))
     }
 
-    async fn perform(
+    async fn perform_side_effect(
         &self,
         flow: FlowId,
         sequence: u32,
@@ -386,47 +407,55 @@ impl Host {
     ) -> Result<Reply, HostError> {
         let effect = self.effects.get(name).ok_or_else(|| {
             FlowError::unknown(format_args!(
-                "side effect '{name}' (no installed application has it)"
+                "side effect '{name}' (no installed application provides it)"
             ))
         })?;
-        let arguments = serde_json::from_str(arguments)
-            .map_err(|error| FlowError::internal(format!("arguments of {name}: {error}")))?;
+        let arguments = serde_json::from_str(arguments).map_err(|error| {
+            FlowError::internal(format!(
+                "invalid arguments for the side effect {name}: {error}"
+            ))
+        })?;
         let result = effect
             .perform(format!("{flow}/{sequence}"), arguments)
             .await?;
         Ok(Reply::Json(result.to_string()))
     }
 
-    /// Final transactions by id, from memory or the store.
+    /// Returns the finalised transactions among `ids`, from the cache or the database.
     async fn final_transactions(
         &self,
         ids: &[TxId],
     ) -> Result<BTreeMap<TxId, SignedTransaction>, HostError> {
         let mut found = BTreeMap::new();
-        let mut wanted = Vec::new();
+        let mut uncached = Vec::new();
         {
             let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
             for id in ids {
                 match cache.transactions.get(id) {
                     Some(transaction) => drop(found.insert(*id, transaction.clone())),
-                    None => wanted.push(*id),
+                    None => uncached.push(*id),
                 }
             }
         }
-        if !wanted.is_empty() {
-            let stored = self.store.transactions(&wanted).await.map_err(from_store)?;
+        if !uncached.is_empty() {
+            let stored = self
+                .store
+                .transactions(&uncached)
+                .await
+                .map_err(store_error)?;
             let stored: Vec<SignedTransaction> = stored
                 .into_values()
                 .filter(|stored| stored.is_final)
                 .map(|stored| stored.transaction)
                 .collect();
-            self.keep(stored.iter());
+            self.cache_transactions(stored.iter());
             found.extend(stored.into_iter().map(|t| (t.id(), t)));
         }
         Ok(found)
     }
 
-    /// Answers [`HostRequest::Transactions`].
+    /// Handles [`HostRequest::Transactions`]. Returns the requested transactions in order, up to
+    /// `max_bytes` in total. The first one is returned even if it exceeds the limit.
     async fn transactions_within(
         &self,
         mut ids: Vec<TxId>,
@@ -434,36 +463,38 @@ impl Host {
     ) -> Result<Vec<SignedTransaction>, HostError> {
         let mut known = BTreeSet::new();
         ids.retain(|id| known.insert(*id));
-        let mut fitting = Vec::new();
+        let mut selected = Vec::new();
         let mut bytes = 0;
-        for portion in ids.chunks(READ_AT_A_TIME) {
-            let mut found = self.final_transactions(portion).await?;
-            for transaction in portion.iter().filter_map(|id| found.remove(id)) {
+        for chunk in ids.chunks(READ_BATCH_SIZE) {
+            let mut found = self.final_transactions(chunk).await?;
+            for transaction in chunk.iter().filter_map(|id| found.remove(id)) {
                 bytes += transaction.encode().len();
-                if bytes > max_bytes && !fitting.is_empty() {
-                    return Ok(fitting);
+                if bytes > max_bytes && !selected.is_empty() {
+                    return Ok(selected);
                 }
-                fitting.push(transaction);
+                selected.push(transaction);
             }
         }
-        Ok(fitting)
+        Ok(selected)
     }
 
-    /// Some that have been in flight since before a time; the next ones when this is asked again, so that those whose fate
-    /// stays open do not keep the others from being looked after.
+    /// Returns the next page of transactions that have been in flight since before `before`.
+    ///
+    /// Successive calls cycle through all pages, so that transactions that stay unresolved do not
+    /// starve the others.
     async fn next_in_flight(&self, before: Timestamp) -> Result<Vec<TxId>, HostError> {
-        let mut looked_after = self.looked_after.lock().await;
+        let mut in_flight_cursor = self.in_flight_cursor.lock().await;
         let read = async |after| {
             let found = self
                 .store
-                .transactions_in_flight(before, after, MAX_IN_FLIGHT);
-            found.await.map_err(from_store)
+                .transactions_in_flight(before, after, IN_FLIGHT_PAGE_SIZE);
+            found.await.map_err(store_error)
         };
-        let mut found = read(*looked_after).await?;
-        if found.is_empty() && looked_after.is_some() {
+        let mut found = read(*in_flight_cursor).await?;
+        if found.is_empty() && in_flight_cursor.is_some() {
             found = read(None).await?;
         }
-        *looked_after = found.last().copied();
+        *in_flight_cursor = found.last().copied();
         Ok(found.into_iter().map(|found| found.tx).collect())
     }
 
@@ -472,7 +503,7 @@ impl Host {
             Some(id) => vec![id],
             None => self.next_in_flight(before).await?,
         };
-        let mut stored = self.store.transactions(&ids).await.map_err(from_store)?;
+        let mut stored = self.store.transactions(&ids).await.map_err(store_error)?;
         let oldest_first = ids.iter().filter_map(|id| stored.remove(id));
         let in_flight = oldest_first.filter(|stored| !stored.is_final);
         Ok(Reply::Transactions(
@@ -499,8 +530,10 @@ impl Host {
         Ok(Reply::States(states))
     }
 
-    /// Verifies signatures, history and contracts: first of the dependencies, each building on
-    /// those before it and on the store, then of the transaction.
+    /// Verifies the signatures, backchain and contracts of a transaction.
+    ///
+    /// `dependencies` are verified first, in order. Each may refer to earlier dependencies and to
+    /// stored transactions.
     async fn verify(
         &self,
         transaction: &SignedTransaction,
@@ -509,104 +542,117 @@ impl Host {
         signatures: &SignaturePolicy,
     ) -> Result<(), HostError> {
         if *signatures != SignaturePolicy::All {
-            self.compare_parameters(transaction);
-            self.check_permitted(transaction).await?;
+            self.warn_on_parameter_mismatch(transaction);
+            self.check_new_transaction(transaction).await?;
         }
         let all = || dependencies.iter().chain(std::iter::once(transaction));
         let mut ids = BTreeSet::new();
-        let mut named = BTreeSet::new();
-        for one in all() {
-            let wire = one.wire();
+        let mut attachment_ids = BTreeSet::new();
+        for item in all() {
+            let wire = item.wire();
             ids.extend(wire.inputs().iter().chain(wire.references()).map(|r| r.tx));
-            named.extend(wire.attachments().iter().copied());
+            attachment_ids.extend(wire.attachments().iter().copied());
         }
         for dependency in dependencies {
             ids.remove(&dependency.id());
         }
         let ids: Vec<TxId> = ids.into_iter().collect();
         let mut known = self.final_transactions(&ids).await?;
-        let mut found = Found {
+        let mut resolved = ResolvedReferences {
             states: HashMap::new(),
-            attachments: attachments.into_iter().map(|one| (one.id(), one)).collect(),
+            attachments: attachments
+                .into_iter()
+                .map(|item| (item.id(), item))
+                .collect(),
         };
-        for id in named {
-            if !found.attachments.contains_key(&id)
-                && let Some(stored) = self.store.attachment(&id).await.map_err(from_store)?
+        for id in attachment_ids {
+            if !resolved.attachments.contains_key(&id)
+                && let Some(stored) = self.store.attachment(&id).await.map_err(store_error)?
                 && let Ok(attachment) = Attachment::new(stored.bytes)
             {
-                found.attachments.insert(id, attachment);
+                resolved.attachments.insert(id, attachment);
             }
         }
-        for one in all() {
-            for reference in one.wire().inputs().iter().chain(one.wire().references()) {
+        for item in all() {
+            for reference in item.wire().inputs().iter().chain(item.wire().references()) {
                 if let Some(StateAndRef { state, .. }) = known
                     .get(&reference.tx)
                     .and_then(|producer| producer.wire().output(reference.index))
                 {
-                    found.states.insert(*reference, state);
+                    resolved.states.insert(*reference, state);
                 }
             }
-            let policy = if one.id() == transaction.id() {
+            let policy = if item.id() == transaction.id() {
                 signatures
             } else {
                 &SignaturePolicy::All
             };
-            self.verify_one(one, &found, policy)
+            self.verify_one(item, &resolved, policy)
                 .map_err(|reason| FlowError::Verification {
-                    tx: one.id(),
+                    tx: item.id(),
                     reason,
                 })?;
-            known.insert(one.id(), one.clone());
-            // A long history must not keep this thread from everybody else.
+            known.insert(item.id(), item.clone());
+            // Yield, so that a long backchain does not block other tasks on this thread.
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
-    /// Says once if parties who have signed a transaction follow other network parameters than this node, whose operator may
-    /// never have been given the newest ones. Nothing is refused for that; but what is refused next may be so because of it.
-    fn compare_parameters(&self, transaction: &SignedTransaction) {
-        let Some(named) = transaction.wire().parameters().copied() else {
+    /// Logs one warning if a transaction's signers use different network parameters than this node.
+    /// The operator may never have received the latest parameters.
+    ///
+    /// The mismatch does not cause a rejection by itself, but it may explain a rejection that
+    /// follows.
+    fn warn_on_parameter_mismatch(&self, transaction: &SignedTransaction) {
+        let Some(parameters_hash) = transaction.wire().parameters().copied() else {
             return;
         };
         let network = Arc::clone(&self.network.borrow());
-        let in_force = network.parameters_hash();
+        let current = network.parameters_hash();
         let proposed = network.proposed_parameters();
-        if proposed.is_some_and(|proposed| proposed.hash() == named) {
-            // Those the operator has been told of.
+        if proposed.is_some_and(|proposed| proposed.hash() == parameters_hash) {
+            // The operator has already been notified of this proposal.
             return;
         }
-        let heard_of = || {
-            let heard_of = self.parameters.lock();
-            heard_of.unwrap_or_else(PoisonError::into_inner)
+        let seen = || {
+            let seen = self.parameters.lock();
+            seen.unwrap_or_else(PoisonError::into_inner)
         };
-        let known = heard_of().knows(named, in_force);
-        // Anybody can name any. Only parties whose signatures hold are listened to.
+        let known = seen().is_known(parameters_hash, current);
+        // Anyone can put any hash in a transaction, so consider only known parties with valid
+        // signatures.
         if known || transaction.check_signatures_valid().is_err() {
             return;
         }
         let signed = |party: &&Party| transaction.is_signed_by(&party.owning_key);
-        let mut makers = network.parties().filter(signed);
-        if makers.any(|maker| heard_of().is_news(named, &maker.name)) {
+        let mut signers = network.parties().filter(signed);
+        if signers.any(|signer| seen().record_if_new(parameters_hash, &signer.name)) {
             tracing::warn!(
                 transaction = %transaction.id(),
-                parameters = %named,
-                %in_force,
-                "a transaction is made under other network parameters than those in force here: its maker has newer ones, of \
-                 which this node knows nothing, or still follows former ones; ask whoever hands out the network's files"
+                parameters = %parameters_hash,
+                %current,
+                "a transaction uses different network parameters than this node: its signer \
+                 has either newer parameters that this node lacks, or outdated ones; contact \
+                 the operator who distributes the network's files"
             );
         }
     }
 
-    /// A transaction that is being made keeps to what the network permits. One that has been made before the network changed
-    /// its mind must still be brought to its end.
-    async fn check_permitted(&self, transaction: &SignedTransaction) -> Result<(), HostError> {
-        let verdict = permitted(transaction, self.network.borrow().parameters());
-        let Err(reason) = verdict else {
+    /// Checks that a new transaction complies with the current network parameters.
+    ///
+    /// A transaction that is already stored is exempt. It was created before the parameters changed
+    /// and must still be able to complete.
+    async fn check_new_transaction(
+        &self,
+        transaction: &SignedTransaction,
+    ) -> Result<(), HostError> {
+        let result = check_network_rules(transaction, self.network.borrow().parameters());
+        let Err(reason) = result else {
             return Ok(());
         };
         let tx = transaction.id();
-        let stored = self.store.transactions(&[tx]).await.map_err(from_store)?;
+        let stored = self.store.transactions(&[tx]).await.map_err(store_error)?;
         match stored.is_empty() {
             true => Err(FlowError::Verification { tx, reason }.into()),
             false => Ok(()),
@@ -616,13 +662,16 @@ impl Host {
     fn verify_one(
         &self,
         transaction: &SignedTransaction,
-        found: &Found,
+        resolved: &ResolvedReferences,
         policy: &SignaturePolicy,
     ) -> Result<(), String> {
-        // History may be older than the network parameters.
-        let known = |party: &Party| self.network.borrow().parameters().is_or_was_notary(party);
-        check_notaries(transaction.wire(), known)?;
-        // Where it is not needed as the notary, nobody will ask it any more: what it signs as a party must be there.
+        // Accept former notaries too, because the backchain may predate the current network
+        // parameters.
+        let is_trusted = |party: &Party| self.network.borrow().parameters().is_or_was_notary(party);
+        check_notaries(transaction.wire(), is_trusted)?;
+        // Exempt the notary's key only if the transaction needs notarisation. Otherwise the notary
+        // is never contacted, so any signature that it owes as an ordinary party must already be
+        // present.
         let wire = transaction.wire();
         let notary = || {
             wire.notary()
@@ -636,67 +685,70 @@ impl Host {
         };
         transaction
             .verify_signatures_except(&exempt)
-            .map_err(|error| chain(&error))?;
+            .map_err(|error| error_chain(&error))?;
         let ledger = LedgerTransaction::resolve(
             Arc::clone(transaction.wire()),
-            |reference| found.states.get(reference).cloned(),
-            |id| found.attachments.get(id).cloned(),
+            |reference| resolved.states.get(reference).cloned(),
+            |id| resolved.attachments.get(id).cloned(),
         )
-        .map_err(|error| chain(&error))?;
-        // The content is a stranger's and the code an application's: what it cannot digest is not
-        // valid.
+        .map_err(|error| error_chain(&error))?;
+        // The transaction is untrusted input to application code. If a contract panics on it, the
+        // transaction is invalid.
         let verified = catch_unwind(AssertUnwindSafe(|| ledger.verify(&self.contracts)));
         match verified {
-            Ok(verdict) => verdict.map_err(|error| chain(&error)),
+            Ok(result) => result.map_err(|error| error_chain(&error)),
             Err(panic) => Err(format!(
                 "a contract panicked: {}",
-                panic_text(panic.as_ref())
+                panic_message(panic.as_ref())
             )),
         }
     }
 }
 
-/// What the network asks of transactions that are made now.
-fn permitted(
+/// Checks a new transaction against the size limit and the notary list of the network parameters.
+fn check_network_rules(
     transaction: &SignedTransaction,
     parameters: &NetworkParameters,
 ) -> Result<(), String> {
     let (size, max) = (transaction.encode().len(), parameters.max_transaction_size);
     if size as u64 > max {
         return Err(format!(
-            "it has {size} bytes, but the network parameters permit {max} (maxTransactionSize); make several smaller ones, or \
-             let the network agree on larger ones"
+            "the transaction has {size} bytes, but the network parameters allow at most \
+             {max} (maxTransactionSize); split it into smaller transactions, or raise the \
+             network's limit"
         ));
     }
     check_notaries(transaction.wire(), |party| parameters.is_notary(party))
 }
 
-/// That `known` holds for everybody whom a transaction names as a notary, of itself or of what it produces. Whoever is
-/// believed to be one can have a state spent as often as he likes.
+/// Checks that `is_trusted` accepts the transaction's notary and the notary of every output. A
+/// party that is wrongly trusted as a notary could allow double spends.
 fn check_notaries(
     transaction: &WireTransaction,
-    known: impl Fn(&Party) -> bool,
+    is_trusted: impl Fn(&Party) -> bool,
 ) -> Result<(), String> {
     let outputs = transaction.outputs().iter().map(|state| &state.notary);
-    let mut named = transaction.notary().into_iter().chain(outputs);
-    match named.find(|party| !known(party)) {
-        Some(stranger) => Err(format!(
-            "it names {stranger} (key {}), who is no notary of the network by this node's network parameters; use one that they \
-             name, or give this node the latest ones",
-            stranger.owning_key.to_string_short()
+    let mut notaries = transaction.notary().into_iter().chain(outputs);
+    match notaries.find(|party| !is_trusted(party)) {
+        Some(untrusted) => Err(format!(
+            "the transaction names {untrusted} (key {}), which is not a notary of the \
+             network according to this node's network parameters; use a listed notary, or \
+             give this node the latest parameters",
+            untrusted.owning_key.to_string_short()
         )),
         None => Ok(()),
     }
 }
 
-/// The store may be back when the request is repeated.
-fn from_store(error: quorate_storage::Error) -> HostError {
-    HostError::Transient(chain(&error))
+/// Converts a database error into a transient error, because the database may have recovered when
+/// the request is retried.
+fn store_error(error: quorate_storage::Error) -> HostError {
+    HostError::Transient(error_chain(&error))
 }
 
-pub(crate) fn from_commit(error: &CommitError) -> HostError {
+pub(crate) fn commit_error(error: &CommitError) -> HostError {
     match error {
-        CommitError::Refused(_) => HostError::Failed(FlowError::internal(chain(error))),
-        _ => HostError::Transient(chain(error)),
+        CommitError::Rejected(_) => HostError::Failed(FlowError::internal(error_chain(error))),
+        _ => HostError::Transient(error_chain(error)),
     }
 }

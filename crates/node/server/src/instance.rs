@@ -1,8 +1,7 @@
-//! One process serving a node, made ready.
+//! Prepares a process to run as an instance of a node.
 //!
-//! [`Node::prepare`] reads configuration, keys and network map, and opens the database; nothing
-//! is bound by then, and nothing written but migrations. What the process does afterwards is in
-//! `roles`.
+//! [`Node::prepare`] reads the keys and the network map and opens the database. It binds no port,
+//! and its only database writes are migrations. [`Node::run`] takes over from there.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -21,49 +20,51 @@ use quorate_storage::lease::{Holder, Policy};
 use quorate_storage::{Store, migrate};
 use tokio::sync::watch;
 
-use crate::active::{Addresses, certificate_clock};
-use crate::agreement::Agreement;
+use crate::active::{ListenAddresses, certificate_clock};
+use crate::agreement::AgreementFollower;
 use crate::applications::{AppError, Applications};
 use crate::config::NodeConfiguration;
-use crate::control::Control;
-use crate::network_map::{Introducer, NetworkMap, NetworkMapError, NetworkSnapshot, OwnInfo};
-use crate::node_keys::{KeysOptions, load_or_create};
-use crate::notary::SharedLog;
+use crate::control::NodeControl;
+use crate::network_map::{
+    LocalNodeInfo, NetworkMap, NetworkMapError, NetworkSnapshot, NodeInfoImporter,
+};
+use crate::node_keys::{KeyOptions, load_or_create};
+use crate::notary::SharedNotaryDatabase;
 
-/// What the lease of a node is for.
-pub(crate) const RESOURCE: &str = "node";
+/// The name of the resource that a node's lease protects.
+pub(crate) const LEASE_RESOURCE: &str = "node";
 
-/// How often the lease is renewed when mutual exclusion is off: only to find out early that
-/// another process has taken over.
-const IDLE_UPDATE: Duration = Duration::from_secs(20);
+/// The lease renewal interval when mutual exclusion is off. Renewal then serves only to detect
+/// early that another process has taken over.
+const NON_EXCLUSIVE_RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 
-/// What a node is made of.
+/// The configuration and process-wide services from which a node is built.
 pub struct NodeOptions {
-    /// The configuration, checked.
+    /// The validated node configuration.
     pub configuration: NodeConfiguration,
     /// The installed applications.
     pub apps: Vec<Arc<dyn App>>,
-    /// Release of the software.
+    /// The release version of the software.
     pub release: String,
-    /// The revision that it was built from.
+    /// The source revision that the software was built from.
     pub revision: String,
     /// The node's clock.
     pub clock: Clock,
-    /// Where randomness comes from.
+    /// The source of randomness.
     pub entropy: Entropy,
-    /// The process's metrics.
+    /// The process's metrics registry.
     pub metrics: Metrics,
-    /// The process's health checks.
+    /// The registry of the process's health checks.
     pub health: Health,
-    /// What `/readyz` says.
+    /// The readiness report served at `/readyz`.
     pub readiness: Readiness,
-    /// The process's tasks.
+    /// The task group that owns the node's background tasks.
     pub tasks: Tasks,
 }
 
-/// Which process this is, for reports.
+/// Identifies this process in status reports and diagnostics.
 #[derive(Debug, Clone)]
-pub(crate) struct Identification {
+pub(crate) struct InstanceInfo {
     pub(crate) resource: String,
     pub(crate) instance: String,
     pub(crate) release: String,
@@ -72,212 +73,223 @@ pub(crate) struct Identification {
     pub(crate) started_at: Timestamp,
 }
 
-/// A node did not start, or could not go on.
+/// An error that prevents a node from starting or forces it to stop serving.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
-    /// Applications that do not fit together.
-    #[error("the installed applications do not fit together")]
+    /// The installed applications conflict with each other.
+    #[error("the installed applications conflict with each other")]
     Applications(#[from] AppError),
-    /// Keys and certificates.
+    /// The node's keys or certificates are missing or invalid.
     #[error(transparent)]
     Keys(#[from] crate::node_keys::NodeKeysError),
-    /// The network map.
+    /// The network map cannot be loaded.
     #[error(transparent)]
     NetworkMap(#[from] crate::network_map::NetworkMapError),
-    /// The database.
-    #[error("the database cannot be used")]
+    /// The database cannot be opened or read.
+    #[error("cannot use the database")]
     Store(#[from] quorate_storage::Error),
-    /// The database, when this instance became active.
-    #[error("the database could not be written to")]
+    /// A database write failed while this instance held the lease.
+    #[error("cannot write to the database")]
     Commit(#[from] quorate_storage::CommitError),
-    /// The P2P port.
+    /// The P2P port cannot be bound.
     #[error(transparent)]
     Messaging(#[from] quorate_messaging::BindError),
-    /// The RPC or web port.
+    /// The RPC or web port cannot be bound.
     #[error(transparent)]
-    Door(#[from] crate::rpc::BindError),
-    /// The RPC users.
-    #[error("rpcUsers cannot be used")]
+    RpcBind(#[from] crate::rpc::BindError),
+    /// The configured RPC users are invalid.
+    #[error("rpcUsers is invalid")]
     Users(#[from] crate::rpc::UsersError),
-    /// The RPC server's certificate.
-    #[error("rpcSettings.ssl cannot be used")]
+    /// The RPC server's certificate cannot be loaded.
+    #[error("cannot load the key store in rpcSettings.ssl")]
     RpcTls(#[from] RpcTlsError),
-    /// The keys of the link to bridges.
-    #[error("enterpriseConfiguration.messagingServerSslConfiguration cannot be used")]
+    /// The keys for the link to the firewall bridges cannot be loaded.
+    #[error(
+        "cannot load the key stores in \
+         enterpriseConfiguration.messagingServerSslConfiguration"
+    )]
     Link(#[from] quorate_messaging::firewall::LinkError),
-    /// An address of the configuration.
-    #[error("`{key}` is {address}, which is not an address of this machine")]
+    /// A configured listen address cannot be resolved.
+    #[error("`{key}` is {address}, which is not an address of this host")]
     Address {
-        /// The key.
+        /// The configuration key that sets the address.
         key: &'static str,
-        /// Its value.
+        /// The configured address.
         address: String,
-        /// What the system says.
+        /// The underlying name resolution error.
         #[source]
         source: std::io::Error,
     },
-    /// The database belongs to another identity than the keys of this machine.
+    /// The database belongs to a different identity than this instance's keys.
     #[error(
-        "the database belongs to {database}, the keys in this machine's certificates folder are \
-         those of {ours}: copy the folder from the machine that serves the node, or correct \
+        "the database belongs to {database}, but the keys in this instance's certificates \
+         directory belong to {ours}; copy the directory from the active instance, or correct \
          dataSourceProperties"
     )]
-    OtherIdentity {
-        /// Whose database it is.
+    IdentityMismatch {
+        /// The identity recorded in the database.
         database: String,
-        /// Whose keys they are.
+        /// The identity of this instance's keys.
         ours: String,
     },
-    /// The database that a notary's workers share.
-    #[error(
-        "the database of the notary's workers (notary.jpa.dataSourceProperties) cannot be used"
-    )]
+    /// The database shared by the notary's workers cannot be used.
+    #[error("cannot use the notary workers' shared database (notary.jpa.dataSourceProperties)")]
     NotaryStore(#[source] quorate_storage::Error),
-    /// That database belongs to another notary.
+    /// The shared notary database belongs to a different notary.
     #[error(
-        "notary.jpa.dataSourceProperties names a database of the notary {database}, and this is a worker of {ours}: \
-         each notary has a database of its own, and its workers copies of one key"
+        "notary.jpa.dataSourceProperties names the database of the notary {database}, but \
+         this node is a worker of {ours}; each notary needs its own database, and all of its \
+         workers need copies of the same key"
     )]
-    OtherNotary {
-        /// Whose database it is.
+    NotaryMismatch {
+        /// The notary recorded in the shared database.
         database: String,
-        /// Whose worker this is.
+        /// The notary that this node is a worker of.
         ours: String,
     },
-    /// Somebody else provides the same notary, and there is no database in common.
+    /// Another node provides the same notary service, but this node does not use a shared database.
     #[error(
-        "{other} provides the notary {notary} as this node does, but this node keeps the spent states in its own database: \
-         a state could be spent with each of them. Give all of them the same notary.jpa.dataSourceProperties, or remove \
-         the nodeInfo file of {other} if it is gone"
+        "{other} also provides the notary {notary}, but this node stores spent states in its \
+         own database, which would allow double spends; give all workers the same \
+         notary.jpa.dataSourceProperties, or remove the nodeInfo file of {other} if that node \
+         no longer exists"
     )]
-    NotaryApart {
-        /// The notary.
+    NotaryDatabaseNotShared {
+        /// The name of the notary service.
         notary: X500Name,
-        /// The other node.
+        /// The other node that provides the service.
         other: X500Name,
     },
-    /// Another instance holds the lease, and this one was told not to wait.
+    /// Another instance holds the lease, and this instance is configured to exit instead of
+    /// waiting.
     #[error(
-        "{holder} serves this node; this instance ends, as \
-         enterpriseConfiguration.mutualExclusionConfiguration.whenHeld says"
+        "{holder} is the active instance of this node; this instance exits, as configured in \
+         enterpriseConfiguration.mutualExclusionConfiguration.whenHeld"
     )]
-    Held {
-        /// The holder.
+    LeaseHeld {
+        /// The instance that holds the lease.
         holder: String,
     },
-    /// Two processes would share a log and a control socket.
+    /// Another process is running in the same base directory. The two would share a log file and a
+    /// control socket.
     #[error(
-        "another process runs the node in {}: stop it first, or give this instance a base directory of its own",
+        "another process is running the node in {}; stop it first, or give this instance its \
+         own base directory",
         .base_directory.display()
     )]
     AlreadyRunning {
-        /// The directory.
+        /// The base directory that is in use.
         base_directory: PathBuf,
     },
-    /// The way by which operators on this machine speak to the process.
-    #[error("the control socket cannot be opened in the base directory")]
+    /// The control socket for local operator commands cannot be opened.
+    #[error("cannot open the control socket in the base directory")]
     ControlSocket(#[source] std::io::Error),
-    /// A part of the start panicked.
+    /// A startup task panicked.
     #[error(transparent)]
     Panicked(#[from] quorate_runtime::tasks::TaskFailure),
-    /// A standby has asked the database for the lease.
-    #[error("the database has not answered within {0:?}")]
-    Silent(Duration),
-    /// This instance served, and the database did not renew its lease in time.
-    #[error("the lease could not be renewed for {silent:.1?}: {why}")]
-    NotRenewed {
-        /// For how long.
-        silent: Duration,
-        /// What the database said last, if anything.
-        why: String,
+    /// The database did not respond in time to a standby's lease query.
+    #[error("the database did not respond within {0:?}")]
+    DatabaseTimeout(Duration),
+    /// The active instance could not renew its lease in time.
+    #[error("the lease could not be renewed for {elapsed:.1?}: {reason}")]
+    LeaseNotRenewed {
+        /// The time since the last successful renewal.
+        elapsed: Duration,
+        /// The reason why the last renewal attempt failed.
+        reason: String,
     },
-    /// This instance served, and its process stood still.
+    /// The active instance's process was suspended or starved of CPU for so long that its lease may
+    /// have expired.
     #[error(
-        "this process has not run for {0:.1?}, stopped or starved, and its lease may have lapsed"
+        "this process has not run for {0:.1?} (suspended or starved of CPU), so its lease \
+         may have expired"
     )]
-    StoodStill(Duration),
-    /// This instance served, and the lease is not what it was: another one has it, or somebody has edited it.
+    ProcessStalled(Duration),
+    /// Lease renewal failed permanently, because another instance holds the lease or the lease row
+    /// was edited.
     #[error("the lease could not be renewed")]
     Renewal(#[source] quorate_storage::Error),
-    /// Something has ended without which there is no serving.
+    /// An essential service has stopped.
     #[error("{0}")]
-    Part(String),
+    ServiceStopped(String),
 }
 
-/// What [`Node::run`] tells about its progress.
+/// A change in the instance's role, as reported by [`Node::run`].
 #[derive(Debug)]
-pub enum Milestone {
-    /// The database keeps this instance from serving and from standing by. It tries on.
-    Hindered(NodeError),
-    /// Somebody else holds the lease.
+pub enum LifecycleEvent {
+    /// A database failure prevents this instance from acting as active or standby. The instance
+    /// keeps retrying.
+    DatabaseUnavailable(NodeError),
+    /// Another instance holds the lease, so this instance is a standby.
     Standby {
-        /// The holder.
+        /// The instance that holds the lease.
         holder: String,
-        /// How long its lease runs if it gives no further sign of life.
-        lapses_in: Duration,
-        /// A person has to say when this instance may take over.
+        /// The time until the lease expires unless its holder renews it.
+        expires_in: Duration,
+        /// Whether this instance takes over only after an operator promotes it.
         waits_for_promotion: bool,
     },
-    /// This instance serves.
+    /// This instance has become active.
     Active {
-        /// Where it listens.
-        addresses: Addresses,
-        /// The generation of its lease.
+        /// The addresses on which the instance listens.
+        addresses: ListenAddresses,
+        /// The lease generation (the fencing token).
         generation: u64,
-        /// How long it took from the lease until it served.
-        took: Duration,
+        /// The time from acquiring the lease to being ready to serve.
+        startup_time: Duration,
     },
-    /// This instance answers questions, and does nothing else.
+    /// This instance serves queries only.
     ReadOnly {
-        /// Where it listens for clients by gRPC.
+        /// The address for gRPC clients.
         rpc: SocketAddr,
-        /// Where it listens for clients and probes by HTTP.
+        /// The address for HTTP clients and health probes, if configured.
         web: Option<SocketAddr>,
     },
-    /// This instance serves no more, and becomes a standby.
+    /// This instance is no longer active and becomes a standby.
     SteppedDown {
-        /// Why.
+        /// The reason why the instance stepped down.
         reason: String,
     },
 }
 
-/// Everything that is ready before the lease is asked for.
-pub(crate) struct Prepared {
+/// The parts of a node that are set up before it competes for the lease.
+pub(crate) struct PreparedNode {
     pub(crate) configuration: NodeConfiguration,
     pub(crate) keys: NodeKeys,
-    /// What bridges are recognised by, if they have keys of their own.
+    /// The TLS identity for the link to the firewall bridges, if that link has its own keys.
     pub(crate) bridge_link: Option<TlsParty>,
     pub(crate) applications: Arc<Applications>,
     pub(crate) store: Store,
-    /// Where the notary's workers keep what is spent, if this node is one of several.
-    pub(crate) notary_log: Option<SharedLog>,
+    /// The shared database of spent states, if this node is one of several notary workers.
+    pub(crate) notary_database: Option<SharedNotaryDatabase>,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
-    pub(crate) agreement: Agreement,
-    /// Tells the network map of nodes.
-    pub(crate) introducer: Introducer,
+    pub(crate) agreement: AgreementFollower,
+    /// Submits node infos received from peers to the network map.
+    pub(crate) introducer: NodeInfoImporter,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
     pub(crate) metrics: Metrics,
-    pub(crate) identification: Arc<Identification>,
-    /// Whether the flows of before are still to be paused. That is done once: when this process serves again later,
-    /// an operator may have let some of them go on.
+    pub(crate) instance_info: Arc<InstanceInfo>,
+    /// Whether existing flows still have to be paused. They are paused only the first time this
+    /// process becomes active, because an operator may have resumed some of them since.
     pub(crate) pause_flows: AtomicBool,
 }
 
-/// A node that is ready to run.
+/// A node instance that has been prepared and is ready to run.
 pub struct Node {
-    pub(crate) prepared: Prepared,
+    pub(crate) prepared: PreparedNode,
     pub(crate) health: Health,
     pub(crate) readiness: Readiness,
     pub(crate) holder: Holder,
     pub(crate) policy: Policy,
     pub(crate) update_interval: Duration,
-    pub(crate) control: Control,
+    pub(crate) control: NodeControl,
 }
 
-impl Prepared {
-    /// The notary that this node is, if it is one.
+impl PreparedNode {
+    /// Returns the identity and options of this node's notary service, or `None` if the node is not
+    /// a notary.
     pub(crate) fn notary_identity(
         &self,
         owner: Owner,
@@ -297,23 +309,25 @@ impl Prepared {
 
     pub(crate) fn messaging_options(&self) -> Result<quorate_messaging::Options, NodeError> {
         let listen = &self.configuration.p2p_listen;
-        // What `p2pAddress` names need not be on this machine, and is not looked up.
-        let refused = |source| NodeError::Address {
+        // Only the listen address is resolved. The host in `p2pAddress` need not be this host.
+        let address_error = |source| NodeError::Address {
             key: "messagingServerAddress",
             address: listen.to_string(),
             source,
         };
-        let mut found = (listen.host(), listen.port())
+        let mut resolved = (listen.host(), listen.port())
             .to_socket_addrs()
-            .map_err(refused)?;
-        let address = found
-            .next()
-            .ok_or_else(|| refused(std::io::Error::other("the name leads to no address")))?;
+            .map_err(address_error)?;
+        let address = resolved.next().ok_or_else(|| {
+            address_error(std::io::Error::other(
+                "the host name resolves to no address",
+            ))
+        })?;
         let mut options =
-            quorate_messaging::Options::new(self.identification.legal_name.clone(), address);
-        options.further_names = self.keys.served_names();
-        let largest = self.network.borrow().parameters().max_message_size;
-        options.max_message_bytes = usize::try_from(largest)
+            quorate_messaging::Options::new(self.instance_info.legal_name.clone(), address);
+        options.additional_names = self.keys.served_names();
+        let max_message_size = self.network.borrow().parameters().max_message_size;
+        options.max_message_bytes = usize::try_from(max_message_size)
             .unwrap_or(usize::MAX)
             .min(options.max_message_bytes);
         Ok(options)
@@ -329,40 +343,41 @@ impl Prepared {
     }
 }
 
-/// The setting that says whose database it is.
-const IDENTITY: &str = "identity";
+/// The key of the database setting that records which legal identity owns the database.
+const IDENTITY_SETTING: &str = "identity";
 
-/// The setting that says which notary service the database's node provides.
-const NOTARY_SERVICE: &str = "notaryService";
+/// The key of the database setting that records which notary service the node provides.
+const NOTARY_SERVICE_SETTING: &str = "notaryService";
 
-/// An identity by name and key.
-pub(crate) fn identity_text(identity: &quorate_identity::Identity) -> String {
+/// Formats an identity as its name and short key.
+pub(crate) fn describe_identity(identity: &quorate_identity::Identity) -> String {
     let party = identity.party();
     let key = party.owning_key.to_string_short();
     format!("{} (key {key})", party.name)
 }
 
-/// The settings about identities that the database lacks, for the first who serves to write down. A node may become a
-/// notary later than its database was made.
+/// Returns the identity settings that the database does not have yet, for the active instance to
+/// write. A node may become a notary after its database was created.
 ///
-/// All machines of a node must hold the same identities: what one has signed, the others stand for. So it is an error if
-/// the database has another one.
+/// # Errors
+/// Returns an error if the database records a different identity. All instances of a node must hold
+/// the same identities, because each is bound by what the others have signed.
 pub(crate) async fn unrecorded_identities(
     store: &Store,
     keys: &NodeKeys,
 ) -> Result<Vec<(&'static str, String)>, NodeError> {
     let ours = [
-        (IDENTITY, Some(keys.legal_identity())),
-        (NOTARY_SERVICE, keys.notary_service()),
+        (IDENTITY_SETTING, Some(keys.legal_identity())),
+        (NOTARY_SERVICE_SETTING, keys.notary_service()),
     ];
     let mut unrecorded = Vec::new();
     for (setting, identity) in ours {
-        let ours = identity.map(identity_text);
+        let ours = identity.map(describe_identity);
         match (store.setting(setting).await?, ours) {
             (None, Some(ours)) => unrecorded.push((setting, ours)),
             (Some(database), ours) if ours.as_ref() != Some(&database) => {
                 let ours = ours.unwrap_or_else(|| "a node without this service".to_owned());
-                return Err(NodeError::OtherIdentity { database, ours });
+                return Err(NodeError::IdentityMismatch { database, ours });
             }
             _ => {}
         }
@@ -370,14 +385,15 @@ pub(crate) async fn unrecorded_identities(
     Ok(unrecorded)
 }
 
-/// Writes the node's signed entry for the network maps of others; returns the file.
+/// Writes the node's signed node info, for distribution to other nodes, and returns the file's
+/// path.
 pub fn write_node_info(
     configuration: &NodeConfiguration,
     clock: &Clock,
 ) -> Result<PathBuf, NodeError> {
     let now = UnixTime(clock.now_seconds());
-    let keys = load_or_create(&KeysOptions::of(configuration), now)?;
-    let published = OwnInfo::of(configuration, &keys)
+    let keys = load_or_create(&KeyOptions::from_config(configuration), now)?;
+    let published = LocalNodeInfo::from_config(configuration, &keys)
         .publish(
             &configuration.base_directory,
             &[],
@@ -388,8 +404,8 @@ pub fn write_node_info(
 }
 
 impl Node {
-    /// Reads keys and network map, opens the database and checks its schema, or migrates it if
-    /// the configuration says so. Nothing is served yet.
+    /// Reads the keys and the network map, opens the database and checks its schema. Migrates the
+    /// schema if the configuration allows it. Does not start serving.
     pub async fn prepare(options: NodeOptions) -> Result<Self, NodeError> {
         let NodeOptions {
             configuration,
@@ -409,11 +425,11 @@ impl Node {
             let clock = clock.clone();
             blocking("read keys and network map", move || {
                 let now = UnixTime(clock.now_seconds());
-                let keys = load_or_create(&KeysOptions::of(&configuration), now)?;
+                let keys = load_or_create(&KeyOptions::from_config(&configuration), now)?;
                 let bridge = configuration.external_bridge.as_ref();
                 let link = bridge.and_then(|bridge| bridge.link.as_ref());
                 let link = link.map(|files| files.load(now)).transpose()?;
-                let own = OwnInfo::of(&configuration, &keys);
+                let own = LocalNodeInfo::from_config(&configuration, &keys);
                 let map = NetworkMap::load(&configuration.base_directory, &own, clock)?;
                 Ok::<_, NodeError>((configuration, keys, link, map))
             })
@@ -424,17 +440,18 @@ impl Node {
             applications.schemas.clone(),
         )
         .await?;
-        // What is only read is migrated by those who write it.
+        // A read-only node never migrates. That is left to the instances that write to the
+        // database.
         if configuration.database.run_migration && !configuration.read_only {
-            for done in migrate::execute(&store).await? {
+            for migration in migrate::execute(&store).await? {
                 tracing::info!(
-                    component = done.component,
-                    version = done.version,
-                    "the database was migrated"
+                    component = migration.component,
+                    version = migration.version,
+                    "migrated the database"
                 );
             }
         } else if configuration.read_only {
-            migrate::check_filled(&store).await?;
+            migrate::check_backfilled(&store).await?;
         } else {
             migrate::check_current(&store).await?;
         }
@@ -444,26 +461,26 @@ impl Node {
             exclusion.machine_name.clone(),
             configuration.base_directory.to_string_lossy(),
         );
-        let notary_log = match configuration.read_only {
+        let notary_database = match configuration.read_only {
             true => None,
-            false => SharedLog::open(&configuration, &keys, holder.clone()).await?,
+            false => SharedNotaryDatabase::open(&configuration, &keys, holder.clone()).await?,
         };
         let network = map.subscribe();
-        let agreement = Agreement {
+        let agreement = AgreementFollower {
             store: store.clone(),
             trust_root: keys.trust_root().clone(),
             clock: clock.clone(),
             network: network.clone(),
             agreed: map.agreed(),
         };
-        let introducer = map.introducer();
-        map.polling_every(configuration.node_info_polling)
-            .watch(&tasks);
-        agreement.recall().await?;
+        let introducer = map.importer();
+        map.with_poll_interval(configuration.node_info_poll_interval)
+            .spawn_watcher(&tasks);
+        agreement.reload().await?;
         let follow = agreement.clone().follow(tasks.shutdown().clone());
-        tasks.spawn("agreed network parameters", follow);
+        tasks.spawn("accepted network parameters", follow);
 
-        let policy = if exclusion.on {
+        let policy = if exclusion.enabled {
             Policy::Exclusive {
                 update_interval: exclusion.update_interval,
                 wait_interval: exclusion.wait_interval,
@@ -471,8 +488,8 @@ impl Node {
         } else {
             Policy::Always
         };
-        let identification = Identification {
-            resource: RESOURCE.to_owned(),
+        let instance_info = InstanceInfo {
+            resource: LEASE_RESOURCE.to_owned(),
             instance: holder.instance(),
             release,
             revision,
@@ -480,47 +497,47 @@ impl Node {
             started_at,
         };
         Ok(Self {
-            update_interval: if exclusion.on {
+            update_interval: if exclusion.enabled {
                 exclusion.update_interval
             } else {
-                IDLE_UPDATE
+                NON_EXCLUSIVE_RENEWAL_INTERVAL
             },
-            prepared: Prepared {
+            prepared: PreparedNode {
                 pause_flows: AtomicBool::new(configuration.pause_all_flows),
                 configuration,
                 keys,
                 bridge_link,
                 applications,
                 store,
-                notary_log,
+                notary_database,
                 network,
                 agreement,
                 introducer,
                 clock,
                 entropy,
                 metrics,
-                identification: Arc::new(identification),
+                instance_info: Arc::new(instance_info),
             },
             health,
             readiness,
             holder,
             policy,
-            control: Control::new(exclusion.on),
+            control: NodeControl::new(exclusion.enabled),
         })
     }
 
-    /// Names and versions of the installed applications.
+    /// Returns the name and version of each installed application.
     pub fn applications(&self) -> &[(String, u32)] {
         &self.prepared.applications.names
     }
 
-    /// The node's legal name.
+    /// Returns the node's legal name.
     pub fn legal_name(&self) -> &X500Name {
-        &self.prepared.identification.legal_name
+        &self.prepared.instance_info.legal_name
     }
 
-    /// Speaks to the running node from this process.
-    pub fn control(&self) -> Control {
+    /// Returns an in-process handle for controlling the running node.
+    pub fn control(&self) -> NodeControl {
         self.control.clone()
     }
 }

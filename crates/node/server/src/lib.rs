@@ -1,13 +1,20 @@
-//! One organisation's ledger node: the parts composed.
+//! A ledger node for one organisation, assembled from the other Quorate crates.
 //!
-//! [`Node`] is one process serving a node. It prepares itself, waits for the lease, and as its holder runs everything that
-//! serves: the flow machine with its driver, the post office between queues and peers, the notary, the doors for clients. The
-//! parts themselves live in crates of their own; here is only what joins them: roles (`instance`, `roles`, `active`,
-//! `read_only`), the flow driver (`driver`), answers to flows (`host`), messages (`post`), the notary and its fellow workers
-//! (`notary`), the cleaning up at certain times ([`maintenance`]), the network map ([`network_map`]), what the node's operator
-//! agrees to of it (`agreement`), whom other nodes have introduced (`introductions`), the making of networks ([`bootstrap`]),
-//! configuration ([`config`]), what follows the restoration of a backup (`restored`), the codes of errors (`reason`), and the
-//! API's server ([`rpc`]). It knows nothing of ordering channels or Fabric.
+//! [`Node`] is one process that runs a node. It prepares itself and waits for the lease. While it
+//! holds the lease, it runs the flow driver, the message router, the notary and the RPC servers.
+//!
+//! The components live in their own crates. This crate connects them and adds:
+//!
+//! * the instance's roles: standby, active and read-only
+//! * the flow driver and the services that flows request from their node
+//! * message routing between the durable queues, peers, flows and the notary
+//! * the [`network_map`], including parameter updates and node infos received from peers
+//! * the configuration ([`config`]) and key loading ([`node_keys`])
+//! * the gRPC and HTTP servers ([`rpc`])
+//! * scheduled [`maintenance`], recovery after a database restore, and error codes
+//! * the network bootstrapper ([`bootstrap`])
+//!
+//! The crate knows nothing about the ordering service or Fabric.
 //!
 //! Start reading at [`Node::run`].
 
@@ -23,25 +30,25 @@ mod driver;
 mod host;
 mod instance;
 mod introductions;
-mod journeys;
 pub mod maintenance;
+mod message_spans;
 mod metrics;
 pub mod network_map;
 pub mod node_keys;
 mod notary;
 mod operations;
-mod post;
+mod queries;
 mod read_only;
-mod reading;
 mod reason;
 mod restored;
 mod roles;
+mod router;
 pub mod rpc;
 mod rpc_audit;
 mod system_flows;
 
-pub use active::Addresses;
+pub use active::ListenAddresses;
 pub use applications::{AppError, Applications};
-pub use instance::{Milestone, Node, NodeError, NodeOptions, write_node_info};
-pub use reason::Reason;
-pub use restored::{RestoredError, begin_anew};
+pub use instance::{LifecycleEvent, Node, NodeError, NodeOptions, write_node_info};
+pub use reason::FailureReason;
+pub use restored::{MarkRestoredError, mark_restored};

@@ -1,4 +1,4 @@
-//! The metrics of flows and messages, under names that mirror Corda's.
+//! The node's Prometheus metrics. Their names mirror Corda's.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use quorate_flow::FlowStatus;
 use quorate_runtime::Metrics;
 use quorate_runtime::metrics::DURATION_BUCKETS;
 
-/// What is measured about flows.
+/// The metrics of flow execution.
 #[derive(Clone)]
 pub(crate) struct FlowMetrics {
     pub(crate) started: IntCounter,
@@ -29,66 +29,64 @@ pub(crate) struct FlowMetrics {
 }
 
 impl FlowMetrics {
-    /// Registers them.
+    /// Registers the flow metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         Self {
-            started: metrics.counter(
-                "quorate_flows_started_total",
-                "Flows that clients have started.",
-            ),
+            started: metrics.counter("quorate_flows_started_total", "Flows started by clients."),
             hospitalised: metrics.counter(
                 "quorate_flows_hospitalised_total",
-                "Admissions of flows to the hospital.",
+                "Admissions to the flow hospital.",
             ),
             checkpoints: metrics.counter(
                 "quorate_flows_checkpoints_total",
-                "Steps of flows that were made durable.",
+                "Flow steps committed to the database.",
             ),
             start: metrics.histogram(
                 "quorate_flows_start_seconds",
                 "Time from a client's request to the durable start of its flow.",
                 DURATION_BUCKETS,
             ),
-            finished: metrics.counter("quorate_flows_finished_total", "Flows that have ended."),
+            finished: metrics.counter("quorate_flows_finished_total", "Flows that have finished."),
             success: metrics.counter(
                 "quorate_flows_success_total",
-                "Flows that have ended with a result.",
+                "Flows that have finished successfully.",
             ),
             error: metrics.counter(
                 "quorate_flows_error_total",
-                "Flows that have ended with an error, or were killed.",
+                "Flows that have failed or were killed.",
             ),
             duration: metrics.histogram_family(
                 "quorate_flows_duration_seconds",
-                "Time from a flow's start to its end.",
+                "Time from the start of a flow until it finishes.",
                 DURATION_BUCKETS,
                 &["class", "outcome"],
             ),
             requests: metrics.histogram_family(
                 "quorate_flows_request_seconds",
-                "How long the node took to answer what flows ask for, by kind.",
+                "Time the node took to handle requests from flows, by request type.",
                 DURATION_BUCKETS,
                 &["request"],
             ),
             queue: metrics.gauge(
                 "quorate_flows_queue_length",
-                "Messages and other events that wait for the flow machine.",
+                "Messages and other events queued for the flow state machine.",
             ),
-            in_flight: metrics.gauge("quorate_flows_in_flight", "Flows that have not ended."),
+            in_flight: metrics.gauge("quorate_flows_in_flight", "Flows that have not finished."),
             held: metrics.gauge(
                 "quorate_flows_held_messages",
-                "Messages that wait because no flow may start now.",
+                "Messages held back because no new flow may start at the moment.",
             ),
             by_status: metrics.gauge_family(
                 "quorate_flows",
-                "Flows that have not ended, by status.",
+                "Flows that have not finished, by status.",
                 &["status"],
             ),
         }
     }
 
-    /// `class` is one that the node has a flow for, so there are not many.
-    pub(crate) fn ended(&self, class: &str, success: bool, took: Duration) {
+    /// Records a finished flow. `class` is a registered flow class, so the label's cardinality is
+    /// low.
+    pub(crate) fn record_finished(&self, class: &str, success: bool, elapsed: Duration) {
         self.finished.inc();
         let outcome = if success {
             self.success.inc();
@@ -99,20 +97,28 @@ impl FlowMetrics {
         };
         self.duration
             .with_label_values(&[class, outcome])
-            .observe(took.as_secs_f64());
+            .observe(elapsed.as_secs_f64());
     }
 
-    /// Measures until it is dropped.
-    pub(crate) fn request(&self, kind: &str) -> HistogramTimer {
+    /// Starts timing a request from a flow. The duration is recorded when the timer is dropped.
+    pub(crate) fn start_request_timer(&self, kind: &str) -> HistogramTimer {
         self.requests.with_label_values(&[kind]).start_timer()
     }
 
-    pub(crate) fn census(&self, census: &BTreeMap<FlowStatus, usize>, held: usize, waiting: usize) {
+    pub(crate) fn set_flow_counts(
+        &self,
+        counts: &BTreeMap<FlowStatus, usize>,
+        held: usize,
+        waiting: usize,
+    ) {
         self.queue.set(waiting as i64);
-        self.in_flight.set(census.values().sum::<usize>() as i64);
+        self.in_flight.set(counts.values().sum::<usize>() as i64);
         self.held.set(held as i64);
-        for status in FlowStatus::ALL.into_iter().filter(|status| !status.ended()) {
-            let count = census.get(&status).copied().unwrap_or(0);
+        for status in FlowStatus::ALL
+            .into_iter()
+            .filter(|status| !status.is_terminal())
+        {
+            let count = counts.get(&status).copied().unwrap_or(0);
             self.by_status
                 .with_label_values(&[status.name()])
                 .set(count as i64);
@@ -120,25 +126,26 @@ impl FlowMetrics {
     }
 }
 
-/// What is known of transactions that are in flight for too long.
+/// The metrics of transactions that have been in flight for too long.
 #[derive(Clone)]
 pub(crate) struct InFlightMetrics {
     pub(crate) overdue: IntGauge,
 }
 
 impl InFlightMetrics {
-    /// Registers them.
+    /// Registers the in-flight transaction metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         Self {
             overdue: metrics.gauge(
                 "quorate_transactions_in_flight_overdue",
-                "Transactions that have been in flight for more than ten minutes: it is not known whether they were notarised.",
+                "Transactions in flight for more than ten minutes, whose notarisation \
+                 outcome is unknown.",
             ),
         }
     }
 }
 
-/// What checks of notaries have found.
+/// The results of notary health checks.
 #[derive(Clone)]
 pub(crate) struct NotaryCheckMetrics {
     healthy: IntGaugeVec,
@@ -146,25 +153,27 @@ pub(crate) struct NotaryCheckMetrics {
 }
 
 impl NotaryCheckMetrics {
-    /// Registers them.
+    /// Registers the notary health check metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         const TARGET: &[&str] = &["notary", "node"];
         Self {
             healthy: metrics.gauge_family(
                 "quorate_notary_check_healthy",
-                "Whether a node of a notary has signed when it was checked last: 1 or 0.",
+                "1 if the notary worker returned a signature in its last health check, \
+                 otherwise 0.",
                 TARGET,
             ),
             millis: metrics.gauge_family(
                 "quorate_notary_check_milliseconds",
-                "How long it took the last time that it signed.",
+                "Duration of the notary worker's last successful health check.",
                 TARGET,
             ),
         }
     }
 
-    /// `millis` is how long it took; `None` if there was no signature.
-    pub(crate) fn checked(&self, notary: &str, node: &str, millis: Option<u64>) {
+    /// Records a notary health check. `millis` is its duration, or `None` if the worker returned no
+    /// signature.
+    pub(crate) fn record_check(&self, notary: &str, node: &str, millis: Option<u64>) {
         let target = [notary, node];
         self.healthy
             .with_label_values(&target)
@@ -176,89 +185,98 @@ impl NotaryCheckMetrics {
     }
 }
 
-/// What is measured about messages.
+/// The metrics of P2P messages and queues.
 #[derive(Clone)]
-pub(crate) struct PostMetrics {
+pub(crate) struct RouterMetrics {
     pub(crate) received: IntCounter,
     pub(crate) receive: Histogram,
     pub(crate) send: Histogram,
-    arriving: IntGauge,
-    waiting: IntGauge,
+    inbound: IntGauge,
+    outbound_total: IntGauge,
     length: IntGaugeVec,
     age: IntGaugeVec,
     connected: IntGaugeVec,
     bridges: IntGauge,
 }
 
-impl PostMetrics {
-    /// Registers them.
+impl RouterMetrics {
+    /// Registers the P2P metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         const PEER: &[&str] = &["peer"];
         Self {
             received: metrics.counter(
                 "quorate_p2p_received_total",
-                "Messages that peers have sent, repetitions included.",
+                "Messages received from peers, including duplicates.",
             ),
             receive: metrics.histogram(
                 "quorate_p2p_receive_seconds",
-                "Time from the arrival of messages to their being durable in the inbox.",
+                "Time from the arrival of a message batch until it is durable in the inbox.",
                 DURATION_BUCKETS,
             ),
             send: metrics.histogram(
                 "quorate_p2p_send_seconds",
-                "Time from a message's being queued until the peer has accepted it; those that waited in the database only are not \
-                 measured.",
+                "Time from queueing a message until the peer acknowledges it. Messages that \
+                 were queued only in the database are not measured.",
                 DURATION_BUCKETS,
             ),
-            arriving: metrics.gauge(
+            inbound: metrics.gauge(
                 "quorate_p2p_inbound_queue_length",
-                "Messages that have arrived and are not taken yet: by the inbox, and then by those who read them.",
+                "Received messages that have not yet been stored in the inbox and handed to \
+                 flows or the notary.",
             ),
-            waiting: metrics.gauge(
+            outbound_total: metrics.gauge(
                 "quorate_p2p_send_queue_size",
-                "Messages that have not been accepted yet, of all peers together.",
+                "Unacknowledged outbound messages, for all peers together.",
             ),
             length: metrics.gauge_family(
                 "quorate_p2p_outbound_queue_length",
-                "Messages that a peer has not accepted yet.",
+                "Outbound messages that the peer has not acknowledged yet.",
                 PEER,
             ),
             age: metrics.gauge_family(
                 "quorate_p2p_outbound_first_message_age_seconds",
-                "For how long a peer has accepted nothing although messages wait, in whole seconds.",
+                "Whole seconds for which the peer has acknowledged nothing while messages \
+                 are queued for it.",
                 PEER,
             ),
             connected: metrics.gauge_family(
                 "quorate_p2p_outbound_connected",
-                "Whether there is a connection to a peer for sending.",
+                "1 if there is an outbound connection to the peer, otherwise 0.",
                 PEER,
             ),
             bridges: metrics.gauge(
                 "quorate_p2p_bridges",
-                "Bridges of the node's firewall that are connected; 0 without a firewall.",
+                "Connected firewall bridges. Always 0 if the node has no firewall.",
             ),
         }
     }
 
-    /// Counts messages that have arrived, until what is returned is dropped.
-    pub(crate) fn arriving(&self, count: usize) -> Arriving {
+    /// Adds `count` messages to the inbound queue gauge until the returned guard is dropped.
+    pub(crate) fn inbound(&self, count: usize) -> InboundGuard {
         let count = i64::try_from(count).unwrap_or(i64::MAX);
-        self.arriving.add(count);
-        Arriving {
+        self.inbound.add(count);
+        InboundGuard {
             count,
-            gauge: self.arriving.clone(),
+            gauge: self.inbound.clone(),
         }
     }
 
-    pub(crate) fn waiting(&self, count: u64) {
-        self.waiting.set(i64::try_from(count).unwrap_or(i64::MAX));
+    pub(crate) fn outbound_total(&self, count: u64) {
+        self.outbound_total
+            .set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
     pub(crate) fn bridges(&self, count: usize) {
         self.bridges.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
-    pub(crate) fn queue(&self, peer: &str, length: u64, age: Option<Duration>, connected: bool) {
+    pub(crate) fn set_peer_queue(
+        &self,
+        peer: &str,
+        length: u64,
+        age: Option<Duration>,
+        connected: bool,
+    ) {
         let labels = &[peer];
         let clamp = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         self.length.with_label_values(labels).set(clamp(length));
@@ -270,19 +288,20 @@ impl PostMetrics {
     }
 }
 
-/// Messages that are being taken. Whoever brought them may be gone before they are, and the taking is broken off then.
-pub(crate) struct Arriving {
+/// A guard that counts received messages while they are being processed. It also corrects the gauge
+/// if the peer disconnects and processing is cancelled.
+pub(crate) struct InboundGuard {
     count: i64,
     gauge: IntGauge,
 }
 
-impl Drop for Arriving {
+impl Drop for InboundGuard {
     fn drop(&mut self) {
         self.gauge.sub(self.count);
     }
 }
 
-/// What is measured about maintenance.
+/// The metrics of maintenance windows and tasks.
 #[derive(Clone)]
 pub(crate) struct MaintenanceMetrics {
     pub(crate) windows: IntCounter,
@@ -295,7 +314,7 @@ pub(crate) struct MaintenanceMetrics {
 }
 
 impl MaintenanceMetrics {
-    /// Registers them.
+    /// Registers the maintenance metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         const TASK: &[&str] = &["task"];
         Self {
@@ -305,11 +324,12 @@ impl MaintenanceMetrics {
             ),
             overruns: metrics.counter(
                 "quorate_maintenance_overruns_total",
-                "Windows that took longer than maintenanceMode.duration.",
+                "Maintenance windows that took longer than maintenanceMode.duration.",
             ),
             missed: metrics.counter(
                 "quorate_maintenance_missed_total",
-                "Windows that were not run, because an earlier one had not finished or the time had passed.",
+                "Maintenance windows skipped because an earlier one was still running or \
+                 their start time had passed.",
             ),
             running: metrics.gauge(
                 "quorate_maintenance_running",
@@ -317,17 +337,17 @@ impl MaintenanceMetrics {
             ),
             duration: metrics.histogram(
                 "quorate_maintenance_duration_seconds",
-                "How long windows took.",
+                "Duration of maintenance windows.",
                 DURATION_BUCKETS,
             ),
             removed: metrics.counter_family(
                 "quorate_maintenance_removed_rows_total",
-                "Outdated rows that were removed, by task.",
+                "Expired rows deleted, by maintenance task.",
                 TASK,
             ),
             failures: metrics.counter_family(
                 "quorate_maintenance_failures_total",
-                "Tasks that broke off with an error.",
+                "Maintenance tasks that failed.",
                 TASK,
             ),
         }
@@ -337,12 +357,12 @@ impl MaintenanceMetrics {
         self.removed.with_label_values(&[task]).inc_by(rows);
     }
 
-    pub(crate) fn failed(&self, task: &str) {
+    pub(crate) fn record_failure(&self, task: &str) {
         self.failures.with_label_values(&[task]).inc();
     }
 }
 
-/// What is measured about the instance's role.
+/// The metrics of the instance's role and lease.
 #[derive(Clone)]
 pub(crate) struct RoleMetrics {
     active: IntGauge,
@@ -351,20 +371,21 @@ pub(crate) struct RoleMetrics {
 }
 
 impl RoleMetrics {
-    /// Registers them.
+    /// Registers the role metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         Self {
             active: metrics.gauge(
                 "quorate_node_active",
-                "1 while this instance serves, 0 while it stands by, starts or stops.",
+                "1 while this instance is active, 0 while it is a standby, starting or \
+                 stopping.",
             ),
             generation: metrics.gauge(
                 "quorate_lease_generation",
-                "The generation of the lease that this instance held last.",
+                "The last lease generation that this instance held.",
             ),
             terms: metrics.counter(
                 "quorate_lease_terms_total",
-                "How often this process has become active.",
+                "Number of times this process has become active.",
             ),
         }
     }
@@ -376,7 +397,7 @@ impl RoleMetrics {
         self.terms.inc();
     }
 
-    pub(crate) fn not_active(&self) {
+    pub(crate) fn set_inactive(&self) {
         self.active.set(0);
     }
 }

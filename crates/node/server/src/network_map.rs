@@ -1,17 +1,19 @@
-//! The network map: who is in the network, learnt from signed files.
+//! The network map: the members of the network, read from signed files.
 //!
-//! A node's base directory holds the `network-parameters`, and in `additional-node-infos` the infos of other nodes; both
-//! may be exchanged while the node runs. Everything is verified against the trust root, and what cannot be believed is
-//! reported once and ignored. The outcome is a [`NetworkSnapshot`], published through a watch channel whenever it
-//! changes. Our own info is made here too, and laid into the base directory for the operator to pass on.
+//! A node's base directory holds the `network-parameters` file and, in `additional-node-infos`, the
+//! node infos of other nodes. Both may be replaced while the node runs. Every file is verified
+//! against the trust root, and an invalid file is logged once and ignored. The result is a
+//! [`NetworkSnapshot`], which is published on a watch channel whenever it changes. This module also
+//! generates the node's own node info and writes it to the base directory, for the operator to
+//! distribute.
 //!
-//! There is no server to ask. Of nodes without a file there may be infos that another node has passed on, to a flow that
-//! wanted them ([`NetworkMap::introduce`]). The files are the operator's word and the last one: an empty file keeps a node
-//! unknown. Nobody is forgotten because he has been silent for the event horizon of the network parameters. Certificates
-//! are judged when a file is read; that one expires later is noticed by TLS, at every connection.
+//! There is no network map server. A flow may receive node infos from a peer for nodes that have no
+//! file ([`NetworkMap::import`]). Files always take precedence, so an operator can block a node
+//! with an empty file. Nodes are not dropped when they are inactive for longer than the event
+//! horizon. Certificates are validated when a file is read. Later expiry is detected by TLS on each
+//! connection.
 //!
-//! [`NetworkMap`] reads; [`NetworkSnapshot`] is what others see. `folder` decides which infos count, `parameters` which
-//! network parameters are in force, `files` knows the names and bytes, `own_info` makes ours.
+//! [`NetworkMap`] reads the files. Other components use the [`NetworkSnapshot`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -27,101 +29,105 @@ use quorate_runtime::tasks::{TaskFailure, blocking};
 use quorate_runtime::{Clock, Shutdown, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 
+mod directory;
 pub(crate) mod files;
-mod folder;
 mod own_info;
 mod parameters;
 mod snapshot;
 
+pub use directory::MAX_NODE_INFOS;
+use directory::{KnownKeys, NodeInfoDirectory, PollTime, VerifiedNodeInfo, select_node_infos};
 pub use files::{
     ADDITIONAL_NODE_INFOS_DIRECTORY, NETWORK_PARAMETERS_FILE, NODE_INFO_PREFIX, NetworkFileError,
     PARAMETERS_UPDATE_FILE, node_info_file,
 };
-pub use folder::MAX_NODE_INFOS;
-use folder::{Believed, Folder, KnownKeys, Moment, choose};
-pub use own_info::{OwnInfo, OwnInfoError, PublishedInfo};
-use parameters::Parameters;
-pub use parameters::{Agreed, BelievedParameters, Proposal};
+pub use own_info::{LocalNodeInfo, LocalNodeInfoError, PublishedNodeInfo};
+use parameters::ParametersWatcher;
+pub use parameters::{AcceptedParametersSender, ParametersProposal, VerifiedParameters};
 pub use snapshot::NetworkSnapshot;
 
-/// How often the files are looked at, unless [`NetworkMap::polling_every`] says otherwise.
+/// The default interval for polling the network map files. See [`NetworkMap::with_poll_interval`].
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Introductions that wait for the map; beyond it whoever brings them waits.
-const INTRODUCTIONS: usize = 16;
+/// The maximum number of queued node info imports. Beyond it, callers wait.
+const IMPORT_QUEUE_CAPACITY: usize = 16;
 
-/// Where an info comes from that is in no file, for notices.
-const PASSED_ON: &str = "what another node has passed on";
+/// Replaces the file name in log messages about a node info that was received from a peer.
+const PEER_SOURCE: &str = "a node info received from a peer";
 
-/// What came of an info that another node has passed on: its node is known by it, or it is true and does not count, or it is
-/// not to be believed.
-pub type Introduced = Result<Option<X500Name>, NetworkError>;
+/// The result of importing one node info from a peer.
+///
+/// The value is the node's name if the network map now uses the node info, `None` if the node info
+/// is valid but not used, or an error if it failed verification.
+pub type ImportResult = Result<Option<X500Name>, NetworkError>;
 
-/// Why a node has no network map to start with.
+/// An error that prevents the network map from being loaded at startup.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworkMapError {
-    /// There are no network parameters.
+    /// The network parameters file does not exist.
     #[error(
-        "there are no network parameters: {} is missing. Copy the file from another node of the network, \
-         or let `quorate network bootstrap --dir DIR` make it",
+        "the network parameters file {} is missing; copy it from another node of the \
+         network, or generate it with `quorate network bootstrap --dir DIR`",
         .path.display()
     )]
     ParametersMissing {
-        /// Where they should be.
+        /// The expected path of the network parameters file.
         path: PathBuf,
     },
-    /// The network parameters do not count.
+    /// The network parameters file is unreadable or invalid.
     #[error(
-        "the network parameters cannot be used; copy the file again from another node of the network"
+        "cannot use the network parameters; copy the file again from another node of the \
+         network"
     )]
     Parameters(#[source] NetworkFileError),
-    /// The folder of node infos cannot be made or read.
-    #[error("the folder {} cannot be used; check its owner and permissions", .path.display())]
-    Folder {
-        /// The folder.
+    /// The node info directory cannot be created or read.
+    #[error("cannot create or read the directory {}; check its owner and permissions", .path.display())]
+    Directory {
+        /// The path of the node info directory.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Our own info cannot be made.
-    #[error("this node cannot introduce itself to the network")]
-    OwnInfo(#[from] OwnInfoError),
+    /// This node's own node info cannot be generated.
+    #[error("cannot generate this node's node info")]
+    OwnInfo(#[from] LocalNodeInfoError),
 }
 
-/// Infos that another node has passed on, and who wants to know what comes of them.
-struct Introduction {
+/// Node infos received from a peer, and the channel on which to return the import results.
+struct ImportRequest {
     infos: Vec<SignedNodeInfo>,
-    answer: oneshot::Sender<Vec<Introduced>>,
+    reply: oneshot::Sender<Vec<ImportResult>>,
 }
 
-/// Speaks to a network map that is being watched. Cheap to clone.
+/// A handle for importing node infos into a running network map. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Introducer(mpsc::Sender<Introduction>);
+pub(crate) struct NodeInfoImporter(mpsc::Sender<ImportRequest>);
 
-impl Introducer {
-    /// [`NetworkMap::introduce`]; `None` if the node is stopping.
-    pub(crate) async fn introduce(&self, infos: Vec<SignedNodeInfo>) -> Option<Vec<Introduced>> {
-        let (answer, introduced) = oneshot::channel();
-        let introduction = Introduction { infos, answer };
-        self.0.send(introduction).await.ok()?;
-        introduced.await.ok()
+impl NodeInfoImporter {
+    /// Runs [`NetworkMap::import`] on the map's task. Returns `None` if the node is stopping.
+    pub(crate) async fn import(&self, infos: Vec<SignedNodeInfo>) -> Option<Vec<ImportResult>> {
+        let (reply, results) = oneshot::channel();
+        let request = ImportRequest { infos, reply };
+        self.0.send(request).await.ok()?;
+        results.await.ok()
     }
 }
 
-/// Reads the files and publishes what they say. Does nothing by itself before [`NetworkMap::watch`].
+/// Reads the network map files and publishes snapshots. It polls only after
+/// [`NetworkMap::spawn_watcher`] is called.
 pub struct NetworkMap {
-    folder: Folder,
-    parameters: Parameters,
-    agreed: Agreed,
-    own: PublishedInfo,
-    /// Infos that other nodes have passed on, by the nodes that they are about.
-    passed_on: BTreeMap<X500Name, Arc<Believed>>,
-    introductions: mpsc::Receiver<Introduction>,
-    /// Kept so that there can always be another one.
-    introducer: Introducer,
-    known: KnownKeys,
-    /// What has been reported and is still so.
+    directory: NodeInfoDirectory,
+    parameters: ParametersWatcher,
+    agreed: AcceptedParametersSender,
+    own: PublishedNodeInfo,
+    /// The node infos received from peers, by the legal name of the node they describe.
+    from_peers: BTreeMap<X500Name, Arc<VerifiedNodeInfo>>,
+    import_requests: mpsc::Receiver<ImportRequest>,
+    /// Cloned to create handles. It also keeps the import channel open.
+    importer: NodeInfoImporter,
+    known_keys: KnownKeys,
+    /// The warnings that have been logged and still apply.
     notices: BTreeSet<String>,
     clock: Clock,
     interval: Duration,
@@ -129,66 +135,68 @@ pub struct NetworkMap {
 }
 
 impl NetworkMap {
-    /// Reads the network map of a node, makes its own info, and writes that to `base_directory` if it has changed.
+    /// Loads a node's network map. Also generates the node's own node info and writes it to
+    /// `base_directory` if it has changed.
     ///
-    /// Blocks: it reads and may write files.
+    /// Blocks on file I/O.
     ///
     /// # Errors
-    /// [`NetworkMapError`] if there are no network parameters to be believed, or the directory cannot be used. Infos of
-    /// other nodes that do not count are reported in the log and are no error.
+    /// Returns a [`NetworkMapError`] if the network parameters are missing or invalid, or if the
+    /// directory cannot be used. Invalid node infos of other nodes are only logged.
     pub fn load(
         base_directory: &Path,
-        own: &OwnInfo<'_>,
+        own: &LocalNodeInfo<'_>,
         clock: Clock,
     ) -> Result<Self, NetworkMapError> {
         let trust_root = own.keys.trust_root();
-        let now = moment(&clock);
-        let agreed = Agreed::new(None);
-        let parameters = Parameters::load(
+        let now = poll_time(&clock);
+        let agreed = AcceptedParametersSender::new(None);
+        let parameters = ParametersWatcher::load(
             base_directory,
             agreed.subscribe(),
             trust_root.clone(),
             now.wall,
         )?;
         let path = base_directory.join(ADDITIONAL_NODE_INFOS_DIRECTORY);
-        let folder_failed = |source| NetworkMapError::Folder {
+        let directory_error = |source| NetworkMapError::Directory {
             path: path.clone(),
             source,
         };
         fs::create_dir_all(&path)
             .and_then(|()| fs::read_dir(&path).map(drop))
-            .map_err(folder_failed)?;
-        let mut folder = Folder::new(path, trust_root.clone());
-        folder.look(now, false);
+            .map_err(directory_error)?;
+        let mut directory = NodeInfoDirectory::new(path, trust_root.clone());
+        directory.poll(now, false);
         let published = own.publish(
             base_directory,
-            &folder.files_of(own.keys.name()),
+            &directory.files_of(own.keys.name()),
             Timestamp::from_micros(clock.now_micros()),
         )?;
         if published.written {
             tracing::info!(file = %published.path.display(),
-                "a new node info of this node was written; give it to the other nodes of the network");
+                "wrote a new node info for this node; distribute it to the other nodes of \
+                 the network");
         }
-        let mut known = KnownKeys::default();
+        let mut known_keys = KnownKeys::default();
         let mut notices = BTreeSet::new();
-        let snapshot = build(
-            &folder,
+        let snapshot = build_snapshot(
+            &directory,
             std::iter::empty(),
             &parameters,
             &published,
-            &mut known,
+            &mut known_keys,
             &mut notices,
         );
-        let (introducer, introductions) = mpsc::channel(INTRODUCTIONS);
+        let (importer, import_requests) = mpsc::channel(IMPORT_QUEUE_CAPACITY);
         Ok(Self {
-            folder,
+            directory,
             parameters,
             agreed,
             own: published,
-            passed_on: BTreeMap::new(),
-            introductions,
-            introducer: Introducer(introducer),
-            known,
+            from_peers: BTreeMap::new(),
+            import_requests,
+            importer: NodeInfoImporter(importer),
+            known_keys,
             notices,
             clock,
             interval: POLL_INTERVAL,
@@ -196,136 +204,151 @@ impl NetworkMap {
         })
     }
 
-    /// The same map, which looks at the files as often.
+    /// Sets the interval for polling the files.
     #[must_use]
-    pub fn polling_every(mut self, interval: Duration) -> Self {
+    pub fn with_poll_interval(mut self, interval: Duration) -> Self {
         self.interval = interval;
         self
     }
 
-    /// The present state.
+    /// Returns the current snapshot.
     #[must_use]
     pub fn snapshot(&self) -> Arc<NetworkSnapshot> {
         self.published.borrow().clone()
     }
 
-    /// The present state and all later ones. The last one stays readable after the map has stopped.
+    /// Subscribes to the current snapshot and all later ones. The last snapshot stays readable
+    /// after the map has stopped.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Arc<NetworkSnapshot>> {
         self.published.subscribe()
     }
 
-    /// Where it is to be told which network parameters the node's operator has agreed to.
+    /// Returns the sender that notifies the map when network parameters accepted by the operator
+    /// take effect.
     #[must_use]
-    pub fn agreed(&self) -> Agreed {
+    pub fn agreed(&self) -> AcceptedParametersSender {
         self.agreed.clone()
     }
 
-    /// Who tells the map of nodes, once it is watched.
-    pub(crate) fn introducer(&self) -> Introducer {
-        self.introducer.clone()
+    /// Returns a handle for importing node infos. Imports are processed once the watcher task is
+    /// running.
+    pub(crate) fn importer(&self) -> NodeInfoImporter {
+        self.importer.clone()
     }
 
-    /// Our own info and its file.
+    /// Returns this node's own node info and the path of its file.
     #[must_use]
-    pub fn own(&self) -> &PublishedInfo {
+    pub fn own(&self) -> &PublishedNodeInfo {
         &self.own
     }
 
-    /// Looks at the files once; the answer is whether a new snapshot was published. Blocks.
-    pub fn look(&mut self) -> bool {
-        let now = moment(&self.clock);
-        let infos = self.folder.look(now, true);
-        let parameters = self.parameters.look(now.wall);
-        if !infos && !parameters {
+    /// Polls the files once and returns whether a new snapshot was published. Blocks on file I/O.
+    pub fn poll(&mut self) -> bool {
+        let now = poll_time(&self.clock);
+        let infos_changed = self.directory.poll(now, true);
+        let parameters_changed = self.parameters.poll(now.wall);
+        if !infos_changed && !parameters_changed {
             return false;
         }
         self.publish(&[]);
         true
     }
 
-    /// Judges infos that another node has passed on, as if they were files, and says of each what came of it. What counts is
-    /// remembered for as long as this map lives. Blocks: it verifies signatures.
+    /// Verifies node infos received from a peer, as if they were files, and returns a result for
+    /// each. Accepted node infos are kept for the lifetime of this map. Blocks while it verifies
+    /// signatures.
     ///
-    /// Some things only the operator can say, by a file. What is passed on does not count if there is a file of that node,
-    /// or if it speaks for somebody who is known by another key (whoever has stolen one can sign infos as new as he likes),
-    /// for this node or a service of it, or for somebody whom the network's authority has not admitted itself.
-    pub fn introduce(&mut self, infos: &[SignedNodeInfo]) -> Vec<Introduced> {
-        let now = moment(&self.clock).wall;
-        let root = self.folder.trust_root();
-        let judged: Vec<Result<Arc<Believed>, NetworkError>> = infos
+    /// Some changes can be made only by the operator, through a file. A received node info is
+    /// ignored if:
+    ///
+    /// * a file for that node exists
+    /// * it gives a known party a different key, because the holder of a stolen key can sign node
+    ///   infos with any serial
+    /// * it names this node or one of its services
+    /// * it names an identity that the network's CA did not admit directly
+    pub fn import(&mut self, infos: &[SignedNodeInfo]) -> Vec<ImportResult> {
+        let now = poll_time(&self.clock).wall;
+        let root = self.directory.trust_root();
+        let verified: Vec<Result<Arc<VerifiedNodeInfo>, NetworkError>> = infos
             .iter()
             .map(|signed| {
                 let signed = signed.clone();
                 let info = signed.verify(root, now);
-                info.map(|info| Arc::new(Believed { info, signed }))
+                info.map(|info| Arc::new(VerifiedNodeInfo { info, signed }))
             })
             .collect();
         let ours: BTreeSet<X500Name> = self.own.info.parties().map(|party| party.name).collect();
         let before = self.snapshot();
-        let may_count = |one: &&Arc<Believed>| {
-            one.info.identities.iter().all(|identity| {
-                let known = before.party(identity.name());
-                known.is_none_or(|known| known.owning_key == *identity.owning_key())
+        let is_eligible = |candidate: &&Arc<VerifiedNodeInfo>| {
+            candidate.info.identities.iter().all(|identity| {
+                let known_party = before.party(identity.name());
+                known_party
+                    .is_none_or(|known_party| known_party.owning_key == *identity.owning_key())
                     && !ours.contains(identity.name())
-                    && is_admitted(identity)
+                    && is_admitted_by_network_ca(identity)
             })
         };
-        let room = MAX_NODE_INFOS.saturating_sub(self.passed_on.len());
-        let candidates: Vec<Arc<Believed>> = judged
+        let capacity = MAX_NODE_INFOS.saturating_sub(self.from_peers.len());
+        let candidates: Vec<Arc<VerifiedNodeInfo>> = verified
             .iter()
             .flatten()
-            .filter(may_count)
-            .take(room)
+            .filter(is_eligible)
+            .take(capacity)
             .cloned()
             .collect();
         let network = self.publish(&candidates);
-        let counts = |one: &Believed| network.signed_node(one.name()) == Some(&one.signed);
-        for one in candidates {
-            if counts(&one) {
-                self.passed_on.insert(one.name().clone(), one);
+        let is_selected = |candidate: &VerifiedNodeInfo| {
+            network.signed_node(candidate.name()) == Some(&candidate.signed)
+        };
+        for candidate in candidates {
+            if is_selected(&candidate) {
+                self.from_peers.insert(candidate.name().clone(), candidate);
             }
         }
-        judged
+        verified
             .into_iter()
-            .map(|one| one.map(|one| counts(&one).then(|| one.name().clone())))
+            .map(|candidate| {
+                candidate.map(|candidate| is_selected(&candidate).then(|| candidate.name().clone()))
+            })
             .collect()
     }
 
-    /// Makes a snapshot of everything that is known, and of `candidates` as far as they count.
-    fn publish(&mut self, candidates: &[Arc<Believed>]) -> Arc<NetworkSnapshot> {
-        let snapshot = Arc::new(build(
-            &self.folder,
-            self.passed_on.values().chain(candidates),
+    /// Builds and publishes a snapshot from all known node infos plus `candidates`.
+    fn publish(&mut self, candidates: &[Arc<VerifiedNodeInfo>]) -> Arc<NetworkSnapshot> {
+        let snapshot = Arc::new(build_snapshot(
+            &self.directory,
+            self.from_peers.values().chain(candidates),
             &self.parameters,
             &self.own,
-            &mut self.known,
+            &mut self.known_keys,
             &mut self.notices,
         ));
         self.published.send_replace(Arc::clone(&snapshot));
         snapshot
     }
 
-    /// Looks at the files again and again, in a task of `tasks`, until shutdown is requested.
-    pub fn watch(self, tasks: &Tasks) {
-        tracing::debug!(folder = %self.folder.path().display(), "watching for node infos");
+    /// Spawns a task in `tasks` that polls the files until shutdown is requested.
+    pub fn spawn_watcher(self, tasks: &Tasks) {
+        tracing::debug!(directory = %self.directory.path().display(), "watching for node infos");
         tasks.spawn("network map", self.run(tasks.shutdown().clone()));
     }
 
-    /// A failure is a panic of ours; the node goes on with the map that it has.
+    /// Runs the polling loop. It fails only if polling panics, and the node then keeps its last
+    /// snapshot.
     async fn run(mut self, shutdown: Shutdown) -> Result<(), TaskFailure> {
         loop {
-            let introduction = tokio::select! {
+            let request = tokio::select! {
                 () = shutdown.requested() => return Ok(()),
                 () = self.clock.sleep(self.interval) => None,
                 () = self.parameters.agreed() => None,
-                introduction = self.introductions.recv() => introduction,
+                request = self.import_requests.recv() => request,
             };
-            self = blocking("look at node infos", move || {
-                self.look();
-                if let Some(Introduction { infos, answer }) = introduction {
-                    // Whoever asked may be gone.
-                    let _ = answer.send(self.introduce(&infos));
+            self = blocking("poll node infos", move || {
+                self.poll();
+                if let Some(ImportRequest { infos, reply }) = request {
+                    // The caller may have stopped waiting.
+                    let _ = reply.send(self.import(&infos));
                 }
                 self
             })
@@ -334,46 +357,54 @@ impl NetworkMap {
     }
 }
 
-/// Whether the network's authority has admitted somebody under this very name. A node's own authority can certify names too,
-/// those of any parts of its organisation: one member could be as many nodes as he likes.
-fn is_admitted(identity: &PartyAndCertificate) -> bool {
+/// Returns whether the network's CA admitted this identity under exactly this name.
+///
+/// A node CA can also certify names for any part of its organisation. Without this check, one
+/// member could appear as any number of nodes.
+fn is_admitted_by_network_ca(identity: &PartyAndCertificate) -> bool {
     let issuer = identity.path().certificates().get(1);
     issuer.is_some_and(|issuer| {
         issuer.role() != Some(CertRole::NodeCa) || issuer.subject() == identity.name()
     })
 }
 
-fn moment(clock: &Clock) -> Moment {
-    Moment {
+fn poll_time(clock: &Clock) -> PollTime {
+    PollTime {
         wall: UnixTime(clock.now_seconds()),
         monotonic: clock.monotonic(),
     }
 }
 
-fn build<'a>(
-    folder: &'a Folder,
-    passed_on: impl Iterator<Item = &'a Arc<Believed>>,
-    parameters: &Parameters,
-    own: &PublishedInfo,
-    known: &mut KnownKeys,
+fn build_snapshot<'a>(
+    directory: &'a NodeInfoDirectory,
+    from_peers: impl Iterator<Item = &'a Arc<VerifiedNodeInfo>>,
+    parameters: &ParametersWatcher,
+    own: &PublishedNodeInfo,
+    known_keys: &mut KnownKeys,
     reported: &mut BTreeSet<String>,
 ) -> NetworkSnapshot {
-    let in_files: BTreeSet<&X500Name> = folder.believed().map(|(_, one)| one.name()).collect();
-    let passed_on = passed_on
-        .filter(|one| !in_files.contains(one.name()) && !folder.has_file_of(one.name()))
-        .map(|one| (PASSED_ON, one));
-    let (nodes, mut notices) = choose(
-        folder.believed().chain(passed_on),
+    let in_files: BTreeSet<&X500Name> = directory
+        .verified()
+        .map(|(_, candidate)| candidate.name())
+        .collect();
+    let from_peers = from_peers
+        .filter(|candidate| {
+            !in_files.contains(candidate.name()) && !directory.has_file_of(candidate.name())
+        })
+        .map(|candidate| (PEER_SOURCE, candidate));
+    let (nodes, mut notices) = select_node_infos(
+        directory.verified().chain(from_peers),
         &own.info.identities[0].party(),
-        parameters.known().in_force.minimum_platform_version,
-        known,
+        parameters.known().current.minimum_platform_version,
+        known_keys,
     );
-    let own = Believed {
+    let own = VerifiedNodeInfo {
         info: own.info.clone(),
         signed: own.signed.clone(),
     };
-    let (snapshot, more) = NetworkSnapshot::build(own, nodes, parameters.known().clone());
-    notices.extend(more);
+    let (snapshot, snapshot_notices) =
+        NetworkSnapshot::build(own, nodes, parameters.known().clone());
+    notices.extend(snapshot_notices);
     let notices: BTreeSet<String> = notices.into_iter().collect();
     for notice in notices.difference(reported) {
         tracing::warn!("network map: {notice}");

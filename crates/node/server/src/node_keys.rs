@@ -1,9 +1,11 @@
-//! The keys with which a node starts: read from its `certificates` folder, judged, and in development mode made.
+//! Loads and validates the keys in a node's certificates directory. In development mode, missing
+//! keys are generated.
 //!
-//! A node must learn here, and not from the refusals of its peers, that its keys do not fit its configuration: another
-//! legal name, an expired certificate, the wrong password, the development root outside of development. The files
-//! themselves and the rules of certificates are the business of `quorate-identity`; admission of real nodes is that of
-//! [`crate::bootstrap`] or of a network's own authority.
+//! Keys that do not match the configuration must fail here, at startup, and not later when peers
+//! reject the node. Examples are a different legal name, an expired certificate, a wrong password,
+//! or the development root outside development mode. File formats and certificate rules belong to
+//! `quorate-identity`. Production nodes get their certificates from [`crate::bootstrap`] or from
+//! the network's CA.
 //!
 //! Start reading at [`load_or_create`].
 
@@ -14,7 +16,7 @@ use std::path::{Path, PathBuf};
 use quorate_hsm::HsmError;
 use quorate_identity::name::Attribute;
 use quorate_identity::node_keys::{
-    DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD, KeyKeeper, KeyPurpose,
+    DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD, KeyProvider, KeyPurpose,
     NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE,
 };
 use quorate_identity::{
@@ -24,41 +26,42 @@ use quorate_identity::{
 use quorate_runtime::Secret;
 
 use crate::config::{CryptoServices, NodeConfiguration};
-use crate::crypto_service::Devices;
+use crate::crypto_service::HsmKeyProvider;
 
-/// How many days before a certificate expires the node starts to warn.
+/// The number of days before a certificate expires at which the node starts to log warnings.
 pub const EXPIRY_WARNING_DAYS: i64 = 30;
 
-/// The scheme of identity keys that are made here: the faster one to verify.
+/// The signature scheme of generated identity keys. Ed25519 is used because it is faster to verify.
 pub(crate) const IDENTITY_SCHEME: SignatureScheme = SignatureScheme::Ed25519;
 
-/// Locked while keys are made in a folder.
+/// The name of the file that is locked while keys are generated in a directory.
 const LOCK_FILE: &str = ".lock";
 
-/// What the configuration says about a node's keys.
+/// The configuration settings that concern a node's keys.
 #[derive(Debug, Clone, Copy)]
-pub struct KeysOptions<'a> {
-    /// The certificates folder.
+pub struct KeyOptions<'a> {
+    /// The node's certificates directory.
     pub directory: &'a Path,
-    /// `myLegalName`.
+    /// The node's legal name (`myLegalName`).
     pub legal_name: &'a X500Name,
-    /// `notary.serviceLegalName`: the name of the notary service that the node provides, alone or with others. A notary
-    /// without it signs with its legal identity.
+    /// The name of the notary service that the node provides, alone or as one of several workers
+    /// (`notary.serviceLegalName`). A notary without this name signs with its legal identity.
     pub notary_service: Option<&'a X500Name>,
-    /// `keyStorePassword`.
+    /// The password of the key stores (`keyStorePassword`).
     pub key_store_password: Option<&'a Secret>,
-    /// `trustStorePassword`.
+    /// The password of the trust store (`trustStorePassword`).
     pub trust_store_password: Option<&'a Secret>,
-    /// Which keys a hardware security module keeps; none if absent.
+    /// Which keys are stored in an HSM. If `None`, all keys are stored in files.
     pub crypto_services: Option<&'a CryptoServices>,
-    /// `devMode`: well-known passwords are assumed, missing keys are made, the development root is accepted.
+    /// Whether development mode (`devMode`) is on. If so, passwords default to the well-known ones,
+    /// missing keys are generated, and the development root is accepted.
     pub dev_mode: bool,
 }
 
-impl<'a> KeysOptions<'a> {
-    /// What a whole configuration says.
+impl<'a> KeyOptions<'a> {
+    /// Takes the key settings from a node configuration.
     #[must_use]
-    pub fn of(configuration: &'a NodeConfiguration) -> Self {
+    pub fn from_config(configuration: &'a NodeConfiguration) -> Self {
         let notary = configuration.notary.as_ref();
         Self {
             directory: &configuration.certificates_directory,
@@ -72,277 +75,293 @@ impl<'a> KeysOptions<'a> {
     }
 }
 
-/// Why a node has no usable keys.
+/// The reason why a node has no usable keys.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeKeysError {
-    /// No password, and development's does not apply.
+    /// A password is not configured, and the development default does not apply.
     #[error(
         "{option} is not configured; set it in node.conf (the well-known default applies only with devMode = true)"
     )]
     PasswordMissing {
-        /// The configuration key.
+        /// The configuration key of the missing password.
         option: &'static str,
     },
-    /// The notary service has the name of the node.
+    /// The notary service has the same legal name as the node.
     #[error(
-        "notary.serviceLegalName is the same as myLegalName ({name}); give the service a name of its own, or leave serviceLegalName away to sign with the node's legal identity"
+        "notary.serviceLegalName is the same as myLegalName ({name}); give the service a \
+         different name, or omit serviceLegalName to sign with the node's legal identity"
     )]
     ServiceNamedLikeNode {
-        /// The name.
+        /// The name shared by the node and the service.
         name: X500Name,
     },
-    /// No keys, and none are made outside of development.
+    /// The node has no keys, and keys are generated automatically only in development mode.
     #[error(
-        "there are no keys for {name} in {}: wanted are {NODE_KEY_STORE}, {SSL_KEY_STORE} and {TRUST_STORE}. \
-         Copy this node's certificates folder (from its other machine or a backup), \
-         or let `quorate network bootstrap --dir DIR` make them; for development only, set devMode = true",
+        "there are no keys for {name} in {}: expected {NODE_KEY_STORE}, {SSL_KEY_STORE} and \
+         {TRUST_STORE}; copy this node's certificates directory from its other instance or a \
+         backup, or generate the keys with `quorate network bootstrap --dir DIR`. For \
+         development only, set devMode = true",
         .directory.display()
     )]
     Missing {
-        /// The node.
+        /// The node's legal name.
         name: X500Name,
-        /// The certificates folder.
+        /// The node's certificates directory.
         directory: PathBuf,
     },
-    /// Some files are there and some are not; nothing is overwritten then.
+    /// Only some of the key store files exist. The existing files are not overwritten.
     #[error(
-        "the certificates folder {} is not complete: {} is missing. Restore it from a backup; \
-         if these keys are not needed any more, move the folder away",
+        "the certificates directory {} is incomplete: {} is missing; restore it from a \
+         backup, or move the directory away if these keys are no longer needed",
         .directory.display(), .missing.join(" and ")
     )]
     Incomplete {
-        /// The certificates folder.
+        /// The node's certificates directory.
         directory: PathBuf,
-        /// The files that are not there.
+        /// The names of the missing files.
         missing: Vec<&'static str>,
     },
     /// A key store cannot be read or written.
-    #[error("the keys of {name} are not available")]
+    #[error("cannot access the key stores of {name}")]
     KeyStore {
-        /// The node.
+        /// The node's legal name.
         name: X500Name,
-        /// Which file and why.
+        /// The underlying error, which names the file.
         source: Box<KeyStoreError>,
     },
-    /// The keys are those of somebody else.
+    /// The keys belong to a different legal name than the configured one.
     #[error(
-        "the keys in {} are those of {found}, but myLegalName is {configured} ({}); \
-         correct myLegalName, or put the certificates folder of {configured} there",
+        "the keys in {} belong to {found}, but myLegalName is {configured} ({}); correct \
+         myLegalName, or use the certificates directory of {configured}",
         .directory.display(), differences(.configured, .found)
     )]
-    LegalName {
-        /// The certificates folder.
+    LegalNameMismatch {
+        /// The node's certificates directory.
         directory: PathBuf,
         /// The name in the configuration.
         configured: X500Name,
         /// The name in the certificate.
         found: X500Name,
     },
-    /// Keys that everybody can make, in a node that runs for real.
+    /// The keys were issued under the insecure development root, but the node is not in development
+    /// mode.
     #[error(
-        "the keys in {} belong to the INSECURE development root, for which everybody can issue certificates; \
-         with devMode = false a node needs keys of a network of its own: `quorate network bootstrap --dir DIR` makes one",
+        "the keys in {} belong to the INSECURE development root, under which anyone can \
+         issue certificates; with devMode = false, a node needs keys from a private network, \
+         which `quorate network bootstrap --dir DIR` creates",
         .directory.display()
     )]
     DevelopmentRoot {
-        /// The certificates folder.
+        /// The node's certificates directory.
         directory: PathBuf,
     },
-    /// The configuration names a notary service whose key is not there.
+    /// The configuration names a notary service, but the key store has no key for it.
     #[error(
-        "notary.serviceLegalName is {service}, but {} holds no key of that service; \
-         let `quorate network bootstrap --dir DIR` add it, or copy the folder of a node that has it",
+        "notary.serviceLegalName is {service}, but {} holds no key of that service; add it \
+         with `quorate network bootstrap --dir DIR`, or copy the directory of a node that has \
+         it",
         .directory.display()
     )]
     ServiceMissing {
-        /// The certificates folder.
+        /// The node's certificates directory.
         directory: PathBuf,
-        /// The service.
+        /// The name of the configured notary service.
         service: X500Name,
     },
-    /// The notary service in the key store has another name.
+    /// The notary service key in the key store belongs to a different name than the configured one.
     #[error(
-        "notary.serviceLegalName is {configured}, but {} holds the key of the service {found} ({}); \
-         correct serviceLegalName. The key must not be lost: it alone can release the states of that notary",
+        "notary.serviceLegalName is {configured}, but {} holds the key of the service \
+         {found} ({}); correct serviceLegalName. The key must not be lost: that notary's \
+         states cannot be spent without it",
         .directory.display(), differences(.configured, .found)
     )]
-    ServiceName {
-        /// The certificates folder.
+    ServiceNameMismatch {
+        /// The node's certificates directory.
         directory: PathBuf,
         /// The name in the configuration.
         configured: X500Name,
         /// The name in the certificate.
         found: X500Name,
     },
-    /// Peers would refuse the certificates.
-    #[error("peers would refuse the certificates in {}: {remedy}", .directory.display())]
-    Certificates {
-        /// The certificates folder.
+    /// The certificates fail the validation that peers would apply.
+    #[error("peers would reject the certificates in {}: {remedy}", .directory.display())]
+    InvalidCertificates {
+        /// The node's certificates directory.
         directory: PathBuf,
-        /// The way out.
+        /// Advice on how to fix the problem.
         remedy: &'static str,
-        /// The rule that is broken.
+        /// The certificate path rule that is violated.
         source: Box<PathError>,
     },
-    /// The module that keeps the keys cannot be used.
-    #[error("the keys of {name} are in a hardware security module that cannot be used")]
+    /// The HSM that stores the keys cannot be used.
+    #[error("cannot use the HSM that stores the keys of {name}")]
     Hsm {
-        /// The node.
+        /// The node's legal name.
         name: X500Name,
-        /// Why.
+        /// The underlying HSM error.
         source: Box<HsmError>,
     },
-    /// The nodes of a notary service do not keep its key in one place.
+    /// The workers of a notary service are configured to store the service key in different
+    /// locations.
     #[error(
-        "the key of the notary service {service} is not where the configuration of {name} has it; all nodes of a service \
-         need the same key: keep it in files everywhere, or in one hardware security module under one \
-         distributedNotaryKeyAlias"
+        "the key of the notary service {service} is not where the configuration of {name} \
+         expects it; all workers need the same key, so store it either in files on every \
+         worker or in one HSM under one distributedNotaryKeyAlias"
     )]
-    ServiceKeyElsewhere {
-        /// The node.
+    ServiceKeyNotShared {
+        /// The legal name of the worker that lacks the key.
         name: X500Name,
-        /// The service.
+        /// The name of the notary service.
         service: X500Name,
-        /// What the module says, if there is one.
+        /// The error from the HSM, if the key was looked up in one.
         source: Option<RemoteError>,
     },
-    /// Keys or certificates could not be made.
-    #[error("no certificates could be made for {name}")]
+    /// Keys or certificates could not be generated.
+    #[error("cannot issue certificates for {name}")]
     Issue {
-        /// The node.
+        /// The node's legal name.
         name: X500Name,
-        /// Why.
+        /// The underlying key generation or signing error.
         source: Box<IssueError>,
     },
-    /// The folder cannot be made or locked.
-    #[error("the certificates folder {} cannot be written; check its owner and permissions", .directory.display())]
-    Folder {
-        /// The certificates folder.
+    /// The certificates directory cannot be created, locked or written to.
+    #[error("cannot write to the certificates directory {}; check its owner and permissions", .directory.display())]
+    Directory {
+        /// The node's certificates directory.
         directory: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
 impl NodeKeysError {
-    /// Whether a later start may succeed with the same configuration: the module is out of reach.
+    /// Returns whether a later start may succeed with the same configuration, because the HSM is
+    /// only temporarily unavailable.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Hsm { source, .. } => source.is_transient(),
             Self::KeyStore { source, .. } => {
-                matches!(&**source, KeyStoreError::Device { source, .. } if source.transient)
+                matches!(&**source, KeyStoreError::Hsm { source, .. } if source.transient)
             }
             _ => false,
         }
     }
 }
 
-/// Reads the keys of a node and checks them as a peer would; in development mode makes those that are missing, and says
-/// so loudly. Certificates that expire soon are warned of in the log, see [`expiring`].
+/// Loads a node's keys and validates them as a peer would.
 ///
-/// Blocks: it reads files, and derives keys from passwords (some tens of milliseconds).
+/// In development mode, missing keys are generated with a prominent warning. Certificates that
+/// expire soon also cause a warning. See [`expiring_certificates`].
+///
+/// Blocks for some tens of milliseconds to read files and derive keys from passwords.
 ///
 /// # Errors
-/// [`NodeKeysError`] names the difference between what is there and what the configuration wants, and the remedy.
-pub fn load_or_create(options: &KeysOptions<'_>, now: UnixTime) -> Result<NodeKeys, NodeKeysError> {
-    let folder = Folder::new(options)?;
-    let mut found = folder.find()?;
-    if options.dev_mode && folder.lacks(&found) {
-        found = Found::Keys(folder.make_development_keys(now)?);
+/// Returns a [`NodeKeysError`] that describes how the keys differ from the configuration, and the
+/// remedy.
+pub fn load_or_create(options: &KeyOptions<'_>, now: UnixTime) -> Result<NodeKeys, NodeKeysError> {
+    let dir = CertificatesDirectory::new(options)?;
+    let mut found = dir.read()?;
+    if options.dev_mode && dir.is_missing_keys(&found) {
+        found = DirectoryContents::Keys(dir.generate_development_keys(now)?);
     }
     let keys = match found {
-        Found::Keys(keys) => keys,
-        Found::Remains(_) => return Err(folder.incomplete()),
-        Found::Nothing => {
+        DirectoryContents::Keys(keys) => keys,
+        DirectoryContents::Partial(_) => return Err(dir.incomplete_error()),
+        DirectoryContents::Empty => {
             return Err(NodeKeysError::Missing {
                 name: options.legal_name.clone(),
                 directory: options.directory.to_owned(),
             });
         }
     };
-    folder.judge(&keys, now)?;
+    dir.validate(&keys, now)?;
     if let (None, Some(service)) = (options.notary_service, keys.notary_service()) {
         tracing::warn!(
             directory = %options.directory.display(),
             service = %service.name(),
-            "the key store holds the key of a notary service, but the configuration has no \
-             notary.serviceLegalName: the service is not offered by this node"
+            "the key store holds a notary service key, but notary.serviceLegalName is not \
+             configured, so this node does not offer the service"
         );
     }
-    for certificate in expiring(&keys, now) {
+    for certificate in expiring_certificates(&keys, now) {
         tracing::warn!(directory = %options.directory.display(), "{certificate}");
     }
     Ok(keys)
 }
 
-/// Has the node's own CA renew the certificates of its identity and of TLS, with a new key for the latter. A running
-/// node shows them after its next start. Returns when the first of the node's certificates expires now; the former key
-/// stores are kept beside the new ones, with the ending [`FORMER`].
+/// Renews the node's identity and TLS certificates with its node CA. The TLS certificate also gets
+/// a new key.
+///
+/// A running node uses the new certificates after a restart. The old key stores are kept next to
+/// the new ones, with the suffix [`BACKUP_SUFFIX`]. Returns the earliest expiry time among the
+/// node's certificates.
 ///
 /// # Errors
-/// [`NodeKeysError`]: there are no keys, or the CA's own certificate has expired.
+/// Returns a [`NodeKeysError`] if the node has no keys or the node CA's own certificate has
+/// expired.
 pub fn renew_certificates(
-    options: &KeysOptions<'_>,
+    options: &KeyOptions<'_>,
     now: UnixTime,
 ) -> Result<UnixTime, NodeKeysError> {
-    let folder = Folder::new(options)?;
-    let in_folder = |source| NodeKeysError::Folder {
+    let dir = CertificatesDirectory::new(options)?;
+    let directory_error = |source| NodeKeysError::Directory {
         directory: options.directory.to_owned(),
         source,
     };
-    let Found::Keys(keys) = folder.find()? else {
-        return Err(folder.incomplete());
+    let DirectoryContents::Keys(keys) = dir.read()? else {
+        return Err(dir.incomplete_error());
     };
-    folder.judge_names(&keys)?;
+    dir.validate_names(&keys)?;
     let lock = open_lock(options.directory)
         .and_then(|lock| lock.lock().map(|()| lock))
-        .map_err(in_folder)?;
+        .map_err(directory_error)?;
     let keys = keys
         .with_renewed_certificates(now)
-        .map_err(|source| folder.issue_error(source))?;
-    folder.judge_certificates(&keys, now)?;
+        .map_err(|source| dir.issue_error(source))?;
+    dir.validate_certificates(&keys, now)?;
     for store in [SSL_KEY_STORE, NODE_KEY_STORE] {
         let store = options.directory.join(store);
-        let mut former = store.clone().into_os_string();
-        former.push(FORMER);
-        fs::copy(&store, former).map_err(in_folder)?;
+        let mut backup = store.clone().into_os_string();
+        backup.push(BACKUP_SUFFIX);
+        fs::copy(&store, backup).map_err(directory_error)?;
     }
-    folder.save(&keys)?;
+    dir.save(&keys)?;
     drop(lock);
-    Ok(keys.expires())
+    Ok(keys.expires_at())
 }
 
-/// What the names of replaced key stores end with.
-pub const FORMER: &str = ".former";
+/// The file name suffix of the key store backups that certificate renewal creates.
+pub const BACKUP_SUFFIX: &str = ".former";
 
-/// A certificate path that will soon count no longer.
+/// A certificate path that expires soon.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Expiring {
-    /// What for: `legal identity`, `TLS` or `notary service`.
+pub struct ExpiringCertificate {
+    /// What the certificate is used for: `legal identity`, `TLS` or `notary service`.
     pub purpose: &'static str,
-    /// Whose.
+    /// The subject of the certificate.
     pub name: X500Name,
-    /// Until when it counts.
+    /// The time at which the certificate path expires.
     pub expires: UnixTime,
-    /// Whole days left.
+    /// The number of whole days until expiry.
     pub days_left: i64,
 }
 
-impl std::fmt::Display for Expiring {
+impl std::fmt::Display for ExpiringCertificate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "the {} certificate of {} expires in {} days, at {}; renew it before, or peers will refuse this node",
+            "the {} certificate of {} expires in {} days, at {}; renew it before then, or \
+             peers will reject this node",
             self.purpose, self.name, self.days_left, self.expires
         )
     }
 }
 
-/// The certificates of a node that expire within [`EXPIRY_WARNING_DAYS`] days.
+/// Returns the node's certificates that expire within [`EXPIRY_WARNING_DAYS`] days.
 #[must_use]
-pub fn expiring(keys: &NodeKeys, now: UnixTime) -> Vec<Expiring> {
+pub fn expiring_certificates(keys: &NodeKeys, now: UnixTime) -> Vec<ExpiringCertificate> {
     let identities = [
         ("legal identity", Some(keys.legal_identity())),
         ("TLS", Some(keys.tls())),
@@ -352,9 +371,9 @@ pub fn expiring(keys: &NodeKeys, now: UnixTime) -> Vec<Expiring> {
         .into_iter()
         .filter_map(|(purpose, identity)| {
             let identity = identity?;
-            let expires = identity.path().expires();
+            let expires = identity.path().expires_at();
             let days_left = expires.0.saturating_sub(now.0).div_euclid(UnixTime::DAY);
-            (days_left < EXPIRY_WARNING_DAYS).then(|| Expiring {
+            (days_left < EXPIRY_WARNING_DAYS).then(|| ExpiringCertificate {
                 purpose,
                 name: identity.name().clone(),
                 expires,
@@ -364,26 +383,27 @@ pub fn expiring(keys: &NodeKeys, now: UnixTime) -> Vec<Expiring> {
         .collect()
 }
 
-/// One certificates folder under one configuration.
-pub(crate) struct Folder<'a> {
-    options: &'a KeysOptions<'a>,
+/// A node's certificates directory, with the configured passwords and HSMs needed to use it.
+pub(crate) struct CertificatesDirectory<'a> {
+    options: &'a KeyOptions<'a>,
     passwords: (&'a str, &'a str),
-    devices: Devices,
+    key_provider: HsmKeyProvider,
 }
 
-/// What a certificates folder holds.
-pub(crate) enum Found {
-    /// None of the files.
-    Nothing,
-    /// No identity, but the remains of an interrupted creation under this root.
-    Remains(Certificate),
-    /// All files.
+/// The contents of a certificates directory.
+pub(crate) enum DirectoryContents {
+    /// None of the key store files exists.
+    Empty,
+    /// Key generation was interrupted. The trust store holds this root certificate, but there is no
+    /// identity.
+    Partial(Certificate),
+    /// All key store files exist and were loaded.
     Keys(NodeKeys),
 }
 
-impl<'a> Folder<'a> {
-    /// A folder with the passwords that the configuration gives it.
-    pub(crate) fn new(options: &'a KeysOptions<'a>) -> Result<Self, NodeKeysError> {
+impl<'a> CertificatesDirectory<'a> {
+    /// Determines the passwords from the configuration and logs in to any configured HSMs.
+    pub(crate) fn new(options: &'a KeyOptions<'a>) -> Result<Self, NodeKeysError> {
         if options.notary_service == Some(options.legal_name) {
             return Err(NodeKeysError::ServiceNamedLikeNode {
                 name: options.legal_name.clone(),
@@ -406,35 +426,36 @@ impl<'a> Folder<'a> {
                 "trustStorePassword",
             )?,
         );
-        let devices =
-            Devices::open(options.crypto_services).map_err(|source| NodeKeysError::Hsm {
+        let key_provider =
+            HsmKeyProvider::open(options.crypto_services).map_err(|source| NodeKeysError::Hsm {
                 name: options.legal_name.clone(),
                 source: Box::new(source),
             })?;
         Ok(Self {
             options,
             passwords,
-            devices,
+            key_provider,
         })
     }
 
-    /// Reads what is there, and judges nothing of it.
-    pub(crate) fn find(&self) -> Result<Found, NodeKeysError> {
-        let missing = self.missing();
-        if missing.is_empty() {
+    /// Reads the directory's contents without validating them.
+    pub(crate) fn read(&self) -> Result<DirectoryContents, NodeKeysError> {
+        let missing_files = self.missing_files();
+        if missing_files.is_empty() {
             let (key_store, trust_store) = self.passwords;
             let directory = self.options.directory;
-            return NodeKeys::load_with(&self.devices, directory, key_store, trust_store)
-                .map(Found::Keys)
+            return NodeKeys::load_with(&self.key_provider, directory, key_store, trust_store)
+                .map(DirectoryContents::Keys)
                 .map_err(|source| self.key_store_error(source));
         }
-        if missing.len() == 3 {
-            return Ok(Found::Nothing);
+        if missing_files.len() == 3 {
+            return Ok(DirectoryContents::Empty);
         }
-        // The identity is written last and the trust store first.
-        let identity_is_there = !missing.contains(&NODE_KEY_STORE);
-        if identity_is_there || missing.contains(&TRUST_STORE) {
-            return Err(self.incomplete());
+        // The trust store is written first and the identity last, so only that combination can
+        // result from an interruption.
+        let has_identity = !missing_files.contains(&NODE_KEY_STORE);
+        if has_identity || missing_files.contains(&TRUST_STORE) {
+            return Err(self.incomplete_error());
         }
         let trust_store = self.options.directory.join(TRUST_STORE);
         let store = KeyStore::read(&trust_store, self.passwords.1)
@@ -443,50 +464,53 @@ impl<'a> Folder<'a> {
             .aliases()
             .filter_map(|alias| Certificate::from_der(store.certificates(alias)?.first()?).ok());
         match (roots.next(), roots.next()) {
-            (Some(root), None) => Ok(Found::Remains(root)),
-            _ => Err(self.incomplete()),
+            (Some(root), None) => Ok(DirectoryContents::Partial(root)),
+            _ => Err(self.incomplete_error()),
         }
     }
 
-    /// Files are missing that cannot be made anew without destroying something.
-    pub(crate) fn incomplete(&self) -> NodeKeysError {
+    /// Builds the error for missing files that cannot be regenerated without destroying existing
+    /// keys.
+    pub(crate) fn incomplete_error(&self) -> NodeKeysError {
         NodeKeysError::Incomplete {
             directory: self.directory(),
-            missing: self.missing(),
+            missing: self.missing_files(),
         }
     }
 
-    /// Whether these are the keys that the configuration wants, and ones that peers accept.
-    pub(crate) fn judge(&self, keys: &NodeKeys, now: UnixTime) -> Result<(), NodeKeysError> {
-        self.judge_names(keys)?;
+    /// Checks that the keys match the configuration and that peers would accept them.
+    pub(crate) fn validate(&self, keys: &NodeKeys, now: UnixTime) -> Result<(), NodeKeysError> {
+        self.validate_names(keys)?;
         if let (Some(service), None) = (self.options.notary_service, keys.notary_service()) {
             return Err(NodeKeysError::ServiceMissing {
                 directory: self.directory(),
                 service: service.clone(),
             });
         }
-        self.judge_certificates(keys, now)
+        self.validate_certificates(keys, now)
     }
 
-    /// The part of [`Folder::judge`] about what peers look at.
-    pub(crate) fn judge_certificates(
+    /// Validates the certificate paths as a peer would. This is part of
+    /// [`CertificatesDirectory::validate`].
+    pub(crate) fn validate_certificates(
         &self,
         keys: &NodeKeys,
         now: UnixTime,
     ) -> Result<(), NodeKeysError> {
         keys.validate(now)
-            .map_err(|source| NodeKeysError::Certificates {
+            .map_err(|source| NodeKeysError::InvalidCertificates {
                 directory: self.directory(),
                 remedy: remedy(&source),
                 source: Box::new(source),
             })
     }
 
-    /// The part of [`Folder::judge`] about what is there and must not be something else.
-    pub(crate) fn judge_names(&self, keys: &NodeKeys) -> Result<(), NodeKeysError> {
+    /// Checks that the names and the root of the existing keys match the configuration. This is
+    /// part of [`CertificatesDirectory::validate`].
+    pub(crate) fn validate_names(&self, keys: &NodeKeys) -> Result<(), NodeKeysError> {
         let options = self.options;
         if keys.name() != options.legal_name {
-            return Err(NodeKeysError::LegalName {
+            return Err(NodeKeysError::LegalNameMismatch {
                 directory: self.directory(),
                 configured: options.legal_name.clone(),
                 found: keys.name().clone(),
@@ -499,7 +523,7 @@ impl<'a> Folder<'a> {
         }
         match (options.notary_service, keys.notary_service()) {
             (Some(configured), Some(held)) if configured != held.name() => {
-                Err(NodeKeysError::ServiceName {
+                Err(NodeKeysError::ServiceNameMismatch {
                     directory: self.directory(),
                     configured: configured.clone(),
                     found: held.name().clone(),
@@ -509,62 +533,66 @@ impl<'a> Folder<'a> {
         }
     }
 
-    /// Writes the keys.
+    /// Writes the key stores and the trust store.
     pub(crate) fn save(&self, keys: &NodeKeys) -> Result<(), NodeKeysError> {
         let (key_store, trust_store) = self.passwords;
         keys.save(self.options.directory, key_store, trust_store)
             .map_err(|source| self.key_store_error(source))
     }
 
-    fn lacks(&self, found: &Found) -> bool {
+    fn is_missing_keys(&self, found: &DirectoryContents) -> bool {
         match found {
-            Found::Keys(keys) => {
+            DirectoryContents::Keys(keys) => {
                 self.options.notary_service.is_some() && keys.notary_service().is_none()
             }
-            Found::Remains(_) | Found::Nothing => true,
+            DirectoryContents::Partial(_) | DirectoryContents::Empty => true,
         }
     }
 
-    /// Makes what is missing, under the development root and no other.
-    fn make_development_keys(&self, now: UnixTime) -> Result<NodeKeys, NodeKeysError> {
+    /// Generates the missing keys. Keys are only ever generated under the development root.
+    fn generate_development_keys(&self, now: UnixTime) -> Result<NodeKeys, NodeKeysError> {
         let options = self.options;
-        // Two processes that start in one directory must get the same keys.
+        // Two processes that start in the same directory must get the same keys.
         let lock = open_lock(options.directory)
             .and_then(|lock| lock.lock().map(|()| lock))
-            .map_err(|source| NodeKeysError::Folder {
+            .map_err(|source| NodeKeysError::Directory {
                 directory: self.directory(),
                 source,
             })?;
-        let found = self.find()?;
-        let complete = !self.lacks(&found);
+        let found = self.read()?;
+        let complete = !self.is_missing_keys(&found);
         let keys = match found {
-            // The other process was quicker; or the keys are real, and `judge` will say what they lack.
-            Found::Keys(keys)
+            // Either another process has just generated the keys, or they are production keys and
+            // `validate` will report what is missing.
+            DirectoryContents::Keys(keys)
                 if complete || !CertificateAuthority::is_development_root(keys.trust_root()) =>
             {
                 return Ok(keys);
             }
-            Found::Keys(keys) => keys,
-            Found::Remains(root) if !CertificateAuthority::is_development_root(&root) => {
-                return Err(self.incomplete());
+            DirectoryContents::Keys(keys) => keys,
+            DirectoryContents::Partial(root)
+                if !CertificateAuthority::is_development_root(&root) =>
+            {
+                return Err(self.incomplete_error());
             }
-            Found::Remains(_) | Found::Nothing => {
+            DirectoryContents::Partial(_) | DirectoryContents::Empty => {
                 tracing::warn!(
                     name = %options.legal_name,
                     directory = %options.directory.display(),
-                    "devMode: INSECURE DEVELOPMENT KEYS ARE BEING MADE for this node. Everybody can issue \
-                     certificates of the development root: never hold anything of value on such a node"
+                    "devMode: GENERATING INSECURE DEVELOPMENT KEYS for this node; anyone can \
+                     issue certificates under the development root, so never hold anything of \
+                     value on this node"
                 );
-                let authority = CertificateAuthority::development();
-                self.make_keys(&authority, now)
+                let ca = CertificateAuthority::development();
+                self.generate_keys(&ca, now)
                     .map_err(|source| self.issue_error(source))?
             }
         };
         let keys = match options.notary_service {
             Some(service) => {
-                tracing::warn!(%service, "devMode: an INSECURE key of the notary service is being made");
+                tracing::warn!(%service, "devMode: generating an INSECURE key for the notary service");
                 let identity = self
-                    .make_service(&CertificateAuthority::development(), service, now)
+                    .generate_service_identity(&CertificateAuthority::development(), service, now)
                     .map_err(|source| self.issue_error(source))?;
                 keys.with_notary_service(identity)
             }
@@ -575,53 +603,56 @@ impl<'a> Folder<'a> {
         Ok(keys)
     }
 
-    /// Keys certified by `authority`, kept where the configuration says.
-    pub(crate) fn make_keys(
+    /// Generates the node's keys, in the HSM if one is configured, and certifies them with `ca`.
+    pub(crate) fn generate_keys(
         &self,
-        authority: &CertificateAuthority,
+        ca: &CertificateAuthority,
         now: UnixTime,
     ) -> Result<NodeKeys, IssueError> {
         let name = self.options.legal_name;
-        NodeKeys::generate_with(&self.devices, authority, name, IDENTITY_SCHEME, now)
+        NodeKeys::generate_with(&self.key_provider, ca, name, IDENTITY_SCHEME, now)
     }
 
-    /// A notary service's key certified by `authority`, kept where the configuration says.
-    pub(crate) fn make_service(
+    /// Generates a notary service key, in the HSM if one is configured, and certifies it with `ca`.
+    pub(crate) fn generate_service_identity(
         &self,
-        authority: &CertificateAuthority,
+        ca: &CertificateAuthority,
         service: &X500Name,
         now: UnixTime,
     ) -> Result<Identity, IssueError> {
         let key = self
-            .devices
-            .make(KeyPurpose::NotaryService, IDENTITY_SCHEME)
+            .key_provider
+            .generate_key(KeyPurpose::NotaryService, IDENTITY_SCHEME)
             .map_err(|source| IssueError::Key {
                 subject: service.clone(),
                 source,
             })?;
-        authority.certified_service(service, key, now)
+        ca.certify_service(service, key, now)
     }
 
-    /// A service's identity that another node has as well, for this one.
+    /// Returns this node's copy of a notary service identity that another worker already holds.
     pub(crate) fn share_service(&self, service: &Identity) -> Result<Identity, NodeKeysError> {
-        let elsewhere = |source| NodeKeysError::ServiceKeyElsewhere {
+        let not_shared_error = |source| NodeKeysError::ServiceKeyNotShared {
             name: self.options.legal_name.clone(),
             service: service.name().clone(),
             source,
         };
         let purpose = KeyPurpose::NotaryService;
-        match (self.devices.keeps(purpose), service.key().is_remote()) {
+        match (
+            self.key_provider.is_in_hsm(purpose),
+            service.key().is_remote(),
+        ) {
             (false, false) => Ok(service.clone()),
             (true, true) => {
-                let found = self.devices.find(purpose, service.key().public());
-                let key = found.map_err(|source| elsewhere(Some(source)))?;
-                Identity::new(key, service.path().clone()).map_err(|_| elsewhere(None))
+                let found = self.key_provider.find_key(purpose, service.key().public());
+                let key = found.map_err(|source| not_shared_error(Some(source)))?;
+                Identity::new(key, service.path().clone()).map_err(|_| not_shared_error(None))
             }
-            _ => Err(elsewhere(None)),
+            _ => Err(not_shared_error(None)),
         }
     }
 
-    /// An error of making keys, with the name of the node.
+    /// Wraps a key generation error with the node's name.
     pub(crate) fn issue_error(&self, source: IssueError) -> NodeKeysError {
         NodeKeysError::Issue {
             name: self.options.legal_name.clone(),
@@ -640,19 +671,22 @@ impl<'a> Folder<'a> {
         self.options.directory.to_owned()
     }
 
-    fn missing(&self) -> Vec<&'static str> {
+    fn missing_files(&self) -> Vec<&'static str> {
         [NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE]
             .into_iter()
             .filter(|file| {
-                // A folder that may not be entered is not an empty one: reading will tell.
+                // Do not treat an inaccessible directory as empty. The subsequent read reports the
+                // real error.
                 matches!(self.options.directory.join(file).try_exists(), Ok(false))
             })
             .collect()
     }
 }
 
-/// The file of a folder that is locked while its content is made; the folder is made if need be. The lock ends with the
-/// file, at the latest with the process.
+/// Opens the lock file that guards key generation in `directory`, creating the directory if
+/// necessary.
+///
+/// A lock on the file is released when the file is closed or the process exits.
 pub(crate) fn open_lock(directory: &Path) -> io::Result<File> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true);
@@ -669,13 +703,13 @@ pub(crate) fn open_lock(directory: &Path) -> io::Result<File> {
 fn remedy(error: &PathError) -> &'static str {
     match error {
         PathError::Expired { .. } => {
-            "`quorate node renew-certificates` makes new certificates for the same identity"
+            "`quorate node renew-certificates` issues new certificates for the same identity"
         }
-        PathError::NotYetValid { .. } => "check this machine's clock",
-        PathError::ForeignRoot { .. } | PathError::BadSignature { .. } => {
+        PathError::NotYetValid { .. } => "check this host's clock",
+        PathError::UntrustedRoot { .. } | PathError::BadSignature { .. } => {
             "truststore.json and the key stores must come from the same network"
         }
-        _ => "ask the authority of the network for proper ones",
+        _ => "request valid certificates from the network's CA",
     }
 }
 
@@ -688,9 +722,9 @@ const ATTRIBUTES: [Attribute; 6] = [
     Attribute::Country,
 ];
 
-/// The attributes in which two names differ, for an operator who looks for the typing error.
+/// Lists the attributes in which two names differ, to help the operator find a typing error.
 fn differences(configured: &X500Name, found: &X500Name) -> String {
-    let shown = |value: Option<&str>| {
+    let format_value = |value: Option<&str>| {
         value.map_or_else(|| "absent".to_owned(), |value| format!("\"{value}\""))
     };
     let differences: Vec<_> = ATTRIBUTES
@@ -700,8 +734,8 @@ fn differences(configured: &X500Name, found: &X500Name) -> String {
             format!(
                 "{}: configured {}, in the certificate {}",
                 attribute.keyword(),
-                shown(configured.get(attribute)),
-                shown(found.get(attribute))
+                format_value(configured.get(attribute)),
+                format_value(found.get(attribute))
             )
         })
         .collect();

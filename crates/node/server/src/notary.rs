@@ -1,10 +1,13 @@
-//! The notary of a node, joined to it: alone, with the spent states in the node's own database; or as one of several
-//! *workers*, each a node with an identity, a database and queues of its own, which sign with copies of one key and keep
-//! the spent states in a database that they share.
+//! Connects the notary service to its node.
 //!
-//! In that database each worker writes under a lease of its own, so that a second process under the same name (the other
-//! machine of a hot-cold pair, say) fences off the first. Among themselves workers take turns, which is the store's business.
-//! Two workers that share no database would let the same state be spent twice: that is refused here.
+//! A single-node notary stores spent states in the node's own database. In a cluster, each *worker*
+//! is a node with its own identity, database and queues. The workers sign with copies of one key
+//! and store spent states in a shared database.
+//!
+//! Each worker writes to the shared database under its own lease, so a second process with the same
+//! name, such as the other half of a hot-cold pair, fences off the first. The store serialises the
+//! writes of different workers. Workers without a shared database would allow double spends, so
+//! this module rejects that setup.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,36 +15,40 @@ use std::time::{Duration, Instant};
 
 use quorate_flow::Owner;
 use quorate_identity::{NodeKeys, X500Name};
-use quorate_notary::{Database, Handle, NotaryMetrics, Service, Shared, Uniqueness};
+use quorate_notary::{
+    LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Service, SharedDatabaseProvider,
+    UniquenessProvider,
+};
 use quorate_runtime::Tasks;
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::{Candidate, Holder, Policy};
 use quorate_storage::migrate::{self, Migration};
-use quorate_storage::{Relevance, SchemaError, Store, UnitOfWork, Writer, WriterEnd};
+use quorate_storage::{Relevance, SchemaError, Store, UnitOfWork, Writer, WriterExit};
 use tokio::sync::watch;
 
 use crate::config::{DatabaseConfiguration, NodeConfiguration};
-use crate::instance::{NodeError, Prepared, identity_text};
+use crate::instance::{NodeError, PreparedNode, describe_identity};
 use crate::network_map::NetworkSnapshot;
 
-/// The setting of the shared database that says whose it is.
-const NOTARY: &str = "notary";
+/// The key of the setting that records which notary owns the shared database.
+const NOTARY_SETTING: &str = "notary";
 
-/// How long a worker waits for another one that migrates the shared database, and how often it looks.
-const MIGRATION_PATIENCE: Duration = Duration::from_secs(30);
-const MIGRATION_POLL: Duration = Duration::from_millis(100);
+/// How long a worker waits while another worker migrates the shared database.
+const MIGRATION_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+const MIGRATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The database that a notary's workers share, open and with the right tables.
-pub(crate) struct SharedLog {
+/// An open connection to the database that a notary's workers share, with an up-to-date schema.
+pub(crate) struct SharedNotaryDatabase {
     pub(crate) store: Store,
-    /// What others of this name are fenced off by.
+    /// The resource name of this worker's lease. The lease fences off other processes with the same
+    /// legal name.
     resource: String,
     holder: Holder,
     notary: String,
 }
 
-impl SharedLog {
-    /// Opens the database that the configuration names, if it names one.
+impl SharedNotaryDatabase {
+    /// Opens the shared notary database. Returns `None` if none is configured.
     pub(crate) async fn open(
         configuration: &NodeConfiguration,
         keys: &NodeKeys,
@@ -53,13 +60,13 @@ impl SharedLog {
             return Ok(None);
         };
         let store = open_store(database).await.map_err(NodeError::NotaryStore)?;
-        let ours = identity_text(service);
+        let ours = describe_identity(service);
         let theirs = store
-            .setting(NOTARY)
+            .setting(NOTARY_SETTING)
             .await
             .map_err(NodeError::NotaryStore)?;
         if let Some(database) = theirs.filter(|theirs| *theirs != ours) {
-            return Err(NodeError::OtherNotary { database, ours });
+            return Err(NodeError::NotaryMismatch { database, ours });
         }
         Ok(Some(Self {
             store,
@@ -69,37 +76,38 @@ impl SharedLog {
         }))
     }
 
-    /// Takes this worker's lease, from whoever has it, and writes under it.
-    async fn writer(&self, core: &Tasks, writing: &Tasks) -> Result<Writer, NodeError> {
+    /// Takes this worker's lease, even if another process holds it, and starts a writer fenced by
+    /// that lease.
+    async fn start_writer(&self, core: &Tasks, writers: &Tasks) -> Result<Writer, NodeError> {
         let (store, holder) = (&self.store, self.holder.clone());
         let mut candidate = Candidate::new(store, self.resource.as_str(), holder, Policy::Always);
         let fence = candidate.acquire().await.map_err(NodeError::NotaryStore)?;
-        // Nothing of a vault is kept there.
+        // The shared database has no vault, so no states are relevant.
         let (writer, service) = store.writer(fence, Relevance::default());
-        let failed = core.shutdown().clone();
-        writing.spawn("notary's writer", async move {
-            if let WriterEnd::Fenced(error) = service.run().await {
-                failed.request(format!(
-                    "another process works as this worker of the notary: {}",
-                    chain(error.as_ref())
+        let shutdown = core.shutdown().clone();
+        writers.spawn("notary writer", async move {
+            if let WriterExit::Fenced(error) = service.run().await {
+                shutdown.request(format!(
+                    "another process has taken over as this notary worker: {}",
+                    error_chain(error.as_ref())
                 ));
             }
         });
-        let unit = UnitOfWork::setting(NOTARY, Some(self.notary.clone()));
+        let unit = UnitOfWork::setting(NOTARY_SETTING, Some(self.notary.clone()));
         writer.commit(unit).await?;
         Ok(writer)
     }
 }
 
 async fn open_store(database: &DatabaseConfiguration) -> Result<Store, quorate_storage::Error> {
-    // No application keeps anything there.
+    // The shared database has no application tables.
     let store = Store::connect(database.shared_store_options(), Vec::new()).await?;
     if database.run_migration {
-        for done in migrated(&store).await? {
+        for migration in migrate_when_unlocked(&store).await? {
             tracing::info!(
-                component = done.component,
-                version = done.version,
-                "the database of the notary's workers was migrated"
+                component = migration.component,
+                version = migration.version,
+                "migrated the notary workers' shared database"
             );
         }
     } else {
@@ -108,47 +116,49 @@ async fn open_store(database: &DatabaseConfiguration) -> Result<Store, quorate_s
     Ok(store)
 }
 
-/// Brings the tables up to date. Workers that start together do it one after the other.
-async fn migrated(store: &Store) -> Result<Vec<Migration>, quorate_storage::Error> {
-    let began = Instant::now();
+/// Migrates the shared database. Workers that start at the same time wait for each other's
+/// migration lock.
+async fn migrate_when_unlocked(store: &Store) -> Result<Vec<Migration>, quorate_storage::Error> {
+    let start_time = Instant::now();
     loop {
         match migrate::execute(store).await {
             Err(quorate_storage::Error::Schema(SchemaError::Locked { .. }))
-                if began.elapsed() < MIGRATION_PATIENCE =>
+                if start_time.elapsed() < MIGRATION_LOCK_TIMEOUT =>
             {
-                tokio::time::sleep(MIGRATION_POLL).await;
+                tokio::time::sleep(MIGRATION_POLL_INTERVAL).await;
             }
-            done => return done,
+            result => return result,
         }
     }
 }
 
-/// The notary of this node, ready to start, if it is one.
+/// Builds this node's notary service without starting it. Returns `None` if the node is not a
+/// notary.
 pub(crate) async fn notary(
-    prepared: &Prepared,
+    prepared: &PreparedNode,
     owner: Owner,
     writer: &Writer,
     core: &Tasks,
-    writing: &Tasks,
-) -> Result<Option<(Service, Handle)>, NodeError> {
+    writers: &Tasks,
+) -> Result<Option<(Service, NotaryHandle)>, NodeError> {
     let Some((identity, options)) = prepared.notary_identity(owner) else {
         return Ok(None);
     };
-    let provider: Arc<dyn Uniqueness> = match &prepared.notary_log {
-        Some(log) => Arc::new(Shared::new(
-            log.writer(core, writing).await?,
+    let provider: Arc<dyn UniquenessProvider> = match &prepared.notary_database {
+        Some(shared) => Arc::new(SharedDatabaseProvider::new(
+            shared.start_writer(core, writers).await?,
             writer.clone(),
         )),
         None => {
-            let own = prepared.identification.legal_name.clone();
-            alone(&identity.party.name, &own, &prepared.network.borrow())?;
-            stay_alone(
+            let own_name = prepared.instance_info.legal_name.clone();
+            check_sole_provider(&identity.party.name, &own_name, &prepared.network.borrow())?;
+            spawn_sole_provider_check(
                 identity.party.name.clone(),
-                own,
+                own_name,
                 prepared.network.clone(),
                 core,
             );
-            Arc::new(Database::new(writer.clone()))
+            Arc::new(LocalDatabaseProvider::new(writer.clone()))
         }
     };
     let directory = {
@@ -162,33 +172,44 @@ pub(crate) async fn notary(
     )))
 }
 
-/// That nobody else provides the notary that keeps its states in this node's own database.
-fn alone(notary: &X500Name, own: &X500Name, network: &NetworkSnapshot) -> Result<(), NodeError> {
-    let nodes: BTreeSet<X500Name> = network.answering(notary).into_iter().collect();
-    match nodes.into_iter().find(|node| node != own && node != notary) {
+/// Checks that no other node provides a notary that stores spent states in this node's own
+/// database.
+fn check_sole_provider(
+    notary: &X500Name,
+    own_name: &X500Name,
+    network: &NetworkSnapshot,
+) -> Result<(), NodeError> {
+    let nodes: BTreeSet<X500Name> = network.serving_nodes(notary).into_iter().collect();
+    match nodes
+        .into_iter()
+        .find(|node| node != own_name && node != notary)
+    {
         None => Ok(()),
-        Some(other) => Err(NodeError::NotaryApart {
+        Some(other) => Err(NodeError::NotaryDatabaseNotShared {
             notary: notary.clone(),
             other,
         }),
     }
 }
 
-/// Stops serving when somebody else turns up.
-fn stay_alone(
+/// Spawns a task that stops this instance from serving if another provider of the notary appears in
+/// the network map.
+fn spawn_sole_provider_check(
     notary: X500Name,
-    own: X500Name,
+    own_name: X500Name,
     mut network: watch::Receiver<Arc<NetworkSnapshot>>,
     core: &Tasks,
 ) {
     let shutdown = core.shutdown().clone();
-    core.spawn("other providers of the notary", async move {
+    core.spawn("sole notary provider check", async move {
         loop {
             tokio::select! {
                 () = shutdown.requested() => return,
                 changed = network.changed() => if changed.is_err() { return },
             }
-            if let Err(error) = alone(&notary, &own, &network.borrow_and_update()) {
+            if let Err(error) =
+                check_sole_provider(&notary, &own_name, &network.borrow_and_update())
+            {
                 return shutdown.fail(Arc::new(error));
             }
         }

@@ -1,7 +1,8 @@
-//! A node that only answers questions: for reports beside the instance that serves, from its database or a copy of it, and
-//! for the books of a node that takes part in nothing any more.
+//! Read-only mode, in which a node only serves queries.
 //!
-//! It wants no lease, signs nothing, and peers cannot reach it. What would change something is refused.
+//! Use it for reporting next to the active instance, against the same database or a replica, or to
+//! keep the ledger of a retired node accessible. A read-only node takes no lease, signs nothing and
+//! accepts no peer connections. It rejects every operation that would change state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,64 +11,70 @@ use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::vault::{Cursor, VaultQuery};
 use quorate_ledger::{AttachmentId, Timestamp, TxId};
 use quorate_rpc::{ErrorCode, RpcError, api};
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, Tasks, Traces};
 use tokio::time::{Instant, sleep};
 
-use crate::active::open_doors;
-use crate::instance::{Milestone, Node, NodeError};
-use crate::reading::{Reading, client_id, flow_id, not_known};
-use crate::rpc::{Answer, Caller, NodeOperations};
+use crate::active::start_rpc_servers;
+use crate::instance::{LifecycleEvent, Node, NodeError};
+use crate::queries::{Queries, client_id, flow_id, flow_not_found};
+use crate::rpc::{Caller, NodeOperations, RpcFuture};
 
-/// What `/readyz` and `quorate node status` call such a node.
+/// The role that `/readyz` and `quorate node status` report for a read-only node.
 pub(crate) const READ_ONLY: &str = "read-only";
 
-/// Between two looks at a database that somebody else writes, while a caller waits for news.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How often a read-only node polls the database while a client waits for an update.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Node {
-    /// Answers clients until shutdown is requested.
-    pub(crate) async fn answer_questions(
+    /// Serves read-only RPC requests until shutdown is requested.
+    pub(crate) async fn serve_read_only(
         &self,
         tasks: &Tasks,
-        told: &mut impl FnMut(Milestone),
+        on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<(), NodeError> {
         let shutdown = tasks.shutdown().clone();
-        let operations = Arc::new(ReadOnly {
-            reading: Reading::of(&self.prepared),
+        let operations = Arc::new(ReadOnlyOperations {
+            queries: Queries::new(&self.prepared),
             shutdown: shutdown.root(),
         });
-        let (rpc, web) = open_doors(&self.prepared, operations, Traces::off(), tasks).await?;
+        let (rpc, web) =
+            start_rpc_servers(&self.prepared, operations, Traces::disabled(), tasks).await?;
         let store = self.prepared.store.clone();
         self.health.register("database", move || {
             let store = store.clone();
-            async move { store.ping().await.map_err(|error| chain(&error)) }
+            async move { store.ping().await.map_err(|error| error_chain(&error)) }
         });
         self.publish(self.report(true, READ_ONLY));
-        told(Milestone::ReadOnly { rpc, web });
+        on_event(LifecycleEvent::ReadOnly { rpc, web });
         shutdown.requested().await;
         Ok(())
     }
 }
 
-struct ReadOnly {
-    reading: Reading,
-    /// Ends the process.
+struct ReadOnlyOperations {
+    queries: Queries,
+    /// Shuts down the whole process.
     shutdown: Shutdown,
 }
 
-fn refused<T: Send + 'static>(what: &str) -> Answer<'static, T> {
-    let message = format!("this node is read-only (enterpriseConfiguration.readOnlyMode): {what}");
-    let refusal = RpcError::new(ErrorCode::Unimplemented, message);
-    Box::pin(std::future::ready(Err(refusal)))
+fn reject<T: Send + 'static>(reason: &str) -> RpcFuture<'static, T> {
+    let message =
+        format!("this node is read-only (enterpriseConfiguration.readOnlyMode): {reason}");
+    let error = RpcError::new(ErrorCode::Unimplemented, message);
+    Box::pin(std::future::ready(Err(error)))
 }
 
 const NO_FLOWS: &str = "it runs no flows";
-const NO_CHANGES: &str = "it changes nothing";
+const NO_CHANGES: &str = "it accepts no changes";
 
-impl NodeOperations for ReadOnly {
-    fn start_flow<'a>(&'a self, _: &'a Caller, _: api::StartFlow) -> Answer<'a, api::FlowHandle> {
-        refused(NO_FLOWS)
+impl NodeOperations for ReadOnlyOperations {
+    fn start_flow<'a>(
+        &'a self,
+        _: &'a Caller,
+        _: api::StartFlow,
+    ) -> RpcFuture<'a, api::FlowHandle> {
+        reject(NO_FLOWS)
     }
 
     fn flow_status<'a>(
@@ -75,83 +82,84 @@ impl NodeOperations for ReadOnly {
         user: &'a str,
         key: api::FlowKey,
         wait: Duration,
-    ) -> Answer<'a, api::FlowStatus> {
+    ) -> RpcFuture<'a, api::FlowStatus> {
         Box::pin(async move {
             let deadline = Instant::now() + wait;
             let flow = match &key {
                 api::FlowKey::Flow(id) => flow_id(id)?,
                 api::FlowKey::Client(id) => {
-                    let found = self.reading.of_client(Some(user), &client_id(id)?).await?;
-                    found.ok_or_else(|| not_known(&key))?
+                    let found = self
+                        .queries
+                        .find_by_client_id(Some(user), &client_id(id)?)
+                        .await?;
+                    found.ok_or_else(|| flow_not_found(&key))?
                 }
             };
             loop {
-                let stored = self.reading.stored_flow(flow).await?;
-                let status = stored.ok_or_else(|| not_known(&key))?;
-                if status.state.ended() || Instant::now() >= deadline {
+                let stored = self.queries.stored_flow(flow).await?;
+                let status = stored.ok_or_else(|| flow_not_found(&key))?;
+                if status.state.is_finished() || Instant::now() >= deadline {
                     return Ok(status);
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         })
     }
 
-    fn remove_client_id<'a>(&'a self, _: Option<&'a str>, _: api::ClientId) -> Answer<'a, bool> {
-        refused(NO_CHANGES)
+    fn remove_client_id<'a>(&'a self, _: Option<&'a str>, _: api::ClientId) -> RpcFuture<'a, bool> {
+        reject(NO_CHANGES)
     }
 
     fn finished_flows_with_client_ids<'a>(
         &'a self,
         user: Option<&'a str>,
         after: Option<api::ClientId>,
-    ) -> Answer<'a, Vec<api::FinishedFlow>> {
-        Box::pin(self.reading.finished_flows_with_client_ids(user, after))
+    ) -> RpcFuture<'a, Vec<api::FinishedFlow>> {
+        Box::pin(self.queries.finished_flows_with_client_ids(user, after))
     }
 
-    fn flows(&self) -> Answer<'_, Vec<api::FlowStatus>> {
-        refused(
-            "flows run at the instance that serves; `dumpCheckpoints` shows what is stored of them",
-        )
+    fn flows(&self) -> RpcFuture<'_, Vec<api::FlowStatus>> {
+        reject("flows run on the active instance; `dumpCheckpoints` shows their stored state")
     }
 
-    fn flow_updates(&self, _: u64, _: Duration) -> Answer<'_, api::FlowUpdates> {
-        refused(NO_FLOWS)
+    fn flow_updates(&self, _: u64, _: Duration) -> RpcFuture<'_, api::FlowUpdates> {
+        reject(NO_FLOWS)
     }
 
-    fn kill_flow(&self, _: api::FlowId) -> Answer<'_, bool> {
-        refused(NO_FLOWS)
+    fn kill_flow(&self, _: api::FlowId) -> RpcFuture<'_, bool> {
+        reject(NO_FLOWS)
     }
 
-    fn pause_flow(&self, _: api::FlowId) -> Answer<'_, bool> {
-        refused(NO_FLOWS)
+    fn pause_flow(&self, _: api::FlowId) -> RpcFuture<'_, bool> {
+        reject(NO_FLOWS)
     }
 
-    fn retry_flow(&self, _: api::FlowId) -> Answer<'_, bool> {
-        refused(NO_FLOWS)
+    fn retry_flow(&self, _: api::FlowId) -> RpcFuture<'_, bool> {
+        reject(NO_FLOWS)
     }
 
-    fn control_flows(&self, _: api::FlowControl) -> Answer<'_, u64> {
-        refused(NO_FLOWS)
+    fn control_flows(&self, _: api::FlowControl) -> RpcFuture<'_, u64> {
+        reject(NO_FLOWS)
     }
 
-    fn hospital(&self) -> Answer<'_, Vec<api::HospitalRecord>> {
-        refused(NO_FLOWS)
+    fn hospital(&self) -> RpcFuture<'_, Vec<api::HospitalRecord>> {
+        reject(NO_FLOWS)
     }
 
-    fn dump_checkpoints(&self) -> Answer<'_, Vec<api::Checkpoint>> {
-        Box::pin(self.reading.dump_checkpoints())
+    fn dump_checkpoints(&self) -> RpcFuture<'_, Vec<api::Checkpoint>> {
+        Box::pin(self.queries.dump_checkpoints())
     }
 
-    fn registered_flows(&self) -> Answer<'_, Vec<api::RegisteredFlow>> {
-        Box::pin(self.reading.registered_flows())
+    fn registered_flows(&self) -> RpcFuture<'_, Vec<api::RegisteredFlow>> {
+        Box::pin(self.queries.registered_flows())
     }
 
-    fn vault_query(&self, query: VaultQuery) -> Answer<'_, api::VaultPage> {
-        Box::pin(self.reading.vault_query(query))
+    fn vault_query(&self, query: VaultQuery) -> RpcFuture<'_, api::VaultPage> {
+        Box::pin(self.queries.vault_query(query))
     }
 
-    fn vault_cursor(&self) -> Answer<'_, Cursor> {
-        Box::pin(self.reading.vault_cursor())
+    fn vault_cursor(&self) -> RpcFuture<'_, Cursor> {
+        Box::pin(self.queries.vault_cursor())
     }
 
     fn vault_updates(
@@ -159,11 +167,11 @@ impl NodeOperations for ReadOnly {
         after: Cursor,
         limit: usize,
         wait: Duration,
-    ) -> Answer<'_, api::VaultUpdates> {
+    ) -> RpcFuture<'_, api::VaultUpdates> {
         Box::pin(async move {
             let deadline = Instant::now() + wait;
             loop {
-                if let Some(updates) = self.reading.vault_updates_since(after, limit).await? {
+                if let Some(updates) = self.queries.vault_updates_since(after, limit).await? {
                     return Ok(updates);
                 }
                 if Instant::now() >= deadline {
@@ -172,87 +180,87 @@ impl NodeOperations for ReadOnly {
                         updates: Vec::new(),
                     });
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         })
     }
 
-    fn transaction(&self, id: TxId) -> Answer<'_, api::Transaction> {
-        Box::pin(self.reading.transaction(id))
+    fn transaction(&self, id: TxId) -> RpcFuture<'_, api::Transaction> {
+        Box::pin(self.queries.transaction(id))
     }
 
-    fn upload_attachment<'a>(&'a self, _: &'a Caller, _: Vec<u8>) -> Answer<'a, AttachmentId> {
-        refused(NO_CHANGES)
+    fn upload_attachment<'a>(&'a self, _: &'a Caller, _: Vec<u8>) -> RpcFuture<'a, AttachmentId> {
+        reject(NO_CHANGES)
     }
 
-    fn attachment_exists(&self, id: AttachmentId) -> Answer<'_, bool> {
-        Box::pin(self.reading.attachment_exists(id))
+    fn attachment_exists(&self, id: AttachmentId) -> RpcFuture<'_, bool> {
+        Box::pin(self.queries.attachment_exists(id))
     }
 
     fn query_attachments(
         &self,
         query: api::AttachmentQuery,
-    ) -> Answer<'_, Vec<api::AttachmentInfo>> {
-        Box::pin(self.reading.query_attachments(query))
+    ) -> RpcFuture<'_, Vec<api::AttachmentInfo>> {
+        Box::pin(self.queries.query_attachments(query))
     }
 
-    fn open_attachment(&self, id: AttachmentId) -> Answer<'_, Vec<u8>> {
-        Box::pin(self.reading.open_attachment(id))
+    fn open_attachment(&self, id: AttachmentId) -> RpcFuture<'_, Vec<u8>> {
+        Box::pin(self.queries.open_attachment(id))
     }
 
-    fn node_info(&self) -> Answer<'_, api::NodeInfo> {
-        Box::pin(self.reading.node_info())
+    fn node_info(&self) -> RpcFuture<'_, api::NodeInfo> {
+        Box::pin(self.queries.node_info())
     }
 
-    fn network_map_snapshot(&self) -> Answer<'_, Vec<api::NodeInfo>> {
-        Box::pin(self.reading.network_map_snapshot())
+    fn network_map_snapshot(&self) -> RpcFuture<'_, Vec<api::NodeInfo>> {
+        Box::pin(self.queries.network_map_snapshot())
     }
 
     fn network_map_updates(
         &self,
         known: Option<SecureHash>,
         wait: Duration,
-    ) -> Answer<'_, api::NetworkMap> {
-        Box::pin(self.reading.network_map_updates(known, wait))
+    ) -> RpcFuture<'_, api::NetworkMap> {
+        Box::pin(self.queries.network_map_updates(known, wait))
     }
 
-    fn notary_identities(&self) -> Answer<'_, Vec<Party>> {
-        Box::pin(self.reading.notary_identities())
+    fn notary_identities(&self) -> RpcFuture<'_, Vec<Party>> {
+        Box::pin(self.queries.notary_identities())
     }
 
-    fn network_parameters(&self) -> Answer<'_, api::NetworkParameters> {
-        Box::pin(self.reading.network_parameters())
+    fn network_parameters(&self) -> RpcFuture<'_, api::NetworkParameters> {
+        Box::pin(self.queries.network_parameters())
     }
 
-    fn accept_new_network_parameters(&self, _: SecureHash) -> Answer<'_, ()> {
-        refused(NO_CHANGES)
+    fn accept_new_network_parameters(&self, _: SecureHash) -> RpcFuture<'_, ()> {
+        reject(NO_CHANGES)
     }
 
-    fn party_from_name(&self, name: X500Name) -> Answer<'_, Option<Party>> {
-        Box::pin(self.reading.party_from_name(name))
+    fn party_from_name(&self, name: X500Name) -> RpcFuture<'_, Option<Party>> {
+        Box::pin(self.queries.party_from_name(name))
     }
 
-    fn current_node_time(&self) -> Answer<'_, Timestamp> {
-        Box::pin(self.reading.current_node_time())
+    fn current_node_time(&self) -> RpcFuture<'_, Timestamp> {
+        Box::pin(self.queries.current_node_time())
     }
 
-    fn diagnostics(&self) -> Answer<'_, api::Diagnostics> {
-        Box::pin(self.reading.diagnostics(api::Role::ReadOnly))
+    fn diagnostics(&self) -> RpcFuture<'_, api::Diagnostics> {
+        Box::pin(self.queries.diagnostics(api::Role::ReadOnly))
     }
 
-    fn set_flows_draining_mode(&self, _: bool) -> Answer<'_, ()> {
-        refused(NO_CHANGES)
+    fn set_flows_draining_mode(&self, _: bool) -> RpcFuture<'_, ()> {
+        reject(NO_CHANGES)
     }
 
-    fn is_flows_draining_mode(&self) -> Answer<'_, bool> {
-        Box::pin(self.reading.is_flows_draining_mode())
+    fn is_flows_draining_mode(&self) -> RpcFuture<'_, bool> {
+        Box::pin(self.queries.is_flows_draining_mode())
     }
 
-    fn graceful_shutdown(&self, drain: bool) -> Answer<'_, ()> {
+    fn graceful_shutdown(&self, drain: bool) -> RpcFuture<'_, ()> {
         if drain {
-            return refused("there is nothing to drain; ask it to stop at once");
+            return reject("there are no flows to drain; request an immediate shutdown instead");
         }
-        self.shutdown.request("an operator asked for it");
+        self.shutdown.request("an operator requested shutdown");
         Box::pin(std::future::ready(Ok(())))
     }
 }

@@ -1,82 +1,90 @@
-//! Codes by which people look up why a node does not run or does not serve, and monitoring tells errors apart. Each is a
-//! section of the guide's page `node-does-not-run.md`, which `quorate explain` shows.
+//! Error codes that identify why a node does not start or does not serve.
+//!
+//! Operators use the codes to find a remedy, and monitoring uses them to distinguish failures. Each
+//! code is a section of the troubleshooting guide, which `quorate explain` displays.
 
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_storage::{CommitError, Error as StoreError, SchemaError};
 
 use crate::instance::NodeError;
 
-/// What is known of a failure beside its words.
+/// The machine-readable classification of a node failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reason {
-    /// A section of the guide's page.
+pub struct FailureReason {
+    /// The error code, which names a section of the troubleshooting guide.
     pub code: &'static str,
-    /// Trying again does not help before somebody has changed something.
-    pub lasting: bool,
+    /// Whether retrying is pointless until an operator changes something.
+    pub permanent: bool,
 }
 
-impl Reason {
-    /// The configuration cannot be followed.
-    pub const CONFIGURATION: Self = Self::lasting("configuration");
+impl FailureReason {
+    /// The reason reported for an invalid configuration.
+    pub const CONFIGURATION: Self = Self::permanent("configuration");
 
-    /// What may have gone when it is tried again.
-    pub const fn passing(code: &'static str) -> Self {
-        let lasting = false;
-        Self { code, lasting }
+    /// Creates the reason for a failure that may go away on a retry.
+    pub const fn transient(code: &'static str) -> Self {
+        let permanent = false;
+        Self { code, permanent }
     }
 
-    const fn lasting(code: &'static str) -> Self {
-        let lasting = true;
-        Self { code, lasting }
+    const fn permanent(code: &'static str) -> Self {
+        let permanent = true;
+        Self { code, permanent }
     }
 
-    fn of_store(error: &StoreError) -> Self {
+    fn from_store_error(error: &StoreError) -> Self {
         match error {
-            // A migration that runs comes to its end.
-            StoreError::Schema(SchemaError::Locked { .. }) => Self::passing("database-migration"),
-            StoreError::Schema(_) => Self::lasting("database-migration"),
+            // The lock is released when the running migration finishes.
+            StoreError::Schema(SchemaError::Locked { .. }) => Self::transient("database-migration"),
+            StoreError::Schema(_) => Self::permanent("database-migration"),
             StoreError::Url(_) => Self::CONFIGURATION,
-            StoreError::Fenced { .. } => Self::passing("lease-lost"),
-            _ => Self::passing("database"),
+            StoreError::Fenced { .. } => Self::transient("lease-lost"),
+            _ => Self::transient("database"),
         }
     }
 }
 
 impl NodeError {
-    /// Under which code it is explained.
-    pub fn reason(&self) -> Reason {
+    /// Returns the error code of this error, and whether the error is permanent.
+    pub fn reason(&self) -> FailureReason {
         match self {
-            Self::Held { .. } => Reason::passing("lease-held"),
-            Self::Applications(_) => Reason::lasting("applications"),
-            Self::Keys(error) if error.is_transient() => Reason::passing("security-module"),
-            Self::Keys(_) => Reason::lasting("keys"),
-            Self::NetworkMap(_) => Reason::lasting("network-map"),
-            Self::Store(error) | Self::Renewal(error) => Reason::of_store(error),
-            Self::Commit(CommitError::Fenced(error)) => Reason::of_store(error),
-            Self::Commit(_) | Self::NotRenewed { .. } | Self::Silent(_) => {
-                Reason::passing("database")
+            Self::LeaseHeld { .. } => FailureReason::transient("lease-held"),
+            Self::Applications(_) => FailureReason::permanent("applications"),
+            Self::Keys(error) if error.is_transient() => {
+                FailureReason::transient("security-module")
             }
-            Self::StoodStill(_) => Reason::passing("lease-lost"),
-            Self::NotaryStore(error) => Reason {
+            Self::Keys(_) => FailureReason::permanent("keys"),
+            Self::NetworkMap(_) => FailureReason::permanent("network-map"),
+            Self::Store(error) | Self::Renewal(error) => FailureReason::from_store_error(error),
+            Self::Commit(CommitError::Fenced(error)) => FailureReason::from_store_error(error),
+            Self::Commit(_) | Self::LeaseNotRenewed { .. } | Self::DatabaseTimeout(_) => {
+                FailureReason::transient("database")
+            }
+            Self::ProcessStalled(_) => FailureReason::transient("lease-lost"),
+            Self::NotaryStore(error) => FailureReason {
                 code: "notary-database",
-                ..Reason::of_store(error)
+                ..FailureReason::from_store_error(error)
             },
-            Self::OtherNotary { .. } | Self::NotaryApart { .. } => {
-                Reason::passing("notary-database")
+            Self::NotaryMismatch { .. } | Self::NotaryDatabaseNotShared { .. } => {
+                FailureReason::transient("notary-database")
             }
-            Self::OtherIdentity { .. } => Reason::lasting("other-identity"),
-            Self::Messaging(_) | Self::Door(_) | Self::Address { .. } => Reason::passing("port"),
-            // Whoever has read the configuration has been told before.
-            Self::Users(_) => Reason::CONFIGURATION,
-            Self::RpcTls(_) => Reason::lasting("rpc-tls"),
-            Self::Link(_) => Reason::lasting("firewall-keys"),
-            Self::AlreadyRunning { .. } => Reason::passing("already-running"),
-            Self::ControlSocket(_) | Self::Panicked(_) | Self::Part(_) => Reason::passing("other"),
+            Self::IdentityMismatch { .. } => FailureReason::permanent("other-identity"),
+            Self::Messaging(_) | Self::RpcBind(_) | Self::Address { .. } => {
+                FailureReason::transient("port")
+            }
+            // Loading the configuration normally reports this error first.
+            Self::Users(_) => FailureReason::CONFIGURATION,
+            Self::RpcTls(_) => FailureReason::permanent("rpc-tls"),
+            Self::Link(_) => FailureReason::permanent("firewall-keys"),
+            Self::AlreadyRunning { .. } => FailureReason::transient("already-running"),
+            Self::ControlSocket(_) | Self::Panicked(_) | Self::ServiceStopped(_) => {
+                FailureReason::transient("other")
+            }
         }
     }
 
-    /// The whole text, and the code: for who sees one line and may have to act on it.
-    pub(crate) fn told(&self) -> String {
-        format!("{} [errorCode={}]", chain(self), self.reason().code)
+    /// Formats the whole error chain and the error code on one line, for operators.
+    pub(crate) fn message_with_code(&self) -> String {
+        format!("{} [errorCode={}]", error_chain(self), self.reason().code)
     }
 }

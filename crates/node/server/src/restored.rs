@@ -1,75 +1,80 @@
-//! A database that was restored from a backup: what has to be noted in it before the node runs again.
+//! Prepares a database that was restored from a backup, before the node runs again.
 //!
-//! The node cannot find this out by itself. Peers take its next messages for old ones, in silence; and if somebody
-//! has only started it on an old copy by mistake, what peers have for it must wait until the newest one is back.
+//! The node cannot detect a restore by itself. Without this step, peers would silently drop its
+//! next messages as duplicates. The step must also be explicit: if the node was started on an old
+//! copy by mistake, peers must keep their messages until the latest copy is back.
 
 use std::time::Duration;
 
 use quorate_flow::{Envelope, FlowId, SessionMessage};
-use quorate_storage::lease::{self, Attempt, Candidate, Holder, Policy};
+use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{CommitError, Relevance, Store, UnitOfWork, Writer};
 
 use crate::config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, NodeConfiguration};
-use crate::instance::RESOURCE;
-use crate::post::is_notarisation;
+use crate::instance::LEASE_RESOURCE;
+use crate::router::is_notarisation;
 
-/// Messages that are read at a time.
-const INBOX_PAGE: u32 = 1_000;
+/// The number of inbox messages read per query.
+const INBOX_PAGE_SIZE: u32 = 1_000;
 
-/// What peers are told whose flows nobody answers.
-const FORGOTTEN: &str =
-    "the node was restored from a backup and does not know whether it has answered since";
+/// The error sent to peers whose session requests are dropped after a restore.
+const RESTORED_MESSAGE: &str = "the node was restored from a backup and does not know whether it has already responded \
+     to this session";
 
-/// A restoration was not noted.
+/// An error that prevents a database from being marked as restored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum RestoredError {
-    /// The node runs.
+pub enum MarkRestoredError {
+    /// An instance of the node holds the lease.
     #[error(
-        "{holder} serves this node, or did so a moment ago: stop it, and try again in {lapses_in:.0?} at the latest"
+        "{holder} is the active instance of this node, or was until recently; stop it and \
+         try again, at the latest in {expires_in:.0?}"
     )]
-    Served {
-        /// The instance that has the lease.
+    LeaseHeld {
+        /// The instance that holds the lease.
         holder: String,
-        /// How long its lease runs if it gives no further sign of life.
-        lapses_in: Duration,
+        /// The time until the lease expires unless its holder renews it.
+        expires_in: Duration,
     },
-    /// What is spent stands in this very database.
+    /// The node is a notary that records spent states in this database, so an old copy would allow
+    /// double spends.
     #[error(
-        "this node is a notary, and this database says what is spent: an old copy would let states be spent a second \
-         time. Bring back the newest copy that there is; if what was spent since is lost, issuers have to give out the \
-         states that name this notary anew, under another one"
+        "this node is a notary that records spent states in this database, so an old copy \
+         would allow double spends; restore the latest available copy. If recent spends are \
+         lost, issuers must reissue this notary's states under another notary"
     )]
     Notary,
-    /// The database cannot be used.
-    #[error("the database cannot be used")]
+    /// The database cannot be opened or read.
+    #[error("cannot use the database")]
     Store(#[from] quorate_storage::Error),
-    /// The database could not be written to.
-    #[error("the database could not be written to")]
+    /// The write to the database failed.
+    #[error("cannot write to the database")]
     Commit(#[from] CommitError),
 }
 
-/// Notes in a node's database that it was restored from a backup, see [`UnitOfWork::restored()`]. It takes the lease
-/// for that, and gives it back.
+/// Records in a node's database that it was restored from a backup. See [`UnitOfWork::restored()`].
+/// Holds the lease while it writes.
 ///
 /// # Errors
-/// See [`RestoredError`].
-pub async fn begin_anew(
+/// Returns a [`MarkRestoredError`] if the node is running, if it is a notary that stores spent
+/// states in this database, or if the database fails.
+pub async fn mark_restored(
     configuration: &NodeConfiguration,
     store: &Store,
-) -> Result<(), RestoredError> {
+) -> Result<(), MarkRestoredError> {
     let notary = configuration.notary.as_ref();
     if notary.is_some_and(|notary| notary.shared_database.is_none()) {
-        return Err(RestoredError::Notary);
+        return Err(MarkRestoredError::Notary);
     }
     let exclusion = &configuration.mutual_exclusion;
-    let policy = if exclusion.on {
+    let policy = if exclusion.enabled {
         Policy::Exclusive {
             update_interval: exclusion.update_interval,
             wait_interval: exclusion.wait_interval,
         }
     } else {
-        // A node without mutual exclusion gives signs of life, too.
+        // A node without mutual exclusion also renews its lease, so a running instance is still
+        // detected.
         Policy::Exclusive {
             update_interval: DEFAULT_UPDATE_INTERVAL,
             wait_interval: DEFAULT_WAIT_INTERVAL,
@@ -79,42 +84,44 @@ pub async fn begin_anew(
         exclusion.machine_name.clone(),
         configuration.base_directory.to_string_lossy(),
     );
-    let mut candidate = Candidate::new(store, RESOURCE, holder, policy);
-    let fence = match candidate.attempt().await? {
-        Attempt::Acquired(fence) => fence,
-        Attempt::Held { lease, lapses_in } => {
+    let mut candidate = Candidate::new(store, LEASE_RESOURCE, holder, policy);
+    let fence = match candidate.try_acquire().await? {
+        AcquireOutcome::Acquired(fence) => fence,
+        AcquireOutcome::Held { lease, expires_in } => {
             let holder = lease.holder.instance();
-            return Err(RestoredError::Served { holder, lapses_in });
+            return Err(MarkRestoredError::LeaseHeld { holder, expires_in });
         }
     };
     let (writer, service) = store.writer(fence.clone(), Relevance::default());
-    // The service ends with the writer.
-    let (noted, _) = tokio::join!(note(store, writer), service.run());
+    // The writer service exits when the writer is dropped.
+    let (result, _) = tokio::join!(record_restore(store, writer), service.run());
     lease::release(store, &fence).await?;
-    noted
+    result
 }
 
-/// Notes it. Sessions that peers have opened, and that no flow had begun to answer, end with an error: they may have
-/// been answered since, and would be answered again.
-async fn note(store: &Store, writer: Writer) -> Result<(), RestoredError> {
+/// Records the restore, and fails every session that a peer has initiated but that has no responder
+/// flow yet. The node may have responded to such a session after the backup, and must not respond
+/// twice.
+async fn record_restore(store: &Store, writer: Writer) -> Result<(), MarkRestoredError> {
     let mut unit = UnitOfWork::restored();
     let mut after = None;
     loop {
-        let page = store.inbox(after.as_ref(), INBOX_PAGE).await?;
+        let page = store.inbox(after.as_ref(), INBOX_PAGE_SIZE).await?;
         let Some(last) = page.last() else {
             break;
         };
         after = Some(last.id.clone());
         for message in page {
-            // The node says at its start what it cannot read.
+            // The node logs undecodable messages when it starts.
             let Ok(envelope) = Envelope::decode(&message.envelope) else {
                 continue;
             };
-            let opens = matches!(envelope.body, SessionMessage::Initiate { .. });
-            let flow = FlowId::of_responder(&envelope.sender, envelope.session);
-            if opens && !is_notarisation(&envelope) && store.flow(flow).await?.is_none() {
+            let is_initiation = matches!(envelope.body, SessionMessage::Initiate { .. });
+            let flow = FlowId::for_responder(&envelope.sender, envelope.session);
+            if is_initiation && !is_notarisation(&envelope) && store.flow(flow).await?.is_none() {
                 unit.consumed.push(message.id);
-                unit.outgoing.push(envelope.undeliverable(FORGOTTEN).1);
+                unit.outgoing
+                    .push(envelope.undeliverable(RESTORED_MESSAGE).1);
             }
         }
     }

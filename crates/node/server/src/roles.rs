@@ -1,376 +1,399 @@
-//! What a process that serves a node does over its life: it stands by, is active, steps down,
-//! stands by again, stops.
+//! The lifecycle of a node instance: standby, active, stepping down and stopping.
 //!
-//! The lease decides. A standby listens neither for peers nor for clients, and looks at the
-//! lease several times a second; when it may have it, it takes it and starts what only the holder runs ([`Active`]). The holder
-//! renews the lease; when it cannot, or can no longer write, it stops serving at once, whatever
-//! else is under way. That others cannot be harmed by a holder that does not notice is the
-//! store's business: every write shows the lease's generation.
+//! The lease determines the role. A standby accepts no peer or client connections and polls the
+//! lease several times a second. When it may take the lease, it does so and starts the services of
+//! the lease holder ([`Active`]). The holder renews the lease. If it cannot renew the lease or can
+//! no longer write, it stops serving immediately.
+//!
+//! A holder that has not yet noticed the loss of its lease cannot do harm, because the store checks
+//! the lease generation (the fencing token) on every write.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_runtime::Tasks;
-use quorate_runtime::operations::ReadyReport;
-use quorate_runtime::tasks::chain;
-use quorate_storage::lease::{self, Attempt, Candidate, Lease, Policy};
+use quorate_runtime::operations::ReadinessReport;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::lease::{self, AcquireOutcome, Candidate, Lease, Policy};
 use quorate_storage::{CommitError, Fence};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::active::{Active, Addresses, Services};
+use crate::active::{ActiveNode, ListenAddresses, ServiceTasks};
 use crate::config::{WhenHeld, WhenLost};
-use crate::instance::{Milestone, Node, NodeError, RESOURCE};
+use crate::instance::{LEASE_RESOURCE, LifecycleEvent, Node, NodeError};
 use crate::metrics::RoleMetrics;
 
-/// Longest wait between two looks at the lease.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The longest interval between a standby's polls of the lease.
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often the holder looks whether it still is: an operator may have promoted another instance, which does not wait for
-/// the lease to lapse.
-const HOLDER_LOOKS_EVERY: Duration = Duration::from_secs(1);
+/// How often the holder checks that it still has the lease. An operator may have promoted another
+/// instance by force, which does not wait for the lease to expire.
+const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pause of a standby whose database is out of reach.
-const DATABASE_PAUSE: Duration = Duration::from_secs(1);
+/// How long a standby waits before retrying when its database is unavailable.
+const DATABASE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a look at the lease, or taking it, may take: a connection that has died without a word
-/// must not hold up a standby.
-const LOOK_PATIENCE: Duration = Duration::from_secs(15);
+/// The timeout for polling or acquiring the lease. A silently dropped connection must not block a
+/// standby.
+const LEASE_POLL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a look that has begun may go on when the process is asked to stop.
-const LOOK_GRACE: Duration = Duration::from_secs(1);
+/// How long a lease poll in progress may continue after shutdown is requested.
+const LEASE_POLL_GRACE: Duration = Duration::from_secs(1);
 
-/// Longest pause between two attempts to renew the lease.
-const RENEWAL_PAUSE: Duration = Duration::from_millis(250);
+/// The longest delay between two attempts to renew the lease.
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Attempts to renew the lease that there is time for, however long each of them hangs.
+/// The minimum number of renewal attempts that fit into the grace period, even if each attempt
+/// times out.
 const RENEWAL_ATTEMPTS: u32 = 3;
 
-/// How long giving the lease back, or closing the store, may take.
-const FAREWELL: Duration = Duration::from_secs(3);
+/// The timeout for releasing the lease and for closing the store.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The health check of the database that a notary's workers share.
+/// The name of the health check for the notary workers' shared database.
 const NOTARY_DATABASE: &str = "notary-database";
 
-/// How long an instance that could not go on leaves the lease to others before it competes again.
-const LOST_PAUSE: Duration = Duration::from_secs(1);
+/// How long an instance that has failed waits before it competes for the lease again.
+const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// How long an instance that has handed over leaves the lease to others before it competes again.
-const HANDOVER_GRACE: Duration = Duration::from_secs(30);
+/// How long an instance that has handed over waits before it competes for the lease again.
+const HANDOVER_BACKOFF: Duration = Duration::from_secs(30);
 
-/// What `/readyz` calls the reason why a standby could not serve now.
-pub(crate) const TROUBLE: &str = "trouble";
+/// The `/readyz` field that gives the reason why a standby could not take over now.
+pub(crate) const FAILURE_KEY: &str = "failure";
 
-/// What `/readyz` says of an instance that has handed over, until another one serves.
-pub(crate) const HANDED_OVER: &str = "handedOver";
+/// The `/readyz` field that is set after a handover, until another instance takes over.
+pub(crate) const HANDED_OVER_KEY: &str = "handedOver";
 
-/// And after how long this instance serves if nobody else does.
-pub(crate) const TAKEOVER_IN: &str = "takeoverInMillis";
+/// The `/readyz` field that gives the milliseconds until this instance may take over.
+pub(crate) const TAKEOVER_IN_KEY: &str = "takeoverInMillis";
 
-/// Why an active instance stops serving.
-enum Ending {
-    /// The process was asked to stop.
+/// The reason why an active instance stops serving.
+enum StopReason {
+    /// Shutdown of the process was requested.
     Shutdown,
-    /// An operator wants another instance to serve.
+    /// An operator requested a handover to another instance.
     HandOver,
-    /// It cannot write, or may not.
-    Lost(Arc<NodeError>),
+    /// The instance has lost the lease or can no longer write.
+    Failed(Arc<NodeError>),
 }
 
 impl Node {
-    /// Serves whenever the lease is ours, or only answers questions if it is read-only. Returns when
-    /// shutdown was requested and everything has stopped, or when the configuration says that this
-    /// process has no more to do. The reason is
-    /// [`Shutdown::reason`](quorate_runtime::Shutdown::reason); if this instance served and could not go on, the [`NodeError`]
-    /// is [`Shutdown::failure`](quorate_runtime::Shutdown::failure).
+    /// Runs the instance. It serves whenever it holds the lease, or serves only queries if it is
+    /// read-only. Role changes are reported to `on_event`.
+    ///
+    /// Returns once shutdown has been requested and everything has stopped, or when the
+    /// configuration requires the process to exit.
+    /// [`Shutdown::reason`](quorate_runtime::Shutdown::reason) gives the reason. If the instance
+    /// failed while active, [`Shutdown::failure`](quorate_runtime::Shutdown::failure) holds the
+    /// [`NodeError`].
     pub async fn run(
         self,
         tasks: &Tasks,
-        mut told: impl FnMut(Milestone),
+        mut on_event: impl FnMut(LifecycleEvent),
     ) -> Result<(), NodeError> {
         let shutdown = tasks.shutdown().clone();
         let exclusion = &self.prepared.configuration.mutual_exclusion;
-        let mut left = None;
+        let mut released = None;
         let read_only = self.prepared.configuration.read_only;
         if read_only {
-            self.answer_questions(tasks, &mut told).await?;
+            self.serve_read_only(tasks, &mut on_event).await?;
         } else {
-            self.watch_lease();
+            self.register_lease_check();
         }
         while !read_only
-            && let Some(fence) = self.wait_for_lease(tasks, left.take(), &mut told).await?
+            && let Some(fence) = self
+                .wait_for_lease(tasks, released.take(), &mut on_event)
+                .await?
         {
-            match self.serve(&fence, tasks, &mut told).await? {
-                Ending::Shutdown => break,
-                Ending::HandOver => {
-                    let reason = "an operator asked for a hand-over".to_owned();
-                    told(Milestone::SteppedDown { reason });
-                    left = Some(Left {
+            match self.serve(&fence, tasks, &mut on_event).await? {
+                StopReason::Shutdown => break,
+                StopReason::HandOver => {
+                    let reason = "an operator requested a handover".to_owned();
+                    on_event(LifecycleEvent::SteppedDown { reason });
+                    released = Some(ReleasedLease {
                         generation: fence.generation(),
-                        until: Instant::now() + HANDOVER_GRACE,
+                        until: Instant::now() + HANDOVER_BACKOFF,
                         failure: None,
                     });
                 }
-                // Without mutual exclusion two instances would take the lease from each other in turn.
-                Ending::Lost(failure)
-                    if exclusion.on && exclusion.when_lost == WhenLost::Standby =>
+                // Require mutual exclusion. Without it, two instances would keep taking the lease
+                // from each other.
+                StopReason::Failed(failure)
+                    if exclusion.enabled && exclusion.when_lost == WhenLost::Standby =>
                 {
-                    let reason = chain(failure.as_ref());
-                    told(Milestone::SteppedDown { reason });
-                    left = Some(Left {
+                    let reason = error_chain(failure.as_ref());
+                    on_event(LifecycleEvent::SteppedDown { reason });
+                    released = Some(ReleasedLease {
                         generation: fence.generation(),
-                        until: Instant::now() + LOST_PAUSE,
+                        until: Instant::now() + FAILURE_BACKOFF,
                         failure: Some(failure),
                     });
                 }
-                Ending::Lost(failure) => {
+                StopReason::Failed(failure) => {
                     shutdown.root().fail(failure);
                     break;
                 }
             }
         }
         self.publish(self.report(false, "stopping"));
-        // Of what is still connected to a database that does not answer, the process's end is the end.
-        let log = self.prepared.notary_log.as_ref();
-        let stores = std::iter::once(&self.prepared.store).chain(log.map(|log| &log.store));
+        // If the database does not respond, give up. Process exit closes the remaining connections.
+        let notary_database = self.prepared.notary_database.as_ref();
+        let stores = std::iter::once(&self.prepared.store)
+            .chain(notary_database.map(|notary_database| &notary_database.store));
         let closing = futures::future::join_all(stores.map(|store| store.close()));
-        let _ = timeout(FAREWELL, closing).await;
+        let _ = timeout(CLEANUP_TIMEOUT, closing).await;
         Ok(())
     }
 
-    /// Is active under `fence` until something ends it.
+    /// Starts the active services under `fence` and serves until shutdown, a handover or a failure.
     async fn serve(
         &self,
         fence: &Fence,
         tasks: &Tasks,
-        told: &mut impl FnMut(Milestone),
-    ) -> Result<Ending, NodeError> {
+        on_event: &mut impl FnMut(LifecycleEvent),
+    ) -> Result<StopReason, NodeError> {
         self.publish(self.report(false, "starting"));
-        let began = Instant::now();
+        let start_time = Instant::now();
         let shutdown = tasks.shutdown().clone();
-        let services = Services::new();
-        let mut lost = pin!(self.hold(fence, &services));
-        // A start may take longer than the lease lasts.
+        let services = ServiceTasks::new();
+        let mut lease_lost = pin!(self.renew_until_lost(fence, &services));
+        // Renew the lease during startup, which may take longer than the lease lasts.
         let started = tokio::select! {
             biased;
-            () = shutdown.requested() => Err(Ending::Shutdown),
-            failure = &mut lost => Err(Ending::Lost(Arc::new(failure))),
-            started = Active::start(&self.prepared, fence.clone(), tasks, &services) => Ok(started),
+            () = shutdown.requested() => Err(StopReason::Shutdown),
+            failure = &mut lease_lost => Err(StopReason::Failed(Arc::new(failure))),
+            started = ActiveNode::start(&self.prepared, fence.clone(), tasks, &services) => Ok(started),
         };
         let served = matches!(started, Ok(Ok(_)));
-        let ending = match started {
+        let stop_reason = match started {
             Ok(Ok(active)) => {
-                let lost = lost.as_mut();
-                let told = |addresses| {
-                    told(Milestone::Active {
+                let lease_lost = lease_lost.as_mut();
+                let on_event = |addresses| {
+                    on_event(LifecycleEvent::Active {
                         addresses,
                         generation: fence.generation(),
-                        took: began.elapsed(),
+                        startup_time: start_time.elapsed(),
                     });
                 };
-                Ok(self.serve_with(active, fence, tasks, lost, told).await)
+                Ok(self
+                    .serve_with(active, fence, tasks, lease_lost, on_event)
+                    .await)
             }
-            Ok(Err(error)) if may_pass(&error) => Ok(Ending::Lost(Arc::new(error))),
+            Ok(Err(error)) if is_transient(&error) => Ok(StopReason::Failed(Arc::new(error))),
             Ok(Err(error)) => Err(error),
-            Err(ending) => Ok(ending),
+            Err(stop_reason) => Ok(stop_reason),
         };
-        if let Ok(Ending::Lost(failure)) = &ending
+        if let Ok(StopReason::Failed(failure)) = &stop_reason
             && !served
         {
-            let reason = chain(failure.as_ref());
-            tracing::error!(reason, "this instance does not get to serve");
+            let reason = error_chain(failure.as_ref());
+            tracing::error!(reason, "this instance failed to become active");
         }
-        // What has not stopped by now.
-        services.cut_off().await;
-        // If the lease is still ours (it was the database, or this process, that failed), the next one
-        // need not wait until it lapses.
-        self.give_back(fence).await;
-        ending
+        // Abort any service that has not stopped yet.
+        services.abort().await;
+        // If the database or this process failed, the lease may still be held. Release it, so that
+        // the next instance need not wait for it to expire.
+        self.release_lease(fence).await;
+        stop_reason
     }
 
     async fn serve_with(
         &self,
-        active: Active,
+        active: ActiveNode,
         fence: &Fence,
         tasks: &Tasks,
-        mut lost: Pin<&mut impl Future<Output = NodeError>>,
-        serves: impl FnOnce(Addresses),
-    ) -> Ending {
-        let mut drains = active.drains();
-        let mut stops_after = active.flows().stops_after().subscribe();
-        // Before anybody can see that we serve, and ask for a hand-over.
+        mut lease_lost: Pin<&mut impl Future<Output = NodeError>>,
+        on_active: impl FnOnce(ListenAddresses),
+    ) -> StopReason {
+        let mut draining = active.draining();
+        let mut stop_when_drained = active.flows().stop_when_drained().subscribe();
+        // Do this before publishing the active role, which lets operators request a handover.
         self.control
-            .serving(active.flows().clone(), active.writes().clone());
-        self.publish_active(fence, &drains, &stops_after);
-        self.watch_health(&active);
+            .set_serving(active.flows().clone(), active.writes().clone());
+        self.publish_active(fence, &draining, &stop_when_drained);
+        self.register_health_checks(&active);
         let metrics = RoleMetrics::new(&self.prepared.metrics);
         metrics.active(fence.generation());
-        serves(active.addresses.clone());
+        on_active(active.addresses.clone());
         let shutdown = tasks.shutdown().clone();
-        let ending = loop {
+        let stop_reason = loop {
             tokio::select! {
-                () = shutdown.requested() => break Ending::Shutdown,
-                () = self.control.handover_wanted() => break Ending::HandOver,
-                failure = active.failed() => break Ending::Lost(failure),
-                failure = &mut lost => break Ending::Lost(Arc::new(failure)),
-                Ok(()) = drains.changed() => self.publish_active(fence, &drains, &stops_after),
-                Ok(()) = stops_after.changed() => self.publish_active(fence, &drains, &stops_after),
+                () = shutdown.requested() => break StopReason::Shutdown,
+                () = self.control.wait_for_handover_request() => break StopReason::HandOver,
+                failure = active.wait_for_failure() => break StopReason::Failed(failure),
+                failure = &mut lease_lost => break StopReason::Failed(Arc::new(failure)),
+                Ok(()) = draining.changed() => self.publish_active(fence, &draining, &stop_when_drained),
+                Ok(()) = stop_when_drained.changed() => self.publish_active(fence, &draining, &stop_when_drained),
             }
         };
-        if let Ending::Lost(failure) = &ending {
-            let reason = chain(failure.as_ref());
+        if let StopReason::Failed(failure) = &stop_reason {
+            let reason = error_chain(failure.as_ref());
             tracing::error!(reason, "this instance stops serving");
         }
         self.publish(self.report(false, "stopping"));
-        self.control.not_serving();
-        metrics.not_active();
+        self.control.clear_serving();
+        metrics.set_inactive();
         for component in ["database", "flows", NOTARY_DATABASE] {
             self.health.deregister(component);
         }
-        let reports = match &ending {
-            Ending::Lost(_) => active.cut_off().await,
-            // Meanwhile the lease is renewed; without it there is nothing to finish.
-            Ending::Shutdown | Ending::HandOver => tokio::select! {
+        let reports = match &stop_reason {
+            StopReason::Failed(_) => active.abort().await,
+            // Keep renewing the lease during the graceful stop. Without the lease, no work can be
+            // completed.
+            StopReason::Shutdown | StopReason::HandOver => tokio::select! {
                 reports = active.stop() => reports,
-                failure = &mut lost => {
-                    let reason = chain(&failure);
-                    tracing::error!(reason, "this instance could not finish what was under way");
+                failure = &mut lease_lost => {
+                    let reason = error_chain(&failure);
+                    tracing::error!(reason, "this instance lost the lease before it could finish the work in \
+                         progress");
                     Vec::new()
                 }
             },
         };
         for report in reports.into_iter().filter(|report| !report.is_clean()) {
-            tracing::warn!(%report, "not everything had finished when the instance stopped serving");
+            tracing::warn!(%report, "some tasks had not finished when the instance stopped serving");
         }
-        ending
+        stop_reason
     }
 
-    /// Waits until the lease is ours; `None` if shutdown was requested first.
+    /// Waits until this instance has acquired the lease. Returns `None` if shutdown is requested
+    /// first.
     async fn wait_for_lease(
         &self,
         tasks: &Tasks,
-        mut left: Option<Left>,
-        told: &mut impl FnMut(Milestone),
+        mut released: Option<ReleasedLease>,
+        on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<Option<Fence>, NodeError> {
         let shutdown = tasks.shutdown().clone();
         let store = &self.prepared.store;
-        let mut candidate = Candidate::new(store, RESOURCE, self.holder.clone(), self.policy);
-        let mut told_of = None;
-        let mut trouble: Option<String> = None;
+        let mut candidate = Candidate::new(store, LEASE_RESOURCE, self.holder.clone(), self.policy);
+        let mut reported_generation = None;
+        let mut last_failure: Option<String> = None;
         loop {
             if shutdown.is_requested() {
                 return Ok(None);
             }
-            let look = self.look(&mut candidate, &mut left, told_of.is_some());
-            let looked = tokio::select! {
-                looked = timeout(LOOK_PATIENCE, look) => looked,
+            let poll =
+                self.poll_lease(&mut candidate, &mut released, reported_generation.is_some());
+            let polled = tokio::select! {
+                polled = timeout(LEASE_POLL_TIMEOUT, poll) => polled,
                 () = async {
                     shutdown.requested().await;
-                    tokio::time::sleep(LOOK_GRACE).await;
+                    tokio::time::sleep(LEASE_POLL_GRACE).await;
                 } => return Ok(None),
             };
-            let looked = looked.map_or_else(
-                |_| Err(NodeError::Silent(LOOK_PATIENCE)),
-                |looked| looked.map_err(NodeError::Store),
+            let polled = polled.map_or_else(
+                |_| Err(NodeError::DatabaseTimeout(LEASE_POLL_TIMEOUT)),
+                |polled| polled.map_err(NodeError::Store),
             );
-            if looked.is_ok() && trouble.take().is_some() {
-                tracing::info!("a standby can use its database again");
-                // Whoever has been told of the trouble is told again who serves: no lease has this generation.
-                told_of = told_of.map(|_| 0);
+            if polled.is_ok() && last_failure.take().is_some() {
+                tracing::info!("the standby can use its database again");
+                // Report the lease holder again after the failure. No lease has generation 0.
+                reported_generation = reported_generation.map(|_| 0);
             }
-            let pause = match looked {
-                Ok(Look::Ours(fence)) => return Ok(Some(fence)),
-                Ok(Look::Others { lease, lapses_in }) => {
-                    self.stand_by(&lease, lapses_in, &mut told_of, told)?;
-                    lapses_in.min(LOOK_EVERY)
+            let delay = match polled {
+                Ok(LeasePoll::Acquired(fence)) => return Ok(Some(fence)),
+                Ok(LeasePoll::HeldByOther { lease, expires_in }) => {
+                    self.report_standby(&lease, expires_in, &mut reported_generation, on_event)?;
+                    expires_in.min(STANDBY_POLL_INTERVAL)
                 }
-                Ok(Look::Free) => {
+                Ok(LeasePoll::BackingOff) => {
                     let report = self.report(false, "standby");
-                    self.publish(match &left {
-                        Some(left) => left.tell(report),
+                    self.publish(match &released {
+                        Some(released) => released.annotate(report),
                         None => report,
                     });
-                    LOOK_EVERY
+                    STANDBY_POLL_INTERVAL
                 }
-                Err(error) if may_pass(&error) => {
-                    let why = error.told();
-                    self.publish(self.report(false, "standby").with(TROUBLE, why.clone()));
-                    if trouble.as_ref() != Some(&why) {
+                Err(error) if is_transient(&error) => {
+                    let reason = error.message_with_code();
+                    self.publish(
+                        self.report(false, "standby")
+                            .with_detail(FAILURE_KEY, reason.clone()),
+                    );
+                    if last_failure.as_ref() != Some(&reason) {
                         tracing::warn!(
-                            why,
-                            "a standby cannot use its database, and tries until it can"
+                            reason,
+                            "the standby cannot use its database and keeps retrying"
                         );
-                        told(Milestone::Hindered(error));
-                        trouble = Some(why);
+                        on_event(LifecycleEvent::DatabaseUnavailable(error));
+                        last_failure = Some(reason);
                     }
-                    DATABASE_PAUSE
+                    DATABASE_RETRY_DELAY
                 }
                 Err(error) => return Err(error),
             };
             tokio::select! {
                 () = shutdown.requested() => return Ok(None),
-                () = self.control.promoted_now() => {}
-                () = tokio::time::sleep(pause) => {}
+                () = self.control.wait_for_promotion() => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
     }
 
-    /// One look at the lease, which takes it if that is right. Who has stood by already waits to be asked, if it is to be
-    /// asked at all, also when the lease is given back.
-    async fn look(
+    /// Polls the lease once, and acquires it if this instance may take over.
+    ///
+    /// In manual mode, an instance that has already been a standby waits for a promotion even after
+    /// the lease is released.
+    async fn poll_lease(
         &self,
         candidate: &mut Candidate,
-        left: &mut Option<Left>,
-        stood_by: bool,
-    ) -> Result<Look, quorate_storage::Error> {
+        released: &mut Option<ReleasedLease>,
+        was_standby: bool,
+    ) -> Result<LeasePoll, quorate_storage::Error> {
         let store = &self.prepared.store;
         let promotion = self.control.promotion();
         let manual = self.prepared.configuration.mutual_exclusion.when_held == WhenHeld::Manual;
-        if promotion.is_none() && (manual || left.is_some()) {
-            let lease = lease::current(store, RESOURCE).await?;
-            if let Some(left) = left.as_ref() {
+        if promotion.is_none() && (manual || released.is_some()) {
+            let lease = lease::current(store, LEASE_RESOURCE).await?;
+            if let Some(released) = released.as_ref() {
                 let latest = lease.as_ref().map(|lease| lease.generation);
-                if latest == Some(left.generation) && Instant::now() < left.until {
-                    return Ok(Look::Free);
+                if latest == Some(released.generation) && Instant::now() < released.until {
+                    return Ok(LeasePoll::BackingOff);
                 }
             }
-            *left = None;
+            *released = None;
             if let Some(lease) = lease.filter(|_| manual)
-                && (stood_by || !lease.released)
+                && (was_standby || !lease.released)
                 && lease.holder.instance() != self.holder.instance()
             {
-                let lapses_in = match self.policy {
+                let expires_in = match self.policy {
                     Policy::Exclusive { wait_interval, .. } => {
                         wait_interval.saturating_sub(lease.age())
                     }
                     Policy::Always => Duration::ZERO,
                 };
-                return Ok(Look::Others { lease, lapses_in });
+                return Ok(LeasePoll::HeldByOther { lease, expires_in });
             }
         }
         let attempt = if promotion == Some(Promotion::Force) {
-            let mut at_once = Candidate::new(store, RESOURCE, self.holder.clone(), Policy::Always);
-            at_once.attempt().await?
+            let mut forced =
+                Candidate::new(store, LEASE_RESOURCE, self.holder.clone(), Policy::Always);
+            forced.try_acquire().await?
         } else {
-            candidate.attempt().await?
+            candidate.try_acquire().await?
         };
         Ok(match attempt {
-            Attempt::Acquired(fence) => {
-                self.control.promotion_done();
-                Look::Ours(fence)
+            AcquireOutcome::Acquired(fence) => {
+                self.control.clear_promotion();
+                LeasePoll::Acquired(fence)
             }
-            Attempt::Held { lease, lapses_in } => Look::Others { lease, lapses_in },
+            AcquireOutcome::Held { lease, expires_in } => {
+                LeasePoll::HeldByOther { lease, expires_in }
+            }
         })
     }
 
-    /// Says that somebody else serves, once per holder.
-    fn stand_by(
+    /// Publishes the standby status. Logs it and emits an event once per lease generation.
+    fn report_standby(
         &self,
         lease: &Lease,
-        lapses_in: Duration,
-        told_of: &mut Option<u64>,
-        told: &mut impl FnMut(Milestone),
+        expires_in: Duration,
+        reported_generation: &mut Option<u64>,
+        on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<(), NodeError> {
         let when_held = self.prepared.configuration.mutual_exclusion.when_held;
         let waits_for_promotion =
@@ -378,235 +401,251 @@ impl Node {
         let holder = lease.holder.instance();
         let mut report = self
             .report(false, "standby")
-            .with("holder", holder.clone())
-            .with("generation", lease.generation)
-            .with("heldSince", lease.acquired_at.to_string())
-            .with("renewedAt", lease.renewed_at.to_string())
-            .with(TAKEOVER_IN, lapses_in.as_millis() as u64)
-            .with("waitsForPromotion", waits_for_promotion);
-        let lapsed = lapses_in.is_zero() && self.policy != Policy::Always;
-        if waits_for_promotion && (lapsed || lease.released) {
-            let why = "nobody serves, and this instance waits for `quorate node promote`";
-            report = report.with(TROUBLE, why);
+            .with_detail("holder", holder.clone())
+            .with_detail("generation", lease.generation)
+            .with_detail("heldSince", lease.acquired_at.to_string())
+            .with_detail("renewedAt", lease.renewed_at.to_string())
+            .with_detail(TAKEOVER_IN_KEY, expires_in.as_millis() as u64)
+            .with_detail("waitsForPromotion", waits_for_promotion);
+        let expired = expires_in.is_zero() && self.policy != Policy::Always;
+        if waits_for_promotion && (expired || lease.released) {
+            let reason = "no instance is active, and this instance is waiting for `quorate node \
+                 promote`";
+            report = report.with_detail(FAILURE_KEY, reason);
         }
         self.publish(report);
-        if told_of.replace(lease.generation) == Some(lease.generation) {
+        if reported_generation.replace(lease.generation) == Some(lease.generation) {
             return Ok(());
         }
         if when_held == WhenHeld::Exit {
-            return Err(NodeError::Held { holder });
+            return Err(NodeError::LeaseHeld { holder });
         }
         tracing::info!(
             holder,
-            ?lapses_in,
+            ?expires_in,
             "standing by: another instance holds the lease"
         );
-        told(Milestone::Standby {
+        on_event(LifecycleEvent::Standby {
             holder,
-            lapses_in,
+            expires_in,
             waits_for_promotion,
         });
         Ok(())
     }
 
-    /// Renews the lease, and resolves with the reason when it may not be ours any more. Others may
-    /// take over `wait_interval` after the last renewal: this resolves well before.
-    async fn hold(&self, fence: &Fence, services: &Services) -> NodeError {
-        let patience = match self.policy {
+    /// Renews the lease periodically, and returns the reason once the lease may have been lost.
+    ///
+    /// Other instances may take over `wait_interval` after the last renewal. This function returns
+    /// well before then.
+    async fn renew_until_lost(&self, fence: &Fence, services: &ServiceTasks) -> NodeError {
+        let grace_period = match self.policy {
             Policy::Exclusive {
                 update_interval,
                 wait_interval,
             } => wait_interval.saturating_sub(update_interval) / 2,
             Policy::Always => self.update_interval,
         };
-        // The last renewal came after this moment.
+        // A lower bound on the time of the last renewal.
         let mut renewed = Instant::now();
-        let mut trouble = None;
+        let mut last_failure = None;
         loop {
-            // What the writer commits renews the lease, too.
-            renewed = renewed.max(services.written_at().map_or(renewed, Instant::from_std));
+            // Every commit of the writer also renews the lease.
+            renewed = renewed.max(services.last_commit_at().map_or(renewed, Instant::from_std));
             let due = renewed + self.update_interval;
             let now = Instant::now();
             if now < due {
-                tokio::time::sleep_until(due.min(now + HOLDER_LOOKS_EVERY)).await;
-                // If somebody has taken over, the renewal says who.
+                tokio::time::sleep_until(due.min(now + HOLDER_POLL_INTERVAL)).await;
+                // If another instance has taken over, renew now: the renewal error names the new
+                // holder.
                 if Instant::now() >= due || !self.is_superseded(fence, due).await {
                     continue;
                 }
             }
             let now = Instant::now();
-            let left = (due + patience).saturating_duration_since(now);
-            if left.is_zero() {
-                let silent = now - renewed;
-                return match trouble {
-                    Some(why) => NodeError::NotRenewed { silent, why },
-                    None => NodeError::StoodStill(silent),
+            let remaining = (due + grace_period).saturating_duration_since(now);
+            if remaining.is_zero() {
+                let elapsed = now - renewed;
+                return match last_failure {
+                    Some(reason) => NodeError::LeaseNotRenewed { elapsed, reason },
+                    None => NodeError::ProcessStalled(elapsed),
                 };
             }
-            // An attempt that hangs leaves time for others.
-            let attempt = left.min(patience / RENEWAL_ATTEMPTS);
+            // Limit each attempt, so that one that hangs leaves time for retries.
+            let attempt = remaining.min(grace_period / RENEWAL_ATTEMPTS);
             let renewal = lease::renew(&self.prepared.store, fence);
             match timeout(attempt, renewal).await {
                 Ok(Ok(_)) => {
                     renewed = now;
-                    if trouble.take().is_some() {
-                        tracing::info!("the lease is renewed again");
+                    if last_failure.take().is_some() {
+                        tracing::info!("lease renewal works again");
                     }
                 }
                 Ok(Err(error)) if error.is_transient() => {
-                    let why = chain(&error);
-                    // Once for each reason: it is tried several times a second.
-                    if trouble.as_ref() != Some(&why) {
-                        tracing::warn!(why, "the lease could not be renewed yet");
+                    let reason = error_chain(&error);
+                    // Log each reason once, because renewal is retried several times a second.
+                    if last_failure.as_ref() != Some(&reason) {
+                        tracing::warn!(reason, "the lease could not be renewed, retrying");
                     }
-                    trouble = Some(why);
-                    tokio::time::sleep(RENEWAL_PAUSE.min(attempt)).await;
+                    last_failure = Some(reason);
+                    tokio::time::sleep(RENEWAL_RETRY_DELAY.min(attempt)).await;
                 }
                 Ok(Err(error)) => return NodeError::Renewal(error),
                 Err(_) => {
-                    trouble = Some("the database does not answer".to_owned());
-                    tracing::warn!("the lease could not be renewed yet: no answer");
+                    last_failure = Some("the database does not respond".to_owned());
+                    tracing::warn!(
+                        "the lease could not be renewed, retrying: the database does not \
+                         respond"
+                    );
                 }
             }
         }
     }
 
-    /// Whether the lease is known to be in another generation than ours. Looks until `by`.
-    async fn is_superseded(&self, fence: &Fence, by: Instant) -> bool {
-        let looked = timeout_at(by, lease::current(&self.prepared.store, RESOURCE)).await;
-        matches!(looked, Ok(Ok(Some(lease))) if lease.generation != fence.generation())
+    /// Returns whether the database shows a different lease generation than `fence`. Returns
+    /// `false` if the query fails or does not finish by `deadline`.
+    async fn is_superseded(&self, fence: &Fence, deadline: Instant) -> bool {
+        let polled = timeout_at(
+            deadline,
+            lease::current(&self.prepared.store, LEASE_RESOURCE),
+        )
+        .await;
+        matches!(polled, Ok(Ok(Some(lease))) if lease.generation != fence.generation())
     }
 
-    async fn give_back(&self, fence: &Fence) {
-        let released = timeout(FAREWELL, lease::release(&self.prepared.store, fence)).await;
-        let why = match released {
+    async fn release_lease(&self, fence: &Fence) {
+        let released = timeout(CLEANUP_TIMEOUT, lease::release(&self.prepared.store, fence)).await;
+        let reason = match released {
             Ok(Ok(())) => return,
-            Ok(Err(error)) => chain(&error),
-            Err(_) => "the database does not answer".to_owned(),
+            Ok(Err(error)) => error_chain(&error),
+            Err(_) => "the database does not respond".to_owned(),
         };
-        tracing::warn!(
-            why,
-            "the lease could not be given back; it lapses by itself"
-        );
+        tracing::warn!(reason, "cannot release the lease; it will expire by itself");
     }
 
-    pub(crate) fn report(&self, ready: bool, status: &str) -> ReadyReport {
-        ReadyReport::new(ready, status)
-            .with("node", self.prepared.identification.legal_name.to_string())
-            .with("instance", self.prepared.identification.instance.clone())
+    pub(crate) fn report(&self, ready: bool, status: &str) -> ReadinessReport {
+        ReadinessReport::new(ready, status)
+            .with_detail("node", self.prepared.instance_info.legal_name.to_string())
+            .with_detail("instance", self.prepared.instance_info.instance.clone())
     }
 
-    /// A node that drains is still ready: what runs has to hear from peers, or it would never end.
+    /// Publishes the active role. A draining node still reports ready, because its flows need
+    /// messages from peers in order to finish.
     fn publish_active(
         &self,
         fence: &Fence,
-        drains: &watch::Receiver<bool>,
-        stops_after: &watch::Receiver<bool>,
+        draining: &watch::Receiver<bool>,
+        stop_when_drained: &watch::Receiver<bool>,
     ) {
         let mut report = self.report(true, "active");
-        report = report.with("generation", fence.generation());
-        for (name, is_so) in [("draining", drains), ("stopsWhenDrained", stops_after)] {
-            if *is_so.borrow() {
-                report = report.with(name, true);
+        report = report.with_detail("generation", fence.generation());
+        for (name, flag) in [
+            ("draining", draining),
+            ("stopsWhenDrained", stop_when_drained),
+        ] {
+            if *flag.borrow() {
+                report = report.with_detail(name, true);
             }
         }
         self.publish(report);
     }
 
-    /// To load balancers and to operators alike.
-    pub(crate) fn publish(&self, report: ReadyReport) {
+    /// Publishes the readiness report on both `/readyz` and the control socket.
+    pub(crate) fn publish(&self, report: ReadinessReport) {
         self.control.publish(&report);
         self.readiness.set(report);
     }
 
-    /// Whoever serves has other checks besides.
-    fn watch_lease(&self) {
+    /// Registers the health check that fails while a standby could not take over. An active
+    /// instance registers further checks.
+    fn register_lease_check(&self) {
         let control = self.control.clone();
         self.health.register("lease", move || {
-            let trouble = control.trouble();
-            async move { trouble.map_or(Ok(()), Err) }
+            let last_failure = control.standby_failure();
+            async move { last_failure.map_or(Ok(()), Err) }
         });
     }
 
-    fn watch_health(&self, active: &Active) {
+    fn register_health_checks(&self, active: &ActiveNode) {
         let (store, writes) = (self.prepared.store.clone(), active.writes().clone());
         self.health.register("database", move || {
             let (store, writes) = (store.clone(), writes.clone());
             async move {
-                store.ping().await.map_err(|error| chain(&error))?;
-                // One that answers may still have no room.
+                store.ping().await.map_err(|error| error_chain(&error))?;
+                // A database that responds may still reject writes, for example because its disk is
+                // full.
                 writes
-                    .trouble()
-                    .map_or(Ok(()), |trouble| Err(trouble.to_string()))
+                    .outage()
+                    .map_or(Ok(()), |outage| Err(outage.to_string()))
             }
         });
-        if let Some(log) = &self.prepared.notary_log {
-            let store = log.store.clone();
+        if let Some(notary_database) = &self.prepared.notary_database {
+            let store = notary_database.store.clone();
             self.health.register(NOTARY_DATABASE, move || {
                 let store = store.clone();
-                async move { store.ping().await.map_err(|error| chain(&error)) }
+                async move { store.ping().await.map_err(|error| error_chain(&error)) }
             });
         }
         let flows = active.flows().clone();
         self.health.register("flows", move || {
             let flows = flows.clone();
             async move {
-                if flows.responds().await {
+                if flows.is_responsive().await {
                     Ok(())
                 } else {
-                    Err("the flow machine has stopped".to_owned())
+                    Err("the flow driver has stopped".to_owned())
                 }
             }
         });
     }
 }
 
-/// Whether something has failed only because the database did, or because the lease was taken meanwhile.
-fn may_pass(error: &NodeError) -> bool {
+/// Returns whether an error was caused only by a temporary database failure or by the loss of the
+/// lease.
+fn is_transient(error: &NodeError) -> bool {
     match error {
-        NodeError::Silent(_) => true,
+        NodeError::DatabaseTimeout(_) => true,
         NodeError::Store(error) | NodeError::NotaryStore(error) => error.is_transient(),
-        NodeError::Commit(error) => !matches!(error, CommitError::Refused(_)),
+        NodeError::Commit(error) => !matches!(error, CommitError::Rejected(_)),
         _ => false,
     }
 }
 
-/// A lease that this instance has given back, and leaves to others for a while.
-struct Left {
+/// A lease that this instance has released and leaves to other instances for a while.
+struct ReleasedLease {
     generation: u64,
     until: Instant,
-    /// Why it could not go on; nothing if it has handed over.
+    /// The failure that made this instance step down, or `None` after a handover.
     failure: Option<Arc<NodeError>>,
 }
 
-impl Left {
-    /// Says that nobody serves, and why.
-    fn tell(&self, report: ReadyReport) -> ReadyReport {
-        let pause = self.until.saturating_duration_since(Instant::now());
-        let report = report.with(TAKEOVER_IN, pause.as_millis() as u64);
+impl ReleasedLease {
+    /// Adds to `report` why no instance is active, and when this instance may take over again.
+    fn annotate(&self, report: ReadinessReport) -> ReadinessReport {
+        let delay = self.until.saturating_duration_since(Instant::now());
+        let report = report.with_detail(TAKEOVER_IN_KEY, delay.as_millis() as u64);
         match &self.failure {
-            Some(failure) => report.with(TROUBLE, failure.told()),
-            None => report.with(HANDED_OVER, true),
+            Some(failure) => report.with_detail(FAILURE_KEY, failure.message_with_code()),
+            None => report.with_detail(HANDED_OVER_KEY, true),
         }
     }
 }
 
-/// What a look at the lease came to.
-enum Look {
-    Ours(Fence),
-    Others {
+/// The result of polling the lease.
+enum LeasePoll {
+    Acquired(Fence),
+    HeldByOther {
         lease: Lease,
-        lapses_in: Duration,
+        expires_in: Duration,
     },
-    /// Nobody has it, and this instance leaves it to others.
-    Free,
+    /// The lease is free, but this instance has just released it and leaves it to other instances.
+    BackingOff,
 }
 
-/// A person's word that this instance may take over.
+/// An operator's permission for this instance to take over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Promotion {
-    /// When the lease lapses or is given back.
+    /// Take over when the lease expires or is released.
     WhenFree,
-    /// Now: whoever holds it is fenced.
+    /// Take over immediately and fence off the current holder.
     Force,
 }

@@ -1,132 +1,138 @@
-//! The audit of RPC: what users ask for becomes durable before it is done.
+//! RPC auditing: each call is durably recorded in the database before it is executed.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use prometheus::IntCounter;
 use quorate_rpc::{ErrorCode, RpcError};
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Entropy, Metrics};
 use quorate_storage::{CommitError, InvocationId, RpcInvocation, UnitOfWork, Writer};
 use tokio::sync::Semaphore;
 
-use crate::rpc::Call;
+use crate::rpc::AuditedCall;
 
-/// Calls whose records are on their way to the database.
+/// The maximum number of audit records waiting to be committed.
 const MAX_PENDING: usize = 4_096;
 
-/// How long a record may take to become durable.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for committing an audit record.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Corda's bounds of what is recorded, in characters.
-const MAX_NAME: usize = 130;
-const MAX_PARAMETERS: usize = 255;
+/// The maximum lengths of recorded names and parameters, in characters. These are Corda's limits.
+const MAX_NAME_CHARS: usize = 130;
+const MAX_PARAMETERS_CHARS: usize = 255;
 
-/// What stands for what was cut off.
-const CUT: char = '…';
+/// The character that marks truncated text.
+const ELLIPSIS: char = '…';
 
-/// Records calls.
+/// Records RPC calls in the database.
 pub(crate) struct RpcAudit {
     writer: Writer,
-    places: Semaphore,
-    ids: Ids,
+    permits: Semaphore,
+    ids: InvocationIdGenerator,
     recorded: IntCounter,
-    refused: IntCounter,
+    rejected: IntCounter,
 }
 
 impl RpcAudit {
     pub(crate) fn new(writer: Writer, clock: Clock, entropy: Entropy, metrics: &Metrics) -> Self {
         Self {
             writer,
-            places: Semaphore::new(MAX_PENDING),
-            ids: Ids {
+            permits: Semaphore::new(MAX_PENDING),
+            ids: InvocationIdGenerator {
                 clock,
                 entropy,
                 last: Mutex::default(),
             },
             recorded: metrics.counter(
                 "quorate_rpc_audit_recorded_total",
-                "Calls by RPC that were recorded in the database.",
+                "RPC calls recorded in the database.",
             ),
-            refused: metrics.counter(
+            rejected: metrics.counter(
                 "quorate_rpc_audit_refused_total",
-                "Calls by RPC that were refused because they could not be recorded.",
+                "RPC calls rejected because they could not be recorded.",
             ),
         }
     }
 
-    /// Records a call; when it returns, the record is durable. If it fails, or is dropped, the record may be there.
-    pub(crate) async fn record(&self, call: Call) -> Result<(), RpcError> {
+    /// Records a call and returns once the record is durable. If this fails or is cancelled, the
+    /// record may still have been written.
+    pub(crate) async fn record(&self, call: AuditedCall) -> Result<(), RpcError> {
         let recorded = self.try_record(call).await;
         match &recorded {
             Ok(()) => self.recorded.inc(),
-            Err(_) => self.refused.inc(),
+            Err(_) => self.rejected.inc(),
         }
         recorded
     }
 
-    async fn try_record(&self, call: Call) -> Result<(), RpcError> {
-        let refusal = |code, reason: &str| {
-            let message = format!("the call cannot be recorded, and so is not done: {reason}");
+    async fn try_record(&self, call: AuditedCall) -> Result<(), RpcError> {
+        let rejection = |code, reason: &str| {
+            let message = format!(
+                "the call was not executed, because its audit record cannot be written: \
+                 {reason}"
+            );
             RpcError::new(code, message).with_remedy("try again in a moment")
         };
-        let Ok(_place) = self.places.try_acquire() else {
-            let reason = format!("{MAX_PENDING} others wait to be recorded");
-            return Err(refusal(ErrorCode::Overloaded, &reason));
+        let Ok(_permit) = self.permits.try_acquire() else {
+            let reason = format!("{MAX_PENDING} other calls are waiting to be recorded");
+            return Err(rejection(ErrorCode::Overloaded, &reason));
         };
         let invocation = RpcInvocation {
             id: self.ids.next(),
-            username: shortened(&call.user, MAX_NAME),
+            username: truncate(&call.user, MAX_NAME_CHARS),
             interface: call.interface,
-            action: shortened(call.action, MAX_NAME),
-            parameters: shortened(&call.parameters, MAX_PARAMETERS),
+            action: truncate(call.action, MAX_NAME_CHARS),
+            parameters: truncate(&call.parameters, MAX_PARAMETERS_CHARS),
             allowed: call.allowed,
         };
         let commit = self.writer.commit(UnitOfWork::rpc_invocation(invocation));
-        match tokio::time::timeout(PATIENCE, commit).await {
+        match tokio::time::timeout(COMMIT_TIMEOUT, commit).await {
             Ok(Ok(_)) => Ok(()),
-            // The database is not as it should be: trying again does not help.
-            Ok(Err(error @ CommitError::Refused(_))) => {
-                Err(refusal(ErrorCode::Internal, &chain(&error)).with_remedy("see the node's log"))
+            // The database rejected the record, so a retry would not help.
+            Ok(Err(error @ CommitError::Rejected(_))) => {
+                Err(rejection(ErrorCode::Internal, &error_chain(&error))
+                    .with_remedy("see the node's log"))
             }
             Ok(Err(error @ CommitError::Transient(_))) => {
-                Err(refusal(ErrorCode::Overloaded, &chain(&error)))
+                Err(rejection(ErrorCode::Overloaded, &error_chain(&error)))
             }
-            Ok(Err(error)) => Err(refusal(ErrorCode::NotReady, &chain(&error))),
-            Err(_) => Err(refusal(
+            Ok(Err(error)) => Err(rejection(ErrorCode::NotReady, &error_chain(&error))),
+            Err(_) => Err(rejection(
                 ErrorCode::Overloaded,
-                "the database did not answer in time",
+                "the database did not respond in time",
             )),
         }
     }
 }
 
-/// The beginning of a text, without control characters.
-fn shortened(text: &str, most: usize) -> String {
-    let mut shown = text.chars().filter(|c| !c.is_control());
-    let mut short: String = shown.by_ref().take(most).collect();
-    if shown.next().is_some() {
-        short.pop();
-        short.push(CUT);
+/// Removes control characters from `text` and truncates it to `max_chars` characters.
+fn truncate(text: &str, max_chars: usize) -> String {
+    let mut printable = text.chars().filter(|c| !c.is_control());
+    let mut truncated: String = printable.by_ref().take(max_chars).collect();
+    if printable.next().is_some() {
+        truncated.pop();
+        truncated.push(ELLIPSIS);
     }
-    short
+    truncated
 }
 
-/// Ids of calls: 8 bytes that grow, from the clock, so that calls of one moment stay in their order, and 8 random ones.
-struct Ids {
+/// Generates the ids of audit records. An id has 8 strictly increasing bytes derived from the
+/// clock, followed by 8 random bytes. Calls made at the same instant therefore keep their order.
+struct InvocationIdGenerator {
     clock: Clock,
     entropy: Entropy,
     last: Mutex<u64>,
 }
 
-impl Ids {
+impl InvocationIdGenerator {
     fn next(&self) -> InvocationId {
         let now = u64::try_from(self.clock.now_micros()).unwrap_or(0);
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         *last = now.max(last.saturating_add(1));
         let mut id = [0; 16];
-        let (grows, random) = id.split_at_mut(8);
-        grows.copy_from_slice(&last.to_be_bytes());
+        let (timestamp, random) = id.split_at_mut(8);
+        timestamp.copy_from_slice(&last.to_be_bytes());
         self.entropy.fill(random);
         id
     }
@@ -137,23 +143,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_too_long_is_cut_and_what_is_not_printable_is_left_out() {
-        assert_eq!(shortened("flow: a\n\u{1b}[2J", 255), "flow: a[2J");
-        assert_eq!(shortened(&"ä".repeat(255), 255), "ä".repeat(255));
-        let cut = shortened(&"ä".repeat(256), 255);
-        assert_eq!(cut.chars().count(), 255);
-        assert!(cut.ends_with("ä…"));
+    fn truncate_limits_length_and_strips_controls() {
+        assert_eq!(truncate("flow: a\n\u{1b}[2J", 255), "flow: a[2J");
+        assert_eq!(truncate(&"ä".repeat(255), 255), "ä".repeat(255));
+        let truncated = truncate(&"ä".repeat(256), 255);
+        assert_eq!(truncated.chars().count(), 255);
+        assert!(truncated.ends_with("ä…"));
     }
 
     #[test]
-    fn ids_grow_even_if_the_clock_stands_still() {
+    fn ids_increase_with_frozen_clock() {
         let (clock, _manual) = Clock::manual(1_000);
-        let ids = Ids {
+        let ids = InvocationIdGenerator {
             clock,
             entropy: Entropy::seeded(1),
             last: Mutex::default(),
         };
-        let given: Vec<InvocationId> = (0..100).map(|_| ids.next()).collect();
-        assert!(given.is_sorted_by(|a, b| a < b));
+        let generated: Vec<InvocationId> = (0..100).map(|_| ids.next()).collect();
+        assert!(generated.is_sorted_by(|a, b| a < b));
     }
 }

@@ -1,5 +1,5 @@
-//! Flows that the node starts by itself, on the active instance only: what became of transactions in flight, and do the
-//! notaries answer?
+//! The flows that the active instance starts by itself: recovery of in-flight transactions, and
+//! notary health checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,41 +8,42 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use quorate_flow::standard::{CheckNotary, Fate, RecoverFinality, Recovered};
+use quorate_flow::standard::{CheckNotary, FinalityOutcome, RecoverFinality, RecoveryResult};
 use quorate_flow::{Flow, FlowError, FlowOutcome, FlowStart, Origin};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Shutdown};
 use quorate_storage::Store;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::config::NotaryHealthCheck;
-use crate::driver::Flows;
+use crate::driver::DriverHandle;
 use crate::metrics::{InFlightMetrics, NotaryCheckMetrics};
 use crate::network_map::NetworkSnapshot;
 
-/// Between two looks at transactions in flight, and before the first one.
-const REVIEW: Duration = Duration::from_secs(600);
-const FIRST_REVIEW: Duration = Duration::from_secs(60);
+/// The interval between checks for overdue in-flight transactions.
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(600);
+const FIRST_RECOVERY_DELAY: Duration = Duration::from_secs(60);
 
-/// A transaction is in flight for less while all goes well.
-const OVERDUE: Duration = Duration::from_secs(600);
+/// How long a transaction may be in flight before it counts as overdue. Notarisation normally takes
+/// much less time.
+const OVERDUE_AFTER: Duration = Duration::from_secs(600);
 
-/// Transactions that are counted at the most.
-const COUNTED: u32 = 10_000;
+/// The maximum number of overdue transactions that are counted.
+const MAX_OVERDUE_COUNT: u32 = 10_000;
 
-/// What the node's own flows need.
+/// Starts the node's own periodic flows.
 #[derive(Clone)]
 pub(crate) struct SystemFlows {
-    pub(crate) flows: Flows,
+    pub(crate) flows: DriverHandle,
     pub(crate) clock: Clock,
     pub(crate) shutdown: Shutdown,
 }
 
 impl SystemFlows {
-    /// Runs a flow to its end.
+    /// Starts a flow and waits for its result.
     async fn run<F: Flow>(&self, flow: &F) -> Result<F::Output, String> {
         let start = FlowStart {
             class: F::NAME.to_owned(),
@@ -51,8 +52,8 @@ impl SystemFlows {
             origin: Origin::Service,
             started_at: Timestamp::from_micros(self.clock.now_micros()),
         };
-        let started = self.flows.start(start).await.map_err(|e| chain(&e))?;
-        match self.flows.outcome(started.flow).await {
+        let started = self.flows.start(start).await.map_err(|e| error_chain(&e))?;
+        match self.flows.wait_for_outcome(started.flow).await {
             Some(FlowOutcome::Completed { result }) => {
                 serde_json::from_str(&result).map_err(|error| error.to_string())
             }
@@ -61,31 +62,35 @@ impl SystemFlows {
                     .map_or(error, |error| error.to_string()))
             }
             Some(FlowOutcome::Killed) => Err("an operator killed the flow".to_owned()),
-            None => Err("it is not known how the flow ended".to_owned()),
+            None => Err("the flow's outcome is unknown".to_owned()),
         }
     }
 
-    /// Looks after transactions in flight until shutdown is requested.
-    pub(crate) async fn review_in_flight(self, store: Store, metrics: InFlightMetrics) {
-        let mut due = interval_at(Instant::now() + FIRST_REVIEW, REVIEW);
-        due.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    /// Periodically runs the recovery flow for overdue in-flight transactions, until shutdown is
+    /// requested.
+    pub(crate) async fn recover_in_flight(self, store: Store, metrics: InFlightMetrics) {
+        let mut ticker = interval_at(Instant::now() + FIRST_RECOVERY_DELAY, RECOVERY_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = self.shutdown.requested() => return,
-                _ = due.tick() => {}
+                _ = ticker.tick() => {}
             }
-            let before = Timestamp::from_micros(self.clock.now_micros()) - OVERDUE;
-            let overdue = async || match store.transactions_in_flight(before, None, COUNTED).await {
+            let cutoff = Timestamp::from_micros(self.clock.now_micros()) - OVERDUE_AFTER;
+            let count_overdue = async || match store
+                .transactions_in_flight(cutoff, None, MAX_OVERDUE_COUNT)
+                .await
+            {
                 Ok(found) => found.len(),
                 Err(error) => {
                     tracing::warn!(
-                        error = chain(&error),
-                        "cannot look for transactions in flight"
+                        error = error_chain(&error),
+                        "cannot query in-flight transactions"
                     );
                     0
                 }
             };
-            let mut count = overdue().await;
+            let mut count = count_overdue().await;
             if count > 0 {
                 let recovery = RecoverFinality {
                     transaction: None,
@@ -93,15 +98,15 @@ impl SystemFlows {
                 };
                 tokio::select! {
                     () = self.shutdown.requested() => return,
-                    recovered = self.run(&recovery) => report(recovered),
+                    recovered = self.run(&recovery) => log_recovery(recovered),
                 }
-                count = overdue().await;
+                count = count_overdue().await;
             }
             metrics.overdue.set(count as i64);
         }
     }
 
-    /// Checks every node of every notary, again and again, until shutdown is requested.
+    /// Periodically checks the health of every worker of every notary, until shutdown is requested.
     pub(crate) async fn check_notaries(
         self,
         check: NotaryHealthCheck,
@@ -109,11 +114,11 @@ impl SystemFlows {
         metrics: NotaryCheckMetrics,
     ) {
         type Target = (X500Name, X500Name);
-        let mut due = interval_at(Instant::now() + check.first(), check.period);
-        due.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // How the last check went, and which are under way.
-        let mut known: BTreeMap<Target, bool> = BTreeMap::new();
-        let mut under_way: BTreeSet<Target> = BTreeSet::new();
+        let mut ticker = interval_at(Instant::now() + check.initial_delay(), check.period);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The result of each worker's last check, and the checks in progress.
+        let mut last_results: BTreeMap<Target, bool> = BTreeMap::new();
+        let mut in_progress: BTreeSet<Target> = BTreeSet::new();
         let mut running: FuturesUnordered<BoxFuture<'_, (Target, Result<u64, String>)>> =
             FuturesUnordered::new();
         loop {
@@ -121,41 +126,41 @@ impl SystemFlows {
                 () = self.shutdown.requested() => return,
                 Some((target, result)) = running.next(), if !running.is_empty() => {
                     let (notary, node) = &target;
-                    let before = known.get(&target).copied();
-                    metrics.checked(notary.as_str(), node.as_str(), result.as_ref().ok().copied());
+                    let was_healthy = last_results.get(&target).copied();
+                    metrics.record_check(notary.as_str(), node.as_str(), result.as_ref().ok().copied());
                     match &result {
-                        Err(error) if before != Some(false) => {
-                            tracing::warn!(%notary, %node, error, "a notary does not sign");
+                        Err(error) if was_healthy != Some(false) => {
+                            tracing::warn!(%notary, %node, error, "a notary worker failed its health check");
                         }
-                        Ok(millis) if before == Some(false) => {
-                            tracing::info!(%notary, %node, millis, "a notary signs again");
+                        Ok(millis) if was_healthy == Some(false) => {
+                            tracing::info!(%notary, %node, millis, "a notary worker is healthy again");
                         }
                         _ => {}
                     }
-                    under_way.remove(&target);
-                    known.insert(target, result.is_ok());
+                    in_progress.remove(&target);
+                    last_results.insert(target, result.is_ok());
                 }
-                _ = due.tick() => {
+                _ = ticker.tick() => {
                     let targets: Vec<Target> = {
                         let network = network.borrow();
                         let notaries = network.notaries().iter().map(|notary| &notary.identity.name);
                         notaries
                             .flat_map(|notary| {
-                                let nodes = network.answering(notary).into_iter();
+                                let nodes = network.serving_nodes(notary).into_iter();
                                 nodes.map(move |node| (notary.clone(), node))
                             })
                             .collect()
                     };
-                    known.retain(|target, _| targets.contains(target));
+                    last_results.retain(|target, _| targets.contains(target));
                     for target in targets {
-                        // One that has not answered yet is not asked once more.
-                        if !under_way.insert(target.clone()) {
+                        // Skip a worker whose previous check has not finished.
+                        if !in_progress.insert(target.clone()) {
                             continue;
                         }
                         let flow = CheckNotary {
                             notary: target.0.clone(),
                             node: Some(target.1.clone()),
-                            timeout_seconds: Some(check.patience.as_secs()),
+                            timeout_seconds: Some(check.timeout.as_secs()),
                         };
                         let this = &self;
                         running.push(Box::pin(async move {
@@ -169,32 +174,32 @@ impl SystemFlows {
     }
 }
 
-fn report(recovered: Result<Vec<Recovered>, String>) {
+fn log_recovery(recovered: Result<Vec<RecoveryResult>, String>) {
     let recovered = match recovered {
         Ok(recovered) => recovered,
         Err(error) => {
-            tracing::warn!(error, "transactions in flight could not be looked after");
+            tracing::warn!(error, "cannot recover in-flight transactions");
             return;
         }
     };
-    for Recovered {
+    for RecoveryResult {
         transaction,
-        fate,
+        outcome,
         error,
     } in recovered
     {
-        match (fate, error) {
-            (Fate::Final, _) => {
-                tracing::info!(%transaction, "a transaction in flight had been notarised, and is final")
+        match (outcome, error) {
+            (FinalityOutcome::Final, _) => {
+                tracing::info!(%transaction, "an in-flight transaction had been notarised and is now final")
             }
-            (Fate::Void, _) => {
-                tracing::info!(%transaction, "a transaction in flight can never be notarised, and is forgotten")
+            (FinalityOutcome::Void, _) => {
+                tracing::info!(%transaction, "discarded an in-flight transaction that can never be notarised")
             }
-            (Fate::InFlight, Some(error)) => {
-                tracing::warn!(%transaction, error, "a transaction is in flight, and its notary cannot be asked")
+            (FinalityOutcome::InFlight, Some(error)) => {
+                tracing::warn!(%transaction, error, "cannot query the notary of an in-flight transaction")
             }
-            (Fate::InFlight, None) => {
-                tracing::debug!(%transaction, "a transaction is in flight, and was not notarised")
+            (FinalityOutcome::InFlight, None) => {
+                tracing::debug!(%transaction, "an in-flight transaction has not been notarised")
             }
         }
     }

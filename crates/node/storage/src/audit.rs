@@ -1,59 +1,60 @@
-//! The audit of RPC, read out; and what is outdated, found a bounded number of rows at a time.
+//! Reads the RPC audit log, and finds outdated rows to delete in batches of limited size.
 
 use quorate_ledger::Timestamp;
 
 use crate::Store;
 use crate::apply::epoch;
-use crate::error::{Doing, Error};
+use crate::error::{Error, ErrorContext};
 use crate::reads::MAX_ROWS;
-use crate::sql::{Row, exact, values};
+use crate::sql::{Row, fixed_bytes, values};
 use crate::unit::{Cleanup, Epoch, InvocationId, Outdated};
 
-/// Outdated rows that are removed in one database transaction.
-pub const CLEANUP_ROWS: u32 = 500;
+/// Maximum number of outdated rows that one database transaction deletes.
+pub const MAX_CLEANUP_ROWS: u32 = 500;
 
-/// Which calls to read; nothing means all.
+/// Selects records from the RPC audit log. The default filter matches all records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RpcAuditFilter {
-    /// Recorded at this time or later.
+    /// Matches only calls recorded at or after this time.
     pub from: Option<Timestamp>,
-    /// Recorded before this time.
+    /// Matches only calls recorded before this time.
     pub until: Option<Timestamp>,
-    /// Of this user.
+    /// Matches only calls made by this user.
     pub username: Option<String>,
-    /// Of this action.
+    /// Matches only calls of this action.
     pub action: Option<String>,
 }
 
-/// A call as it was recorded before it was done.
+/// The audit record of an RPC call, written before the call was executed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RpcAuditRecord {
-    /// When, by the database's clock.
+    /// The time at which the call was recorded, by the database's clock.
     pub recorded_at: Timestamp,
-    /// Its name.
+    /// The unique id of the call.
     pub id: InvocationId,
-    /// Who asked.
+    /// The user who made the call.
     pub username: String,
-    /// By which interface.
+    /// The interface through which the call arrived.
     pub interface: String,
-    /// For what.
+    /// The action that the user requested.
     pub action: String,
-    /// With which parameters, shortened.
+    /// The parameters of the call, possibly truncated.
     pub parameters: String,
-    /// Whether the user had the permission. Whether the call succeeded is not known here.
+    /// Whether the user had permission for the call. The record does not show whether the call
+    /// succeeded.
     pub allowed: bool,
 }
 
 impl Store {
-    /// Up to `limit` calls after the one recorded then under that id, oldest first. Fewer than `limit` (or [`MAX_ROWS`])
-    /// are the last.
+    /// Returns up to `limit` RPC audit records that follow the time and id in `after`, oldest
+    /// first. A page with fewer than `limit` (or [`MAX_ROWS`]) records is the last one.
     pub async fn rpc_audit(
         &self,
         filter: &RpcAuditFilter,
         after: Option<(Timestamp, InvocationId)>,
         limit: u32,
     ) -> Result<Vec<RpcAuditRecord>, Error> {
-        let doing = "reading the audit of RPC";
+        let operation = "reading the RPC audit log";
         let sql = "SELECT recorded_at, invocation_id, username, interface, action, parameters, allowed FROM rpc_audit
                    WHERE (recorded_at, invocation_id) > ($1, $2) AND recorded_at >= $3 AND recorded_at < $4
                      AND ($5 IS NULL OR username = $5) AND ($6 IS NULL OR action = $6)
@@ -70,76 +71,81 @@ impl Store {
             filter.action.clone(),
             limit.min(MAX_ROWS),
         ];
-        let rows = self.rows(doing, sql, parameters).await?;
-        rows.iter().map(record).collect()
+        let rows = self.fetch_rows(operation, sql, parameters).await?;
+        rows.iter().map(audit_record).collect()
     }
 
-    /// The database's clock.
+    /// Returns the current time by the database's clock.
     pub async fn now(&self) -> Result<Timestamp, Error> {
-        let doing = "reading the database's clock";
-        let rows = self.rows(doing, "SELECT {now}", values![]).await?;
+        let operation = "reading the database's clock";
+        let rows = self
+            .fetch_rows(operation, "SELECT {now}", values![])
+            .await?;
         let micros = rows.first().map_or(Ok(0), |row| row.int(0));
-        Ok(Timestamp::from_micros(micros.doing(doing)?))
+        Ok(Timestamp::from_micros(micros.context(operation)?))
     }
 
-    /// Up to [`CLEANUP_ROWS`] calls that were recorded before this time, oldest first.
+    /// Returns a cleanup that deletes the oldest RPC audit records written before `before`, at most
+    /// [`MAX_CLEANUP_ROWS`].
     pub async fn outdated_rpc_audit(&self, before: Timestamp) -> Result<Cleanup, Error> {
-        let doing = "looking for outdated records of RPC calls";
+        let operation = "finding expired RPC audit records";
         let sql = "SELECT recorded_at, invocation_id FROM rpc_audit WHERE recorded_at < $1
                    ORDER BY recorded_at, invocation_id LIMIT $2";
-        let parameters = values![before.as_micros(), CLEANUP_ROWS];
+        let parameters = values![before.as_micros(), MAX_CLEANUP_ROWS];
         let mut found = Vec::new();
-        for row in self.rows(doing, sql, parameters).await? {
-            let at = Timestamp::from_micros(row.int(0).doing(doing)?);
-            found.push((at, invocation_id(row.bytes(1).doing(doing)?)?));
+        for row in self.fetch_rows(operation, sql, parameters).await? {
+            let at = Timestamp::from_micros(row.int(0).context(operation)?);
+            found.push((at, invocation_id(row.bytes(1).context(operation)?)?));
         }
         Ok(Cleanup(Outdated::RpcAudit(found)))
     }
 
-    /// What is left of up to [`CLEANUP_ROWS`] queues that peers had begun anew before this time, and by which their
-    /// messages would still be recognised. A peer's present queue is never among them, nor one in which something has
-    /// come after the next was begun.
+    /// Returns a cleanup that deletes the deduplication state of up to [`MAX_CLEANUP_ROWS`] queue
+    /// epochs that peers replaced before `before`. It never includes a peer's current epoch, or an
+    /// epoch that received a message after the next one started.
     pub async fn outdated_epochs(&self, before: Timestamp) -> Result<Cleanup, Error> {
-        let doing = "looking for what is left of the former queues of peers";
+        let operation = "finding superseded epochs of peers' queues";
         let sql = "SELECT m.peer, m.epoch FROM inbound_marks m WHERE EXISTS
                        (SELECT 1 FROM inbound_marks n
                         WHERE n.peer = m.peer AND n.base >= m.base + m.sequence AND n.begun_at < $1)
                    ORDER BY m.peer, m.epoch LIMIT $2";
-        let parameters = values![before.as_micros(), CLEANUP_ROWS];
-        let left = self.rows(doing, sql, parameters).await?;
+        let parameters = values![before.as_micros(), MAX_CLEANUP_ROWS];
+        let superseded = self.fetch_rows(operation, sql, parameters).await?;
         let sql = "SELECT peer, epoch FROM inbound_marks WHERE begun_at IS NULL LIMIT $1";
-        let undated = self.rows(doing, sql, values![CLEANUP_ROWS]).await?;
+        let undated = self
+            .fetch_rows(operation, sql, values![MAX_CLEANUP_ROWS])
+            .await?;
         let read = |rows: Vec<Row>| -> Result<Vec<(String, Epoch)>, Error> {
             rows.iter()
                 .map(|row| {
                     Ok((
-                        row.text(0).doing(doing)?,
-                        epoch(row.bytes(1).doing(doing)?)?,
+                        row.text(0).context(operation)?,
+                        epoch(row.bytes(1).context(operation)?)?,
                     ))
                 })
                 .collect()
         };
         Ok(Cleanup(Outdated::Epochs {
-            left: read(left)?,
+            superseded: read(superseded)?,
             before,
             undated: read(undated)?,
         }))
     }
 }
 
-fn record(row: &Row) -> Result<RpcAuditRecord, Error> {
-    let doing = "reading the audit of RPC";
+fn audit_record(row: &Row) -> Result<RpcAuditRecord, Error> {
+    let operation = "reading the RPC audit log";
     Ok(RpcAuditRecord {
-        recorded_at: Timestamp::from_micros(row.int(0).doing(doing)?),
-        id: invocation_id(row.bytes(1).doing(doing)?)?,
-        username: row.text(2).doing(doing)?,
-        interface: row.text(3).doing(doing)?,
-        action: row.text(4).doing(doing)?,
-        parameters: row.text(5).doing(doing)?,
-        allowed: row.int(6).doing(doing)? != 0,
+        recorded_at: Timestamp::from_micros(row.int(0).context(operation)?),
+        id: invocation_id(row.bytes(1).context(operation)?)?,
+        username: row.text(2).context(operation)?,
+        interface: row.text(3).context(operation)?,
+        action: row.text(4).context(operation)?,
+        parameters: row.text(5).context(operation)?,
+        allowed: row.int(6).context(operation)? != 0,
     })
 }
 
 fn invocation_id(bytes: Vec<u8>) -> Result<InvocationId, Error> {
-    exact("id of an RPC call", bytes)
+    fixed_bytes("RPC invocation id", bytes)
 }

@@ -1,4 +1,4 @@
-//! Opening connections, each for one purpose and with the session settings that purpose needs.
+//! Opens database connections and pools, with the session settings that each purpose requires.
 
 use std::fmt;
 use std::fs;
@@ -14,44 +14,49 @@ use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous};
 use sqlx::{ConnectOptions, Connection as _, Pool, Postgres, Sqlite};
 use tracing::{info, warn};
 
-use crate::error::{Blame, Doing, Error, blame};
+use crate::error::{Error, ErrorClass, ErrorContext, classify};
 use crate::options::{DatabaseUrl, Options, Tls};
-use crate::sql::{Connection, Engine, Link, Pooled, STATEMENT_CACHE, values};
+use crate::sql::{Connection, ConnectionHandle, Engine, Pooled, STATEMENT_CACHE, values};
 
-/// Connections that renew leases, apart from those that read, so that a flood of queries cannot cost the lease.
+/// Size of the connection pool for lease operations. It is separate from the reader pool, so that
+/// heavy query load cannot delay a lease renewal.
 const CONTROL_CONNECTIONS: u32 = 2;
 
-/// How long a writer of SQLite waits for another one.
-const SQLITE_BUSY: Duration = Duration::from_secs(10);
+/// How long a SQLite connection waits for another writer to release the database lock.
+const SQLITE_BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After this long without a sign of life the server ends a session whose machine has vanished.
+/// TCP keepalive settings with which the PostgreSQL server closes the session of a client host that
+/// has become unreachable.
 const KEEPALIVE: [(&str, &str); 3] = [
     ("tcp_keepalives_idle", "10"),
     ("tcp_keepalives_interval", "5"),
     ("tcp_keepalives_count", "3"),
 ];
 
-/// A server that has not answered for this many statement time-outs has vanished without notice.
-const SILENT: u32 = 2;
+/// The response timeout as a multiple of the statement timeout. A server that does not respond
+/// within it is considered unreachable.
+const RESPONSE_TIMEOUT_FACTOR: u32 = 2;
 
-/// The name under which PostgreSQL shows our sessions. A takeover ends only sessions of this name.
-pub(crate) const APPLICATION: &str = "quorate";
+/// The PostgreSQL `application_name` of Quorate's sessions. A lease takeover terminates only
+/// sessions with this name.
+pub(crate) const APPLICATION_NAME: &str = "quorate";
 
-/// The name of a session that is taking a lease over: another takeover leaves it alone.
-pub(crate) const CANDIDATE: &str = "candidate for a quorate lease";
+/// The PostgreSQL `application_name` of a session that is taking over a lease. A concurrent
+/// takeover does not terminate such a session.
+pub(crate) const CANDIDATE_APPLICATION_NAME: &str = "candidate for a quorate lease";
 
-/// What a connection is for.
+/// The use of a database connection, which determines its session settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// Queries.
+pub(crate) enum ConnectionPurpose {
+    /// Read-only queries.
     Read,
-    /// The group commit.
+    /// The writer's group commits.
     Write,
-    /// Leases and looks at the server.
+    /// Lease operations and server status checks.
     Control,
-    /// Taking a lease over.
+    /// A lease takeover.
     Candidate,
-    /// Migrations.
+    /// Schema migrations.
     Migrate,
 }
 
@@ -68,7 +73,7 @@ enum Pools {
     },
 }
 
-/// A database that connections can be made to.
+/// The connection pools and connection options of one database.
 pub(crate) struct Database {
     pools: Pools,
     name: String,
@@ -83,8 +88,9 @@ impl fmt::Debug for Database {
     }
 }
 
-/// The kind of network file system that a file is on, or will be.
-fn network_drive(path: &std::path::Path) -> Option<&'static str> {
+/// Returns the type of network file system that holds the file's directory, or `None` if the
+/// directory is not on a known one.
+fn network_file_system(path: &std::path::Path) -> Option<&'static str> {
     // Magic numbers of statfs(2).
     const KINDS: [(u32, &str); 5] = [
         (0x6969, "NFS"),
@@ -93,48 +99,48 @@ fn network_drive(path: &std::path::Path) -> Option<&'static str> {
         (0xfe53_4d42, "SMB2"),
         (0x0102_1997, "9p"),
     ];
-    let folder = path
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty());
-    let found = rustix::fs::statfs(folder.unwrap_or(std::path::Path::new("."))).ok()?;
-    // The kernel's number has 32 bits, whatever the width of the field.
-    let magic = found.f_type as u32;
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let stats = rustix::fs::statfs(dir.unwrap_or(std::path::Path::new("."))).ok()?;
+    // The magic number has 32 bits, regardless of the width of the field.
+    let magic = stats.f_type as u32;
     KINDS
         .iter()
         .find(|(kind, _)| *kind == magic)
         .map(|(_, name)| *name)
 }
 
-/// Makes the file of a new database, which only its owner may read: it holds all that the node knows. The files beside it
-/// get the same permissions from SQLite.
-fn keep_private(path: &std::path::Path) {
+/// Creates a new database file that only its owner can access, because it holds all of the node's
+/// data. SQLite gives its auxiliary files the same permissions.
+fn create_private_file(path: &std::path::Path) {
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
-    // One that is there stays as its operator wants it; if there can be none, opening the database says why.
+    // An existing file keeps its permissions. If the file cannot be created, opening the database
+    // reports the reason.
     let _ = options.open(path);
 }
 
 impl Database {
-    /// Checks that the database answers.
+    /// Creates the connection pools and checks that the database accepts connections.
     pub(crate) async fn open(options: Options) -> Result<Arc<Self>, Error> {
         let name = options.url.to_string();
         let pools = match &options.url {
             DatabaseUrl::Sqlite { path } => {
-                if let Some(kind) = network_drive(path) {
+                if let Some(kind) = network_file_system(path) {
                     warn!(
                         file = %path.display(),
-                        "the SQLite file is on a network drive ({kind}), whose locks cannot be relied on: \
-                         use a local disk, or PostgreSQL for a node of several machines"
+                        "the SQLite file is on a network file system ({kind}) with \
+                         unreliable locking: use a local disk, or PostgreSQL for a node with \
+                         several instances"
                     );
                 }
-                keep_private(path);
+                create_private_file(path);
                 let sqlite = SqliteConnectOptions::new()
                     .filename(path)
                     .create_if_missing(true)
                     .journal_mode(SqliteJournalMode::Wal)
                     .synchronous(SqliteSynchronous::Full)
                     .foreign_keys(true)
-                    .busy_timeout(SQLITE_BUSY)
+                    .busy_timeout(SQLITE_BUSY_TIMEOUT)
                     .statement_cache_capacity(STATEMENT_CACHE)
                     .disable_statement_logging();
                 Pools::Sqlite {
@@ -147,22 +153,20 @@ impl Database {
             DatabaseUrl::Postgres { ignored, .. } => {
                 if !ignored.is_empty() {
                     warn!(
-                        "parameters of the database URL without meaning here: {}",
+                        "ignoring unsupported parameters in the database URL: {}",
                         ignored.join(", ")
                     );
                 }
                 let postgres = postgres_options(&options)?;
                 Pools::Postgres {
-                    readers: pool(&options, options.readers).connect_lazy_with(session(
+                    readers: pool(&options, options.readers).connect_lazy_with(session_options(
                         &postgres,
                         &options,
-                        Purpose::Read,
+                        ConnectionPurpose::Read,
                     )),
-                    control: pool(&options, CONTROL_CONNECTIONS).connect_lazy_with(session(
-                        &postgres,
-                        &options,
-                        Purpose::Control,
-                    )),
+                    control: pool(&options, CONTROL_CONNECTIONS).connect_lazy_with(
+                        session_options(&postgres, &options, ConnectionPurpose::Control),
+                    ),
                     options: Box::new(postgres),
                 }
             }
@@ -172,8 +176,9 @@ impl Database {
             name,
             options,
         });
-        // The first connection is made apart from the pools: it fails with the server's own reason instead of a time-out.
-        let mut connection = database.connect(Purpose::Control).await?;
+        // The first connection bypasses the pools, so that a failure reports the server's error
+        // instead of a pool timeout.
+        let mut connection = database.connect(ConnectionPurpose::Control).await?;
         database.check_durability(&mut connection).await?;
         connection.close().await;
         Ok(database)
@@ -187,12 +192,12 @@ impl Database {
         &self.options
     }
 
-    /// The database without secrets, for people.
+    /// Returns the database URL without credentials, for logs and error messages.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    fn no_connection(&self, source: sqlx::Error) -> Error {
+    fn connect_error(&self, source: sqlx::Error) -> Error {
         let (database, source) = (self.name.clone(), source.into());
         match self.engine() {
             Engine::Postgres => Error::Connect { database, source },
@@ -200,80 +205,93 @@ impl Database {
         }
     }
 
-    /// A connection of one's own.
-    pub(crate) async fn connect(&self, purpose: Purpose) -> Result<Connection, Error> {
-        let made = async {
+    /// Opens a dedicated connection that belongs to no pool.
+    pub(crate) async fn connect(&self, purpose: ConnectionPurpose) -> Result<Connection, Error> {
+        let connection = async {
             Ok(match &self.pools {
-                Pools::Postgres { options, .. } => {
-                    Connection::from(session(options, &self.options, purpose).connect().await?)
-                }
+                Pools::Postgres { options, .. } => Connection::from(
+                    session_options(options, &self.options, purpose)
+                        .connect()
+                        .await?,
+                ),
                 Pools::Sqlite { options, .. } => {
                     let busy = match purpose {
-                        // The taker finds out who is in its way instead of waiting.
-                        Purpose::Candidate => Duration::ZERO,
-                        _ => SQLITE_BUSY,
+                        // A lease candidate does not wait for the lock. It identifies the blocking
+                        // process instead.
+                        ConnectionPurpose::Candidate => Duration::ZERO,
+                        _ => SQLITE_BUSY_TIMEOUT,
                     };
                     Connection::from((**options).clone().busy_timeout(busy).connect().await?)
                 }
             })
         };
-        match tokio::time::timeout(self.options.connect_timeout, made).await {
-            Ok(made) => made.map_err(|source| self.no_connection(source)),
-            Err(_) => Err(self.no_connection(sqlx::Error::PoolTimedOut)),
+        match tokio::time::timeout(self.options.connect_timeout, connection).await {
+            Ok(connection) => connection.map_err(|source| self.connect_error(source)),
+            Err(_) => Err(self.connect_error(sqlx::Error::PoolTimedOut)),
         }
     }
 
-    /// A connection of the pool of readers.
+    /// Acquires a connection from the reader pool.
     pub(crate) async fn reader(&self) -> Result<Connection, Error> {
         Ok(match &self.pools {
-            Pools::Postgres { readers, .. } => Connection::Postgres(self.pooled(readers).await?),
-            Pools::Sqlite { readers, .. } => Connection::Sqlite(self.pooled(readers).await?),
+            Pools::Postgres { readers, .. } => Connection::Postgres(self.acquire(readers).await?),
+            Pools::Sqlite { readers, .. } => Connection::Sqlite(self.acquire(readers).await?),
         })
     }
 
-    /// A connection of the small pool for leases.
+    /// Acquires a connection from the pool for lease operations.
     pub(crate) async fn control(&self) -> Result<Connection, Error> {
         Ok(match &self.pools {
-            Pools::Postgres { control, .. } => Connection::Postgres(self.pooled(control).await?),
-            Pools::Sqlite { control, .. } => Connection::Sqlite(self.pooled(control).await?),
+            Pools::Postgres { control, .. } => Connection::Postgres(self.acquire(control).await?),
+            Pools::Sqlite { control, .. } => Connection::Sqlite(self.acquire(control).await?),
         })
     }
 
-    /// After this long without an answer the server, or the line to it, counts as gone: the server would have ended the statement.
-    pub(crate) fn silence(&self) -> Duration {
-        self.options.statement_timeout * SILENT
+    /// Returns how long to wait for a response before the server is considered unreachable. A
+    /// reachable server would have cancelled the statement by then.
+    pub(crate) fn response_timeout(&self) -> Duration {
+        self.options.statement_timeout * RESPONSE_TIMEOUT_FACTOR
     }
 
-    async fn pooled<D: sqlx::Database>(&self, pool: &Pool<D>) -> Result<Link<D>, Error> {
+    async fn acquire<D: sqlx::Database>(
+        &self,
+        pool: &Pool<D>,
+    ) -> Result<ConnectionHandle<D>, Error> {
         pool.acquire()
             .await
-            .map(|connection| Link::Pooled(Pooled::new(connection, self.silence())))
-            .map_err(|source| self.no_connection(source))
+            .map(|connection| {
+                ConnectionHandle::Pooled(Pooled::new(connection, self.response_timeout()))
+            })
+            .map_err(|source| self.connect_error(source))
     }
 
-    /// Reads several things as of one moment.
+    /// Runs `work` in a read-only transaction in which all reads see the same snapshot.
     pub(crate) async fn snapshot<T, F>(&self, work: F) -> Result<T, Error>
     where
         F: AsyncFnOnce(&mut Connection) -> Result<T, Error>,
     {
-        // The guard takes a connection out of use when this future is dropped inside the transaction.
-        let mut guard = Discarded(Some(self.reader().await?));
+        // If this future is dropped inside the transaction, the guard closes the connection instead
+        // of returning it to the pool.
+        let mut guard = DiscardGuard(Some(self.reader().await?));
         let Some(connection) = guard.0.as_mut() else {
-            unreachable!("the guard was just filled")
+            unreachable!("the guard holds a connection")
         };
         connection
             .begin_snapshot()
             .await
-            .doing("beginning to read")?;
+            .context("starting a read transaction")?;
         let result = work(connection).await;
         if result
             .as_ref()
-            .is_err_and(|error| error.blame() == Blame::Connection)
+            .is_err_and(|error| error.class() == ErrorClass::Connection)
         {
-            // There is nobody who could end the transaction; the guard shuts the connection.
+            // A broken connection cannot roll back, so the guard closes it.
             return result;
         }
-        connection.rollback().await.doing("ending a read")?;
+        connection
+            .rollback()
+            .await
+            .context("ending a read transaction")?;
         guard.0.take();
         result
     }
@@ -295,21 +313,25 @@ impl Database {
         }
     }
 
-    /// What is promised as durable must reach the disk; PostgreSQL can be told otherwise.
+    /// Logs a warning if PostgreSQL is configured so that committed data may not reach the disk.
     async fn check_durability(&self, connection: &mut Connection) -> Result<(), Error> {
         if self.engine() == Engine::Sqlite {
             return Ok(());
         }
-        let doing = "looking at the server's settings";
+        let operation = "reading the server's settings";
         let sql = "SELECT name, setting FROM pg_settings
                    WHERE name IN ('fsync', 'full_page_writes', 'synchronous_commit', 'server_version')";
-        for row in connection.fetch(sql, values![]).await.doing(doing)? {
-            let (name, setting) = (row.text(0).doing(doing)?, row.text(1).doing(doing)?);
+        for row in connection.fetch(sql, values![]).await.context(operation)? {
+            let (name, setting) = (
+                row.text(0).context(operation)?,
+                row.text(1).context(operation)?,
+            );
             if name == "server_version" {
                 info!("connected to PostgreSQL {setting} at {}", self.name);
             } else if setting == "off" {
                 warn!(
-                    "PostgreSQL runs with {name} = off: what this program calls durable may be lost when that machine fails"
+                    "PostgreSQL runs with {name} = off: committed data may be lost if the \
+                     database host fails"
                 );
             }
         }
@@ -317,22 +339,23 @@ impl Database {
     }
 }
 
-/// A connection that is shut unless it is taken out in time.
-struct Discarded(Option<Connection>);
+/// Closes a pooled connection on drop, unless the connection has been taken out of the guard.
+struct DiscardGuard(Option<Connection>);
 
-impl Drop for Discarded {
+impl Drop for DiscardGuard {
     fn drop(&mut self) {
         match self.0.take() {
-            Some(Connection::Postgres(Link::Pooled(pooled))) => drop(pooled.detach()),
-            Some(Connection::Sqlite(Link::Pooled(pooled))) => drop(pooled.detach()),
+            Some(Connection::Postgres(ConnectionHandle::Pooled(pooled))) => drop(pooled.detach()),
+            Some(Connection::Sqlite(ConnectionHandle::Pooled(pooled))) => drop(pooled.detach()),
             _ => {}
         }
     }
 }
 
-/// A connection that was used so lately is not asked whether it lives. Each question is a round trip, and under load there
-/// would be as many of them as reads. If it is dead after all, the read fails, as one does that was under way.
-const SURELY_ALIVE: Duration = Duration::from_millis(100);
+/// The idle time after which a pooled connection is pinged before reuse. Pinging on every use would
+/// add a round trip to each read. If a more recently used connection is dead, the read fails just
+/// as it would if the connection broke midway.
+const PING_AFTER_IDLE: Duration = Duration::from_millis(100);
 
 fn pool<D: sqlx::Database>(options: &Options, size: u32) -> PoolOptions<D> {
     PoolOptions::new()
@@ -341,7 +364,7 @@ fn pool<D: sqlx::Database>(options: &Options, size: u32) -> PoolOptions<D> {
         .test_before_acquire(false)
         .before_acquire(|connection: &mut D::Connection, metadata| {
             Box::pin(async move {
-                if metadata.idle_for >= SURELY_ALIVE {
+                if metadata.idle_for >= PING_AFTER_IDLE {
                     connection.ping().await?;
                 }
                 Ok(true)
@@ -397,12 +420,13 @@ fn postgres_options(options: &Options) -> Result<PgConnectOptions, Error> {
     )
 }
 
-/// A schema's name goes into session settings, where nothing can be bound.
+/// Validates a schema name, which is inserted into session settings where bind parameters are not
+/// available.
 fn check_schema_name(schema: &str) -> Result<(), Error> {
-    let good = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    if schema.is_empty() || schema.len() > 63 || !schema.chars().all(good) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    if schema.is_empty() || schema.len() > 63 || !schema.chars().all(is_allowed) {
         let reason = format!(
-            "'{}' is not a schema name (letters, digits and '_', at most 63)",
+            "'{}' is not a valid schema name: use 1 to 63 letters, digits or '_'",
             schema.escape_debug()
         );
         return Err(Error::Url(crate::options::UrlError::Malformed { reason }));
@@ -410,29 +434,36 @@ fn check_schema_name(schema: &str) -> Result<(), Error> {
     Ok(())
 }
 
-fn session(postgres: &PgConnectOptions, options: &Options, purpose: Purpose) -> PgConnectOptions {
+fn session_options(
+    postgres: &PgConnectOptions,
+    options: &Options,
+    purpose: ConnectionPurpose,
+) -> PgConnectOptions {
     let millis = |duration: Duration| duration.as_millis().to_string();
     let mut settings: Vec<(&str, String)> = KEEPALIVE
         .map(|(name, value)| (name, value.to_owned()))
         .to_vec();
     let idle = match purpose {
-        // A taker that stops half-way must not be the next obstacle.
-        Purpose::Candidate => Duration::from_secs(2).min(options.idle_transaction_timeout),
+        // A lease candidate that stalls in its transaction must not block the next takeover.
+        ConnectionPurpose::Candidate => {
+            Duration::from_secs(2).min(options.idle_transaction_timeout)
+        }
         _ => options.idle_transaction_timeout,
     };
     settings.push(("idle_in_transaction_session_timeout", millis(idle)));
     // A migration may rewrite large tables.
-    let statement = if purpose == Purpose::Migrate {
+    let statement = if purpose == ConnectionPurpose::Migrate {
         Duration::ZERO
     } else {
         options.statement_timeout
     };
     settings.push(("statement_timeout", millis(statement)));
     settings.push(("jit", "off".into()));
-    if matches!(purpose, Purpose::Read | Purpose::Write) {
-        // Always the same statements, each row found by a key: planning them anew would only cost time, and what looks
-        // cheap while a table is small (reading all of it) must not stay the plan when it has grown. Who asks what others
-        // have put together says so: `Connection::plan_freely`.
+    if matches!(purpose, ConnectionPurpose::Read | ConnectionPurpose::Write) {
+        // These sessions run a fixed set of statements that find rows by key, so replanning would
+        // only cost time. Full scans are disabled because a plan that is cheap on a small table
+        // would stay cached after the table has grown. Ad hoc queries opt out with
+        // `Connection::enable_custom_plans`.
         settings.push(("plan_cache_mode", "force_generic_plan".into()));
         for method in ["enable_seqscan", "enable_hashjoin", "enable_mergejoin"] {
             settings.push((method, "off".into()));
@@ -441,22 +472,22 @@ fn session(postgres: &PgConnectOptions, options: &Options, purpose: Purpose) -> 
     if let Some(schema) = options.postgres_schema() {
         settings.push(("search_path", schema.to_owned()));
     }
-    let name = if purpose == Purpose::Candidate {
-        CANDIDATE
+    let name = if purpose == ConnectionPurpose::Candidate {
+        CANDIDATE_APPLICATION_NAME
     } else {
-        APPLICATION
+        APPLICATION_NAME
     };
     postgres.clone().application_name(name).options(settings)
 }
 
-/// Tries a read again on a new connection if the one it had turned out dead: pools keep connections over a restart of
-/// the server.
-pub(crate) async fn again_if_disconnected<T, F>(work: impl Fn() -> F) -> Result<T, Error>
+/// Runs a read, and retries it once if its connection was broken. Pools keep stale connections
+/// after a server restart.
+pub(crate) async fn retry_if_disconnected<T, F>(work: impl Fn() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
     match work().await {
-        Err(Error::Database { source, .. }) if blame(&source.0) == Blame::Connection => {
+        Err(Error::Database { source, .. }) if classify(&source.0) == ErrorClass::Connection => {
             work().await
         }
         other => other,
@@ -476,24 +507,24 @@ mod tests {
     use super::*;
     use quorate_testkit::postgres::Postgres;
 
-    /// And the next question on the same connection is planned as before.
+    /// Also checks that the next query on the same connection uses generic plans again.
     #[tokio::test]
-    async fn only_questions_that_nobody_knows_are_planned_anew() {
+    async fn only_ad_hoc_queries_get_custom_plans() {
         let server = Postgres::shared().unwrap();
         let url = server.create_database("planning").unwrap();
         let mut options = Options::new(url.parse().unwrap());
         options.readers = 1;
         let database = Database::open(options).await.unwrap();
         let mut modes = Vec::new();
-        for unknown in [false, true, false] {
-            let doing = "asking how it plans";
+        for ad_hoc in [false, true, false] {
+            let operation = "reading the plan cache mode";
             let mode = database.snapshot(async |connection| {
-                if unknown {
-                    connection.plan_freely().await.doing(doing)?;
+                if ad_hoc {
+                    connection.enable_custom_plans().await.context(operation)?;
                 }
                 let sql = "SELECT current_setting('plan_cache_mode')";
-                let rows = connection.fetch(sql, values![]).await.doing(doing)?;
-                rows[0].text(0).doing(doing)
+                let rows = connection.fetch(sql, values![]).await.context(operation)?;
+                rows[0].text(0).context(operation)
             });
             modes.push(mode.await.unwrap());
         }

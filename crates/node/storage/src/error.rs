@@ -1,4 +1,4 @@
-//! What can go wrong, sorted by what the caller can do about it.
+//! Storage errors, and their classification by whether a retry can succeed.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -7,25 +7,25 @@ use quorate_ledger::vault::QueryError;
 
 use crate::options::UrlError;
 
-/// What the database or its driver says, in words for operators: the driver adds to PostgreSQL's the line of the server's
-/// source code, and SQLite's do not tell what to do about the file.
+/// An error from the database or its driver, formatted for operators. It omits the server source
+/// line that the driver appends to PostgreSQL errors, and adds a remedy to SQLite file errors.
 #[derive(Debug)]
-pub struct Said(pub(crate) sqlx::Error);
+pub struct DbMessage(pub(crate) sqlx::Error);
 
-impl Said {
-    /// The database's code for its refusal.
+impl DbMessage {
+    /// Returns the database's error code, if the error came from the database.
     pub(crate) fn code(&self) -> Option<Cow<'_, str>> {
         self.0.as_database_error()?.code()
     }
 }
 
-impl fmt::Display for Said {
+impl fmt::Display for DbMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            sqlx::Error::Database(refusal) => {
-                f.write_str(refusal.message())?;
-                match self.code().as_deref().and_then(about_the_file) {
-                    Some(way_out) => write!(f, "; {way_out}"),
+            sqlx::Error::Database(db_error) => {
+                f.write_str(db_error.message())?;
+                match self.code().as_deref().and_then(sqlite_remedy) {
+                    Some(remedy) => write!(f, "; {remedy}"),
                     None => Ok(()),
                 }
             }
@@ -34,7 +34,7 @@ impl fmt::Display for Said {
     }
 }
 
-impl std::error::Error for Said {
+impl std::error::Error for DbMessage {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match &self.0 {
             sqlx::Error::Database(_) => None,
@@ -43,210 +43,226 @@ impl std::error::Error for Said {
     }
 }
 
-impl From<sqlx::Error> for Said {
+impl From<sqlx::Error> for DbMessage {
     fn from(error: sqlx::Error) -> Self {
         Self(error)
     }
 }
 
-/// What a person can do about a SQLite file.
-fn about_the_file(code: &str) -> Option<&'static str> {
+/// Returns the remedy for a SQLite error code that indicates a problem with the database file.
+fn sqlite_remedy(code: &str) -> Option<&'static str> {
     match sqlite_code(code)? {
         // PERM, READONLY, CANTOPEN
         3 | 8 | 14 => Some(
-            "the file, those beside it and their folder have to belong to the user that runs the node",
+            "the database file, its auxiliary files and their directory must belong to the \
+             user that runs the node",
         ),
         // IOERR, FULL
-        10 | 13 => Some("look whether its disk has room, and works"),
+        10 | 13 => Some("check that the disk works and has free space"),
         // CORRUPT, NOTADB
         11 | 26 => Some("restore the file from a backup"),
         _ => None,
     }
 }
 
-/// A storage operation failed.
+/// An error from a storage operation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The database URL cannot be used.
+    /// The database URL is invalid or unsupported.
     #[error(transparent)]
     Url(#[from] UrlError),
-    /// No connection.
-    #[error("cannot connect to the database {database}; check that it runs and accepts this user")]
+    /// No connection to the PostgreSQL server could be established.
+    #[error(
+        "cannot connect to the database {database}; check that it is running and accepts \
+         this user"
+    )]
     Connect {
-        /// Where, without secrets.
+        /// The database URL, without credentials.
         database: String,
-        /// Why.
+        /// The driver's error.
         #[source]
-        source: Said,
+        source: DbMessage,
     },
-    /// A SQLite file cannot be used.
+    /// The SQLite database file could not be opened.
     #[error("cannot open the database {database}")]
     Open {
-        /// Which.
+        /// The URL of the database file.
         database: String,
-        /// Why, and the way out.
+        /// The driver's error, with a remedy if one is known.
         #[source]
-        source: Said,
+        source: DbMessage,
     },
-    /// The database refused or broke off an operation.
-    #[error("the database failed while {doing}")]
+    /// The database rejected or aborted an operation.
+    #[error("the database failed while {operation}")]
     Database {
-        /// What we were doing.
-        doing: &'static str,
-        /// What it said.
+        /// The operation that failed, such as "reading the inbox".
+        operation: &'static str,
+        /// The error that the database or its driver returned.
         #[source]
-        source: Said,
+        source: DbMessage,
     },
-    /// Another process holds the lease in a newer generation: this one must stop.
+    /// This process's lease generation is no longer current, normally because another process took
+    /// over. This process must stop.
     #[error(
-        "the lease '{resource}' has passed from generation {generation} to {now_held_by}: this process may write no more"
+        "the lease '{resource}' has passed from generation {generation} to {current_holder}: \
+         this process is fenced and can no longer write"
     )]
     Fenced {
-        /// The lease.
+        /// The name of the leased resource.
         resource: String,
-        /// The generation that is over.
+        /// The lease generation that this process held.
         generation: u64,
-        /// Who holds it now, as far as known.
-        now_held_by: String,
+        /// A description of the current lease holder, as far as it is known.
+        current_holder: String,
     },
-    /// A process that cannot be ended from here blocks the takeover of a lease.
-    #[error("the lease '{resource}' cannot be taken over: {reason}")]
+    /// A lease takeover is blocked by a process that this process cannot terminate.
+    #[error("cannot take over the lease '{resource}': {reason}")]
     TakeoverBlocked {
-        /// The lease.
+        /// The name of the leased resource.
         resource: String,
-        /// What is in the way, and the way out.
+        /// The cause of the blockage and its remedy.
         reason: String,
     },
-    /// The schema does not fit this program.
+    /// The database schema does not match this binary.
     #[error(transparent)]
     Schema(#[from] SchemaError),
-    /// A query asks for something that does not exist or exceeds a limit.
+    /// A vault query refers to something that does not exist, or exceeds a limit.
     #[error(transparent)]
     Query(#[from] QueryError),
-    /// A stored value cannot be read.
+    /// A stored value cannot be decoded.
     #[error(
-        "the stored {what} cannot be read: {reason}; restore the database from a backup or report this"
+        "the stored {what} cannot be read: {reason}; restore the database from a backup or \
+         report a bug"
     )]
     Corrupt {
-        /// Which value.
+        /// A description of the corrupt value.
         what: String,
-        /// What is wrong with it.
+        /// The reason why the value cannot be decoded.
         reason: String,
     },
-    /// The row that says who may write is not one that this program has written.
+    /// The lease's database row holds values that Quorate cannot have written.
     #[error(
-        "the row of lease '{resource}' cannot be read: {reason}; somebody has edited it. Stop all instances, run DELETE \
-         FROM leases WHERE resource = '{resource}', and start them: generations go on where they were"
+        "the row of lease '{resource}' cannot be read: {reason}; it was edited by hand. Stop \
+         all instances, run DELETE FROM leases WHERE resource = '{resource}', and restart \
+         them. Lease generations will continue from the last one issued"
     )]
     Lease {
-        /// The lease.
+        /// The name of the leased resource.
         resource: String,
-        /// What is wrong with the row.
+        /// The reason why the row is invalid.
         reason: String,
     },
-    /// A number that no database column can hold.
-    #[error("the number {value} exceeds what the database can hold (2^63 - 1)")]
+    /// A number is too large for a signed 64-bit database column.
+    #[error("the number {value} exceeds the database's maximum of 2^63 - 1")]
     NumberTooLarge {
-        /// The number.
+        /// The number that is out of range.
         value: u64,
     },
 }
 
-/// The database's schema and this program do not fit together.
+/// An error in checking or migrating the database schema.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SchemaError {
-    /// Migrations are missing.
+    /// The database lacks migrations that this binary requires.
     #[error(
-        "the database schema is not current, {} missing: {}; run `quorate database execute-migration{place}` (or set database.runMigration = true)",
+        "the database schema is not current, {} missing: {}; run `quorate database execute-migration{command_args}` (or set database.runMigration = true)",
         if .pending.len() == 1 { "one migration is" } else { "migrations are" },
         .pending.join(", ")
     )]
     NotCurrent {
-        /// The missing migrations, as "component version".
+        /// The missing migrations, each as "component version".
         pending: Vec<String>,
-        /// [`Options::place`](crate::Options::place).
-        place: String,
+        /// The arguments that select this database in the suggested command. See
+        /// [`Options::command_args`](crate::Options::command_args).
+        command_args: String,
     },
-    /// The database was migrated by a newer program.
+    /// The database was migrated by a newer release.
     #[error(
-        "the database has version {found} of '{component}', this program knows versions up to {known}: run the newer program, or restore a backup made before its migration"
+        "the database has version {found} of '{component}', but this binary supports \
+         versions up to {known}: run the newer release, or restore a backup made before its \
+         migration"
     )]
     Newer {
-        /// The core or an application's schema.
+        /// The affected component: the core schema or an application's schema.
         component: String,
-        /// The version found.
+        /// The schema version found in the database.
         found: u64,
-        /// The newest that we know.
+        /// The newest schema version that this binary supports.
         known: u64,
     },
-    /// A migration that has run differs from the one that this program carries.
+    /// An applied migration differs from this binary's migration with the same version.
     #[error(
-        "version {version} of '{component}' in the database was made by a different migration than this program's: the program and the database do not belong together"
+        "version {version} of '{component}' in the database was created by a different \
+         migration than the one in this binary: the binary and the database are incompatible"
     )]
     Changed {
-        /// The core or an application's schema.
+        /// The affected component: the core schema or an application's schema.
         component: String,
-        /// Its version.
+        /// The version whose checksum differs.
         version: u64,
     },
-    /// Another migration is running.
+    /// Another migration holds the migration lock.
     #[error(
-        "another migration is running ({holder}): wait for it, or run `quorate database release-lock{place}` if it hangs"
+        "another migration is running ({holder}): wait for it, or run `quorate database release-lock{command_args}` if it hangs"
     )]
     Locked {
-        /// Who.
+        /// A description of the session or process that holds the lock.
         holder: String,
-        /// [`Options::place`](crate::Options::place).
-        place: String,
+        /// The arguments that select this database in the suggested command. See
+        /// [`Options::command_args`](crate::Options::command_args).
+        command_args: String,
     },
-    /// The database's user lacks the right to migrate.
+    /// The database user lacks the privileges to change the schema.
     #[error(
-        "the database's user may not change the schema: {reason}; run the migration as one who may: \
-         `quorate database execute-migration{place} --db-admin-user USER --db-admin-password-file FILE`"
+        "the database user is not allowed to change the schema: {reason}; run the migration \
+         as a privileged user: `quorate database execute-migration{command_args} \
+         --db-admin-user USER --db-admin-password-file FILE`"
     )]
     NotAllowed {
-        /// What the database says.
+        /// The database's error message.
         reason: String,
-        /// [`Options::place`](crate::Options::place).
-        place: String,
+        /// The arguments that select this database in the suggested command. See
+        /// [`Options::command_args`](crate::Options::command_args).
+        command_args: String,
     },
-    /// An application's schema cannot be made.
-    #[error("the schema '{schema}' of an application cannot be used: {reason}")]
+    /// An application declares an invalid schema.
+    #[error("the application schema '{schema}' is invalid: {reason}")]
     Invalid {
-        /// Its name.
+        /// The name of the application's schema.
         schema: String,
-        /// Why.
+        /// The reason why the schema is invalid.
         reason: String,
     },
 }
 
-/// Turns sqlx's errors into ours, with what we were doing.
-pub(crate) trait Doing<T> {
-    fn doing(self, doing: &'static str) -> Result<T, Error>;
+/// Converts a sqlx error into a storage [`Error`] that names the failed operation.
+pub(crate) trait ErrorContext<T> {
+    fn context(self, context: &'static str) -> Result<T, Error>;
 }
 
-impl<T> Doing<T> for Result<T, sqlx::Error> {
-    fn doing(self, doing: &'static str) -> Result<T, Error> {
+impl<T> ErrorContext<T> for Result<T, sqlx::Error> {
+    fn context(self, operation: &'static str) -> Result<T, Error> {
         self.map_err(|error| Error::Database {
-            doing,
+            operation,
             source: error.into(),
         })
     }
 }
 
-/// What a database's refusal tells about the operation and its repetition.
+/// The cause of a database error, which determines whether a retry can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Blame {
-    /// The connection or the server: the same operation may succeed on a new connection.
+pub(crate) enum ErrorClass {
+    /// The connection or the server failed. The operation may succeed on a new connection.
     Connection,
-    /// The database's condition, such as a full disk or a lock: the same may succeed later.
-    Condition,
-    /// The operation itself.
+    /// The database has a temporary problem, such as a full disk or a held lock. The operation may
+    /// succeed later.
+    Temporary,
+    /// The operation itself is invalid, so a retry would fail again.
     Operation,
 }
 
-/// Who is to blame for a failure.
-pub(crate) fn blame(error: &sqlx::Error) -> Blame {
+/// Classifies a sqlx error by its cause.
+pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
     use sqlx::Error as E;
     match error {
         E::Io(_)
@@ -254,32 +270,34 @@ pub(crate) fn blame(error: &sqlx::Error) -> Blame {
         | E::Protocol(_)
         | E::PoolTimedOut
         | E::PoolClosed
-        | E::WorkerCrashed => Blame::Connection,
-        E::Database(refusal) => match refusal.code().as_deref() {
-            None => Blame::Operation,
-            // PostgreSQL: connection exceptions, the server or an administrator ended the session, time-outs that end it.
+        | E::WorkerCrashed => ErrorClass::Connection,
+        E::Database(db_error) => match db_error.code().as_deref() {
+            None => ErrorClass::Operation,
+            // PostgreSQL: connection exceptions, sessions terminated by the server or an
+            // administrator, and session timeouts.
             Some(code) if code.len() == 5 => match &code[..2] {
-                "08" | "57" if code != "57014" => Blame::Connection,
-                _ if matches!(code, "25P02" | "25P03" | "25P04") => Blame::Connection,
-                // Out of resources, rolled back by the server, not available just now, cancelled.
-                "53" | "40" | "55" | "57" | "58" | "25" => Blame::Condition,
-                _ => Blame::Operation,
+                "08" | "57" if code != "57014" => ErrorClass::Connection,
+                _ if matches!(code, "25P02" | "25P03" | "25P04") => ErrorClass::Connection,
+                // Insufficient resources, transaction rolled back by the server, temporarily
+                // unavailable, or query cancelled.
+                "53" | "40" | "55" | "57" | "58" | "25" => ErrorClass::Temporary,
+                _ => ErrorClass::Operation,
             },
             Some(code) => match sqlite_code(code) {
                 // BUSY, LOCKED, NOMEM, READONLY, IOERR, FULL, CANTOPEN, PROTOCOL
-                Some(5 | 6 | 7 | 8 | 10 | 13 | 14 | 15) => Blame::Condition,
-                _ => Blame::Operation,
+                Some(5 | 6 | 7 | 8 | 10 | 13 | 14 | 15) => ErrorClass::Temporary,
+                _ => ErrorClass::Operation,
             },
         },
-        _ => Blame::Operation,
+        _ => ErrorClass::Operation,
     }
 }
 
-/// Whether nothing can be written over this connection. Over a new one it may be possible: a connection keeps what the file
-/// or the server was when it began.
+/// Returns whether the error shows that the connection is read-only. A new connection may be
+/// writable, because a connection keeps the mode that the file or server had when it was opened.
 pub(crate) fn is_read_only(error: &sqlx::Error) -> bool {
-    let refusal = error.as_database_error();
-    let code = refusal.and_then(|refusal| refusal.code());
+    let db_error = error.as_database_error();
+    let code = db_error.and_then(|db_error| db_error.code());
     match code.as_deref() {
         // PostgreSQL's `read_only_sql_transaction`.
         Some("25006") => true,
@@ -288,24 +306,26 @@ pub(crate) fn is_read_only(error: &sqlx::Error) -> bool {
     }
 }
 
-/// SQLite's primary code, which is the low byte of a code. PostgreSQL's have five characters.
+/// Returns SQLite's primary result code, which is the low byte of the extended code. Returns `None`
+/// for PostgreSQL's five-character codes.
 fn sqlite_code(code: &str) -> Option<u32> {
     let code = code.parse::<u32>().ok().filter(|_| code.len() != 5);
     code.map(|code| code & 0xff)
 }
 
 impl Error {
-    /// Who is to blame for a failure.
-    pub(crate) fn blame(&self) -> Blame {
+    /// Classifies this error by its cause.
+    pub(crate) fn class(&self) -> ErrorClass {
         match self {
-            Self::Connect { .. } | Self::Open { .. } => Blame::Connection,
-            Self::Database { source, .. } => blame(&source.0),
-            _ => Blame::Operation,
+            Self::Connect { .. } | Self::Open { .. } => ErrorClass::Connection,
+            Self::Database { source, .. } => classify(&source.0),
+            _ => ErrorClass::Operation,
         }
     }
 
-    /// Whether the same operation may succeed later: the database was out of reach or busy.
+    /// Returns whether the operation may succeed if retried, because the database was unreachable
+    /// or busy.
     pub fn is_transient(&self) -> bool {
-        self.blame() != Blame::Operation
+        self.class() != ErrorClass::Operation
     }
 }

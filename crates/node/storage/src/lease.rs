@@ -1,12 +1,14 @@
-//! Leases: who may write, in which generation, and how the next one takes over.
+//! Leases, which decide which instance may write to the database, and lease takeover.
 //!
-//! A lease is a row. Its *generation* grows with every change of hands, and every unit of work shows the generation
-//! under which it writes (see [`Writer`](crate::Writer)): it is checked and locked in the same database transaction, so
-//! that a takeover comes either wholly before or wholly after a write. How soon a dead holder is suspected is a matter
-//! of configuration and of clocks; that it can write no more is not.
+//! A lease is a database row whose *generation* increases with every change of holder. The
+//! generation is the fencing token: the [`Writer`](crate::Writer) checks and locks it in every
+//! database transaction, so a takeover happens either entirely before or entirely after a write.
+//! Configuration and clocks determine how soon a failed holder is detected, but the guarantee that
+//! it can no longer write depends on neither.
 //!
-//! A holder that was stopped in the middle of a transaction holds the row. The taker does not wait for it: PostgreSQL
-//! ends its session; under SQLite, which is shared on one host only, the taker ends the process that the lease names.
+//! A holder that stalls in the middle of a transaction keeps the row locked. The new holder does
+//! not wait for it. On PostgreSQL, it terminates the old holder's session. On SQLite, which is
+//! shared only within one host, it kills the process named in the lease.
 //!
 //! Start reading at [`Candidate`].
 
@@ -18,36 +20,37 @@ use quorate_ledger::Timestamp;
 use tracing::{info, warn};
 
 use crate::Store;
-use crate::database::{APPLICATION, Purpose};
-use crate::error::{Blame, Doing, Error, blame};
+use crate::database::{APPLICATION_NAME, ConnectionPurpose};
+use crate::error::{Error, ErrorClass, ErrorContext, classify};
 use crate::sql::{Connection, Engine, Row, int, values};
 
-/// How long a takeover waits for the former holder's transaction before it ends the session or process that holds it.
-/// A transaction at work needs milliseconds.
+/// How long a takeover waits for the previous holder's transaction before it terminates that
+/// session or process. A healthy transaction takes milliseconds.
 pub const TAKEOVER_GRACE: Duration = Duration::from_millis(300);
 
-/// How long a takeover tries to get past the former holder.
-pub const TAKEOVER_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a takeover waits in total for the SQLite write lock before it fails.
+pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause between two looks at what blocks a takeover.
-const TAKEOVER_POLL: Duration = Duration::from_millis(25);
+/// Poll interval while a takeover is blocked.
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// How often [`Candidate::acquire`] looks at a lease that is held, at the least: a clean release is noticed this soon.
-pub const ACQUIRE_POLL: Duration = Duration::from_millis(250);
+/// Maximum poll interval of [`Candidate::acquire`] while another instance holds the lease. A
+/// released lease is noticed within this time.
+pub const ACQUIRE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// One running process, told apart from a later one with the same id.
+/// Identifies a running process, and distinguishes it from a later process with the same PID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessIdentity {
-    /// The process id.
+    /// The operating system's process id (PID).
     pub id: u32,
-    /// When it started, in the kernel's ticks since boot; 0 if unknown.
+    /// The process's start time in kernel clock ticks since boot, or 0 if unknown.
     pub started: u64,
-    /// The host's boot and process namespace, within which ids are unique; empty if unknown.
+    /// The host's boot id and PID namespace, within which the PID is unique. Empty if unknown.
     pub host: String,
 }
 
 impl ProcessIdentity {
-    /// This process.
+    /// Returns the identity of the current process.
     pub fn current() -> Self {
         let id = std::process::id();
         Self {
@@ -57,8 +60,9 @@ impl ProcessIdentity {
         }
     }
 
-    /// Whether the process is known to run, known to be gone, or neither (it belongs to another host).
-    fn alive(&self) -> Option<bool> {
+    /// Returns whether the process is still running, or `None` if that cannot be determined, for
+    /// example because it is on another host.
+    fn is_alive(&self) -> Option<bool> {
         if self.host.is_empty() || self.started == 0 || self.host != host_identity() {
             return None;
         }
@@ -66,11 +70,12 @@ impl ProcessIdentity {
     }
 }
 
-/// The 22nd field of `/proc/PID/stat`. The second, the command, is in parentheses and may hold anything.
+/// Returns a process's start time, which is field 22 of `/proc/PID/stat`. Field 2, the command
+/// name, is in parentheses and may contain any character.
 fn start_time(id: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
     let mut fields = stat.get(stat.rfind(')')? + 1..)?.split_ascii_whitespace();
-    // A zombie has ended, although its row stays until its parent asks.
+    // A zombie process has exited, although its entry remains until its parent reaps it.
     if fields.next()? == "Z" {
         return None;
     }
@@ -86,19 +91,20 @@ fn host_identity() -> String {
     }
 }
 
-/// An instance that may hold a lease. It is identified by machine name and base directory, as Corda does it.
+/// An instance that can hold a lease. As in Corda, it is identified by its machine name and base
+/// directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
-    /// The machine's name (`machineName`).
+    /// The name of the instance's host (`machineName`).
     pub machine: String,
-    /// The node's directory on it.
+    /// The node's base directory on that host.
     pub base_directory: String,
-    /// The process.
+    /// The process that runs the instance.
     pub process: ProcessIdentity,
 }
 
 impl Holder {
-    /// This process, serving `base_directory` on `machine`.
+    /// Creates a holder for the current process, which serves `base_directory` on `machine`.
     pub fn this_process(machine: impl Into<String>, base_directory: impl Into<String>) -> Self {
         Self {
             machine: machine.into(),
@@ -107,15 +113,16 @@ impl Holder {
         }
     }
 
-    /// The instance's name: machine and base directory.
+    /// Returns the instance name, in the form `machine:base_directory`.
     pub fn instance(&self) -> String {
         format!("{}:{}", self.machine, self.base_directory)
     }
 }
 
-/// The right to write under a resource's lease, in one generation. Plain data: holding a stale one does no harm.
+/// A fencing token: the right to write under one generation of a resource's lease. A stale token is
+/// harmless, because writes that use it are rejected.
 ///
-/// There is one [`Writer`](crate::Writer) per fence.
+/// Each fence is used by one [`Writer`](crate::Writer).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fence {
     pub(crate) resource: Arc<str>,
@@ -124,45 +131,45 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// The lease.
+    /// Returns the name of the leased resource.
     pub fn resource(&self) -> &str {
         &self.resource
     }
 
-    /// Its generation.
+    /// Returns the lease generation that this fence belongs to.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// The instance that holds it: machine and base directory.
+    /// Returns the name of the instance that holds the lease, in the form `machine:base_directory`.
     pub fn instance(&self) -> &str {
         &self.instance
     }
 }
 
-/// A lease as the database has it. All times are the database's.
+/// A lease as stored in the database. All times are by the database's clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
-    /// The resource.
+    /// The name of the leased resource.
     pub resource: String,
-    /// Who holds it, or held it last.
+    /// The current holder, or the last holder if the lease was released.
     pub holder: Holder,
-    /// Its generation.
+    /// The lease generation, which increases with every change of holder.
     pub generation: u64,
-    /// Since when that holder has it.
+    /// The time at which the holder acquired the lease.
     pub acquired_at: Timestamp,
-    /// The holder's last sign of life.
+    /// The time of the holder's last heartbeat.
     pub renewed_at: Timestamp,
-    /// The holder gave it back.
+    /// Whether the holder has released the lease.
     pub released: bool,
-    /// When this was read.
+    /// The time at which this lease was read from the database.
     pub database_now: Timestamp,
-    /// Counts signs of life.
+    /// The number of heartbeats in this lease generation.
     renewals: i64,
 }
 
 impl Lease {
-    /// For how long the holder has given no sign of life.
+    /// Returns the time since the holder's last heartbeat.
     pub fn age(&self) -> Duration {
         let micros = self
             .database_now
@@ -172,59 +179,61 @@ impl Lease {
     }
 }
 
-/// One change of hands, as the database remembers it.
+/// An entry in the lease history, which records one acquisition of the lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseTerm {
-    /// The generation that began.
+    /// The lease generation that started with this acquisition.
     pub generation: u64,
-    /// Who began it.
+    /// The instance that acquired the lease.
     pub holder: Holder,
-    /// When, by the database's clock.
+    /// The time of the acquisition, by the database's clock.
     pub acquired_at: Timestamp,
 }
 
-/// When a lease may be taken from somebody else.
+/// Determines when a lease may be taken over from another holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// Mutual exclusion: only when its holder gave it back, is known to have ended, or has given no sign of life for
-    /// the waiting interval.
+    /// Mutual exclusion: the lease is taken only if it was released, the holder's process is known
+    /// to have exited, or the holder has sent no heartbeat for `wait_interval`.
     Exclusive {
-        /// How often the holder gives a sign of life.
+        /// The interval between the holder's heartbeats.
         update_interval: Duration,
-        /// How long its silence must last: more than `update_interval`, so that it keeps the lease between two of them.
+        /// The time without a heartbeat after which the lease expires. It must exceed
+        /// `update_interval`, so that the lease does not expire between heartbeats.
         wait_interval: Duration,
     },
-    /// Without mutual exclusion: at once. The former holder finds itself fenced.
+    /// No mutual exclusion: the lease is taken immediately, and the previous holder is fenced.
     Always,
 }
 
-/// What one attempt came to.
+/// The result of one attempt to acquire a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Attempt {
-    /// The lease is ours.
+pub enum AcquireOutcome {
+    /// The lease was acquired, with this fencing token.
     Acquired(Fence),
-    /// Somebody else has it.
+    /// Another instance holds the lease.
     Held {
-        /// The lease as it stands.
+        /// The current state of the lease.
         lease: Lease,
-        /// How much longer its holder would have to be silent.
-        lapses_in: Duration,
+        /// The time until the lease expires if its holder sends no further heartbeat.
+        expires_in: Duration,
     },
 }
 
-/// Somebody who wants a lease. Remembers what it has seen of the holder, because a holder that gives no sign of life
-/// while *we* wait for the interval has lapsed whatever the database's clock says.
+/// An instance that is trying to acquire a lease. It remembers the last heartbeat that it observed,
+/// so that the lease also expires after the wait interval on the candidate's own clock, regardless
+/// of the database's clock.
 #[derive(Debug)]
 pub struct Candidate {
     store: Store,
     resource: Arc<str>,
     holder: Holder,
     policy: Policy,
-    seen: Option<(u64, i64, Instant)>,
+    observed: Option<(u64, i64, Instant)>,
 }
 
 impl Candidate {
-    /// `holder` wants the lease on `resource`.
+    /// Creates a candidate that tries to acquire the lease on `resource` for `holder`.
     pub fn new(
         store: &Store,
         resource: impl Into<Arc<str>>,
@@ -236,58 +245,59 @@ impl Candidate {
             resource: resource.into(),
             holder,
             policy,
-            seen: None,
+            observed: None,
         }
     }
 
-    /// Takes the lease if the policy allows it now. May be dropped halfway: then the lease may have been taken, and is
-    /// taken over from ourselves by the next attempt.
-    pub async fn attempt(&mut self) -> Result<Attempt, Error> {
+    /// Acquires the lease if the policy allows it now. If the future is dropped, the lease may have
+    /// been acquired anyway. The next attempt then takes it over from this same process.
+    pub async fn try_acquire(&mut self) -> Result<AcquireOutcome, Error> {
         let Some(lease) = current(&self.store, &self.resource).await? else {
             return match self.create().await? {
-                Some(fence) => Ok(Attempt::Acquired(fence)),
-                // Somebody else was faster.
-                None => Box::pin(self.attempt()).await,
+                Some(fence) => Ok(AcquireOutcome::Acquired(fence)),
+                // Another candidate created the lease first.
+                None => Box::pin(self.try_acquire()).await,
             };
         };
-        let lapses_in = self.lapses_in(&lease);
-        if !lapses_in.is_zero() {
-            return Ok(Attempt::Held { lease, lapses_in });
+        let expires_in = self.expires_in(&lease);
+        if !expires_in.is_zero() {
+            return Ok(AcquireOutcome::Held { lease, expires_in });
         }
-        match self.take(&lease).await? {
+        match self.take_over(&lease).await? {
             Some(fence) => {
                 info!(
                     resource = %self.resource, generation = fence.generation,
-                    "the lease is ours; before, {} had it", if lease.released { "nobody".into() } else { lease.holder.instance() }
+                    "acquired the lease; previous holder: {}", if lease.released { "none".into() } else { lease.holder.instance() }
                 );
-                Ok(Attempt::Acquired(fence))
+                Ok(AcquireOutcome::Acquired(fence))
             }
-            // The holder gave a sign of life after all.
+            // The holder sent a heartbeat in the meantime.
             None => match current(&self.store, &self.resource).await? {
-                Some(lease) => Ok(Attempt::Held {
-                    lapses_in: self.lapses_in(&lease).max(TAKEOVER_POLL),
+                Some(lease) => Ok(AcquireOutcome::Held {
+                    expires_in: self.expires_in(&lease).max(TAKEOVER_POLL_INTERVAL),
                     lease,
                 }),
-                None => Box::pin(self.attempt()).await,
+                None => Box::pin(self.try_acquire()).await,
             },
         }
     }
 
-    /// Waits until the lease is ours. An attempt is made at least every [`ACQUIRE_POLL`]. May be dropped at any time.
+    /// Waits until the lease is acquired, trying at least every [`ACQUIRE_POLL_INTERVAL`]. The
+    /// future can safely be dropped at any time.
     pub async fn acquire(&mut self) -> Result<Fence, Error> {
         loop {
-            match self.attempt().await? {
-                Attempt::Acquired(fence) => return Ok(fence),
-                Attempt::Held { lapses_in, .. } => {
-                    tokio::time::sleep(lapses_in.min(ACQUIRE_POLL)).await
+            match self.try_acquire().await? {
+                AcquireOutcome::Acquired(fence) => return Ok(fence),
+                AcquireOutcome::Held { expires_in, .. } => {
+                    tokio::time::sleep(expires_in.min(ACQUIRE_POLL_INTERVAL)).await
                 }
             }
         }
     }
 
-    /// How long the lease is still its holder's; zero if it may be taken now.
-    fn lapses_in(&mut self, lease: &Lease) -> Duration {
-        let first_seen = match self.seen {
+    /// Returns the time until the lease expires, or zero if it may be taken now.
+    fn expires_in(&mut self, lease: &Lease) -> Duration {
+        let first_seen = match self.observed {
             Some((generation, renewals, at))
                 if (generation, renewals) == (lease.generation, lease.renewals) =>
             {
@@ -295,31 +305,32 @@ impl Candidate {
             }
             _ => {
                 let now = Instant::now();
-                self.seen = Some((lease.generation, lease.renewals, now));
+                self.observed = Some((lease.generation, lease.renewals, now));
                 now
             }
         };
         let Policy::Exclusive { wait_interval, .. } = self.policy else {
             return Duration::ZERO;
         };
-        let alive = lease.holder.process.alive();
-        // A former term of our own, or one that we took without hearing of it.
-        let own = alive == Some(true) && lease.holder == self.holder;
-        if lease.released || own || alive == Some(false) {
+        let alive = lease.holder.process.is_alive();
+        // This process holds the lease from an earlier term, or from an attempt whose result it
+        // never received.
+        let is_own = alive == Some(true) && lease.holder == self.holder;
+        if lease.released || is_own || alive == Some(false) {
             return Duration::ZERO;
         }
-        let silent = lease.age().max(first_seen.elapsed());
-        wait_interval.saturating_sub(silent)
+        let heartbeat_age = lease.age().max(first_seen.elapsed());
+        wait_interval.saturating_sub(heartbeat_age)
     }
 
-    fn row(&self, generation: i64) -> Vec<crate::sql::Value> {
+    fn row_values(&self, generation: i64) -> Vec<crate::sql::Value> {
         values![
             &*self.resource,
             generation,
             self.holder.machine.as_str(),
             self.holder.base_directory.as_str(),
             self.holder.process.id,
-            // Ticks since boot stay below 2^63 for longer than machines last.
+            // Clock ticks since boot never reach 2^63 in practice.
             self.holder.process.started as i64,
             self.holder.process.host.as_str(),
         ]
@@ -327,7 +338,7 @@ impl Candidate {
 
     fn fence(&self, generation: i64) -> Result<Fence, Error> {
         let generation = u64::try_from(generation)
-            .map_err(|_| corrupt(&self.resource, "its generation is below zero"))?;
+            .map_err(|_| corrupt(&self.resource, "its generation is negative"))?;
         Ok(Fence {
             resource: self.resource.clone(),
             generation,
@@ -335,115 +346,134 @@ impl Candidate {
         })
     }
 
-    /// The first lease on this resource. `None` if there is one after all.
+    /// Creates the first lease on the resource. Returns `None` if the lease already exists.
     async fn create(&self) -> Result<Option<Fence>, Error> {
-        let mut connection = self.store.database().connect(Purpose::Candidate).await?;
-        self.begin(&mut connection, None).await?;
+        let mut connection = self
+            .store
+            .database()
+            .connect(ConnectionPurpose::Candidate)
+            .await?;
+        self.begin_takeover(&mut connection, None).await?;
         let generation = next_generation(&mut connection, &self.resource, 0).await?;
         let sql = "INSERT INTO leases (resource, generation, machine, base_directory, process_id, process_started, host,
                        acquired_at, renewed_at, renewals, released, last_batch)
                    VALUES ($1, $2, $3, $4, $5, $6, $7, {now}, {now}, 0, 0, 0)
                    ON CONFLICT (resource) DO NOTHING";
         let inserted = connection
-            .execute(sql, self.row(generation))
+            .execute(sql, self.row_values(generation))
             .await
-            .doing("creating the lease")?;
-        self.conclude(connection, inserted, generation).await
+            .context("creating the lease")?;
+        self.commit_acquisition(connection, inserted, generation)
+            .await
     }
 
-    /// Takes the lease from the holder that was seen. `None` if that holder has since given a sign of life.
-    async fn take(&self, seen: &Lease) -> Result<Option<Fence>, Error> {
-        let mut connection = self.store.database().connect(Purpose::Candidate).await?;
-        self.begin(&mut connection, Some(seen)).await?;
+    /// Takes over the lease from the observed holder. Returns `None` if the lease has been renewed
+    /// or taken over since it was observed.
+    async fn take_over(&self, observed: &Lease) -> Result<Option<Fence>, Error> {
+        let mut connection = self
+            .store
+            .database()
+            .connect(ConnectionPurpose::Candidate)
+            .await?;
+        self.begin_takeover(&mut connection, Some(observed)).await?;
         let generation =
-            next_generation(&mut connection, &self.resource, int(seen.generation)?).await?;
+            next_generation(&mut connection, &self.resource, int(observed.generation)?).await?;
         let sql = "UPDATE leases SET generation = $2, machine = $3, base_directory = $4, process_id = $5,
                        process_started = $6, host = $7, acquired_at = {now}, renewed_at = {now}, renewals = 0, released = 0
                    WHERE resource = $1 AND generation = $8 AND (renewals = $9 OR $10 = 1)
                    RETURNING last_batch";
-        let mut parameters = self.row(generation);
-        let regardless = self.policy == Policy::Always;
-        parameters.extend(values![int(seen.generation)?, seen.renewals, regardless]);
+        let mut parameters = self.row_values(generation);
+        let force = self.policy == Policy::Always;
+        parameters.extend(values![int(observed.generation)?, observed.renewals, force]);
         let updated = match connection.engine() {
             Engine::Sqlite => connection.fetch_one(sql, parameters).await,
-            Engine::Postgres => self.past_the_holder(&mut connection, sql, parameters).await,
+            Engine::Postgres => {
+                self.run_takeover_statement(&mut connection, sql, parameters)
+                    .await
+            }
         };
-        let updated = updated.doing("taking the lease over")?;
+        let updated = updated.context("taking over the lease")?;
         if let Some(row) = &updated {
-            // How far the former holder came stays known, so that it can tell what became of its last commit.
-            let last_batch = row.int(0).doing("taking the lease over")?;
+            // Keep the previous holder's last batch number, so that it can determine whether its
+            // last commit succeeded.
+            let last_batch = row.int(0).context("taking over the lease")?;
             let sql =
                 "UPDATE lease_history SET last_batch = $3 WHERE resource = $1 AND generation = $2";
-            let parameters = values![&*self.resource, int(seen.generation)?, last_batch];
+            let parameters = values![&*self.resource, int(observed.generation)?, last_batch];
             connection
                 .execute(sql, parameters)
                 .await
-                .doing("taking the lease over")?;
+                .context("taking over the lease")?;
         }
-        self.conclude(connection, updated.is_some().into(), generation)
+        self.commit_acquisition(connection, updated.is_some().into(), generation)
             .await
     }
 
-    async fn conclude(
+    async fn commit_acquisition(
         &self,
         mut connection: Connection,
-        taken: u64,
+        affected_rows: u64,
         generation: i64,
     ) -> Result<Option<Fence>, Error> {
-        if taken == 0 {
+        if affected_rows == 0 {
             connection.discard().await;
             return Ok(None);
         }
         let sql = "INSERT INTO lease_history (resource, generation, machine, base_directory, process_id,
                        process_started, host, acquired_at) VALUES ($1, $2, $3, $4, $5, $6, $7, {now})";
         connection
-            .execute(sql, self.row(generation))
+            .execute(sql, self.row_values(generation))
             .await
-            .doing("recording the change of hands")?;
-        connection.commit().await.doing("committing the lease")?;
+            .context("writing the lease history")?;
+        connection.commit().await.context("committing the lease")?;
         connection.close().await;
         self.fence(generation).map(Some)
     }
 
-    /// Opens the takeover's transaction. SQLite admits one writer, which may be a holder that has stopped.
-    async fn begin(&self, connection: &mut Connection, seen: Option<&Lease>) -> Result<(), Error> {
+    /// Starts the takeover transaction. SQLite allows only one writer, so a stalled holder that
+    /// keeps the write lock is killed after the grace period.
+    async fn begin_takeover(
+        &self,
+        connection: &mut Connection,
+        observed: Option<&Lease>,
+    ) -> Result<(), Error> {
         let started = Instant::now();
-        let mut ended = false;
+        let mut killed = false;
         loop {
             match connection.begin().await {
                 Ok(()) => return Ok(()),
                 Err(error)
                     if connection.engine() == Engine::Sqlite
-                        && blame(&error) == Blame::Condition =>
+                        && classify(&error) == ErrorClass::Temporary =>
                 {
-                    if started.elapsed() > TAKEOVER_PATIENCE {
+                    if started.elapsed() > TAKEOVER_TIMEOUT {
                         return Err(Error::Database {
-                            doing: "opening the takeover's transaction",
+                            operation: "starting the lease takeover transaction",
                             source: error.into(),
                         });
                     }
                 }
                 Err(source) => {
                     return Err(Error::Database {
-                        doing: "opening the takeover's transaction",
+                        operation: "starting the lease takeover transaction",
                         source: source.into(),
                     });
                 }
             }
-            if let Some(lease) = seen
-                && !ended
+            if let Some(lease) = observed
+                && !killed
                 && started.elapsed() > TAKEOVER_GRACE
             {
-                self.end_process(&lease.holder)?;
-                ended = true;
+                self.kill_holder(&lease.holder)?;
+                killed = true;
             }
-            tokio::time::sleep(TAKEOVER_POLL).await;
+            tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
         }
     }
 
-    /// Ends the process that the lease names, because it sits on the database file. Its identity is checked on a
-    /// handle that cannot come to mean another process.
-    fn end_process(&self, holder: &Holder) -> Result<(), Error> {
+    /// Kills the lease holder's process, because it keeps the SQLite file locked. The process is
+    /// addressed through a pidfd, so PID reuse cannot cause another process to be killed.
+    fn kill_holder(&self, holder: &Holder) -> Result<(), Error> {
         use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
         let blocked = |reason: String| Error::TakeoverBlocked {
             resource: self.resource.to_string(),
@@ -452,26 +482,29 @@ impl Candidate {
         let process = &holder.process;
         if process.id == std::process::id() {
             return Err(blocked(
-                "this same process holds the database in another transaction".into(),
+                "this process has locked the database in another transaction".into(),
             ));
         }
-        match process.alive() {
+        match process.is_alive() {
             Some(true) => {}
-            // Somebody else sits on the file, say a person's sqlite3: wait for it.
+            // The holder has exited, so another program, such as an operator's `sqlite3`, has the
+            // lock. Wait for it.
             Some(false) => return Ok(()),
             None => {
                 return Err(blocked(format!(
-                    "the database file is locked, and its holder, process {} of {}, runs where this process cannot end it; end it there",
+                    "the database file is locked, and the lease holder (process {} on {}) \
+                     cannot be killed from here; stop it on that host",
                     process.id, holder.machine
                 )));
             }
         }
-        let gone = |error: rustix::io::Errno| {
+        let on_signal_error = |error: rustix::io::Errno| {
             if error == rustix::io::Errno::SRCH {
                 return Ok(());
             }
             Err(blocked(format!(
-                "process {} holds the database file and cannot be ended ({error}); end it",
+                "process {} has locked the database file and cannot be killed ({error}); \
+                 stop it manually",
                 process.id
             )))
         };
@@ -480,57 +513,60 @@ impl Candidate {
         };
         let handle = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(handle) => handle,
-            Err(error) => return gone(error),
+            Err(error) => return on_signal_error(error),
         };
-        // Only now is it sure that the handle means the process that was looked at.
-        if process.alive() != Some(true) {
+        // Check again after opening the pidfd, in case the PID was reused in between.
+        if process.is_alive() != Some(true) {
             return Ok(());
         }
         warn!(
             resource = %self.resource, process = process.id,
-            "ending the former holder: it has lost the lease and keeps the database file locked"
+            "killing the previous lease holder, which has lost the lease but keeps the \
+             database file locked"
         );
-        pidfd_send_signal(handle, Signal::KILL).or_else(gone)
+        pidfd_send_signal(handle, Signal::KILL).or_else(on_signal_error)
     }
 
-    /// Runs the takeover's statement on PostgreSQL, and ends the sessions that keep it waiting.
-    async fn past_the_holder(
+    /// Runs the takeover statement on PostgreSQL, and terminates the sessions that block it.
+    async fn run_takeover_statement(
         &self,
         connection: &mut Connection,
         sql: &'static str,
         parameters: Vec<crate::sql::Value>,
     ) -> Result<Option<Row>, sqlx::Error> {
-        let own = connection
+        let backend_pid = connection
             .fetch_one("SELECT CAST(pg_backend_pid() AS BIGINT)", values![])
             .await?;
-        let own = own.ok_or(sqlx::Error::RowNotFound)?.int(0)?;
+        let backend_pid = backend_pid.ok_or(sqlx::Error::RowNotFound)?.int(0)?;
         let statement = connection.fetch_one(sql, parameters);
         tokio::pin!(statement);
-        if let Ok(done) = tokio::time::timeout(TAKEOVER_GRACE, &mut statement).await {
-            return done;
+        if let Ok(result) = tokio::time::timeout(TAKEOVER_GRACE, &mut statement).await {
+            return result;
         }
         loop {
-            if let Err(error) = self.end_blocking_sessions(own).await {
-                warn!(resource = %self.resource, "cannot end the session that holds the lease: {error}");
+            if let Err(error) = self.terminate_blocking_sessions(backend_pid).await {
+                warn!(resource = %self.resource, "cannot terminate the session that has locked the lease: {error}");
             }
-            if let Ok(done) = tokio::time::timeout(TAKEOVER_GRACE, &mut statement).await {
-                return done;
+            if let Ok(result) = tokio::time::timeout(TAKEOVER_GRACE, &mut statement).await {
+                return result;
             }
         }
     }
 
-    async fn end_blocking_sessions(&self, own: i64) -> Result<(), Error> {
+    async fn terminate_blocking_sessions(&self, backend_pid: i64) -> Result<(), Error> {
         let mut control = self.store.database().control().await?;
         let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT) FROM pg_stat_activity
                    WHERE pid = ANY (pg_blocking_pids(CAST($1 AS INTEGER)))
                      AND datname = current_database() AND application_name = $2";
-        let ended = control
-            .fetch(sql, values![own, APPLICATION])
+        let terminated = control
+            .fetch(sql, values![backend_pid, APPLICATION_NAME])
             .await
-            .doing("ending the former holder's session")?;
-        for row in ended {
-            let session = row.int(0).doing("ending the former holder's session")?;
-            warn!(resource = %self.resource, session, "ended a session of the former holder that kept the lease locked");
+            .context("terminating the previous lease holder's session")?;
+        for row in terminated {
+            let session = row
+                .int(0)
+                .context("terminating the previous lease holder's session")?;
+            warn!(resource = %self.resource, session, "terminated a session of the previous holder that kept the lease locked");
         }
         Ok(())
     }
@@ -543,36 +579,37 @@ fn corrupt(resource: &str, reason: impl std::fmt::Display) -> Error {
     }
 }
 
-/// Never a generation that was given out before, even if somebody has edited the lease by hand.
+/// Returns a lease generation higher than any issued before, even if the lease row was edited by
+/// hand.
 async fn next_generation(
     connection: &mut Connection,
     resource: &str,
-    seen: i64,
+    observed: i64,
 ) -> Result<i64, Error> {
     let sql = "SELECT COALESCE(MAX(generation), 0) FROM lease_history WHERE resource = $1";
     let row = connection
         .fetch_one(sql, values![resource])
         .await
-        .doing("reading the leases' history")?;
+        .context("reading the lease history")?;
     let last = match row {
-        Some(row) => row.int(0).doing("reading the leases' history")?,
+        Some(row) => row.int(0).context("reading the lease history")?,
         None => 0,
     };
-    last.max(seen)
+    last.max(observed)
         .checked_add(1)
-        .ok_or_else(|| corrupt(resource, "its generation has no successor"))
+        .ok_or_else(|| corrupt(resource, "its generation cannot be incremented"))
 }
 
-/// The lease on `resource`, if anybody ever had one.
+/// Returns the lease on `resource`, or `None` if it has never been acquired.
 pub async fn current(store: &Store, resource: &str) -> Result<Option<Lease>, Error> {
-    let doing = "reading the lease";
+    let operation = "reading the lease";
     let sql = "SELECT generation, machine, base_directory, process_id, process_started, host,
                    acquired_at, renewed_at, renewals, released, {now} FROM leases WHERE resource = $1";
     let mut control = store.database().control().await?;
     let Some(row) = control
         .fetch_one(sql, values![resource])
         .await
-        .doing(doing)?
+        .context(operation)?
     else {
         return Ok(None);
     };
@@ -604,9 +641,9 @@ fn holder(row: &Row, from: usize) -> Result<Holder, sqlx::Error> {
     })
 }
 
-/// The latest changes of hands of the lease on `resource`, newest first.
+/// Returns up to `limit` of the latest acquisitions of the lease on `resource`, newest first.
 pub async fn history(store: &Store, resource: &str, limit: u32) -> Result<Vec<LeaseTerm>, Error> {
-    let doing = "reading the leases' history";
+    let operation = "reading the lease history";
     let sql =
         "SELECT generation, machine, base_directory, process_id, process_started, host, acquired_at
                FROM lease_history WHERE resource = $1 ORDER BY generation DESC LIMIT $2";
@@ -614,7 +651,7 @@ pub async fn history(store: &Store, resource: &str, limit: u32) -> Result<Vec<Le
     let rows = control
         .fetch(sql, values![resource, limit])
         .await
-        .doing(doing)?;
+        .context(operation)?;
     rows.iter()
         .map(|row| {
             Ok(LeaseTerm {
@@ -624,28 +661,32 @@ pub async fn history(store: &Store, resource: &str, limit: u32) -> Result<Vec<Le
             })
         })
         .collect::<Result<_, sqlx::Error>>()
-        .doing(doing)
+        .context(operation)
 }
 
-/// Gives a sign of life and returns the database's time. [`Error::Fenced`] if the lease has passed to somebody else;
-/// any other error means that it is unknown whether we still have it.
+/// Renews the lease with a heartbeat and returns the database's time.
+///
+/// # Errors
+/// Returns [`Error::Fenced`] if the lease has been lost. After any other error, it is unknown
+/// whether this instance still holds the lease.
 pub async fn renew(store: &Store, fence: &Fence) -> Result<Timestamp, Error> {
-    let doing = "renewing the lease";
+    let operation = "renewing the lease";
     let sql = "UPDATE leases SET renewed_at = {now}, renewals = renewals + 1
                WHERE resource = $1 AND generation = $2 AND released = 0 RETURNING renewed_at";
     let mut control = store.database().control().await?;
     let row = control
         .fetch_one(sql, values![fence.resource(), int(fence.generation)?])
         .await
-        .doing(doing)?;
+        .context(operation)?;
     match row {
-        Some(row) => Ok(Timestamp::from_micros(row.int(0).doing(doing)?)),
-        None => Err(fenced(&mut control, fence).await),
+        Some(row) => Ok(Timestamp::from_micros(row.int(0).context(operation)?)),
+        None => Err(fenced_error(&mut control, fence).await),
     }
 }
 
-/// Gives the lease back, so that the next one need not wait. Nothing can be written under this fence afterwards. Gives
-/// back nothing, and is no error, if the lease has passed to somebody else already.
+/// Releases the lease, so that the next candidate does not have to wait for it to expire. Nothing
+/// can be written under `fence` afterwards. Does nothing if another instance has already taken over
+/// the lease.
 pub async fn release(store: &Store, fence: &Fence) -> Result<(), Error> {
     let sql = "UPDATE leases SET released = 1, renewals = renewals + 1 WHERE resource = $1 AND generation = $2";
     let mut control = store.database().control().await?;
@@ -653,34 +694,35 @@ pub async fn release(store: &Store, fence: &Fence) -> Result<(), Error> {
     let released = control
         .execute(sql, parameters)
         .await
-        .doing("releasing the lease")?;
+        .context("releasing the lease")?;
     if released > 0 {
         info!(
             resource = fence.resource(),
             generation = fence.generation,
-            "the lease is given back"
+            "released the lease"
         );
     }
     Ok(())
 }
 
-/// The error of a writer whose generation is over, with the present holder if it can be found out.
-pub(crate) async fn fenced(connection: &mut Connection, fence: &Fence) -> Error {
+/// Builds the [`Error::Fenced`] for a lost lease, naming the current holder if it can be
+/// determined.
+pub(crate) async fn fenced_error(connection: &mut Connection, fence: &Fence) -> Error {
     let sql =
         "SELECT generation, machine, base_directory, released FROM leases WHERE resource = $1";
-    let now_held_by = match connection.fetch_one(sql, values![fence.resource()]).await {
+    let current_holder = match connection.fetch_one(sql, values![fence.resource()]).await {
         Ok(Some(row)) => match (row.int(0), row.text(1), row.text(2), row.int(3)) {
-            (Ok(generation), Ok(machine), Ok(directory), Ok(0)) => {
-                format!("generation {generation} of {machine}:{directory}")
+            (Ok(generation), Ok(machine), Ok(dir), Ok(0)) => {
+                format!("generation {generation} of {machine}:{dir}")
             }
-            _ => "nobody (it was released)".into(),
+            _ => "no holder (it was released)".into(),
         },
-        Ok(None) => "nobody (its row is gone)".into(),
-        Err(_) => "somebody unknown".into(),
+        Ok(None) => "no holder (its row was deleted)".into(),
+        Err(_) => "an unknown holder".into(),
     };
     Error::Fenced {
         resource: fence.resource().to_owned(),
         generation: fence.generation,
-        now_held_by,
+        current_holder,
     }
 }

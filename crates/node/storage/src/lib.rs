@@ -1,22 +1,24 @@
-//! Everything durable of a logical node, in one PostgreSQL or SQLite database. The only crate with SQL.
+//! Stores all durable data of a node in one PostgreSQL or SQLite database. This is the only crate
+//! that contains SQL.
 //!
-//! A [`Store`] reads. Who wants to write first needs a lease ([`lease::Candidate`]), whose [`Fence`] opens a
-//! [`Writer`]; the writer makes [`UnitOfWork`]s durable, many at a time, each whole or not at all, and refuses when the
-//! lease has passed to another process. [`migrate`] brings a database to the schema that this program needs.
+//! A [`Store`] serves reads. To write, an instance first acquires a lease ([`lease::Candidate`])
+//! and uses the resulting [`Fence`] to create a [`Writer`]. The writer commits each [`UnitOfWork`]
+//! atomically, using group commit, and rejects all writes once another process has taken over the
+//! lease. [`migrate`] upgrades a database to the schema that this binary requires.
 //!
-//! What it leaves to others: when to take a lease and what to do on its loss (`node`), what a flow's bytes mean
-//! (`flow`), how messages travel (`messaging`).
+//! Other crates decide when to acquire a lease and how to react to its loss (`node`), what a flow's
+//! bytes mean (`flow`), and how messages are transported (`messaging`).
 //!
-//! Where to start reading: [`UnitOfWork`] for what can be written, [`Store`] for what can be read, the module `writer`
-//! for how a commit happens, `migrations` for the tables.
+//! Start reading at [`UnitOfWork`] for what can be written, [`Store`] for what can be read,
+//! [`WriterService`] for how commits work, and the SQL migrations for the tables.
 
+mod adhoc_query;
 mod apply;
 mod audit;
+mod backfill;
 mod database;
 mod error;
-mod fill;
 pub mod lease;
-mod look;
 pub mod migrate;
 mod options;
 mod prepare;
@@ -31,32 +33,32 @@ use std::sync::Arc;
 
 use quorate_ledger::schema::MappedSchema;
 
-pub use audit::{CLEANUP_ROWS, RpcAuditFilter, RpcAuditRecord};
-pub use error::{Error, Said, SchemaError};
-pub use fill::Filling;
+pub use adhoc_query::AdHocQueryError;
+pub use audit::{MAX_CLEANUP_ROWS, RpcAuditFilter, RpcAuditRecord};
+pub use backfill::Backfill;
+pub use error::{DbMessage, Error, SchemaError};
 pub use lease::Fence;
-pub use look::LookError;
 pub use options::{DatabaseUrl, GroupCommit, Options, Tls, UrlError};
 pub use query::MAX_UPDATES;
 pub use reads::{
-    AttachmentFilter, AttachmentRecord, FlowRecord, InFlight, InboxMessage, MAX_ROWS, OutboxPage,
-    OutboxPeer, StoredAttachment, StoredTransaction, UnfinishedFlows,
+    AttachmentFilter, AttachmentRecord, FlowRecord, InFlightTransaction, InboxMessage, MAX_ROWS,
+    OutboxPage, OutboxPeer, StoredAttachment, StoredTransaction, UnfinishedFlows,
 };
 pub use spent::SpentState;
 pub use sql::Engine;
 pub use unit::{
     Cleanup, CommitError, Committed, Epoch, InvocationId, LockError, LockRequest, NewAttachment,
-    NotaryCommit, NotaryEntry, NotaryResult, Queued, Received, Reception, Refusal, Relevance,
-    Respond, RpcInvocation, UnitOfWork,
+    NotaryCommit, NotaryEntry, NotaryResult, Queued, ReceiveOutcome, Received, RejectionError,
+    Relevance, ResponseBuilder, RpcInvocation, UnitOfWork,
 };
-pub use writer::{Trouble, Writer, WriterEnd, WriterService, Writes};
+pub use writer::{Outage, WriteHealth, Writer, WriterExit, WriterService};
 
 use database::Database;
-use error::Doing;
+use error::ErrorContext;
 use query::Schemas;
 use sql::{Row, Value};
 
-/// An open database; cheap to clone.
+/// A handle to an open database. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Store {
     database: Arc<Database>,
@@ -64,8 +66,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the database, which may be empty, for the applications with these schemas. Whether its schema is the one
-    /// that is needed is another question ([`migrate::check_current`]).
+    /// Opens the database, which may be empty, with the given application schemas. This does not
+    /// check that the database schema is current. Use [`migrate::check_current`] for that.
     pub async fn connect(options: Options, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
         let schemas = Arc::new(Schemas::new(options.url.engine(), schemas)?);
         Ok(Self {
@@ -74,22 +76,23 @@ impl Store {
         })
     }
 
-    /// Which engine this is.
+    /// Returns the database engine, PostgreSQL or SQLite.
     pub fn engine(&self) -> Engine {
         self.database.engine()
     }
 
-    /// The database without user and password, for people.
+    /// Returns the database URL without credentials, for logs and error messages.
     pub fn name(&self) -> &str {
         self.database.name()
     }
 
-    /// What has to follow a command of `quorate database` so that it means this database.
-    pub fn place(&self) -> &str {
-        &self.database.options().place
+    /// Returns the arguments that make a `quorate database` command select this database.
+    pub fn command_args(&self) -> &str {
+        &self.database.options().command_args
     }
 
-    /// Closes the connections that read, once they are free. Writers have their own.
+    /// Closes the pooled connections once they are idle. Writers have their own connections, which
+    /// stay open.
     pub async fn close(&self) {
         self.database.close().await;
     }
@@ -102,14 +105,14 @@ impl Store {
         &self.schemas
     }
 
-    /// What one question is answered.
-    pub(crate) async fn rows(
+    /// Runs one query on a reader connection and returns its rows.
+    pub(crate) async fn fetch_rows(
         &self,
-        doing: &'static str,
+        operation: &'static str,
         sql: &'static str,
         parameters: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
         let mut reader = self.database.reader().await?;
-        reader.fetch(sql, parameters).await.doing(doing)
+        reader.fetch(sql, parameters).await.context(operation)
     }
 }

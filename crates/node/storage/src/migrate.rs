@@ -1,14 +1,16 @@
-//! Migrations: from whatever schema a database has to the one that this program needs.
+//! Migrates a database from its current schema to the one that this binary requires.
 //!
-//! The program's own migrations are SQL texts embedded here; those of applications are made from their declared
-//! schemas. Each is a *version* of a *component*, recorded with a checksum in `quorate_migrations`. All that are pending
-//! run in one database transaction: a migration that breaks off has not happened. The lock that keeps two migrations
-//! apart is the database's own and ends with its holder; [`release_lock`] ends a holder that hangs.
+//! Core migrations are embedded SQL files, and application migrations are generated from the
+//! applications' declared schemas. Each migration is a *version* of a *component* and is recorded
+//! with a checksum in `quorate_migrations`. All pending migrations run in one database transaction,
+//! so an interrupted run changes nothing. A database lock prevents concurrent migrations and is
+//! released when its holder exits. [`release_lock`] terminates a holder that hangs.
 //!
-//! A person may run the same SQL as a script. That cannot fill applications' tables, and says so in `quorate_migrations`:
-//! there the time of a change whose table has yet to be filled is below zero.
+//! An operator can run the same SQL as a script. A script cannot backfill application tables, so it
+//! records a negative `applied_at` time in `quorate_migrations` for each migration whose table
+//! still needs a backfill.
 //!
-//! A release never changes a version that was published; it adds one.
+//! A release never changes a published migration. It adds a new version instead.
 
 use quorate_identity::SecureHash;
 use quorate_ledger::Timestamp;
@@ -16,45 +18,42 @@ use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, SchemaChange};
 use tracing::info;
 
 use crate::Store;
-use crate::database::Purpose;
-use crate::error::{Blame, Doing, Error, SchemaError, blame};
-use crate::fill;
+use crate::backfill;
+use crate::database::ConnectionPurpose;
+use crate::error::{Error, ErrorClass, ErrorContext, SchemaError, classify};
 use crate::query::Schemas;
 use crate::sql::{Connection, Engine, Value, values};
 
-/// The component of the program's own tables.
+/// The component name of Quorate's core tables.
 const CORE: &str = "quorate";
 
-/// Prefix of the components of applications.
-const APP: &str = "app:";
+/// The prefix of the component names of application schemas.
+const APP_PREFIX: &str = "app:";
 
-/// The program's own versions, oldest first.
+/// The description and SQL of each core migration, oldest first.
 const CORE_VERSIONS: [(&str, &str); 4] = [
+    ("core node tables", include_str!("migrations/0001-core.sql")),
     (
-        "the tables of a node",
-        include_str!("migrations/0001-core.sql"),
-    ),
-    (
-        "the audit of RPC, and when peers began their queues",
+        "RPC audit log, and start times of peer queue epochs",
         include_str!("migrations/0002-rpc-audit.sql"),
     ),
     (
-        "an index of transactions in flight",
+        "index of in-flight transactions",
         include_str!("migrations/0003-in-flight.sql"),
     ),
     (
-        "queues that begin anew after a restoration",
+        "new queue epochs after a restore",
         include_str!("migrations/0004-restored.sql"),
     ),
 ];
 
-/// The SQL of all of them.
+/// Returns the concatenated SQL of all core migrations.
 #[cfg(test)]
 pub(crate) fn core_sql() -> String {
     CORE_VERSIONS.map(|(_, sql)| sql).concat()
 }
 
-/// Tables that no application may have.
+/// Table names that are reserved for the node and that applications cannot use.
 pub(crate) const CORE_TABLES: [&str; 21] = [
     "attachments",
     "counters",
@@ -79,10 +78,11 @@ pub(crate) const CORE_TABLES: [&str; 21] = [
     "vault_updates",
 ];
 
-/// Whoever has given a sign of life within this time may still serve, in microseconds.
-const SIGN_OF_LIFE: i64 = 600_000_000;
+/// A lease holder whose last heartbeat is within this many microseconds may still be active.
+const ACTIVE_HEARTBEAT_MICROS: i64 = 600_000_000;
 
-/// First half of the key of PostgreSQL's advisory lock; the second is made from the schema's name.
+/// The first half of the PostgreSQL advisory lock key for migrations. The second half is the hash
+/// of the schema name.
 const LOCK_KEY: i64 = 0x5155_4f52;
 
 const MIGRATIONS_TABLE: &str = "CREATE TABLE IF NOT EXISTS quorate_migrations (
@@ -94,65 +94,69 @@ const MIGRATIONS_TABLE: &str = "CREATE TABLE IF NOT EXISTS quorate_migrations (
     PRIMARY KEY (component, version)
 );";
 
-/// One version of one component.
+/// A schema migration, which is one version of one component, and its state in a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Migration {
-    /// `quorate`, or `app:` and an application's schema.
+    /// The component name: `quorate` for the core tables, or `app:` followed by the name of an
+    /// application's schema.
     pub component: String,
-    /// The version, from 1.
+    /// The version within the component, starting at 1.
     pub version: u64,
-    /// What it does.
+    /// A short description of the schema change.
     pub description: String,
-    /// Whether the database has it.
+    /// Whether the migration has been applied to the database.
     pub state: MigrationState,
 }
 
-/// Whether a database has a migration.
+/// The state of a migration in a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MigrationState {
-    /// Since then.
+    /// The migration was applied at this time.
     Applied(Timestamp),
-    /// Since then, but its application's table has yet to be filled with the states that the vault has: it was made by
-    /// hand, or while somebody served the node.
-    ToBeFilled(Timestamp),
-    /// Not yet.
+    /// The migration was applied at this time, but the application's table still needs a backfill
+    /// from the vault. This happens if the migration ran as a script or while an instance was
+    /// active.
+    BackfillPending(Timestamp),
+    /// The migration has not been applied yet.
     Pending,
-    /// It has one of this version that is a different one.
+    /// The database has a different migration under the same version number.
     Changed,
-    /// It has it and this program does not know it: a newer program's, or a removed application's.
+    /// The migration was applied at this time, but this binary does not contain it. It belongs to a
+    /// newer release or to a removed application.
     Unknown(Timestamp),
 }
 
 impl MigrationState {
-    /// Whether something is left to be done.
-    fn is_open(self) -> bool {
-        matches!(self, Self::Pending | Self::ToBeFilled(_))
+    /// Returns whether the migration or its backfill is still pending.
+    fn is_incomplete(self) -> bool {
+        matches!(self, Self::Pending | Self::BackfillPending(_))
     }
 }
 
-/// A version that this program carries.
-struct Known {
+/// A migration that this binary contains.
+struct KnownMigration {
     component: String,
     version: u64,
     description: String,
     checksum: String,
     sql: String,
-    /// The application's schema whose table must be filled anew.
-    fills: Option<usize>,
+    /// The index of the application schema whose table needs a backfill after this migration, if
+    /// any.
+    backfill_schema: Option<usize>,
 }
 
-/// A version that the database has.
-struct Found {
+/// A migration that is recorded in the database.
+struct AppliedMigration {
     component: String,
     version: u64,
     checksum: String,
     description: String,
     applied_at: Timestamp,
-    to_be_filled: bool,
+    needs_backfill: bool,
 }
 
-impl Known {
-    /// The change, and the note that it was made.
+impl KnownMigration {
+    /// Returns the SQL that applies the migration and records it in `quorate_migrations`.
     fn script(&self, engine: Engine) -> String {
         let Self {
             component,
@@ -160,17 +164,18 @@ impl Known {
             description,
             checksum,
             sql,
-            fills,
+            backfill_schema,
         } = self;
-        let (remark, sign) = match fills {
+        let (comment, sign) = match backfill_schema {
             Some(_) => (
-                "-- Below zero until the table has been filled with the states that the vault has.\n",
+                "-- applied_at stays negative until the table has been backfilled from the \
+                 vault.\n",
                 "-",
             ),
             None => ("", ""),
         };
-        engine.text(&format!(
-            "-- {component} {version}: {description}\n{}\n{remark}\
+        engine.expand(&format!(
+            "-- {component} {version}: {description}\n{}\n{comment}\
              INSERT INTO quorate_migrations (component, version, checksum, description, applied_at)\n    \
              VALUES ('{component}', {version}, '{checksum}', '{description}', {sign}{{now}});\n\n",
             sql.trim_end()
@@ -178,51 +183,58 @@ impl Known {
     }
 }
 
-fn known(store: &Store) -> Vec<Known> {
+fn known(store: &Store) -> Vec<KnownMigration> {
     let engine = store.engine();
-    let mut all: Vec<Known> = CORE_VERSIONS
+    let mut all: Vec<KnownMigration> = CORE_VERSIONS
         .iter()
         .zip(1..)
-        .map(|((description, sql), version)| Known {
+        .map(|((description, sql), version)| KnownMigration {
             component: CORE.into(),
             version,
             description: (*description).into(),
-            checksum: SecureHash::of(sql.as_bytes()).to_string(),
-            sql: engine.text(sql),
-            fills: None,
+            checksum: SecureHash::sha256(sql.as_bytes()).to_string(),
+            sql: engine.expand(sql),
+            backfill_schema: None,
         })
         .collect();
     for (index, mapped) in store.schemas().mapped.iter().enumerate() {
-        all.extend(known_of(engine, &mapped.schema, index));
+        all.extend(application_migrations(engine, &mapped.schema, index));
     }
     all
 }
 
-/// The versions of one application's schema, which is the one with this index.
-fn known_of(engine: Engine, schema: &MappedSchema, index: usize) -> Vec<Known> {
+/// Generates the migrations of the application schema at `index`.
+fn application_migrations(
+    engine: Engine,
+    schema: &MappedSchema,
+    index: usize,
+) -> Vec<KnownMigration> {
     let mut all = Vec::new();
     for (change, version) in schema.versions.iter().zip(1..) {
         let (description, sql) = change_sql(schema, change);
-        all.push(Known {
-            component: format!("{APP}{}", schema.name),
+        all.push(KnownMigration {
+            component: format!("{APP_PREFIX}{}", schema.name),
             version,
-            // Over the description and not the SQL, so that the same application fits databases of both engines.
-            checksum: SecureHash::of(description.as_bytes()).to_string(),
+            // The checksum covers the description instead of the SQL, so that it is the same on
+            // both database engines.
+            checksum: SecureHash::sha256(description.as_bytes()).to_string(),
             description,
-            sql: engine.text(&sql),
-            fills: (!matches!(change, SchemaChange::AddIndex { .. })).then_some(index),
+            sql: engine.expand(&sql),
+            backfill_schema: (!matches!(change, SchemaChange::AddIndex { .. })).then_some(index),
         });
     }
     all
 }
 
-/// The SQL of everything that these schemas of applications consist of, for a person to read or to run by hand in a
-/// node's database that has none of it, whether or not it has the node's own tables; empty if there is nothing.
+/// Returns a SQL script that creates the tables of the given application schemas, or an empty
+/// string if there are none. An operator can review the script, or run it on a database that does
+/// not have these tables yet, with or without the core tables.
 ///
-/// The tables come into `schema` of a PostgreSQL database, or to where the `search_path` of who runs it leads.
+/// On PostgreSQL, the tables are created in `schema` if it is given, and otherwise according to the
+/// `search_path` of the user who runs the script.
 ///
 /// # Errors
-/// A schema cannot be made.
+/// Returns an error if an application schema is invalid.
 pub fn application_sql(
     engine: Engine,
     schema: Option<&str>,
@@ -233,30 +245,32 @@ pub fn application_sql(
         .mapped
         .iter()
         .enumerate()
-        .flat_map(|(index, mapped)| known_of(engine, &mapped.schema, index));
+        .flat_map(|(index, mapped)| application_migrations(engine, &mapped.schema, index));
     let changes: String = known.map(|known| known.script(engine)).collect();
-    Ok(transaction(engine, schema, &changes))
+    Ok(wrap_in_transaction(engine, schema, &changes))
 }
 
-/// A script of these changes: all of them happen or none, in the schema that is meant. Empty if there are none.
-fn transaction(engine: Engine, schema: Option<&str>, changes: &str) -> String {
+/// Wraps `changes` in a script that applies them atomically, in `schema` if given. Returns an empty
+/// string if there are no changes.
+fn wrap_in_transaction(engine: Engine, schema: Option<&str>, changes: &str) -> String {
     if changes.is_empty() {
         return String::new();
     }
-    let mut head = String::new();
+    let mut preamble = String::new();
     if let Some(schema) = schema {
-        head.push_str(&format!(
+        preamble.push_str(&format!(
             "CREATE SCHEMA IF NOT EXISTS \"{schema}\";\nSET search_path = \"{schema}\";\n"
         ));
     }
-    head.push_str(&engine.text(MIGRATIONS_TABLE));
-    format!("BEGIN;\n{head}\n\n{changes}COMMIT;\n")
+    preamble.push_str(&engine.expand(MIGRATIONS_TABLE));
+    format!("BEGIN;\n{preamble}\n\n{changes}COMMIT;\n")
 }
 
-/// What a change does, in words that never change, and as SQL.
+/// Returns the description and the SQL of a schema change. The description is checksummed, so its
+/// format must never change.
 fn change_sql(schema: &MappedSchema, change: &SchemaChange) -> (String, String) {
     let table = schema.table;
-    let words = |column: &Column| {
+    let describe = |column: &Column| {
         let kind = match column.kind {
             ColumnKind::Text => "text",
             ColumnKind::BigInt => "bigint",
@@ -284,7 +298,7 @@ fn change_sql(schema: &MappedSchema, change: &SchemaChange) -> (String, String) 
         SchemaChange::AddTable { columns } => (
             format!(
                 "table {table} ({})",
-                columns.iter().map(words).collect::<Vec<_>>().join(", ")
+                columns.iter().map(describe).collect::<Vec<_>>().join(", ")
             ),
             format!(
                 "CREATE TABLE \"{table}\" (tx_id {{bytes}} NOT NULL, idx BIGINT NOT NULL, {}, PRIMARY KEY (tx_id, idx));",
@@ -292,7 +306,7 @@ fn change_sql(schema: &MappedSchema, change: &SchemaChange) -> (String, String) 
             ),
         ),
         SchemaChange::AddColumn(column) => (
-            format!("column {table}.{}", words(column)),
+            format!("column {table}.{}", describe(column)),
             format!("ALTER TABLE \"{table}\" ADD COLUMN {};", sql(column)),
         ),
         SchemaChange::AddIndex { name, columns } => (
@@ -305,8 +319,8 @@ fn change_sql(schema: &MappedSchema, change: &SchemaChange) -> (String, String) 
     }
 }
 
-async fn found(connection: &mut Connection) -> Result<Vec<Found>, Error> {
-    let doing = "reading which migrations the database has";
+async fn read_applied(connection: &mut Connection) -> Result<Vec<AppliedMigration>, Error> {
+    let operation = "reading the applied migrations";
     let exists = match connection.engine() {
         Engine::Postgres => {
             "SELECT CAST(to_regclass('quorate_migrations') AS TEXT) WHERE to_regclass('quorate_migrations') IS NOT NULL"
@@ -318,87 +332,95 @@ async fn found(connection: &mut Connection) -> Result<Vec<Found>, Error> {
     if connection
         .fetch_one(exists, values![])
         .await
-        .doing(doing)?
+        .context(operation)?
         .is_none()
     {
         return Ok(Vec::new());
     }
     let sql = "SELECT component, version, checksum, description, applied_at FROM quorate_migrations
                ORDER BY component, version";
-    let rows = connection.fetch(sql, values![]).await.doing(doing)?;
+    let rows = connection.fetch(sql, values![]).await.context(operation)?;
     rows.iter()
         .map(|row| {
             let applied_at = row.int(4)?;
-            Ok(Found {
+            Ok(AppliedMigration {
                 component: row.text(0)?,
                 version: row.count(1)?,
                 checksum: row.text(2)?,
                 description: row.text(3)?,
                 applied_at: Timestamp::from_micros(applied_at.saturating_abs()),
-                to_be_filled: applied_at < 0,
+                needs_backfill: applied_at < 0,
             })
         })
         .collect::<Result<_, sqlx::Error>>()
-        .doing(doing)
+        .context(operation)
 }
 
-/// Every version that this program carries or the database has: the program's own first, then by application.
+/// Returns the state of every migration that this binary contains or the database records. Core
+/// migrations come first, followed by those of each application.
 pub async fn status(store: &Store) -> Result<Vec<Migration>, Error> {
-    let found = found(&mut store.database().control().await?).await?;
-    Ok(compare(&known(store), found))
+    let applied = read_applied(&mut store.database().control().await?).await?;
+    Ok(compare(&known(store), applied))
 }
 
-fn compare(known: &[Known], found: Vec<Found>) -> Vec<Migration> {
+fn compare(known: &[KnownMigration], applied: Vec<AppliedMigration>) -> Vec<Migration> {
     let mut all: Vec<Migration> = known
         .iter()
-        .map(|wanted| {
-            let there = found
-                .iter()
-                .find(|f| (&f.component, f.version) == (&wanted.component, wanted.version));
-            let state = match there {
+        .map(|known_migration| {
+            let existing = applied.iter().find(|f| {
+                (&f.component, f.version) == (&known_migration.component, known_migration.version)
+            });
+            let state = match existing {
                 None => MigrationState::Pending,
-                Some(there) if there.checksum != wanted.checksum => MigrationState::Changed,
-                Some(there) if there.to_be_filled => MigrationState::ToBeFilled(there.applied_at),
-                Some(there) => MigrationState::Applied(there.applied_at),
+                Some(existing) if existing.checksum != known_migration.checksum => {
+                    MigrationState::Changed
+                }
+                Some(existing) if existing.needs_backfill => {
+                    MigrationState::BackfillPending(existing.applied_at)
+                }
+                Some(existing) => MigrationState::Applied(existing.applied_at),
             };
-            let (component, description) = (wanted.component.clone(), wanted.description.clone());
+            let (component, description) = (
+                known_migration.component.clone(),
+                known_migration.description.clone(),
+            );
             Migration {
                 component,
-                version: wanted.version,
+                version: known_migration.version,
                 description,
                 state,
             }
         })
         .collect();
-    for there in found {
+    for existing in applied {
         if !all
             .iter()
-            .any(|m| (&m.component, m.version) == (&there.component, there.version))
+            .any(|m| (&m.component, m.version) == (&existing.component, existing.version))
         {
             all.push(Migration {
-                component: there.component,
-                version: there.version,
-                description: there.description,
-                state: MigrationState::Unknown(there.applied_at),
+                component: existing.component,
+                version: existing.version,
+                description: existing.description,
+                state: MigrationState::Unknown(existing.applied_at),
             });
         }
     }
     all
 }
 
-/// Refuses a database that this program must not migrate.
+/// Rejects a database that has a modified migration or was migrated by a newer release.
 fn check_history(migrations: &[Migration]) -> Result<(), SchemaError> {
     for migration in migrations {
         let (component, version) = (migration.component.clone(), migration.version);
         match migration.state {
             MigrationState::Changed => return Err(SchemaError::Changed { component, version }),
             MigrationState::Unknown(_) => {
-                let ours = migrations.iter().filter(|m| m.component == component);
-                let known = ours
+                let same_component = migrations.iter().filter(|m| m.component == component);
+                let known = same_component
                     .filter(|m| !matches!(m.state, MigrationState::Unknown(_)))
                     .map(|m| m.version)
                     .max();
-                // The tables of an application that is no longer installed stay as they are.
+                // The tables of an application that is no longer installed are left unchanged.
                 if let Some(known) = known.or((component == CORE).then_some(0)) {
                     return Err(SchemaError::Newer {
                         component,
@@ -408,198 +430,238 @@ fn check_history(migrations: &[Migration]) -> Result<(), SchemaError> {
                 }
             }
             MigrationState::Applied(_)
-            | MigrationState::ToBeFilled(_)
+            | MigrationState::BackfillPending(_)
             | MigrationState::Pending => {}
         }
     }
     Ok(())
 }
 
-/// Refuses a database whose schema this program cannot work with. Tables that have yet to be filled are no reason: who is
-/// about to serve fills them ([`Filling`](crate::Filling)).
+/// Checks that the database schema is the one that this binary requires. A pending backfill is not
+/// an error, because an instance runs [`Backfill`](crate::Backfill) before it starts serving.
 pub async fn check_current(store: &Store) -> Result<(), Error> {
     check(store, |state| state == MigrationState::Pending).await
 }
 
-/// As [`check_current`], for who only reads: states would be missing in tables that have yet to be filled.
-pub async fn check_filled(store: &Store) -> Result<(), Error> {
-    check(store, MigrationState::is_open).await
+/// Like [`check_current`], but also fails if a backfill is pending. Read-only instances use this,
+/// because their queries would miss states in an incomplete table.
+pub async fn check_backfilled(store: &Store) -> Result<(), Error> {
+    check(store, MigrationState::is_incomplete).await
 }
 
-async fn check(store: &Store, missing: fn(MigrationState) -> bool) -> Result<(), Error> {
+async fn check(store: &Store, is_missing: fn(MigrationState) -> bool) -> Result<(), Error> {
     let migrations = status(store).await?;
     check_history(&migrations)?;
     let pending = migrations
         .iter()
-        .filter(|migration| missing(migration.state));
+        .filter(|migration| is_missing(migration.state));
     let pending: Vec<String> = pending
         .map(|migration| {
-            let what = match migration.state {
-                MigrationState::ToBeFilled(_) => " (its table has yet to be filled)",
+            let suffix = match migration.state {
+                MigrationState::BackfillPending(_) => " (its table needs a backfill)",
                 _ => "",
             };
-            format!("{} {}{what}", migration.component, migration.version)
+            format!("{} {}{suffix}", migration.component, migration.version)
         })
         .collect();
     if pending.is_empty() {
         Ok(())
     } else {
-        let place = store.place().to_owned();
-        Err(SchemaError::NotCurrent { pending, place }.into())
+        let command_args = store.command_args().to_owned();
+        Err(SchemaError::NotCurrent {
+            pending,
+            command_args,
+        }
+        .into())
     }
 }
 
-/// The SQL that [`execute`] would run, for a person to read or to run by hand; empty if nothing is pending.
+/// Returns the SQL that [`execute`] would run, for an operator to review or run manually. Returns
+/// an empty string if no migration is pending.
 pub async fn dry_run(store: &Store) -> Result<String, Error> {
     let known = known(store);
-    let migrations = compare(&known, found(&mut store.database().control().await?).await?);
+    let migrations = compare(
+        &known,
+        read_applied(&mut store.database().control().await?).await?,
+    );
     check_history(&migrations)?;
     let mut script = String::new();
-    for wanted in pending(&known, &migrations) {
-        script.push_str(&wanted.script(store.engine()));
+    for known_migration in pending(&known, &migrations) {
+        script.push_str(&known_migration.script(store.engine()));
     }
     let schema = store.database().options().postgres_schema();
-    Ok(transaction(store.engine(), schema, &script))
+    Ok(wrap_in_transaction(store.engine(), schema, &script))
 }
 
-fn pending<'a>(known: &'a [Known], migrations: &[Migration]) -> Vec<&'a Known> {
+fn pending<'a>(known: &'a [KnownMigration], migrations: &[Migration]) -> Vec<&'a KnownMigration> {
     select(known, migrations, |state| state == MigrationState::Pending)
 }
 
-/// The versions whose state in the database is such.
+/// Returns the known migrations whose state in the database satisfies `predicate`.
 fn select<'a>(
-    known: &'a [Known],
+    known: &'a [KnownMigration],
     migrations: &[Migration],
-    such: fn(MigrationState) -> bool,
-) -> Vec<&'a Known> {
-    let selected = |wanted: &&Known| {
+    predicate: fn(MigrationState) -> bool,
+) -> Vec<&'a KnownMigration> {
+    let selected = |known_migration: &&KnownMigration| {
         migrations.iter().any(|m| {
-            such(m.state) && (&m.component, m.version) == (&wanted.component, wanted.version)
+            predicate(m.state)
+                && (&m.component, m.version)
+                    == (&known_migration.component, known_migration.version)
         })
     };
     known.iter().filter(selected).collect()
 }
 
-/// The applications' schemas, by index, whose tables have to be filled for these versions.
-fn fills(versions: &[&Known]) -> Vec<usize> {
-    let mut schemas: Vec<usize> = versions.iter().filter_map(|known| known.fills).collect();
-    // The versions of a schema stand together.
+/// Returns the indexes of the application schemas whose tables need a backfill after the given
+/// migrations.
+fn schemas_to_backfill(versions: &[&KnownMigration]) -> Vec<usize> {
+    let mut schemas: Vec<usize> = versions
+        .iter()
+        .filter_map(|known| known.backfill_schema)
+        .collect();
+    // The migrations of one schema are adjacent.
     schemas.dedup();
     schemas
 }
 
-/// The applications' schemas, by index, whose tables a script has left to be filled.
-pub(crate) async fn unfilled(store: &Store) -> Result<Vec<usize>, Error> {
+/// Returns the indexes of the application schemas whose backfill is pending.
+pub(crate) async fn pending_backfills(store: &Store) -> Result<Vec<usize>, Error> {
     let known = known(store);
-    let migrations = compare(&known, found(&mut store.database().control().await?).await?);
-    let to_be_filled = |state| matches!(state, MigrationState::ToBeFilled(_));
-    Ok(fills(&select(&known, &migrations, to_be_filled)))
+    let migrations = compare(
+        &known,
+        read_applied(&mut store.database().control().await?).await?,
+    );
+    let needs_backfill = |state| matches!(state, MigrationState::BackfillPending(_));
+    Ok(schemas_to_backfill(&select(
+        &known,
+        &migrations,
+        needs_backfill,
+    )))
 }
 
-/// Notes that the schema's table has a row for each state that has one.
-pub(crate) async fn note_filled(
+/// Records that the backfill of the schema's table is complete.
+pub(crate) async fn mark_backfilled(
     connection: &mut Connection,
     schema: &MappedSchema,
 ) -> Result<(), Error> {
     let sql = "UPDATE quorate_migrations SET applied_at = -applied_at WHERE component = $1 AND applied_at < 0";
-    let component = format!("{APP}{}", schema.name);
+    let component = format!("{APP_PREFIX}{}", schema.name);
     connection
         .execute(sql, values![component])
         .await
-        .doing("noting that an application's table is filled")?;
+        .context("marking an application table as backfilled")?;
     Ok(())
 }
 
-/// Brings the database to this program's schema and returns what had to be done, in the state in which it was. All of it
-/// happens or nothing.
+/// Applies all pending migrations atomically, and returns them with the state that they had
+/// beforehand.
 ///
-/// An application that is installed after states of its types were recorded finds its table filled with them, also if
-/// the table itself was made by hand. While somebody serves the node, that is left to the next one to do so: a former
-/// release goes on recording states, and knows nothing of what is new.
+/// Application tables are backfilled from the states already in the vault, including tables that a
+/// script created. If an instance is active, the backfill is left to the next instance that takes
+/// over, because an older release keeps recording states without writing the new tables or columns.
 pub async fn execute(store: &Store) -> Result<Vec<Migration>, Error> {
-    let mut connection = store.database().connect(Purpose::Migrate).await?;
+    let mut connection = store.database().connect(ConnectionPurpose::Migrate).await?;
     let migrated = migrate(store, &mut connection).await;
-    // Also after a failure: a connection that is only dropped keeps the lock until the server notices.
+    // Close the connection after a failure too. A connection that is only dropped keeps the lock
+    // until the server notices.
     connection.close().await;
-    migrated.map_err(|error| not_allowed(store, error))
+    migrated.map_err(|error| map_privilege_error(store, error))
 }
 
-/// Names the way out if the user lacks a right.
-fn not_allowed(store: &Store, error: Error) -> Error {
+/// Converts a missing-privilege error into one that explains how to migrate as a privileged user.
+fn map_privilege_error(store: &Store, error: Error) -> Error {
     // PostgreSQL's `insufficient_privilege`.
     if let Error::Database { source, .. } = &error
         && source.code().as_deref() == Some("42501")
     {
-        let (reason, place) = (source.to_string(), store.place().to_owned());
-        return SchemaError::NotAllowed { reason, place }.into();
+        let (reason, command_args) = (source.to_string(), store.command_args().to_owned());
+        return SchemaError::NotAllowed {
+            reason,
+            command_args,
+        }
+        .into();
     }
     error
 }
 
-/// Does it over this connection, which is of no use afterwards if it fails.
+/// Runs the pending migrations on `connection`, which must not be reused after a failure.
 async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migration>, Error> {
     lock(store, connection).await?;
-    let doing = "migrating";
+    let operation = "migrating the schema";
     if let Some(schema) = store.database().options().postgres_schema() {
-        let doing = "creating the schema";
+        let operation = "creating the schema";
         let sql = "SELECT nspname::TEXT FROM pg_namespace WHERE nspname = $1";
-        let there = connection.fetch_one(sql, values![schema]).await;
-        // `IF NOT EXISTS` asks for the right to create schemas even where there is nothing to create.
-        if there.doing(doing)?.is_none() {
+        let existing = connection.fetch_one(sql, values![schema]).await;
+        // `CREATE SCHEMA IF NOT EXISTS` requires the privilege to create schemas even if the schema
+        // exists.
+        if existing.context(operation)?.is_none() {
             let sql = format!("CREATE SCHEMA \"{schema}\"");
-            connection.script(&sql).await.doing(doing)?;
+            connection.script(&sql).await.context(operation)?;
         }
     }
-    connection.script(MIGRATIONS_TABLE).await.doing(doing)?;
+    connection
+        .script(MIGRATIONS_TABLE)
+        .await
+        .context(operation)?;
     let known = known(store);
-    let mut migrations = compare(&known, found(connection).await?);
+    let mut migrations = compare(&known, read_applied(connection).await?);
     check_history(&migrations)?;
-    for wanted in pending(&known, &migrations) {
+    for known_migration in pending(&known, &migrations) {
         info!(
             "migrating the database: {} {}: {}",
-            wanted.component, wanted.version, wanted.description
+            known_migration.component, known_migration.version, known_migration.description
         );
-        let script = wanted.script(store.engine());
-        connection.script(&script).await.doing(doing)?;
+        let script = known_migration.script(store.engine());
+        connection.script(&script).await.context(operation)?;
     }
-    let served = is_served(connection).await?;
-    if !served {
-        for schema in fills(&select(&known, &migrations, MigrationState::is_open)) {
-            fill::fill(store.schemas(), connection, schema).await?;
+    let active = has_active_instance(connection).await?;
+    if !active {
+        for schema in
+            schemas_to_backfill(&select(&known, &migrations, MigrationState::is_incomplete))
+        {
+            backfill::backfill_table(store.schemas(), connection, schema).await?;
         }
     }
     connection
         .commit()
         .await
-        .doing("committing the migration")?;
+        .context("committing the migration")?;
     migrations.retain(|migration| match migration.state {
-        MigrationState::ToBeFilled(_) => !served,
+        MigrationState::BackfillPending(_) => !active,
         state => state == MigrationState::Pending,
     });
     Ok(migrations)
 }
 
-/// Whether somebody may be serving the node.
-async fn is_served(connection: &mut Connection) -> Result<bool, Error> {
+/// Returns whether any unreleased lease has a recent heartbeat, which means that an instance may be
+/// active.
+async fn has_active_instance(connection: &mut Connection) -> Result<bool, Error> {
     let sql = "SELECT resource FROM leases WHERE released = 0 AND renewed_at > {now} - $1 LIMIT 1";
-    let served = connection.fetch_one(sql, values![SIGN_OF_LIFE]).await;
-    Ok(served.doing("looking who serves the node")?.is_some())
+    let active = connection
+        .fetch_one(sql, values![ACTIVE_HEARTBEAT_MICROS])
+        .await;
+    Ok(active.context("checking for active instances")?.is_some())
 }
 
-/// Opens the migration's transaction under the lock that keeps two migrations apart.
+/// Starts the migration transaction and takes the lock that prevents concurrent migrations.
 async fn lock(store: &Store, connection: &mut Connection) -> Result<(), Error> {
-    let doing = "locking the database for the migration";
+    let operation = "locking the database for the migration";
     let locked = |holder| {
-        let place = store.place().to_owned();
-        Error::from(SchemaError::Locked { holder, place })
+        let command_args = store.command_args().to_owned();
+        Error::from(SchemaError::Locked {
+            holder,
+            command_args,
+        })
     };
     match connection.begin().await {
         Err(error)
-            if connection.engine() == Engine::Sqlite && blame(&error) == Blame::Condition =>
+            if connection.engine() == Engine::Sqlite
+                && classify(&error) == ErrorClass::Temporary =>
         {
             return Err(locked("a process that writes to the database file".into()));
         }
-        other => other.doing(doing)?,
+        other => other.context(operation)?,
     }
     if connection.engine() == Engine::Sqlite {
         return Ok(());
@@ -608,10 +670,10 @@ async fn lock(store: &Store, connection: &mut Connection) -> Result<(), Error> {
     let row = connection
         .fetch_one(sql, lock_key(store))
         .await
-        .doing(doing)?;
+        .context(operation)?;
     if row
         .map_or(Ok("false".to_owned()), |row| row.text(0))
-        .doing(doing)?
+        .context(operation)?
         == "true"
     {
         return Ok(());
@@ -619,19 +681,20 @@ async fn lock(store: &Store, connection: &mut Connection) -> Result<(), Error> {
     let holders = connection
         .fetch(LOCK_HOLDERS, lock_key(store))
         .await
-        .doing(doing)?;
+        .context(operation)?;
     let mut names = Vec::new();
     for row in holders {
         names.push(format!(
             "session {} since {}",
-            row.int(0).doing(doing)?,
-            row.text(1).doing(doing)?
+            row.int(0).context(operation)?,
+            row.text(1).context(operation)?
         ));
     }
     Err(locked(names.join(", ")))
 }
 
-/// Sessions that hold the migration's lock: ids and times. PostgreSQL hides the times of other users' sessions.
+/// Selects the PID and transaction start time of the sessions that hold the migration lock.
+/// PostgreSQL hides the start time of other users' sessions.
 const LOCK_HOLDERS: &str = "SELECT CAST(a.pid AS BIGINT), COALESCE(CAST(a.xact_start AS TEXT), 'a time that this user may not see') FROM pg_locks l JOIN pg_stat_activity a ON a.pid = l.pid
     WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 2 AND l.classid = CAST($1 AS OID)
       AND CAST(CAST(l.objid AS BIGINT) AS BIT(32)) = CAST(hashtext($2) AS BIT(32)) AND a.datname = current_database()";
@@ -641,11 +704,13 @@ fn lock_key(store: &Store) -> Vec<Value> {
     values![LOCK_KEY, schema.unwrap_or_default()]
 }
 
-/// Ends migrations that hang, and returns how many there were. Nothing of them has happened.
+/// Terminates the sessions that hold the migration lock, which rolls back their migrations, and
+/// returns their number.
 ///
-/// A SQLite database is locked by a living process; ending that process is the only way, and is left to the operator.
+/// On SQLite, this does nothing. The lock is held by a running process, which the operator must
+/// stop.
 pub async fn release_lock(store: &Store) -> Result<u64, Error> {
-    let doing = "releasing the migration lock";
+    let operation = "releasing the migration lock";
     if store.engine() == Engine::Sqlite {
         return Ok(0);
     }
@@ -653,11 +718,14 @@ pub async fn release_lock(store: &Store) -> Result<u64, Error> {
     let holders = connection
         .fetch(LOCK_HOLDERS, lock_key(store))
         .await
-        .doing(doing)?;
+        .context(operation)?;
     for row in &holders {
-        let pid = row.int(0).doing(doing)?;
+        let pid = row.int(0).context(operation)?;
         let sql = "SELECT CAST(pg_terminate_backend(CAST($1 AS INTEGER)) AS TEXT)";
-        connection.fetch_one(sql, values![pid]).await.doing(doing)?;
+        connection
+            .fetch_one(sql, values![pid])
+            .await
+            .context(operation)?;
     }
     Ok(holders.len() as u64)
 }

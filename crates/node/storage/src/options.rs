@@ -1,4 +1,4 @@
-//! Where the database is and how it is used: plain data, checked before anything is opened.
+//! Database URLs and connection options, which are validated before any connection is opened.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,81 +9,83 @@ use quorate_runtime::Secret;
 
 use crate::sql::Engine;
 
-/// Connections that read, unless configured otherwise.
+/// Default number of connections in the reader pool.
 const DEFAULT_READERS: u32 = 4;
-/// How long a connection may take to be made or to become free.
+/// Default timeout for opening a connection or acquiring one from a pool.
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long one statement may run.
+/// Default timeout for one SQL statement.
 const DEFAULT_STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
-/// After how long the server ends the transaction of a process that has stopped in the middle of it.
+/// Default time after which PostgreSQL terminates a session that is idle inside a transaction.
 const DEFAULT_IDLE_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// PostgreSQL's port.
+/// The default TCP port of PostgreSQL.
 const DEFAULT_POSTGRES_PORT: u16 = 5432;
 
-/// Whether the connection to PostgreSQL is encrypted.
+/// The TLS mode of connections to PostgreSQL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Tls {
-    /// Never.
+    /// Never uses TLS.
     Off,
-    /// If the server offers it; its certificate is not checked.
+    /// Uses TLS if the server offers it, without verifying the server's certificate.
     #[default]
     Prefer,
-    /// Always; the server's certificate is not checked.
+    /// Requires TLS, without verifying the server's certificate.
     Require,
-    /// Always, and the server's certificate and name are checked.
+    /// Requires TLS, and verifies the server's certificate and host name.
     Verify {
-        /// The authority that the server's certificate must come from, PEM; the system's if absent.
+        /// The PEM file of the CA that must have issued the server's certificate. If `None`, the
+        /// system's CAs are trusted.
         root: Option<PathBuf>,
     },
 }
 
-/// A database, as an operator names it.
+/// A parsed database URL.
 ///
-/// Understood are PostgreSQL's URLs (`postgres://`, `postgresql://`), SQLite's (`sqlite:path`) and the JDBC forms of
-/// both (`jdbc:postgresql://host:5432/db?currentSchema=node`, `jdbc:sqlite:path`).
+/// The supported forms are PostgreSQL URLs (`postgres://`, `postgresql://`), SQLite URLs
+/// (`sqlite:path`) and the JDBC forms of both (`jdbc:postgresql://host:5432/db?currentSchema=node`,
+/// `jdbc:sqlite:path`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DatabaseUrl {
-    /// A PostgreSQL server.
+    /// A database on a PostgreSQL server.
     Postgres {
-        /// Host name or address.
+        /// The server's host name or IP address.
         host: String,
-        /// TCP port.
+        /// The server's TCP port.
         port: u16,
-        /// The database on that server.
+        /// The name of the database on the server.
         database: String,
-        /// The user, if the URL names one.
+        /// The database user, if the URL specifies one.
         user: Option<String>,
-        /// The password, if the URL holds one.
+        /// The database password, if the URL specifies one.
         password: Option<Secret>,
-        /// The schema, if the URL names one.
+        /// The PostgreSQL schema, if the URL specifies one.
         schema: Option<String>,
-        /// Encryption, if the URL says.
+        /// The TLS mode, if the URL specifies one.
         tls: Option<Tls>,
-        /// Parameters of the URL that have no meaning here, to be warned about.
+        /// The names of unsupported URL parameters. They are ignored with a warning.
         ignored: Vec<String>,
     },
-    /// A SQLite file.
+    /// A SQLite database file.
     Sqlite {
-        /// The file.
+        /// The path of the database file.
         path: PathBuf,
     },
 }
 
-/// A database URL cannot be used.
+/// An error from parsing a database URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
-    /// An engine that we do not have.
+    /// The URL specifies an unsupported database engine.
     #[error(
         "the database engine '{engine}' is not supported: use PostgreSQL (jdbc:postgresql://HOST/DATABASE) or SQLite (jdbc:sqlite:FILE)"
     )]
     Engine {
-        /// Its name.
+        /// The engine name given in the URL.
         engine: String,
     },
-    /// A part is missing or cannot be understood.
-    #[error("the database URL cannot be used: {reason}")]
+    /// A part of the URL is missing or invalid.
+    #[error("invalid database URL: {reason}")]
     Malformed {
-        /// What is wrong with it.
+        /// The reason why the URL is invalid.
         reason: String,
     },
 }
@@ -95,7 +97,7 @@ fn malformed(reason: impl Into<String>) -> UrlError {
 }
 
 impl DatabaseUrl {
-    /// The engine behind it.
+    /// Returns the database engine that the URL specifies.
     pub fn engine(&self) -> Engine {
         match self {
             Self::Postgres { .. } => Engine::Postgres,
@@ -112,12 +114,12 @@ impl FromStr for DatabaseUrl {
         let url = text.strip_prefix("jdbc:").unwrap_or(text);
         let Some((engine, rest)) = url.split_once(':') else {
             return Err(malformed(
-                "it names no engine, such as postgres://HOST/DATABASE or sqlite:FILE",
+                "it names no engine; use postgres://HOST/DATABASE or sqlite:FILE",
             ));
         };
         match engine.to_ascii_lowercase().as_str() {
-            "postgres" | "postgresql" => postgres(rest),
-            "sqlite" | "file" => sqlite(rest),
+            "postgres" | "postgresql" => parse_postgres(rest),
+            "sqlite" | "file" => parse_sqlite(rest),
             other => Err(UrlError::Engine {
                 engine: other.chars().take(32).collect(),
             }),
@@ -125,29 +127,30 @@ impl FromStr for DatabaseUrl {
     }
 }
 
-fn sqlite(rest: &str) -> Result<DatabaseUrl, UrlError> {
+fn parse_sqlite(rest: &str) -> Result<DatabaseUrl, UrlError> {
     let (path, parameters) = rest.split_once('?').unwrap_or((rest, ""));
     let path = path.strip_prefix("//").unwrap_or(path);
     let path = path.strip_prefix("file:").unwrap_or(path);
     if path.is_empty() || path.contains(":memory:") || parameters.contains("mode=memory") {
         return Err(malformed(
-            "a database in memory is gone with the process; name a file, as in sqlite:node.db",
+            "an in-memory database is lost when the process exits; specify a file, as in \
+             sqlite:node.db",
         ));
     }
     if !parameters.is_empty() {
         return Err(malformed(
-            "a SQLite URL takes no parameters; remove what follows '?'",
+            "a SQLite URL takes no parameters; remove everything from '?' onwards",
         ));
     }
     Ok(DatabaseUrl::Sqlite {
-        path: PathBuf::from(decode(path)?),
+        path: PathBuf::from(percent_decode(path)?),
     })
 }
 
-fn postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
+fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     let Some(rest) = rest.strip_prefix("//") else {
         return Err(malformed(
-            "after 'postgresql:' comes //HOST[:PORT]/DATABASE",
+            "'postgresql:' must be followed by //HOST[:PORT]/DATABASE",
         ));
     };
     let (address, parameters) = rest.split_once('?').unwrap_or((rest, ""));
@@ -158,7 +161,7 @@ fn postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     };
     if server.contains(',') {
         return Err(malformed(
-            "it names several servers; put them behind one address that leads to the primary",
+            "it lists several servers; use a single address that routes to the primary",
         ));
     }
     let (mut user, mut password) = (None, None);
@@ -167,10 +170,10 @@ fn postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
             Some((name, secret)) => (name, Some(secret)),
             None => (credentials, None),
         };
-        user = Some(decode(name)?);
-        password = secret.map(decode).transpose()?.map(Secret::new);
+        user = Some(percent_decode(name)?);
+        password = secret.map(percent_decode).transpose()?.map(Secret::new);
     }
-    // An IPv6 address stands in brackets and has colons of its own.
+    // An IPv6 address is enclosed in brackets and contains colons itself.
     let (host, port) = match server
         .strip_prefix('[')
         .and_then(|rest| rest.split_once(']'))
@@ -189,7 +192,7 @@ fn postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     };
     if host.is_empty() || database.is_empty() {
         return Err(malformed(
-            "it lacks a host or a database: //HOST[:PORT]/DATABASE",
+            "it lacks a host or a database; expected //HOST[:PORT]/DATABASE",
         ));
     }
     let (mut schema, mut tls, mut root, mut ignored) = (None, None, None, Vec::new());
@@ -198,7 +201,7 @@ fn postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
         .filter(|parameter| !parameter.is_empty())
     {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-        let value = decode(value)?;
+        let value = percent_decode(value)?;
         match name {
             "currentSchema" | "schema" => schema = Some(value),
             "user" => user = Some(value),
@@ -224,7 +227,7 @@ fn postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     Ok(DatabaseUrl::Postgres {
         host: host.to_owned(),
         port,
-        database: decode(database)?,
+        database: percent_decode(database)?,
         user,
         password,
         schema,
@@ -233,8 +236,8 @@ fn postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     })
 }
 
-/// Undoes percent-encoding.
-fn decode(text: &str) -> Result<String, UrlError> {
+/// Decodes percent-encoded UTF-8 text.
+fn percent_decode(text: &str) -> Result<String, UrlError> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {
@@ -256,7 +259,7 @@ fn decode(text: &str) -> Result<String, UrlError> {
 }
 
 impl fmt::Display for DatabaseUrl {
-    /// Without user, password and parameters: fit for logs.
+    /// Formats the URL without user, password and parameters, so that it is safe to log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Postgres {
@@ -270,61 +273,66 @@ impl fmt::Display for DatabaseUrl {
     }
 }
 
-/// How the units of work of many callers share one database transaction.
+/// Limits for group commit, in which the units of work of many callers share one database
+/// transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupCommit {
-    /// Units that may wait; further callers wait until there is room.
-    pub queue: usize,
-    /// The most units in one transaction.
+    /// Maximum number of queued units of work. When the queue is full, callers wait (backpressure).
+    pub queue_capacity: usize,
+    /// Maximum number of units of work in one database transaction.
     pub max_units: usize,
-    /// No further unit joins a transaction that holds this many bytes already.
+    /// The size in bytes at which a database transaction stops taking further units of work.
     pub max_bytes: usize,
-    /// How long a lost connection is tried again before the waiting units are given up.
-    pub patience: Duration,
+    /// How long the writer retries an unavailable database before it fails the waiting units of
+    /// work.
+    pub retry_timeout: Duration,
 }
 
 impl Default for GroupCommit {
     fn default() -> Self {
         Self {
-            queue: 4_096,
+            queue_capacity: 4_096,
             max_units: 512,
             max_bytes: 16 << 20,
-            patience: Duration::from_secs(5),
+            retry_timeout: Duration::from_secs(5),
         }
     }
 }
 
-/// How a [`Store`](crate::Store) is opened.
+/// Options for opening a [`Store`](crate::Store).
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The database.
+    /// The URL of the database.
     pub url: DatabaseUrl,
-    /// The user; wins over the URL's.
+    /// The database user. Overrides the user in the URL.
     pub user: Option<String>,
-    /// The password; wins over the URL's.
+    /// The database password. Overrides the password in the URL.
     pub password: Option<Secret>,
-    /// PostgreSQL's schema for our tables; wins over the URL's. Made by the first migration if it does not exist.
+    /// The PostgreSQL schema that holds the node's tables. Overrides the schema in the URL. The
+    /// first migration creates the schema if it does not exist.
     pub schema: Option<String>,
-    /// Encryption of the connection to PostgreSQL; wins over the URL's.
+    /// The TLS mode of connections to PostgreSQL. Overrides the mode in the URL.
     pub tls: Option<Tls>,
-    /// Connections that read.
+    /// Maximum number of connections in the reader pool.
     pub readers: u32,
-    /// How long a connection may take to be made or to become free.
+    /// Timeout for opening a connection or acquiring one from a pool.
     pub connect_timeout: Duration,
-    /// How long one statement may run.
+    /// Timeout for one SQL statement.
     pub statement_timeout: Duration,
-    /// After how long the server ends the transaction of a process that has stopped in the middle of it. A backstop: a
-    /// takeover ends it at once.
+    /// The time after which PostgreSQL terminates a session that is idle inside a transaction. This
+    /// is only a backstop, because a lease takeover terminates such a session without waiting for
+    /// it.
     pub idle_transaction_timeout: Duration,
-    /// Group commit.
+    /// The limits for batching writes into shared database transactions.
     pub group_commit: GroupCommit,
-    /// What has to follow a command of `quorate database` so that it means this database, as ` -b /var/lib/quorate`. Errors that
-    /// name a command have it, for who reads them may be anywhere.
-    pub place: String,
+    /// The arguments that make a `quorate database` command select this database, such as
+    /// ` -b /var/lib/quorate`. Error messages append them to suggested commands, so that the
+    /// commands work from any directory.
+    pub command_args: String,
 }
 
 impl Options {
-    /// The defaults for the database at `url`.
+    /// Creates default options for the database at `url`.
     pub fn new(url: DatabaseUrl) -> Self {
         Self {
             url,
@@ -337,11 +345,12 @@ impl Options {
             statement_timeout: DEFAULT_STATEMENT_TIMEOUT,
             idle_transaction_timeout: DEFAULT_IDLE_TRANSACTION_TIMEOUT,
             group_commit: GroupCommit::default(),
-            place: String::new(),
+            command_args: String::new(),
         }
     }
 
-    /// The schema for our tables, if the database is PostgreSQL's and one is named.
+    /// Returns the PostgreSQL schema that holds the node's tables. Returns `None` for SQLite or if
+    /// no schema is configured.
     pub fn postgres_schema(&self) -> Option<&str> {
         match &self.url {
             DatabaseUrl::Postgres { schema, .. } => self.schema.as_deref().or(schema.as_deref()),
@@ -355,7 +364,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_of_operators_are_understood() {
+    fn native_and_jdbc_urls_are_parsed() {
         let jdbc: DatabaseUrl =
             "jdbc:postgresql://db.example:5433/node?currentSchema=party_b&sslmode=require&x=1"
                 .parse()
@@ -415,8 +424,8 @@ mod tests {
     }
 
     #[test]
-    fn urls_that_cannot_be_used_say_why() {
-        for (url, wanted) in [
+    fn invalid_urls_report_the_reason() {
+        for (url, expected) in [
             ("jdbc:h2:file:./persistence", "'h2' is not supported"),
             (
                 "jdbc:sqlserver://x;databaseName=y",
@@ -424,17 +433,17 @@ mod tests {
             ),
             ("jdbc:oracle:thin:@x", "'oracle' is not supported"),
             ("node.db", "names no engine"),
-            ("postgres:node", "comes //HOST"),
+            ("postgres:node", "must be followed by //HOST"),
             ("postgres://a:b@/x", "lacks a host"),
             ("postgres://h:port/x", "'port' is not a port"),
             ("postgres://h1,h2/x", "several servers"),
             ("postgres://h/x?sslmode=never", "not an sslmode"),
             ("postgres://h/x%zz", "two hexadecimal digits"),
-            ("sqlite::memory:", "gone with the process"),
-            ("sqlite:", "gone with the process"),
+            ("sqlite::memory:", "lost when the process exits"),
+            ("sqlite:", "lost when the process exits"),
         ] {
             let error = url.parse::<DatabaseUrl>().unwrap_err().to_string();
-            assert!(error.contains(wanted), "{url}: {error}");
+            assert!(error.contains(expected), "{url}: {error}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! From a unit of work to rows: everything that can be computed before the database transaction is open, in the tasks of
-//! the callers, so that the one writer only writes.
+//! Converts units of work into database rows. This runs in the callers' tasks before the database
+//! transaction starts, so that the single writer task only has to write.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::unit::{
     UnitOfWork,
 };
 
-/// A message to be queued.
+/// An encoded message that is to be added to a peer's outbox.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub(crate) peer: X500Name,
@@ -34,7 +34,8 @@ impl Outgoing {
     }
 }
 
-/// A flow's step without what is kept elsewhere.
+/// The parts of a flow step that go into the flow's row and journal. Its messages, recordings and
+/// attachments are held separately.
 #[derive(Debug)]
 pub(crate) struct PreparedStep {
     pub(crate) flow: FlowId,
@@ -46,19 +47,19 @@ pub(crate) struct PreparedStep {
     pub(crate) outcome: Option<FlowOutcome>,
 }
 
-/// An output that the vault may keep.
+/// A transaction output that may be recorded in the vault.
 #[derive(Debug)]
 pub(crate) struct PreparedOutput {
     pub(crate) state: StateAndRef,
     pub(crate) relevant: bool,
     pub(crate) bytes: Vec<u8>,
-    /// The hashes of the participants' keys, one after the other.
+    /// The concatenated hashes of the participants' keys.
     pub(crate) participants: Vec<u8>,
-    /// Rows of the applications' tables, by schema.
+    /// The state's rows in application tables, each with the index of its schema.
     pub(crate) rows: Vec<(usize, Vec<Value>)>,
 }
 
-/// A transaction to record.
+/// An encoded transaction that is ready to be recorded.
 #[derive(Debug)]
 pub(crate) struct PreparedRecording {
     pub(crate) tx: TxId,
@@ -67,13 +68,15 @@ pub(crate) struct PreparedRecording {
     pub(crate) inputs: Vec<StateRef>,
     pub(crate) finality: Finality,
     pub(crate) states: StatesToRecord,
-    /// Empty unless states are to be recorded.
+    /// The outputs to record in the vault. Empty unless the transaction is final and its states are
+    /// to be recorded.
     pub(crate) outputs: Vec<PreparedOutput>,
 }
 
-/// A unit of work, ready to be written, as often as it takes.
+/// A unit of work that is encoded and ready to be written. It can be reused if the database
+/// transaction is retried.
 #[derive(Debug, Default)]
-pub(crate) struct Prepared {
+pub(crate) struct PreparedUnit {
     pub(crate) steps: Vec<PreparedStep>,
     pub(crate) received: Vec<Received>,
     pub(crate) consumed: Vec<InboxId>,
@@ -91,11 +94,11 @@ pub(crate) struct Prepared {
     pub(crate) cleanup: Option<Cleanup>,
     pub(crate) restored: bool,
     pub(crate) paused: bool,
-    /// Roughly how many bytes will be written.
+    /// The approximate number of bytes that this unit writes.
     pub(crate) size: usize,
 }
 
-impl Prepared {
+impl PreparedUnit {
     pub(crate) fn new(unit: UnitOfWork, relevance: &Relevance, schemas: &Schemas) -> Self {
         let mut prepared = Self {
             received: unit.received,
@@ -153,11 +156,11 @@ impl Prepared {
                 .recordings
                 .push(PreparedRecording::new(recording, relevance, schemas));
         }
-        prepared.size = prepared.measure();
+        prepared.size = prepared.estimate_size();
         prepared
     }
 
-    fn measure(&self) -> usize {
+    fn estimate_size(&self) -> usize {
         let steps = self.steps.iter().map(|step| {
             let entries: usize = step.entries.iter().map(|(_, entry)| entry.len()).sum();
             let arguments = step.start.as_ref().map_or(0, |start| start.arguments.len());
@@ -167,7 +170,7 @@ impl Prepared {
             recording
                 .outputs
                 .iter()
-                .map(|out| out.bytes.len())
+                .map(|output| output.bytes.len())
                 .sum::<usize>()
         };
         steps.sum::<usize>()
@@ -208,15 +211,15 @@ impl PreparedRecording {
         } = recording;
         let wire = transaction.wire();
         let mut outputs = Vec::new();
-        let mut misfit = None;
+        let mut mapping_error = None;
         if states != StatesToRecord::None && finality == Finality::Final {
             for state in wire.outputs_with_refs() {
-                let relevant = relevance.concerns(&state.state.participants);
+                let relevant = relevance.is_relevant(&state.state.participants);
                 if !relevant && states != StatesToRecord::AllVisible {
                     continue;
                 }
                 let (rows, error) = schemas.rows(&state.state);
-                misfit = misfit.or(error);
+                mapping_error = mapping_error.or(error);
                 let participants = state
                     .state
                     .participants
@@ -234,13 +237,13 @@ impl PreparedRecording {
             }
         }
         let (tx, inputs) = (transaction.id(), wire.inputs().to_vec());
-        if let Some(error) = misfit {
-            // Once for a transaction, however many states it has.
+        if let Some(error) = mapping_error {
+            // Log once per transaction, regardless of the number of affected states.
             tracing::warn!(
                 %tx,
                 %error,
-                "a state does not fit its application's table: it is in the vault, but no query by that table's \
-                 columns finds it"
+                "a state cannot be mapped to its application table: it is in the vault, but \
+                 queries on that table's columns will not find it"
             );
         }
         Self {
@@ -255,19 +258,20 @@ impl PreparedRecording {
     }
 }
 
-/// A request for locks, with its condition as SQL.
+/// A soft lock request whose criteria have been translated to SQL.
 #[derive(Debug)]
 pub(crate) struct PreparedLock {
     pub(crate) flow: FlowId,
     pub(crate) seq: u32,
     pub(crate) filter: Filter,
-    /// The column that is summed, as an expression within `filter`.
+    /// The SQL expression of the column that is summed, valid within `filter`.
     pub(crate) amount: Option<String>,
     pub(crate) target: LockTarget,
-    /// Certain states are asked for, whatever they are, as long as they are unconsumed.
-    pub(crate) only_named: bool,
+    /// Whether the request lists state references and has no criteria other than that the states
+    /// are unconsumed.
+    pub(crate) by_reference_only: bool,
     pub(crate) max_states: usize,
-    /// The types of state that can meet the condition, if it tells.
+    /// The state types that can match the criteria. Empty if the criteria do not restrict the type.
     pub(crate) types: Vec<String>,
 }
 
@@ -281,7 +285,7 @@ impl PreparedLock {
             max_states,
         } = request;
         let mut types = types(&criteria).unwrap_or_default().to_vec();
-        let only_named =
+        let by_reference_only =
             matches!(target, LockTarget::References(_)) && criteria == Criteria::unconsumed();
         let criteria = match &target {
             LockTarget::References(refs) => {
@@ -292,7 +296,7 @@ impl PreparedLock {
         let mut filter = Filter::new(schemas, &criteria)?;
         let mut amount = None;
         if let LockTarget::Sum { schema, column, .. } = &target {
-            amount = Some(filter.number(schemas, schema, column)?);
+            amount = Some(filter.numeric_column(schemas, schema, column)?);
             if types.is_empty() {
                 types = schemas.state_types(schema);
             }
@@ -303,14 +307,14 @@ impl PreparedLock {
             filter,
             amount,
             target,
-            only_named,
+            by_reference_only,
             max_states: max_states as usize,
             types,
         })
     }
 }
 
-/// The types that a state must have to meet the criteria, if they tell.
+/// Returns the state types to which the criteria restrict a query, if they do.
 fn types(criteria: &Criteria) -> Option<&[String]> {
     match criteria {
         Criteria::StateTypes(types) => Some(types),

@@ -1,9 +1,10 @@
-//! Vault queries: from the ledger's words to SQL with bound parameters, and the pages that come back.
+//! Translates vault queries into SQL with bind parameters, and reads pages of vault states and
+//! vault updates.
 //!
-//! A criterion on a column means states that have a row in that application's table; a state without a row meets
-//! neither a comparison nor its opposite, and a column without a value meets only the comparisons with nothing.
-//! `Not` is the plain complement of what it encloses. Identifiers reach the SQL text only after they were found among
-//! the installed schemas.
+//! A criterion on a column matches only states that have a row in that application's table. A state
+//! without a row matches neither a comparison nor its opposite, and a null column matches only
+//! comparisons with null. `Not` is the exact complement of the criterion that it wraps. Table and
+//! column names are inserted into SQL only after they have been found in the installed schemas.
 
 use quorate_ledger::schema::{ColumnValue, MappedSchema, TableDescription};
 use quorate_ledger::vault::{
@@ -14,40 +15,42 @@ use quorate_ledger::{StateAndRef, StateRef, Timestamp, TransactionState, UniqueI
 
 use crate::Store;
 use crate::apply::{state_ref, tx_id};
-use crate::error::{Doing, Error, SchemaError};
+use crate::error::{Error, ErrorContext, SchemaError};
 use crate::migrate::CORE_TABLES;
-use crate::sql::{Batch, Engine, Kind, Row, Value, exact, int, values};
+use crate::sql::{BatchStatement, Engine, Kind, Row, Value, fixed_bytes, int, values};
 
-/// The most parameters in one query; both engines take a few more.
+/// Maximum number of bind parameters in one query, slightly below the limits of both database
+/// engines.
 const MAX_QUERY_PARAMETERS: usize = 30_000;
 
-/// The most updates that are returned at once.
+/// Maximum number of vault updates that one call returns.
 pub const MAX_UPDATES: u32 = 1_000;
 
-/// The most bytes in the columns of one index of an application's table: PostgreSQL takes 2,704 with its own overhead.
+/// Maximum total size in bytes of the columns of one index entry in an application table.
+/// PostgreSQL's limit is 2,704 bytes including its own overhead.
 const MAX_INDEXED_BYTES: usize = 2_560;
 
-/// One application's schema with what is derived from it.
+/// An application's schema, with the table description and SQL statements derived from it.
 #[derive(Debug)]
-pub(crate) struct Mapped {
+pub(crate) struct MappedTable {
     pub(crate) schema: MappedSchema,
     pub(crate) table: TableDescription,
-    /// Adds rows: `tx_id`, `idx` and the application's columns.
-    pub(crate) insert: Batch,
-    /// Removes the rows of states: `tx_id`, `idx`.
-    pub(crate) remove: Batch,
+    /// Inserts rows, given as `tx_id`, `idx` and the application's columns.
+    pub(crate) insert: BatchStatement,
+    /// Deletes the rows of states, given as `tx_id` and `idx`.
+    pub(crate) remove: BatchStatement,
 }
 
 /// The schemas of the installed applications.
 #[derive(Debug)]
 pub(crate) struct Schemas {
     engine: Engine,
-    pub(crate) mapped: Vec<Mapped>,
+    pub(crate) mapped: Vec<MappedTable>,
 }
 
 impl Schemas {
     pub(crate) fn new(engine: Engine, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
-        let mut known: Vec<Mapped> = Vec::new();
+        let mut tables: Vec<MappedTable> = Vec::new();
         for schema in schemas {
             let invalid = |reason: String| SchemaError::Invalid {
                 schema: schema.name.to_owned(),
@@ -58,21 +61,21 @@ impl Schemas {
                 .map_err(|error| invalid(error.to_string()))?;
             if CORE_TABLES.contains(&schema.table) {
                 return Err(invalid(format!(
-                    "the table name {} belongs to the node",
+                    "the table name {} is reserved for the node",
                     schema.table
                 ))
                 .into());
             }
-            if known
+            if tables
                 .iter()
                 .any(|other| other.schema.name == schema.name || other.schema.table == schema.table)
             {
                 return Err(invalid(
-                    "another application has a schema or table of this name".into(),
+                    "another application has a schema or table with the same name".into(),
                 )
                 .into());
             }
-            known.push(Mapped {
+            tables.push(MappedTable {
                 insert: insert_statement(&table),
                 remove: remove_statement(&table),
                 schema,
@@ -81,7 +84,7 @@ impl Schemas {
         }
         Ok(Self {
             engine,
-            mapped: known,
+            mapped: tables,
         })
     }
 
@@ -96,7 +99,7 @@ impl Schemas {
         })
     }
 
-    /// The types of state that an application maps.
+    /// Returns the state types that the named application schema maps.
     pub(crate) fn state_types(&self, schema: &str) -> Vec<String> {
         let mapped = self
             .mapped
@@ -112,10 +115,12 @@ impl Schemas {
         })
     }
 
-    /// The row of a state in each application's table that has one, and what is wrong with one that does not fit.
+    /// Maps a state to its row in each application table that covers it. Also returns an error if a
+    /// mapping fails.
     ///
-    /// Such a row is left out: states are made by counterparties too, and none of them may keep a transaction out of our
-    /// vault by what an application's mapping did not expect.
+    /// A row that fails to map is omitted. Counterparties create states too, and they must not be
+    /// able to keep a transaction out of the vault with values that the application's mapping does
+    /// not expect.
     pub(crate) fn rows(
         &self,
         state: &TransactionState,
@@ -123,24 +128,24 @@ impl Schemas {
         Vec<(usize, Vec<Value>)>,
         Option<quorate_ledger::schema::SchemaError>,
     ) {
-        let (mut rows, mut misfit) = (Vec::new(), None);
+        let (mut rows, mut mapping_error) = (Vec::new(), None);
         for (index, mapped) in self.mapped.iter().enumerate() {
             match mapped.row(state) {
                 Ok(Some(row)) => {
                     let kinds = mapped.table.columns.iter().map(|column| kind(column.kind));
                     let values = row.into_iter().zip(kinds);
-                    let bound = values.map(|(value, kind)| bound(value, kind));
-                    rows.push((index, bound.collect()));
+                    let bound_values = values.map(|(value, kind)| to_sql_value(value, kind));
+                    rows.push((index, bound_values.collect()));
                 }
                 Ok(None) => {}
-                Err(error) => misfit = Some(error),
+                Err(error) => mapping_error = Some(error),
             }
         }
-        (rows, misfit)
+        (rows, mapping_error)
     }
 }
 
-impl Mapped {
+impl MappedTable {
     fn row(
         &self,
         state: &TransactionState,
@@ -157,7 +162,8 @@ impl Mapped {
                     schema: self.schema.name.to_owned(),
                     state_type: state.state_type.clone(),
                     reason: format!(
-                        "{bytes} bytes in the columns of index {}, at most {MAX_INDEXED_BYTES} are possible",
+                        "{bytes} bytes in the columns of index {} exceed the limit of \
+                         {MAX_INDEXED_BYTES}",
                         index.name
                     ),
                 });
@@ -173,7 +179,7 @@ fn indexed_bytes(value: &ColumnValue) -> usize {
         ColumnValue::Bytes(bytes) => bytes.len(),
         ColumnValue::BigInt(_) | ColumnValue::Null => 0,
     };
-    // A number, or the length of what is longer, with its alignment.
+    // Eight bytes cover an integer, or the length prefix and alignment of a variable-length value.
     content + 8
 }
 
@@ -186,7 +192,7 @@ fn kind(kind: quorate_ledger::schema::ColumnKind) -> Kind {
     }
 }
 
-fn bound(value: ColumnValue, kind: Kind) -> Value {
+fn to_sql_value(value: ColumnValue, kind: Kind) -> Value {
     match (value, kind) {
         (ColumnValue::Text(text), _) => text.into(),
         (ColumnValue::BigInt(number), _) => number.into(),
@@ -197,8 +203,8 @@ fn bound(value: ColumnValue, kind: Kind) -> Value {
     }
 }
 
-fn insert_statement(table: &TableDescription) -> Batch {
-    // The names of the given rows are our own, so that none can collide with a column of the table.
+fn insert_statement(table: &TableDescription) -> BatchStatement {
+    // The input rows use generated column names, which cannot collide with the table's columns.
     let mut columns = vec![
         ("tx".to_owned(), Kind::Bytes),
         ("number".to_owned(), Kind::Int),
@@ -210,7 +216,7 @@ fn insert_statement(table: &TableDescription) -> Batch {
             .enumerate()
             .map(|(i, column)| (format!("c{i}"), kind(column.kind))),
     );
-    let given: Vec<String> = columns
+    let source_columns: Vec<String> = columns
         .iter()
         .map(|(name, _)| format!("d.{name}"))
         .collect();
@@ -223,25 +229,26 @@ fn insert_statement(table: &TableDescription) -> Batch {
         "INSERT INTO \"{}\" (tx_id, idx{}) SELECT {} FROM {{rows}} WHERE true ON CONFLICT (tx_id, idx) DO NOTHING",
         table.name,
         names.concat(),
-        given.join(", "),
+        source_columns.join(", "),
     );
     let columns: Vec<(&str, Kind)> = columns
         .iter()
         .map(|(name, kind)| (name.as_str(), *kind))
         .collect();
-    Batch::new(&sql, 0, &columns)
+    BatchStatement::new(&sql, 0, &columns)
 }
 
-fn remove_statement(table: &TableDescription) -> Batch {
+fn remove_statement(table: &TableDescription) -> BatchStatement {
     let name = table.name;
     let sql = format!(
         "DELETE FROM \"{name}\" WHERE (tx_id, idx) IN
             (SELECT a.tx_id, a.idx FROM {{rows}} JOIN \"{name}\" a ON a.tx_id = d.tx AND a.idx = d.number)"
     );
-    Batch::new(&sql, 0, &[("tx", Kind::Bytes), ("number", Kind::Int)])
+    BatchStatement::new(&sql, 0, &[("tx", Kind::Bytes), ("number", Kind::Int)])
 }
 
-/// A condition on vault states `v`, their locks `l` and the applications' tables `s0`, `s1`, ….
+/// A SQL condition on vault states (alias `v`), their soft locks (`l`) and application tables
+/// (`s0`, `s1`, …).
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Filter {
     condition: String,
@@ -272,7 +279,8 @@ impl Filter {
         format!("${}", self.values.len())
     }
 
-    /// A column of an application's table as an expression.
+    /// Returns the SQL expression for a column of an application table, and adds the table to the
+    /// joins.
     pub(crate) fn column(
         &mut self,
         schemas: &Schemas,
@@ -286,8 +294,8 @@ impl Filter {
         Ok(format!("s{index}.\"{column}\""))
     }
 
-    /// As [`column`](Self::column), for a column that holds numbers.
-    pub(crate) fn number(
+    /// Like [`column`](Self::column), but fails unless the column is numeric.
+    pub(crate) fn numeric_column(
         &mut self,
         schemas: &Schemas,
         schema: &str,
@@ -299,7 +307,7 @@ impl Filter {
             .column(name)
             .map(|column| kind(column.kind));
         if declared != Some(Kind::Int) {
-            let reason = "only columns of numbers can be summed".to_owned();
+            let reason = "only numeric columns can be summed".to_owned();
             return Err(QueryError::Value {
                 column: column.to_owned(),
                 reason,
@@ -338,15 +346,15 @@ impl Filter {
                 names.iter().map(|name| name.as_str().into()).collect(),
             ),
             Criteria::Refs(refs) => {
-                let each = refs.iter().map(|state| {
+                let conditions = refs.iter().map(|state| {
                     let (tx, index) = (self.bind(state.tx.as_bytes()), self.bind(state.index));
                     format!("(v.tx_id = {tx} AND v.idx = {index})")
                 });
-                let each: Vec<String> = each.collect();
-                if each.is_empty() {
+                let conditions: Vec<String> = conditions.collect();
+                if conditions.is_empty() {
                     "1 = 0".into()
                 } else {
-                    format!("({})", each.join(" OR "))
+                    format!("({})", conditions.join(" OR "))
                 }
             }
             Criteria::RecordedBetween { from, until } => {
@@ -374,18 +382,18 @@ impl Filter {
                 )
             }
             Criteria::Participants(keys) => {
-                let each = keys.iter().map(|key| {
+                let conditions = keys.iter().map(|key| {
                     let hash = self.bind(key.hash().as_bytes());
                     match schemas.engine {
                         Engine::Postgres => format!("position({hash} IN v.participants) > 0"),
                         Engine::Sqlite => format!("instr(v.participants, {hash}) > 0"),
                     }
                 });
-                let each: Vec<String> = each.collect();
-                if each.is_empty() {
+                let conditions: Vec<String> = conditions.collect();
+                if conditions.is_empty() {
                     "1 = 0".into()
                 } else {
-                    format!("({})", each.join(" OR "))
+                    format!("({})", conditions.join(" OR "))
                 }
             }
             Criteria::Column {
@@ -404,7 +412,7 @@ impl Filter {
         &mut self,
         schemas: &Schemas,
         parts: &[Criteria],
-        with: &str,
+        separator: &str,
         empty: &str,
     ) -> Result<String, QueryError> {
         let parts: Vec<String> = parts
@@ -414,7 +422,7 @@ impl Filter {
         Ok(if parts.is_empty() {
             empty.into()
         } else {
-            format!("({})", parts.join(with))
+            format!("({})", parts.join(separator))
         })
     }
 
@@ -445,7 +453,7 @@ impl Filter {
                 op,
             });
         }
-        let value = self.bind(bound(
+        let value = self.bind(to_sql_value(
             value.clone(),
             kind(declared.unwrap_or(quorate_ledger::schema::ColumnKind::Text)),
         ));
@@ -458,13 +466,15 @@ impl Filter {
             Cmp::GreaterOrEqual => format!("{column} >= {value}"),
             Cmp::StartsWith => format!("substr({column}, 1, length({value})) = {value}"),
         };
-        // Never unknown, so that its opposite is its complement.
+        // The null check keeps the result from being SQL `NULL`, so that `NOT` gives the exact
+        // complement.
         Ok(format!("({column} IS NOT NULL AND {comparison})"))
     }
 
-    /// The tables that the condition speaks of, beside `states`, which are called `v`.
+    /// Builds the `FROM` clause, which joins `states` (alias `v`) with the tables that the
+    /// condition uses.
     fn tables(&self, schemas: &Schemas, states: &str) -> String {
-        // A lock on a consumed state means nothing; it goes with its flow.
+        // A soft lock on a consumed state is ignored. It is deleted when its flow finishes.
         let mut from = format!(
             "{states} v LEFT JOIN vault_locks l ON l.tx_id = v.tx_id AND l.idx = v.idx AND v.status = 0"
         );
@@ -477,7 +487,8 @@ impl Filter {
         from
     }
 
-    /// `SELECT columns FROM … WHERE condition` followed by `rest`.
+    /// Builds `SELECT columns FROM … WHERE condition` followed by `rest`, and returns it with its
+    /// parameters.
     pub(crate) fn select(
         &self,
         schemas: &Schemas,
@@ -492,11 +503,13 @@ impl Filter {
         (sql, self.values.clone())
     }
 
-    /// Looks at the next `limit` unconsumed states of one type after a place, whether or not they meet the condition,
-    /// and tells of each: `tx_id`, `idx`, `state` (if it fits), place, holder of its lock, `amount`, whether it fits.
+    /// Builds a query for the next `limit` unconsumed states of one type after the position
+    /// `after`, whether or not they match the condition. The result columns are `tx_id`, `idx`,
+    /// `state` (only if it matches), the position, the holder of the soft lock, `amount`, and
+    /// whether the state matches.
     ///
-    /// The work is bounded by `limit` whatever the engine thinks of the condition, and the order costs nothing: it is
-    /// that of the index.
+    /// The query reads states in index order, so it needs no sort, and `limit` caps its cost
+    /// however the database plans the condition.
     pub(crate) fn walk(
         mut self,
         schemas: &Schemas,
@@ -505,16 +518,16 @@ impl Filter {
         limit: i64,
         amount: &str,
     ) -> (String, Vec<Value>) {
-        let fits = format!("({}) AND l.flow_id IS NULL", self.condition);
+        let matches = format!("({}) AND l.flow_id IS NULL", self.condition);
         let (state_type, limit) = (self.bind(state_type), self.bind(limit));
-        let (place, index) = (self.bind(after.0), self.bind(after.1));
+        let (position, index) = (self.bind(after.0), self.bind(after.1));
         let states = format!(
             "(SELECT * FROM vault_states WHERE status = 0 AND state_type = {state_type}
-              AND (produced_seq, idx) > ({place}, {index}) ORDER BY produced_seq, idx LIMIT {limit})"
+              AND (produced_seq, idx) > ({position}, {index}) ORDER BY produced_seq, idx LIMIT {limit})"
         );
         let sql = format!(
-            "SELECT v.tx_id, v.idx, CASE WHEN {fits} THEN v.state END, v.produced_seq, l.flow_id,
-                    CAST({amount} AS BIGINT), CAST(CASE WHEN {fits} THEN 1 ELSE 0 END AS BIGINT)
+            "SELECT v.tx_id, v.idx, CASE WHEN {matches} THEN v.state END, v.produced_seq, l.flow_id,
+                    CAST({amount} AS BIGINT), CAST(CASE WHEN {matches} THEN 1 ELSE 0 END AS BIGINT)
              FROM {} ORDER BY v.produced_seq, v.idx",
             self.tables(schemas, &states)
         );
@@ -546,9 +559,10 @@ fn order(filter: &mut Filter, schemas: &Schemas, query: &VaultQuery) -> Result<S
 }
 
 impl Store {
-    /// One page of the vault's states, and how many there are in all, as of one moment.
+    /// Returns one page of the vault states that match `query`, and the total number of matches,
+    /// from one consistent snapshot.
     pub async fn vault_query(&self, query: &VaultQuery) -> Result<Page, Error> {
-        let doing = "querying the vault";
+        let operation = "querying the vault";
         query.validate()?;
         let mut filter = Filter::new(self.schemas(), &query.criteria)?;
         let order = order(&mut filter, self.schemas(), query)?;
@@ -560,16 +574,22 @@ impl Store {
         );
         let (limit, offset) = (filter.bind(limit), filter.bind(offset));
         let rest = format!("ORDER BY {order} LIMIT {limit} OFFSET {offset}");
-        let (select, bound) = filter.select(self.schemas(), STATE_COLUMNS, &rest);
+        let (select, select_values) = filter.select(self.schemas(), STATE_COLUMNS, &rest);
         self.database()
             .snapshot(async move |connection| {
-                connection.plan_freely().await.doing(doing)?;
-                let total = connection.fetch_text(count, values).await.doing(doing)?;
+                connection.enable_custom_plans().await.context(operation)?;
+                let total = connection
+                    .fetch_dynamic(count, values)
+                    .await
+                    .context(operation)?;
                 let total = total
                     .first()
                     .map_or(Ok(0), |row| row.count(0))
-                    .doing(doing)?;
-                let rows = connection.fetch_text(select, bound).await.doing(doing)?;
+                    .context(operation)?;
+                let rows = connection
+                    .fetch_dynamic(select, select_values)
+                    .await
+                    .context(operation)?;
                 let states = rows.iter().map(vault_state).collect::<Result<_, _>>()?;
                 Ok(Page {
                     states,
@@ -581,14 +601,15 @@ impl Store {
             .await
     }
 
-    /// The first updates after `cursor`, oldest first, at most `limit` (and [`MAX_UPDATES`]). Whoever asks again from
-    /// the last one's cursor misses none and gets none twice.
+    /// Returns up to `limit` (at most [`MAX_UPDATES`]) vault updates after `cursor`, oldest first.
+    /// A caller that continues from the cursor of the last update receives every update exactly
+    /// once.
     pub async fn vault_updates_since(
         &self,
         cursor: Cursor,
         limit: u32,
     ) -> Result<Vec<VaultUpdate>, Error> {
-        let doing = "reading vault updates";
+        let operation = "reading vault updates";
         let after = int(cursor.0)?;
         let limit = i64::from(limit.min(MAX_UPDATES));
         self.database()
@@ -600,23 +621,23 @@ impl Store {
                         SELECT seq FROM (SELECT DISTINCT consumed_seq AS seq FROM vault_states
                             WHERE consumed_seq > $1 ORDER BY consumed_seq LIMIT $2) c) both_kinds
                     ORDER BY seq LIMIT $2";
-                let places = connection.fetch(sql, values![after, limit]).await.doing(doing)?;
-                let Some(last) = places.last() else { return Ok(Vec::new()) };
-                let last = last.int(0).doing(doing)?;
+                let positions = connection.fetch(sql, values![after, limit]).await.context(operation)?;
+                let Some(last) = positions.last() else { return Ok(Vec::new()) };
+                let last = last.int(0).context(operation)?;
                 let produced = "SELECT produced_seq, tx_id, recorded_at, tx_id, idx, state FROM vault_states
                     WHERE produced_seq > $1 AND produced_seq <= $2 ORDER BY produced_seq, idx";
                 let consumed = "SELECT consumed_seq, consumed_by, consumed_at, tx_id, idx, state FROM vault_states
                     WHERE consumed_seq > $1 AND consumed_seq <= $2 ORDER BY consumed_seq, tx_id, idx";
                 let mut updates: std::collections::BTreeMap<u64, VaultUpdate> = std::collections::BTreeMap::new();
                 for (sql, is_new) in [(produced, true), (consumed, false)] {
-                    for row in connection.fetch(sql, values![after, last]).await.doing(doing)? {
-                        let seq = row.count(0).doing(doing)?;
+                    for row in connection.fetch(sql, values![after, last]).await.context(operation)? {
+                        let seq = row.count(0).context(operation)?;
                         let update = VaultUpdate {
                             cursor: Cursor(seq),
-                            tx: tx_id(row.bytes(1).doing(doing)?)?,
+                            tx: tx_id(row.bytes(1).context(operation)?)?,
                             produced: Vec::new(),
                             consumed: Vec::new(),
-                            recorded_at: Timestamp::from_micros(row.int(2).doing(doing)?),
+                            recorded_at: Timestamp::from_micros(row.int(2).context(operation)?),
                         };
                         let update = updates.entry(seq).or_insert(update);
                         let state = state_and_ref(&row, 3)?;
@@ -628,24 +649,24 @@ impl Store {
             .await
     }
 
-    /// The place after the last update there is.
+    /// Returns the cursor at the current end of the stream of vault updates.
     pub async fn vault_cursor(&self) -> Result<Cursor, Error> {
-        let doing = "reading the vault's cursor";
+        let operation = "reading the vault cursor";
         let sql = "SELECT value FROM counters WHERE name = 'vault'";
-        let rows = self.rows(doing, sql, values![]).await?;
+        let rows = self.fetch_rows(operation, sql, values![]).await?;
         let value = rows.first().map_or(Ok(0), |row| row.count(0));
-        Ok(Cursor(value.doing(doing)?))
+        Ok(Cursor(value.context(operation)?))
     }
 }
 
-/// A state from the columns `tx_id`, `idx`, `state`, beginning at `from`.
+/// Decodes a state from the columns `tx_id`, `idx` and `state`, starting at column `from`.
 pub(crate) fn state_and_ref(row: &Row, from: usize) -> Result<StateAndRef, Error> {
-    let doing = "reading a state";
+    let operation = "reading a state";
     let reference = state_ref(
-        row.bytes(from).doing(doing)?,
-        row.count(from + 1).doing(doing)?,
+        row.bytes(from).context(operation)?,
+        row.count(from + 1).context(operation)?,
     )?;
-    decode_state(reference, &row.bytes(from + 2).doing(doing)?)
+    decode_state(reference, &row.bytes(from + 2).context(operation)?)
 }
 
 pub(crate) fn decode_state(reference: StateRef, bytes: &[u8]) -> Result<StateAndRef, Error> {
@@ -658,19 +679,30 @@ pub(crate) fn decode_state(reference: StateRef, bytes: &[u8]) -> Result<StateAnd
 }
 
 fn vault_state(row: &Row) -> Result<VaultState, Error> {
-    let doing = "reading a vault state";
-    let status = if row.int(3).doing(doing)? == 0 {
+    let operation = "reading a vault state";
+    let status = if row.int(3).context(operation)? == 0 {
         StateStatus::Unconsumed
     } else {
         StateStatus::Consumed
     };
-    let holder = |bytes| exact("holder of a soft lock", bytes).map(UniqueId::from_bytes);
+    let holder = |bytes| fixed_bytes("soft lock holder", bytes).map(UniqueId::from_bytes);
     Ok(VaultState {
         state: state_and_ref(row, 0)?,
         status,
-        recorded_at: Timestamp::from_micros(row.int(4).doing(doing)?),
-        consumed_at: row.opt_int(5).doing(doing)?.map(Timestamp::from_micros),
-        consumed_by: row.opt_bytes(6).doing(doing)?.map(tx_id).transpose()?,
-        locked_by: row.opt_bytes(7).doing(doing)?.map(holder).transpose()?,
+        recorded_at: Timestamp::from_micros(row.int(4).context(operation)?),
+        consumed_at: row
+            .opt_int(5)
+            .context(operation)?
+            .map(Timestamp::from_micros),
+        consumed_by: row
+            .opt_bytes(6)
+            .context(operation)?
+            .map(tx_id)
+            .transpose()?,
+        locked_by: row
+            .opt_bytes(7)
+            .context(operation)?
+            .map(holder)
+            .transpose()?,
     })
 }

@@ -1,4 +1,5 @@
-//! What is stored, for whoever continues, sends, resolves or shows it. Every list is bounded and read in pages.
+//! Reads stored transactions, flows, message queues, attachments and settings. Every list has a
+//! size limit or is read in pages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,12 +14,12 @@ use quorate_ledger::{
 
 use crate::Store;
 use crate::apply::{epoch, flow_id, tx_id, unpack};
-use crate::database::again_if_disconnected;
-use crate::error::{Doing, Error};
-use crate::sql::{Row, batch, exact, int, values};
+use crate::database::retry_if_disconnected;
+use crate::error::{Error, ErrorContext};
+use crate::sql::{Row, batch, fixed_bytes, int, values};
 use crate::unit::Epoch;
 
-/// Rows that one page has at the most.
+/// Maximum number of rows in one page of results.
 pub const MAX_ROWS: u32 = 10_000;
 
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
@@ -30,141 +31,143 @@ batch!(WEIGH_JOURNALS, 0, [flow: Bytes],
 batch!(READ_ATTACHMENTS, 0, [id: Bytes],
     "SELECT a.id FROM {rows} JOIN attachments a ON a.id = d.id");
 
-/// Bytes of messages or journals that one page has. It is cut short after the first that goes beyond.
-const PAGE_BYTES: u64 = 16 * 1024 * 1024;
+/// The size limit in bytes of a page of messages or journals. A page ends with the item that
+/// reaches the limit.
+const MAX_PAGE_BYTES: u64 = 16 * 1024 * 1024;
 
-/// A transaction as it is stored.
+/// A transaction as stored in the database.
 #[derive(Debug, Clone)]
 pub struct StoredTransaction {
-    /// The transaction with all signatures that were recorded.
+    /// The transaction with all signatures recorded so far.
     pub transaction: SignedTransaction,
-    /// Whether it is final; otherwise it is in flight.
+    /// Whether the transaction is final. If not, it is still in flight.
     pub is_final: bool,
-    /// When it was recorded first, or became final.
+    /// The time at which the transaction was first recorded or became final.
     pub recorded_at: Timestamp,
 }
 
-/// A flow as it is stored, without its journal.
+/// A flow as stored in the database, without its journal.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FlowRecord {
-    /// The flow.
+    /// The id of the flow.
     pub flow: FlowId,
-    /// Its first record.
+    /// The class, arguments and origin with which the flow was started.
     pub start: FlowStart,
-    /// Where it stands.
+    /// The current status of the flow.
     pub status: FlowStatus,
-    /// The progress step it has reached.
+    /// The last progress step that the flow reported.
     pub progress: Option<String>,
-    /// How it ended, if it has.
+    /// The outcome of the flow, if it has finished.
     pub outcome: Option<FlowOutcome>,
-    /// When it ended, by the database's clock.
+    /// The time at which the flow finished, by the database's clock.
     pub finished_at: Option<Timestamp>,
-    /// The instance that wrote it last.
+    /// The instance that last wrote the flow.
     pub owner: String,
-    /// The generation under which it was written last.
+    /// The lease generation under which the flow was last written.
     pub generation: u64,
 }
 
-/// Flows to be continued. One that cannot be read does not keep the others from going on: it says so itself.
+/// A page of unfinished flows to resume. A corrupt flow does not fail the page, but reports the
+/// corruption in its checkpoint.
 #[derive(Debug, Default)]
 pub struct UnfinishedFlows {
-    /// The flows with their journals.
+    /// The checkpoints of the flows, including their journals.
     pub flows: Vec<Checkpoint>,
-    /// Ask for the next page from here; `None` after the last.
+    /// The cursor for the next page, or `None` if this is the last page.
     pub next: Option<FlowId>,
 }
 
-/// A received message that no step has consumed yet.
+/// A received message that no flow step has consumed yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InboxMessage {
-    /// Its name.
+    /// The sender and inbox sequence number of the message.
     pub id: InboxId,
     /// The encoded envelope.
     pub envelope: Arc<[u8]>,
 }
 
-/// A part of a peer's queue.
+/// A page of the messages queued for one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutboxPage {
-    /// The life of the queue in which these messages have their numbers; `None` if nothing was ever queued for the
-    /// peer.
+    /// The queue epoch to which the sequence numbers belong, or `None` if no message was ever
+    /// queued for the peer.
     pub epoch: Option<Epoch>,
-    /// Numbers and encoded envelopes, in order.
+    /// The sequence numbers and encoded envelopes, in order.
     pub messages: Vec<(u64, Arc<[u8]>)>,
-    /// Whether there are more, however few these are: messages are large, or the next ones have their numbers in a
-    /// later life of the queue. Those are read when the peer has accepted all before them; until then there may be
-    /// none here.
-    pub cut_short: bool,
+    /// Whether more messages follow even though the page is not full. Either the page reached its
+    /// size limit, or the next messages belong to a later epoch. A later epoch is returned only
+    /// after the peer has accepted all earlier messages, so the page may be empty until then.
+    pub truncated: bool,
 }
 
-/// A peer's queue in short.
+/// A summary of the outbox of one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutboxPeer {
-    /// The peer.
+    /// The legal name of the peer.
     pub peer: X500Name,
-    /// The life of the queue.
+    /// The current epoch of the peer's queue.
     pub epoch: Epoch,
-    /// The last number that was given.
+    /// The last sequence number assigned in the peer's queue.
     pub last_sequence: u64,
-    /// Messages that the peer has not accepted yet.
+    /// The number of queued messages that the peer has not accepted yet.
     pub waiting: u64,
-    /// When the first of them was queued, by the database's clock.
+    /// The time at which the oldest pending message was queued, by the database's clock.
     pub oldest_at: Option<Timestamp>,
 }
 
-/// A transaction that has not become final yet.
+/// A transaction that has been recorded but is not final yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InFlight {
-    /// When it was recorded.
+pub struct InFlightTransaction {
+    /// The time at which the transaction was recorded.
     pub since: Timestamp,
-    /// Its id.
+    /// The id of the transaction.
     pub tx: TxId,
 }
 
-/// An attachment as it is stored.
+/// An attachment as stored in the database.
 #[derive(Debug, Clone)]
 pub struct StoredAttachment {
-    /// The bytes.
+    /// The content of the attachment.
     pub bytes: Vec<u8>,
-    /// Who brought it.
+    /// The user or flow that uploaded the attachment.
     pub uploader: String,
-    /// When.
+    /// The time at which the attachment was stored.
     pub stored_at: Timestamp,
 }
 
-/// Which attachments to list; nothing means all.
+/// Selects attachments to list. The default filter matches all attachments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AttachmentFilter {
-    /// Brought by this user or flow.
+    /// Matches only attachments uploaded by this user or flow.
     pub uploader: Option<String>,
-    /// Stored at this time or later.
+    /// Matches only attachments stored at or after this time.
     pub from: Option<Timestamp>,
-    /// Stored before this time.
+    /// Matches only attachments stored before this time.
     pub until: Option<Timestamp>,
 }
 
-/// What is known of an attachment besides its bytes.
+/// The metadata of a stored attachment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttachmentRecord {
-    /// The hash of the bytes.
+    /// The id of the attachment, which is the hash of its content.
     pub id: AttachmentId,
-    /// How many there are.
+    /// The size of the attachment in bytes.
     pub size: u64,
-    /// Who brought it first.
+    /// The user or flow that first uploaded the attachment.
     pub uploader: String,
-    /// When, by the database's clock.
+    /// The time at which the attachment was stored, by the database's clock.
     pub stored_at: Timestamp,
 }
 
 fn name(row: &Row, column: usize) -> Result<X500Name, Error> {
-    let text = row.text(column).doing("reading a name")?;
+    let text = row.text(column).context("reading a legal name")?;
     text.parse().map_err(|error| Error::Corrupt {
         what: format!("name '{text}'"),
         reason: format!("{error}"),
     })
 }
 
-fn page(limit: u32) -> i64 {
+fn page_limit(limit: u32) -> i64 {
     limit.min(MAX_ROWS).into()
 }
 
@@ -173,53 +176,55 @@ const FLOW_COLUMNS: &str =
     finished_at, owner, generation";
 
 impl Store {
-    /// Those of the transactions that are stored.
+    /// Returns the stored transactions with the given ids. Unknown ids are omitted.
     pub async fn transactions(
         &self,
         ids: &[TxId],
     ) -> Result<BTreeMap<TxId, StoredTransaction>, Error> {
-        let doing = "reading transactions";
-        let rows = again_if_disconnected(|| async {
-            let asked = ids.iter().flat_map(|tx| values![tx.as_bytes()]).collect();
+        let operation = "reading transactions";
+        let rows = retry_if_disconnected(|| async {
+            let keys = ids.iter().flat_map(|tx| values![tx.as_bytes()]).collect();
             self.database()
                 .reader()
                 .await?
-                .fetch_batch(&READ_TRANSACTIONS, &[], asked)
+                .fetch_batch(&READ_TRANSACTIONS, &[], keys)
                 .await
-                .doing(doing)
+                .context(operation)
         })
         .await?;
         stored_transactions(&rows)
     }
 
-    /// Transactions that have been in flight since before a time, oldest first, from after this place among them.
+    /// Returns up to `limit` in-flight transactions recorded before `before`, oldest first,
+    /// starting after the transaction `after`.
     pub async fn transactions_in_flight(
         &self,
         before: Timestamp,
-        after: Option<InFlight>,
+        after: Option<InFlightTransaction>,
         limit: u32,
-    ) -> Result<Vec<InFlight>, Error> {
-        let doing = "looking for transactions in flight";
+    ) -> Result<Vec<InFlightTransaction>, Error> {
+        let operation = "reading in-flight transactions";
         let sql = "SELECT recorded_at, tx_id FROM transactions
              WHERE status = 0 AND recorded_at < $1 AND (recorded_at > $2 OR recorded_at = $2 AND tx_id > $3)
              ORDER BY recorded_at, tx_id LIMIT $4";
         let (since, last) = match &after {
-            Some(InFlight { since, tx }) => (since.as_micros(), tx.as_bytes().to_vec()),
+            Some(InFlightTransaction { since, tx }) => (since.as_micros(), tx.as_bytes().to_vec()),
             None => (i64::MIN, Vec::new()),
         };
-        let parameters = values![before.as_micros(), since, last, page(limit)];
-        let rows = self.rows(doing, sql, parameters).await?;
+        let parameters = values![before.as_micros(), since, last, page_limit(limit)];
+        let rows = self.fetch_rows(operation, sql, parameters).await?;
         rows.iter()
             .map(|row| {
-                Ok(InFlight {
-                    since: Timestamp::from_micros(row.int(0).doing(doing)?),
-                    tx: tx_id(row.bytes(1).doing(doing)?)?,
+                Ok(InFlightTransaction {
+                    since: Timestamp::from_micros(row.int(0).context(operation)?),
+                    tx: tx_id(row.bytes(1).context(operation)?)?,
                 })
             })
             .collect()
     }
 
-    /// The outputs of stored final transactions, those of other nodes included. Unknown ones are left out.
+    /// Resolves state references to the outputs of stored final transactions, including states that
+    /// belong to other nodes. Unknown references are omitted.
     pub async fn states(
         &self,
         refs: &[StateRef],
@@ -241,15 +246,16 @@ impl Store {
         Ok(refs.iter().filter_map(output).collect())
     }
 
-    /// Flows that have not ended, with their journals, in the order of their ids from after `after`.
+    /// Returns a page of unfinished flows with their journals, ordered by flow id and starting
+    /// after `after`.
     pub async fn unfinished_flows(
         &self,
         after: Option<FlowId>,
         limit: u32,
     ) -> Result<UnfinishedFlows, Error> {
-        let doing = "reading flows";
+        let operation = "reading flows";
         let after = after.map_or(Vec::new(), |flow| flow.as_bytes().to_vec());
-        let limit = page(limit.max(1));
+        let limit = page_limit(limit.max(1));
         self.database()
             .snapshot(async move |connection| {
                 let sql = format!(
@@ -257,85 +263,90 @@ impl Store {
                      WHERE finished_at IS NULL AND flow_id > $1 ORDER BY flow_id LIMIT $2"
                 );
                 let rows = connection
-                    .fetch_text(sql, values![after, limit])
+                    .fetch_dynamic(sql, values![after, limit])
                     .await
-                    .doing(doing)?;
+                    .context(operation)?;
                 let ids = rows.iter().map(|row| row.bytes(0));
-                let mut ids = ids.collect::<Result<Vec<_>, _>>().doing(doing)?;
-                let mut all = UnfinishedFlows::default();
+                let mut ids = ids.collect::<Result<Vec<_>, _>>().context(operation)?;
+                let mut result = UnfinishedFlows::default();
                 if ids.len() as i64 == limit {
-                    all.next = ids.last().cloned().map(flow_id).transpose()?;
+                    result.next = ids.last().cloned().map(flow_id).transpose()?;
                 }
-                let asked =
+                let keys =
                     |ids: &[Vec<u8>]| ids.iter().flat_map(|id| values![id.as_slice()]).collect();
-                let mut weights = BTreeMap::new();
+                let mut sizes = BTreeMap::new();
                 for row in connection
-                    .fetch_batch(&WEIGH_JOURNALS, &[], asked(&ids))
+                    .fetch_batch(&WEIGH_JOURNALS, &[], keys(&ids))
                     .await
-                    .doing(doing)?
+                    .context(operation)?
                 {
-                    weights.insert(row.bytes(0).doing(doing)?, row.count(1).doing(doing)?);
+                    sizes.insert(
+                        row.bytes(0).context(operation)?,
+                        row.count(1).context(operation)?,
+                    );
                 }
-                let fitting = fitting(
+                let page_len = count_within_page(
                     ids.iter()
-                        .map(|id| weights.get(id).copied().unwrap_or_default()),
+                        .map(|id| sizes.get(id).copied().unwrap_or_default()),
                 );
-                if fitting < ids.len() {
-                    ids.truncate(fitting);
-                    all.next = ids.last().cloned().map(flow_id).transpose()?;
+                if page_len < ids.len() {
+                    ids.truncate(page_len);
+                    result.next = ids.last().cloned().map(flow_id).transpose()?;
                 }
                 let mut journals: BTreeMap<Vec<u8>, Vec<Row>> = BTreeMap::new();
                 for row in connection
-                    .fetch_batch(&READ_JOURNALS, &[], asked(&ids))
+                    .fetch_batch(&READ_JOURNALS, &[], keys(&ids))
                     .await
-                    .doing(doing)?
+                    .context(operation)?
                 {
                     journals
-                        .entry(row.bytes(0).doing(doing)?)
+                        .entry(row.bytes(0).context(operation)?)
                         .or_default()
                         .push(row);
                 }
                 for (row, id) in rows.iter().zip(ids) {
                     let journal = journals.remove(&id).unwrap_or_default();
-                    all.flows.push(checkpoint(flow_id(id)?, row, &journal));
+                    result.flows.push(checkpoint(flow_id(id)?, row, &journal));
                 }
-                Ok(all)
+                Ok(result)
             })
             .await
     }
 
-    /// A flow that has not ended, with its journal.
+    /// Returns the checkpoint and journal of a flow, or `None` if the flow is unknown or has
+    /// finished.
     pub async fn checkpoint(&self, flow: FlowId) -> Result<Option<Checkpoint>, Error> {
-        let doing = "reading a flow";
+        let operation = "reading a flow";
         self.database()
             .snapshot(async move |connection| {
                 let sql = format!(
                     "SELECT {FLOW_COLUMNS}, checkpoint FROM flows WHERE finished_at IS NULL AND flow_id = $1"
                 );
                 let rows = connection
-                    .fetch_text(sql, values![flow.as_bytes()])
+                    .fetch_dynamic(sql, values![flow.as_bytes()])
                     .await
-                    .doing(doing)?;
+                    .context(operation)?;
                 let Some(row) = rows.first() else {
                     return Ok(None);
                 };
                 let journal = connection
                     .fetch_batch(&READ_JOURNALS, &[], values![flow.as_bytes()])
                     .await
-                    .doing(doing)?;
+                    .context(operation)?;
                 Ok(Some(checkpoint(flow, row, &journal)))
             })
             .await
     }
 
-    /// A flow. One that has ended is kept only if a client has named it.
+    /// Returns the stored record of a flow. A finished flow is kept only if it was started with a
+    /// client id.
     pub async fn flow(&self, flow: FlowId) -> Result<Option<FlowRecord>, Error> {
         self.flows_where("flow_id = $1", values![flow.as_bytes()])
             .await
             .map(|mut flows| flows.pop())
     }
 
-    /// The flow that a client has given this name.
+    /// Returns the flow that was started with the given client id.
     pub async fn flow_by_client_id(
         &self,
         client_id: &ClientId,
@@ -345,7 +356,8 @@ impl Store {
             .map(|mut flows| flows.pop())
     }
 
-    /// Ended flows that a client has named, in the order of those names from after `after`: those of one origin, or all.
+    /// Returns finished flows that have a client id, ordered by client id and starting after
+    /// `after`. If `origin` is given, only flows with that origin are returned.
     pub async fn finished_flows_with_client_ids(
         &self,
         origin: Option<&Origin>,
@@ -354,13 +366,13 @@ impl Store {
     ) -> Result<Vec<FlowRecord>, Error> {
         let origin = origin.map(serde_json::to_string).transpose();
         let origin = origin.map_err(|error| Error::Corrupt {
-            what: "origin of flows".to_owned(),
+            what: "flow origin".to_owned(),
             reason: error.to_string(),
         })?;
         let after = after.map_or("", ClientId::as_str);
         let condition = "finished_at IS NOT NULL AND client_id > $1 AND ($2 IS NULL OR origin = $2)
                          ORDER BY client_id LIMIT $3";
-        self.flows_where(condition, values![after, origin, page(limit)])
+        self.flows_where(condition, values![after, origin, page_limit(limit)])
             .await
     }
 
@@ -370,25 +382,26 @@ impl Store {
         parameters: Vec<crate::sql::Value>,
     ) -> Result<Vec<FlowRecord>, Error> {
         let sql = format!("SELECT {FLOW_COLUMNS} FROM flows WHERE {condition}");
-        let rows = again_if_disconnected(|| async {
+        let rows = retry_if_disconnected(|| async {
             self.database()
                 .reader()
                 .await?
-                .fetch_text(sql.clone(), parameters.clone())
+                .fetch_dynamic(sql.clone(), parameters.clone())
                 .await
-                .doing("reading flows")
+                .context("reading flows")
         })
         .await?;
         rows.iter().map(flow_record).collect()
     }
 
-    /// Received messages that no step has consumed, by peer and number, from after `after`.
+    /// Returns a page of unconsumed inbox messages, ordered by peer and sequence number and
+    /// starting after `after`.
     pub async fn inbox(
         &self,
         after: Option<&InboxId>,
         limit: u32,
     ) -> Result<Vec<InboxMessage>, Error> {
-        let doing = "reading the inbox";
+        let operation = "reading the inbox";
         let (peer, sequence) = match after {
             Some(id) => (id.peer.as_str(), int(id.sequence)?),
             None => ("", 0),
@@ -396,133 +409,144 @@ impl Store {
         let mut reader = self.database().reader().await?;
         let sql = "SELECT peer, sequence, CAST(LENGTH(envelope) AS BIGINT) FROM inbox WHERE (peer, sequence) > ($1, $2)
                    ORDER BY peer, sequence LIMIT $3";
-        let weighed = reader
-            .fetch(sql, values![peer, sequence, page(limit)])
+        let size_rows = reader
+            .fetch(sql, values![peer, sequence, page_limit(limit)])
             .await
-            .doing(doing)?;
-        let weights = weighed.iter().map(|row| row.count(2));
-        let weights = weights.collect::<Result<Vec<_>, _>>().doing(doing)?;
-        let Some(last) = fitting(weights)
+            .context(operation)?;
+        let sizes = size_rows.iter().map(|row| row.count(2));
+        let sizes = sizes.collect::<Result<Vec<_>, _>>().context(operation)?;
+        let Some(last) = count_within_page(sizes)
             .checked_sub(1)
-            .and_then(|last| weighed.get(last))
+            .and_then(|last| size_rows.get(last))
         else {
             return Ok(Vec::new());
         };
-        let (last_peer, last_sequence) = (last.text(0).doing(doing)?, last.int(1).doing(doing)?);
+        let (last_peer, last_sequence) = (
+            last.text(0).context(operation)?,
+            last.int(1).context(operation)?,
+        );
         let sql = "SELECT peer, sequence, envelope FROM inbox
                    WHERE (peer, sequence) > ($1, $2) AND (peer, sequence) <= ($3, $4) ORDER BY peer, sequence";
         let rows = reader
             .fetch(sql, values![peer, sequence, last_peer, last_sequence])
             .await
-            .doing(doing)?;
+            .context(operation)?;
         rows.iter()
             .map(|row| {
                 let id = InboxId {
                     peer: name(row, 0)?,
-                    sequence: row.count(1).doing(doing)?,
+                    sequence: row.count(1).context(operation)?,
                 };
                 Ok(InboxMessage {
                     id,
-                    envelope: row.bytes(2).doing(doing)?.into(),
+                    envelope: row.bytes(2).context(operation)?.into(),
                 })
             })
             .collect()
     }
 
-    /// A received message that no step has consumed.
+    /// Returns the encoded envelope of an inbox message, or `None` if the message is unknown or
+    /// already consumed.
     pub async fn inbox_message(&self, id: &InboxId) -> Result<Option<Arc<[u8]>>, Error> {
-        let doing = "reading a message of the inbox";
+        let operation = "reading an inbox message";
         let sql = "SELECT envelope FROM inbox WHERE peer = $1 AND sequence = $2";
         let parameters = values![id.peer.as_str(), int(id.sequence)?];
-        let rows = self.rows(doing, sql, parameters).await?;
+        let rows = self.fetch_rows(operation, sql, parameters).await?;
         let envelope = rows.first().map(|row| row.bytes(0)).transpose();
-        Ok(envelope.doing(doing)?.map(Into::into))
+        Ok(envelope.context(operation)?.map(Into::into))
     }
 
-    /// Messages queued for `peer` with numbers greater than `after`, in order.
+    /// Returns a page of the messages queued for `peer` with sequence numbers greater than `after`,
+    /// in order.
     pub async fn outbox(
         &self,
         peer: &X500Name,
         after: u64,
         limit: u32,
     ) -> Result<OutboxPage, Error> {
-        let doing = "reading an outbox";
+        let operation = "reading an outbox";
         let after = i64::try_from(after).unwrap_or(i64::MAX);
-        again_if_disconnected(|| async {
+        retry_if_disconnected(|| async {
             let mut reader = self.database().reader().await?;
             let sql = "SELECT COALESCE(
                            (SELECT o.epoch FROM outbox o WHERE o.peer = p.peer ORDER BY o.sequence LIMIT 1), p.epoch)
                        FROM outbox_peers p WHERE p.peer = $1";
-            let Some(row) = reader.fetch_one(sql, values![peer.as_str()]).await.doing(doing)? else {
-                return Ok(OutboxPage { epoch: None, messages: Vec::new(), cut_short: false });
+            let Some(row) = reader.fetch_one(sql, values![peer.as_str()]).await.context(operation)? else {
+                return Ok(OutboxPage { epoch: None, messages: Vec::new(), truncated: false });
             };
-            let epoch = epoch(row.bytes(0).doing(doing)?)?;
+            let epoch = epoch(row.bytes(0).context(operation)?)?;
             let sql = "SELECT o.sequence, CAST(LENGTH(o.envelope) AS BIGINT), COALESCE(o.epoch, p.epoch)
                        FROM outbox o JOIN outbox_peers p ON p.peer = o.peer
                        WHERE o.peer = $1 AND o.sequence > $2 ORDER BY o.sequence LIMIT $3";
-            let weighed = reader.fetch(sql, values![peer.as_str(), after, page(limit)]).await.doing(doing)?;
-            let mut weights = Vec::with_capacity(weighed.len());
-            for row in &weighed {
-                if row.bytes(2).doing(doing)? != epoch {
+            let size_rows = reader.fetch(sql, values![peer.as_str(), after, page_limit(limit)]).await.context(operation)?;
+            let mut sizes = Vec::with_capacity(size_rows.len());
+            for row in &size_rows {
+                if row.bytes(2).context(operation)? != epoch {
                     break;
                 }
-                weights.push(row.count(1).doing(doing)?);
+                sizes.push(row.count(1).context(operation)?);
             }
-            let fitting = fitting(weights);
-            // By number: what was first when it was weighed may be gone by now.
-            let last = fitting.checked_sub(1).and_then(|last| weighed.get(last));
-            let last = last.map_or(Ok(after), |row| row.int(0)).doing(doing)?;
+            let page_len = count_within_page(sizes);
+            // Select by sequence range instead of by count, because the first messages may have
+            // been deleted since their sizes were read.
+            let last = page_len.checked_sub(1).and_then(|last| size_rows.get(last));
+            let last = last.map_or(Ok(after), |row| row.int(0)).context(operation)?;
             let sql = "SELECT sequence, envelope FROM outbox
                        WHERE peer = $1 AND sequence > $2 AND sequence <= $3 ORDER BY sequence";
-            let rows = reader.fetch(sql, values![peer.as_str(), after, last]).await.doing(doing)?;
+            let rows = reader.fetch(sql, values![peer.as_str(), after, last]).await.context(operation)?;
             let messages = rows.iter().map(|row| Ok((row.count(0)?, row.bytes(1)?.into())));
-            let messages = messages.collect::<Result<_, sqlx::Error>>().doing(doing)?;
-            Ok(OutboxPage { epoch: Some(epoch), messages, cut_short: fitting < weighed.len() })
+            let messages = messages.collect::<Result<_, sqlx::Error>>().context(operation)?;
+            Ok(OutboxPage { epoch: Some(epoch), messages, truncated: page_len < size_rows.len() })
         })
         .await
     }
 
-    /// Every peer that ever had a message queued, with how many wait.
+    /// Returns an outbox summary for every peer for which a message was ever queued.
     pub async fn outbox_peers(&self) -> Result<Vec<OutboxPeer>, Error> {
-        let doing = "reading the outboxes";
+        let operation = "reading the outboxes";
         let sql = "SELECT p.peer, p.epoch, p.last_sequence, (SELECT COUNT(*) FROM outbox o WHERE o.peer = p.peer),
                           (SELECT o.enqueued_at FROM outbox o WHERE o.peer = p.peer ORDER BY o.sequence LIMIT 1)
                    FROM outbox_peers p ORDER BY p.peer LIMIT $1";
-        let rows = self.rows(doing, sql, values![MAX_ROWS]).await?;
+        let rows = self.fetch_rows(operation, sql, values![MAX_ROWS]).await?;
         rows.iter()
             .map(|row| {
                 Ok(OutboxPeer {
                     peer: name(row, 0)?,
-                    epoch: epoch(row.bytes(1).doing(doing)?)?,
-                    last_sequence: row.count(2).doing(doing)?,
-                    waiting: row.count(3).doing(doing)?,
-                    oldest_at: row.opt_int(4).doing(doing)?.map(Timestamp::from_micros),
+                    epoch: epoch(row.bytes(1).context(operation)?)?,
+                    last_sequence: row.count(2).context(operation)?,
+                    waiting: row.count(3).context(operation)?,
+                    oldest_at: row
+                        .opt_int(4)
+                        .context(operation)?
+                        .map(Timestamp::from_micros),
                 })
             })
             .collect()
     }
 
-    /// An attachment.
+    /// Returns the attachment with the given id, if it is stored.
     pub async fn attachment(&self, id: &AttachmentId) -> Result<Option<StoredAttachment>, Error> {
-        let doing = "reading an attachment";
+        let operation = "reading an attachment";
         let sql = "SELECT bytes, uploader, stored_at FROM attachments WHERE id = $1";
-        let rows = self.rows(doing, sql, values![id.as_bytes()]).await?;
+        let rows = self
+            .fetch_rows(operation, sql, values![id.as_bytes()])
+            .await?;
         let Some(row) = rows.first() else {
             return Ok(None);
         };
         Ok(Some(StoredAttachment {
-            bytes: row.bytes(0).doing(doing)?,
-            uploader: row.text(1).doing(doing)?,
-            stored_at: Timestamp::from_micros(row.int(2).doing(doing)?),
+            bytes: row.bytes(0).context(operation)?,
+            uploader: row.text(1).context(operation)?,
+            stored_at: Timestamp::from_micros(row.int(2).context(operation)?),
         }))
     }
 
-    /// Attachments without their bytes, oldest first, at most [`MAX_ROWS`].
+    /// Returns the metadata of up to [`MAX_ROWS`] attachments that match `filter`, oldest first.
     pub async fn attachments(
         &self,
         filter: &AttachmentFilter,
     ) -> Result<Vec<AttachmentRecord>, Error> {
-        let doing = "listing attachments";
+        let operation = "listing attachments";
         let sql = "SELECT id, CAST(LENGTH(bytes) AS BIGINT), uploader, stored_at FROM attachments
                    WHERE stored_at >= $1 AND stored_at < $2 AND ($3 IS NULL OR uploader = $3)
                    ORDER BY stored_at, id LIMIT $4";
@@ -532,117 +556,129 @@ impl Store {
             filter.uploader.clone(),
             MAX_ROWS,
         ];
-        let rows = self.rows(doing, sql, parameters).await?;
+        let rows = self.fetch_rows(operation, sql, parameters).await?;
         rows.iter()
             .map(|row| {
-                let id = exact("id of an attachment", row.bytes(0).doing(doing)?)?;
+                let id = fixed_bytes("attachment id", row.bytes(0).context(operation)?)?;
                 Ok(AttachmentRecord {
                     id: AttachmentId::new(SecureHash::from_bytes(id)),
-                    size: row.count(1).doing(doing)?,
-                    uploader: row.text(2).doing(doing)?,
-                    stored_at: Timestamp::from_micros(row.int(3).doing(doing)?),
+                    size: row.count(1).context(operation)?,
+                    uploader: row.text(2).context(operation)?,
+                    stored_at: Timestamp::from_micros(row.int(3).context(operation)?),
                 })
             })
             .collect()
     }
 
-    /// Those of `ids` that are not stored.
+    /// Returns the attachment ids in `ids` that are not stored.
     pub async fn missing_attachments(
         &self,
         ids: &[AttachmentId],
     ) -> Result<Vec<AttachmentId>, Error> {
-        let doing = "looking for attachments";
+        let operation = "checking for missing attachments";
         let mut reader = self.database().reader().await?;
-        let asked = ids.iter().flat_map(|id| values![id.as_bytes()]).collect();
+        let keys = ids.iter().flat_map(|id| values![id.as_bytes()]).collect();
         let rows = reader
-            .fetch_batch(&READ_ATTACHMENTS, &[], asked)
+            .fetch_batch(&READ_ATTACHMENTS, &[], keys)
             .await
-            .doing(doing)?;
+            .context(operation)?;
         let found = rows
             .iter()
             .map(|row| row.bytes(0))
             .collect::<Result<Vec<_>, _>>()
-            .doing(doing)?;
+            .context(operation)?;
         Ok(ids
             .iter()
-            .filter(|id| !found.iter().any(|there| there[..] == id.as_bytes()[..]))
+            .filter(|id| {
+                !found
+                    .iter()
+                    .any(|stored_id| stored_id[..] == id.as_bytes()[..])
+            })
             .copied()
             .collect())
     }
 
-    /// A setting's value.
+    /// Returns the value of the named setting, if it is set.
     pub async fn setting(&self, name: &str) -> Result<Option<String>, Error> {
-        let doing = "reading a setting";
+        let operation = "reading a setting";
         let sql = "SELECT value FROM settings WHERE name = $1";
-        let rows = self.rows(doing, sql, values![name]).await?;
-        rows.first().map(|row| row.text(0)).transpose().doing(doing)
+        let rows = self.fetch_rows(operation, sql, values![name]).await?;
+        rows.first()
+            .map(|row| row.text(0))
+            .transpose()
+            .context(operation)
     }
 
-    /// The values of the settings whose names begin with `prefix`, at most [`MAX_ROWS`], in the order of their names.
+    /// Returns the values of up to [`MAX_ROWS`] settings whose names start with `prefix`, ordered
+    /// by name.
     pub async fn settings(&self, prefix: &str) -> Result<Vec<String>, Error> {
-        let doing = "reading settings";
+        let operation = "reading settings";
         let sql = "SELECT value FROM settings WHERE name LIKE $1 ORDER BY name LIMIT $2";
         let names = format!("{prefix}%");
-        let rows = self.rows(doing, sql, values![names, MAX_ROWS]).await?;
+        let rows = self
+            .fetch_rows(operation, sql, values![names, MAX_ROWS])
+            .await?;
         let values = rows.iter().map(|row| row.text(0));
-        values.collect::<Result<Vec<_>, _>>().doing(doing)
+        values.collect::<Result<Vec<_>, _>>().context(operation)
     }
 
-    /// Writes nothing, reads one row: whether the database answers.
+    /// Checks that the database responds, by reading one row.
     pub async fn ping(&self) -> Result<(), Error> {
         let mut control = self.database().control().await?;
         control
             .fetch_one("SELECT value FROM counters WHERE name = 'vault'", values![])
             .await
-            .doing("asking for an answer")?;
+            .context("running a health check query")?;
         Ok(())
     }
 }
 
 fn stored_transactions(rows: &[Row]) -> Result<BTreeMap<TxId, StoredTransaction>, Error> {
-    let doing = "reading transactions";
+    let operation = "reading transactions";
     let mut found = BTreeMap::new();
     for row in rows {
-        let tx = tx_id(row.bytes(0).doing(doing)?)?;
+        let tx = tx_id(row.bytes(0).context(operation)?)?;
         let corrupt = |reason: String| Error::Corrupt {
             what: format!("transaction {tx}"),
             reason,
         };
-        let transaction = SignedTransaction::decode(&row.bytes(3).doing(doing)?)
+        let transaction = SignedTransaction::decode(&row.bytes(3).context(operation)?)
             .map_err(|error| corrupt(error.to_string()))?;
-        // The disk may lie; what is taken for a transaction must be that transaction.
+        // Detect corrupt storage: the decoded transaction must have the id under which it is
+        // stored.
         if transaction.id() != tx {
             return Err(corrupt(format!(
-                "its bytes are those of {}",
+                "its content has the transaction id {}",
                 transaction.id()
             )));
         }
         let stored = StoredTransaction {
             transaction,
-            is_final: row.int(1).doing(doing)? != 0,
-            recorded_at: Timestamp::from_micros(row.int(2).doing(doing)?),
+            is_final: row.int(1).context(operation)? != 0,
+            recorded_at: Timestamp::from_micros(row.int(2).context(operation)?),
         };
         found.insert(tx, stored);
     }
     Ok(found)
 }
 
-/// How many of them go on one page.
-fn fitting(weights: impl IntoIterator<Item = u64>) -> usize {
+/// Returns how many leading items of the given sizes fit into one page.
+fn count_within_page(sizes: impl IntoIterator<Item = u64>) -> usize {
     let mut sum = 0_u64;
-    let before = |weight| {
+    let before = |size| {
         let before = sum;
-        sum = sum.saturating_add(weight);
+        sum = sum.saturating_add(size);
         before
     };
-    weights
+    sizes
         .into_iter()
         .map(before)
-        .take_while(|before| *before < PAGE_BYTES)
+        .take_while(|before| *before < MAX_PAGE_BYTES)
         .count()
 }
 
-/// A flow that has not ended, from its row and those of its journal: what can be read of it, and what cannot.
+/// Builds the checkpoint of an unfinished flow from its row and journal rows. Unreadable parts are
+/// reported in the checkpoint instead of causing an error.
 fn checkpoint(flow: FlowId, row: &Row, journal: &[Row]) -> Checkpoint {
     let mut damage = None;
     let header = row.bytes(12).unwrap_or_else(|error| {
@@ -652,13 +688,13 @@ fn checkpoint(flow: FlowId, row: &Row, journal: &[Row]) -> Checkpoint {
     let mut entries = Vec::new();
     for row in journal {
         match journal_entries(row) {
-            Ok(some) => entries.extend(some),
+            Ok(decoded) => entries.extend(decoded),
             Err(error) => damage = Some(format!("its journal: {error}")),
         }
     }
     entries.sort_by_key(|(number, _)| *number);
-    let record =
-        flow_record(row).map_err(|error| damage = Some(quorate_runtime::tasks::chain(&error)));
+    let record = flow_record(row)
+        .map_err(|error| damage = Some(quorate_runtime::tasks::error_chain(&error)));
     let (start, status, progress) = match record {
         Ok(FlowRecord {
             start,
@@ -689,26 +725,30 @@ fn checkpoint(flow: FlowId, row: &Row, journal: &[Row]) -> Checkpoint {
     }
 }
 
-/// The entries in a row of a journal, with their numbers.
+/// Decodes the entries in a journal row, and returns them with their entry numbers.
 fn journal_entries(row: &Row) -> Result<Vec<(u32, Vec<u8>)>, sqlx::Error> {
-    let damaged = || sqlx::Error::Decode("the entries of a step are damaged".into());
+    let damaged = || sqlx::Error::Decode("the journal entries of a step are corrupt".into());
     let first = u32::try_from(row.int(1)?).map_err(|_| damaged())?;
     let entries = unpack(&row.bytes(2)?).ok_or_else(damaged)?;
     Ok((first..=u32::MAX).zip(entries).collect())
 }
 
 fn flow_record(row: &Row) -> Result<FlowRecord, Error> {
-    let doing = "reading a flow";
-    let flow = flow_id(row.bytes(0).doing(doing)?)?;
+    let operation = "reading a flow";
+    let flow = flow_id(row.bytes(0).context(operation)?)?;
     let corrupt = |reason: String| Error::Corrupt {
         what: format!("flow {flow}"),
         reason,
     };
-    let status = row.text(5).doing(doing)?;
+    let status = row.text(5).context(operation)?;
     let status = FlowStatus::from_name(&status)
         .ok_or_else(|| corrupt(format!("its status is '{status}'")))?;
-    let client_id = row.opt_text(3).doing(doing)?.map(ClientId::new).transpose();
-    let outcome = row.opt_text(7).doing(doing)?;
+    let client_id = row
+        .opt_text(3)
+        .context(operation)?
+        .map(ClientId::new)
+        .transpose();
+    let outcome = row.opt_text(7).context(operation)?;
     let outcome = match status {
         FlowStatus::Completed => Some(FlowOutcome::Completed {
             result: outcome.unwrap_or_default(),
@@ -725,25 +765,28 @@ fn flow_record(row: &Row) -> Result<FlowRecord, Error> {
     Ok(FlowRecord {
         flow,
         start: FlowStart {
-            class: row.text(1).doing(doing)?,
-            arguments: row.text(2).doing(doing)?,
+            class: row.text(1).context(operation)?,
+            arguments: row.text(2).context(operation)?,
             client_id: client_id.map_err(|error| corrupt(error.to_string()))?,
-            origin: serde_json::from_str(&row.text(4).doing(doing)?)
+            origin: serde_json::from_str(&row.text(4).context(operation)?)
                 .map_err(|error| corrupt(error.to_string()))?,
-            started_at: Timestamp::from_micros(row.int(8).doing(doing)?),
+            started_at: Timestamp::from_micros(row.int(8).context(operation)?),
         },
         status,
-        progress: row.opt_text(6).doing(doing)?,
+        progress: row.opt_text(6).context(operation)?,
         outcome,
-        finished_at: row.opt_int(9).doing(doing)?.map(Timestamp::from_micros),
-        owner: row.text(10).doing(doing)?,
-        generation: row.count(11).doing(doing)?,
+        finished_at: row
+            .opt_int(9)
+            .context(operation)?
+            .map(Timestamp::from_micros),
+        owner: row.text(10).context(operation)?,
+        generation: row.count(11).context(operation)?,
     })
 }
 
-/// Every statement over many rows, for the test that looks at how the engine finds them.
+/// Returns this module's batch statements, for the query plan tests.
 #[cfg(test)]
-pub(crate) fn statements() -> Vec<&'static crate::sql::Batch> {
+pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
         &*READ_TRANSACTIONS,
         &*READ_JOURNALS,

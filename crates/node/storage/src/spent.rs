@@ -1,29 +1,29 @@
-//! What a notary has let be spent, read out: for whoever has to answer for it.
+//! Reads the notary's records of spent states, for audits.
 
 use quorate_identity::X500Name;
 use quorate_ledger::{StateRef, Timestamp, TxId};
 
 use crate::Store;
 use crate::apply::{state_ref, tx_id};
-use crate::error::{Doing, Error};
+use crate::error::{Error, ErrorContext};
 use crate::reads::MAX_ROWS;
 use crate::sql::{Row, Value, values};
 
-/// A state that is spent.
+/// A state that the notary has recorded as spent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SpentState {
-    /// The state.
+    /// The reference of the spent state.
     pub state: StateRef,
-    /// The transaction that has spent it.
+    /// The transaction that spent the state.
     pub consumed_by: TxId,
-    /// Who asked for that and when, by the database's clock. `None`: the database lacks the transaction, although both are
-    /// written together, so it has been damaged or edited.
+    /// The party that requested notarisation, and the commit time by the database's clock. Both
+    /// records are written together, so `None` means that the database is corrupt or was edited.
     pub request: Option<(X500Name, Timestamp)>,
 }
 
 impl Store {
-    /// Up to `limit` spent states in the order of their names from after `after`. Fewer than `limit` (or [`MAX_ROWS`]) are
-    /// the last.
+    /// Returns up to `limit` spent states, ordered by state reference and starting after `after`. A
+    /// page with fewer than `limit` (or [`MAX_ROWS`]) states is the last one.
     pub async fn spent_states(
         &self,
         after: Option<StateRef>,
@@ -37,36 +37,39 @@ impl Store {
             Some(state) => (state.tx.as_bytes().to_vec(), i64::from(state.index)),
             None => (Vec::new(), -1),
         };
-        self.spent(sql, values![tx, index, limit.min(MAX_ROWS)])
+        self.fetch_spent_states(sql, values![tx, index, limit.min(MAX_ROWS)])
             .await
     }
 
-    /// Whether and by what a state is spent.
+    /// Returns the notary's record of a spent state, or `None` if the state is not recorded as
+    /// spent.
     pub async fn spent_state(&self, state: &StateRef) -> Result<Option<SpentState>, Error> {
         let sql =
             "SELECT n.tx_id, n.idx, n.consumed_by, t.requester, t.committed_at FROM notary_states n
                    LEFT JOIN notary_transactions t ON t.tx_id = n.consumed_by
                    WHERE n.tx_id = $1 AND n.idx = $2";
         let found = self
-            .spent(sql, values![state.tx.as_bytes(), state.index])
+            .fetch_spent_states(sql, values![state.tx.as_bytes(), state.index])
             .await?;
         Ok(found.into_iter().next())
     }
 
-    async fn spent(
+    async fn fetch_spent_states(
         &self,
         sql: &'static str,
         parameters: Vec<Value>,
     ) -> Result<Vec<SpentState>, Error> {
-        let rows = self.rows("reading what is spent", sql, parameters).await?;
+        let rows = self
+            .fetch_rows("reading spent states", sql, parameters)
+            .await?;
         rows.iter().map(spent_state).collect()
     }
 }
 
 fn spent_state(row: &Row) -> Result<SpentState, Error> {
-    let doing = "reading what is spent";
-    let requester = row.opt_text(3).doing(doing)?;
-    let committed_at = row.opt_int(4).doing(doing)?;
+    let operation = "reading spent states";
+    let requester = row.opt_text(3).context(operation)?;
+    let committed_at = row.opt_int(4).context(operation)?;
     let request = match (requester, committed_at) {
         (Some(requester), Some(at)) => {
             let name = requester
@@ -80,8 +83,11 @@ fn spent_state(row: &Row) -> Result<SpentState, Error> {
         _ => None,
     };
     Ok(SpentState {
-        state: state_ref(row.bytes(0).doing(doing)?, row.count(1).doing(doing)?)?,
-        consumed_by: tx_id(row.bytes(2).doing(doing)?)?,
+        state: state_ref(
+            row.bytes(0).context(operation)?,
+            row.count(1).context(operation)?,
+        )?,
+        consumed_by: tx_id(row.bytes(2).context(operation)?)?,
         request,
     })
 }

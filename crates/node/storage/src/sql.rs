@@ -1,14 +1,18 @@
-//! The two engines behind one face: connections, values, rows, and statements over many rows.
+//! A common interface to PostgreSQL and SQLite: connections, values, rows and multi-row statements.
 //!
-//! Only this module knows which engine is at work. Everybody else writes one SQL text for both, with `$1` for
-//! parameters and these words, which are replaced per engine: `{now}` (microseconds since 1970 by the database's
-//! clock), `{random16}` (16 random bytes), `{bytes}` and `{text}` (types of columns), `{clustered}` (a small table kept
-//! in its primary key), `{fleeting}` (a table whose rows soon go again, so that making them smaller is not worth it) and,
-//! in a [`Batch`], `{rows}` (the rows given, as a table named `d`).
+//! Other modules write one SQL text for both engines, with parameters `$1`, `$2`, … and these
+//! placeholders, which are expanded per engine:
 //!
-//! sqlx's own `Any` driver was left aside: it is configured by a URL only (no session settings, the password in a
-//! string), refuses columns that are computed, and has no arrays, with which PostgreSQL takes any number of rows in
-//! one prepared statement.
+//! * `{now}`: microseconds since the Unix epoch, by the database's clock.
+//! * `{random16}`: 16 random bytes.
+//! * `{bytes}` and `{text}`: the binary and text column types.
+//! * `{clustered}`: the option for a small table that is stored in its primary key index.
+//! * `{fleeting}`: the option for a table whose rows are too short-lived to be worth compressing.
+//! * `{rows}`: in a [`BatchStatement`], the input rows as a table named `d`.
+//!
+//! sqlx's `Any` driver is not used. It can be configured only by URL, which rules out session
+//! settings and puts the password in a string. It also rejects computed columns and lacks arrays,
+//! which let PostgreSQL take any number of rows in one prepared statement.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -25,30 +29,32 @@ use sqlx::{
 };
 use tokio::runtime::Handle;
 
-use crate::error::{Blame, Error, blame, is_read_only};
+use crate::error::{Error, ErrorClass, classify, is_read_only};
 
-/// Rows per statement on SQLite: a few fixed sizes, so that each statement is prepared once.
+/// The numbers of rows per statement on SQLite. Using a few fixed sizes lets each statement be
+/// prepared once and cached.
 const SQLITE_CHUNKS: [usize; 5] = [256, 64, 16, 4, 1];
 
-/// Rows per statement on PostgreSQL: bounds one message to the server, not the number of prepared statements.
+/// Maximum number of rows per statement on PostgreSQL. It limits the size of one message to the
+/// server and does not affect the number of prepared statements.
 const POSTGRES_CHUNK: usize = 4_096;
 
-/// Statements that a connection keeps prepared.
+/// Number of prepared statements that each connection caches.
 pub(crate) const STATEMENT_CACHE: usize = 512;
 
-/// Which database engine.
+/// A supported database engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Engine {
-    /// A PostgreSQL server.
+    /// PostgreSQL, running as a separate server.
     Postgres,
-    /// A SQLite file.
+    /// SQLite, stored in a local file.
     Sqlite,
 }
 
 impl Engine {
-    /// Replaces the words that differ between the engines.
-    pub(crate) fn text(self, sql: &str) -> String {
-        let words = match self {
+    /// Expands the engine-specific placeholders in a SQL text.
+    pub(crate) fn expand(self, sql: &str) -> String {
+        let replacements = match self {
             Self::Postgres => [
                 (
                     "{now}",
@@ -59,10 +65,11 @@ impl Engine {
                     "decode(replace(CAST(gen_random_uuid() AS TEXT), '-', ''), 'hex')",
                 ),
                 ("{bytes}", "BYTEA"),
-                // By code points, as SQLite does it, whatever the database's locale is.
+                // Sort by code point like SQLite, regardless of the database's locale.
                 ("{text}", "TEXT COLLATE \"C\""),
                 (" {clustered}", ""),
-                // The most that it takes: a row that fits on a page stays in one piece and is not compressed.
+                // The maximum that PostgreSQL allows. A row that fits on a page is neither split
+                // nor compressed.
                 (" {fleeting}", " WITH (toast_tuple_target = 8160)"),
             ],
             Self::Sqlite => [
@@ -77,13 +84,15 @@ impl Engine {
                 (" {fleeting}", ""),
             ],
         };
-        words.iter().fold(sql.to_owned(), |sql, (word, meaning)| {
-            sql.replace(word, meaning)
-        })
+        replacements
+            .iter()
+            .fold(sql.to_owned(), |sql, (placeholder, replacement)| {
+                sql.replace(placeholder, replacement)
+            })
     }
 }
 
-/// The three kinds of columns.
+/// The SQL type of a column or parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Kind {
     Int,
@@ -91,7 +100,7 @@ pub(crate) enum Kind {
     Bytes,
 }
 
-/// A parameter; an absent one keeps its kind, because PostgreSQL's parameters are typed.
+/// A bind parameter. A null value keeps its type, because PostgreSQL parameters are typed.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Value {
     Int(Option<i64>),
@@ -155,37 +164,40 @@ impl From<Option<Vec<u8>>> for Value {
     }
 }
 
-/// The parameters of one statement.
+/// Builds the list of bind parameters for one statement.
 macro_rules! values {
     ($($value:expr),* $(,)?) => { vec![$($crate::sql::Value::from($value)),*] };
 }
 pub(crate) use values;
 
-/// A count or sequence number as the database keeps it.
+/// Converts a count or sequence number to the database's signed integer type, failing on overflow.
 pub(crate) fn int(value: u64) -> Result<i64, Error> {
     i64::try_from(value).map_err(|_| Error::NumberTooLarge { value })
 }
 
-/// A value of `N` bytes as the database gives it back.
-pub(crate) fn exact<const N: usize>(what: &str, bytes: Vec<u8>) -> Result<[u8; N], Error> {
+/// Converts a binary column value to an array of exactly `N` bytes. `what` names the value in the
+/// error.
+pub(crate) fn fixed_bytes<const N: usize>(what: &str, bytes: Vec<u8>) -> Result<[u8; N], Error> {
     <[u8; N]>::try_from(bytes).map_err(|bytes| Error::Corrupt {
         what: what.to_owned(),
-        reason: format!("it has {} bytes, not {N}", bytes.len()),
+        reason: format!("it has {} bytes instead of {N}", bytes.len()),
     })
 }
 
-/// A statement over many rows at once. Its text reads them from `{rows}`; `$1` … are the scalars before them.
+/// A SQL statement that processes many input rows at once. The SQL reads them from `{rows}`, and
+/// `$1`, `$2`, … are scalar parameters.
 ///
-/// Rows are found by their keys, never by a condition that a partial index repeats: to planners such an index looks best
-/// while it is small, and then they read all of it each time. `status < 1` is no such condition, `status = 0` is one.
+/// The statement must find rows by key, and must not repeat the condition of a partial index.
+/// Planners prefer such an index while it is small, and then scan all of it on every run. For
+/// example, write `status < 1` instead of `status = 0`.
 #[derive(Debug, Clone)]
-pub(crate) struct Batch {
+pub(crate) struct BatchStatement {
     sql: Arc<str>,
     scalars: usize,
     columns: Arc<[(String, Kind)]>,
 }
 
-impl Batch {
+impl BatchStatement {
     pub(crate) fn new(sql: &str, scalars: usize, columns: &[(&str, Kind)]) -> Self {
         let columns = columns
             .iter()
@@ -198,25 +210,25 @@ impl Batch {
         }
     }
 
-    /// The text for PostgreSQL: one array per column.
-    fn postgres(&self) -> String {
+    /// Returns the SQL for PostgreSQL, which passes the input rows as one array per column.
+    fn postgres_sql(&self) -> String {
         let mut arrays = Vec::new();
         let mut names = Vec::new();
         for (i, (name, kind)) in self.columns.iter().enumerate() {
-            let of = match kind {
+            let sql_type = match kind {
                 Kind::Int => "BIGINT",
                 Kind::Text => "TEXT",
                 Kind::Bytes => "BYTEA",
             };
-            arrays.push(format!("${}::{of}[]", self.scalars + i + 1));
+            arrays.push(format!("${}::{sql_type}[]", self.scalars + i + 1));
             names.push(name.as_str());
         }
         let rows = format!("unnest({}) AS d({})", arrays.join(", "), names.join(", "));
-        Engine::Postgres.text(&self.sql.replace("{rows}", &rows))
+        Engine::Postgres.expand(&self.sql.replace("{rows}", &rows))
     }
 
-    /// The text for SQLite with `count` rows.
-    fn sqlite(&self, count: usize) -> String {
+    /// Returns the SQL for SQLite with `count` input rows.
+    fn sqlite_sql(&self, count: usize) -> String {
         let width = self.columns.len();
         let mut rows = String::from("(SELECT ");
         for (i, (name, _)) in self.columns.iter().enumerate() {
@@ -235,32 +247,34 @@ impl Batch {
             }
             rows.push(')');
         }
-        // The limit is what tells SQLite how few rows these are. Without it, it takes the other table first and reads it
-        // from end to end.
+        // The `LIMIT` gives SQLite's planner the number of input rows. Without it, the planner
+        // starts with a full scan of the other table.
         rows.push_str(&format!(") LIMIT {count}) AS d"));
-        Engine::Sqlite.text(&self.sql.replace("{rows}", &rows))
+        Engine::Sqlite.expand(&self.sql.replace("{rows}", &rows))
     }
 
-    /// Asks SQLite for its plan with `count` rows.
+    /// Returns the SQL that shows SQLite's query plan for `count` input rows.
     #[cfg(test)]
-    pub(crate) fn explained_by_sqlite(&self, count: usize) -> String {
-        format!("EXPLAIN QUERY PLAN {}", self.sqlite(count))
+    pub(crate) fn sqlite_explain(&self, count: usize) -> String {
+        format!("EXPLAIN QUERY PLAN {}", self.sqlite_sql(count))
     }
 
-    /// Prepares the statement in PostgreSQL under `name`, and asks for its plan.
+    /// Returns two PostgreSQL statements: one prepares this statement as `name`, and the other
+    /// shows its query plan.
     #[cfg(test)]
-    pub(crate) fn explained_by_postgres(&self, name: &str) -> [String; 2] {
+    pub(crate) fn postgres_explain(&self, name: &str) -> [String; 2] {
         let nulls = vec!["NULL"; self.scalars + self.columns.len()].join(", ");
         [
-            format!("PREPARE {name} AS {}", self.postgres()),
+            format!("PREPARE {name} AS {}", self.postgres_sql()),
             format!("EXPLAIN EXECUTE {name}({nulls})"),
         ]
     }
 
-    /// The expanded text, made once per statement and number of rows.
+    /// Returns the expanded SQL for the engine, cached per statement and number of rows.
     fn expanded(&self, engine: Engine, count: usize) -> SqlStr {
         type Texts = HashMap<(Engine, Arc<str>, usize), Arc<str>>;
-        // Bounded: the program's statements and those of the installed apps, times the chunk sizes.
+        // The cache size is limited to the number of core and application statements, times the
+        // number of chunk sizes.
         static TEXTS: LazyLock<Mutex<Texts>> = LazyLock::new(Mutex::default);
         let key = (
             engine,
@@ -270,8 +284,8 @@ impl Batch {
         let mut texts = TEXTS.lock().unwrap_or_else(PoisonError::into_inner);
         let text = texts.entry(key).or_insert_with(|| {
             match engine {
-                Engine::Postgres => self.postgres(),
-                Engine::Sqlite => self.sqlite(count),
+                Engine::Postgres => self.postgres_sql(),
+                Engine::Sqlite => self.sqlite_sql(count),
             }
             .into()
         });
@@ -279,16 +293,16 @@ impl Batch {
     }
 }
 
-/// A statement over many rows, ready to run.
+/// A batch statement together with its parameters and input rows.
 pub(crate) struct Write {
-    pub(crate) statement: Batch,
+    pub(crate) statement: BatchStatement,
     pub(crate) scalars: Vec<Value>,
     pub(crate) rows: Vec<Value>,
 }
 
-/// PostgreSQL's text for several writes at once; it returns how many rows each has changed. Their parameters are numbered
-/// one after the other.
-fn together(writes: &[Write]) -> SqlStr {
+/// Combines several writes into one PostgreSQL statement that returns the number of rows affected
+/// by each. The parameters of the writes are numbered consecutively.
+fn combined_sql(writes: &[Write]) -> SqlStr {
     type Texts = HashMap<Vec<Arc<str>>, Arc<str>>;
     static TEXTS: LazyLock<Mutex<Texts>> = LazyLock::new(Mutex::default);
     let key: Vec<_> = (writes.iter())
@@ -299,87 +313,90 @@ fn together(writes: &[Write]) -> SqlStr {
         texts.clear();
     }
     let text = texts.entry(key).or_insert_with(|| {
-        let (mut parts, mut counts, mut before) = (Vec::new(), Vec::new(), 0);
+        let (mut parts, mut counts, mut offset) = (Vec::new(), Vec::new(), 0);
         for (i, Write { statement, .. }) in writes.iter().enumerate() {
-            let text = shifted(&statement.postgres(), before);
+            let text = shift_parameters(&statement.postgres_sql(), offset);
             parts.push(format!("w{i} AS ({text} RETURNING 1)"));
             counts.push(format!("(SELECT COUNT(*) FROM w{i})"));
-            before += statement.scalars + statement.columns.len();
+            offset += statement.scalars + statement.columns.len();
         }
         format!("WITH {} SELECT {}", parts.join(", "), counts.join(", ")).into()
     });
     AssertSqlSafe(text.clone()).into_sql_str()
 }
 
-/// The same text with the numbers of its parameters raised.
-fn shifted(sql: &str, by: usize) -> String {
+/// Returns `sql` with every parameter number increased by `offset`.
+fn shift_parameters(sql: &str, offset: usize) -> String {
     let mut parts = sql.split('$');
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let end = part.find(|c: char| !c.is_ascii_digit());
         let (number, rest) = part.split_at(end.unwrap_or(part.len()));
         match number.parse::<usize>() {
-            Ok(number) => text.push_str(&format!("${}{rest}", number + by)),
+            Ok(number) => text.push_str(&format!("${}{rest}", number + offset)),
             Err(_) => text.push_str(&format!("${part}")),
         }
     }
     text
 }
 
-/// Declares a [`Batch`] once: `batch!(NAME, "sql", scalars, [column: Kind, …])`.
+/// Declares a static [`BatchStatement`]: `batch!(NAME, scalars, [column: Kind, …], "sql")`.
 macro_rules! batch {
     ($name:ident, $scalars:expr, [$($column:ident : $kind:ident),* $(,)?], $sql:expr) => {
-        static $name: std::sync::LazyLock<$crate::sql::Batch> = std::sync::LazyLock::new(|| {
-            $crate::sql::Batch::new($sql, $scalars, &[$((stringify!($column), $crate::sql::Kind::$kind)),*])
+        static $name: std::sync::LazyLock<$crate::sql::BatchStatement> = std::sync::LazyLock::new(|| {
+            $crate::sql::BatchStatement::new($sql, $scalars, &[$((stringify!($column), $crate::sql::Kind::$kind)),*])
         });
     };
 }
 pub(crate) use batch;
 
-/// How long a connection that goes back to its pool may take to say that it is well.
-const TAKING_BACK: Duration = Duration::from_secs(5);
+/// Timeout for the health check of a connection that is being returned to its pool.
+const POOL_RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One connection, of the pool or of one's own.
+/// A pooled or dedicated connection to either database engine.
 pub(crate) enum Connection {
-    Postgres(Link<Postgres>),
-    Sqlite(Link<Sqlite>),
+    Postgres(ConnectionHandle<Postgres>),
+    Sqlite(ConnectionHandle<Sqlite>),
 }
 
-/// Where a connection comes from, and goes when dropped: back to the pool, or shut.
-pub(crate) enum Link<D: sqlx::Database> {
-    /// Whoever works with it limits the time; a migration takes what it needs.
+/// A driver connection and its ownership. On drop, a dedicated connection is closed and a pooled
+/// one returns to its pool.
+pub(crate) enum ConnectionHandle<D: sqlx::Database> {
+    /// A dedicated connection. It has no response timeout, so the caller must apply one. Migrations
+    /// run without one.
     Owned(Box<D::Connection>),
     Pooled(Pooled<D>),
 }
 
-/// A connection of a pool.
+/// A connection borrowed from a pool.
 pub(crate) struct Pooled<D: sqlx::Database> {
-    /// Present until it is taken out of the pool.
+    /// The connection. It is `None` only after it has been detached from the pool.
     connection: Option<PoolConnection<D>>,
-    /// After this long without an answer the server counts as gone.
-    patience: Duration,
-    /// The line is dead, or good for reading only.
-    lost: bool,
+    /// How long to wait for a response before the server is considered unreachable.
+    response_timeout: Duration,
+    /// Whether the connection is broken or read-only, in which case it is closed instead of being
+    /// reused.
+    is_broken: bool,
 }
 
 impl<D: sqlx::Database> Pooled<D> {
-    pub(crate) fn new(connection: PoolConnection<D>, patience: Duration) -> Self {
+    pub(crate) fn new(connection: PoolConnection<D>, response_timeout: Duration) -> Self {
         Self {
             connection: Some(connection),
-            patience,
-            lost: false,
+            response_timeout,
+            is_broken: false,
         }
     }
 
-    /// Takes it out of the pool, which may open another one.
+    /// Detaches the connection from its pool, which can then open a replacement.
     pub(crate) fn detach(mut self) -> Option<D::Connection> {
         self.connection.take().map(PoolConnection::detach)
     }
 }
 
-impl<D: sqlx::Database> Link<D> {
-    /// The connection, which belongs to no pool any more.
-    fn alone(self) -> Option<D::Connection> {
+impl<D: sqlx::Database> ConnectionHandle<D> {
+    /// Returns the driver connection, detached from its pool if it had one.
+    fn detach(self) -> Option<D::Connection> {
         match self {
             Self::Owned(connection) => Some(*connection),
             Self::Pooled(pooled) => pooled.detach(),
@@ -392,87 +409,90 @@ impl<D: sqlx::Database> Drop for Pooled<D> {
         let Some(mut connection) = self.connection.take() else {
             return;
         };
-        if self.lost {
+        if self.is_broken {
             connection.close_on_drop();
         } else if let Ok(runtime) = Handle::try_current() {
-            // The pool asks a connection how it is before it takes it back, also one whose last answer nobody has waited for. Left
-            // alone with that, it would wait for a server that has vanished, and have a place less from then on.
-            let taken_back = connection.return_to_pool();
-            runtime.spawn(tokio::time::timeout(TAKING_BACK, taken_back));
+            // The pool pings a connection before taking it back, even if a response is still
+            // outstanding. Without a timeout, it would wait forever for an unreachable server and
+            // permanently lose a slot.
+            let returning = connection.return_to_pool();
+            runtime.spawn(tokio::time::timeout(POOL_RETURN_TIMEOUT, returning));
         }
     }
 }
 
-impl<D: sqlx::Database> Link<D> {
-    fn heard<T>(&mut self, outcome: Outcome<T>) -> Outcome<T> {
+impl<D: sqlx::Database> ConnectionHandle<D> {
+    fn check_broken<T>(&mut self, result: SqlResult<T>) -> SqlResult<T> {
         if let Self::Pooled(pooled) = self {
-            let lost =
-                |error: &sqlx::Error| blame(error) == Blame::Connection || is_read_only(error);
-            pooled.lost |= outcome.as_ref().is_err_and(lost);
+            let breaks_connection = |error: &sqlx::Error| {
+                classify(error) == ErrorClass::Connection || is_read_only(error)
+            };
+            pooled.is_broken |= result.as_ref().is_err_and(breaks_connection);
         }
-        outcome
+        result
     }
 }
 
-impl Link<Postgres> {
-    async fn fetch(&mut self, sql: SqlStr, values: PgArguments) -> Outcome<Vec<PgRow>> {
-        let (query, patience) = (sqlx::query_with(sql, values), self.patience());
-        let found = answered(patience, (&mut **self).fetch_all(query)).await;
-        self.heard(found)
+impl ConnectionHandle<Postgres> {
+    async fn fetch(&mut self, sql: SqlStr, values: PgArguments) -> SqlResult<Vec<PgRow>> {
+        let (query, response_timeout) = (sqlx::query_with(sql, values), self.response_timeout());
+        let rows = with_response_timeout(response_timeout, (&mut **self).fetch_all(query)).await;
+        self.check_broken(rows)
     }
 
-    async fn execute(&mut self, sql: SqlStr, values: PgArguments) -> Outcome<u64> {
-        let (query, patience) = (sqlx::query_with(sql, values), self.patience());
-        let done = answered(patience, (&mut **self).execute(query)).await;
-        Ok(self.heard(done)?.rows_affected())
+    async fn execute(&mut self, sql: SqlStr, values: PgArguments) -> SqlResult<u64> {
+        let (query, response_timeout) = (sqlx::query_with(sql, values), self.response_timeout());
+        let result = with_response_timeout(response_timeout, (&mut **self).execute(query)).await;
+        Ok(self.check_broken(result)?.rows_affected())
     }
 
-    fn patience(&self) -> Option<Duration> {
+    fn response_timeout(&self) -> Option<Duration> {
         match self {
             Self::Owned(_) => None,
-            Self::Pooled(pooled) => Some(pooled.patience),
+            Self::Pooled(pooled) => Some(pooled.response_timeout),
         }
     }
 }
 
-/// The server ends a statement that takes too long. When it vanishes without a word, nobody else would.
-async fn answered<T>(
-    patience: Option<Duration>,
-    answer: impl Future<Output = Outcome<T>>,
-) -> Outcome<T> {
-    match patience {
-        None => answer.await,
-        Some(patience) => tokio::time::timeout(patience, answer)
+/// Awaits a response with an optional client-side timeout. The server's statement timeout does not
+/// help if the server itself becomes unreachable.
+async fn with_response_timeout<T>(
+    response_timeout: Option<Duration>,
+    response: impl Future<Output = SqlResult<T>>,
+) -> SqlResult<T> {
+    match response_timeout {
+        None => response.await,
+        Some(response_timeout) => tokio::time::timeout(response_timeout, response)
             .await
-            .map_err(|_| vanished())?,
+            .map_err(|_| response_timeout_error())?,
     }
 }
 
-/// The server has not answered for so long that it must have vanished.
-pub(crate) fn vanished() -> sqlx::Error {
-    std::io::Error::new(ErrorKind::TimedOut, "the server does not answer").into()
+/// Returns the error for a server that did not respond within the response timeout.
+pub(crate) fn response_timeout_error() -> sqlx::Error {
+    std::io::Error::new(ErrorKind::TimedOut, "the server does not respond").into()
 }
 
-impl<D: sqlx::Database> Deref for Link<D> {
+impl<D: sqlx::Database> Deref for ConnectionHandle<D> {
     type Target = D::Connection;
     fn deref(&self) -> &D::Connection {
         match self {
             Self::Owned(connection) => connection,
             Self::Pooled(pooled) => match &pooled.connection {
                 Some(connection) => connection,
-                None => unreachable!("only a link that is given up is detached"),
+                None => unreachable!("a connection is detached only when its handle is consumed"),
             },
         }
     }
 }
 
-impl<D: sqlx::Database> DerefMut for Link<D> {
+impl<D: sqlx::Database> DerefMut for ConnectionHandle<D> {
     fn deref_mut(&mut self) -> &mut D::Connection {
         match self {
             Self::Owned(connection) => connection,
             Self::Pooled(pooled) => match &mut pooled.connection {
                 Some(connection) => connection,
-                None => unreachable!("only a link that is given up is detached"),
+                None => unreachable!("a connection is detached only when its handle is consumed"),
             },
         }
     }
@@ -480,25 +500,25 @@ impl<D: sqlx::Database> DerefMut for Link<D> {
 
 impl From<PgConnection> for Connection {
     fn from(connection: PgConnection) -> Self {
-        Self::Postgres(Link::Owned(Box::new(connection)))
+        Self::Postgres(ConnectionHandle::Owned(Box::new(connection)))
     }
 }
 
 impl From<SqliteConnection> for Connection {
     fn from(connection: SqliteConnection) -> Self {
-        Self::Sqlite(Link::Owned(Box::new(connection)))
+        Self::Sqlite(ConnectionHandle::Owned(Box::new(connection)))
     }
 }
 
-/// The statement's text: static ones need no allocation unless they hold words to replace.
+/// Returns the SQL for the engine. It allocates only if the text contains placeholders.
 fn prepare(engine: Engine, sql: &'static str) -> SqlStr {
     if sql.contains('{') {
-        return AssertSqlSafe(engine.text(sql)).into_sql_str();
+        return AssertSqlSafe(engine.expand(sql)).into_sql_str();
     }
     sql.into_sql_str()
 }
 
-type Outcome<T> = Result<T, sqlx::Error>;
+type SqlResult<T> = Result<T, sqlx::Error>;
 
 impl Connection {
     pub(crate) fn engine(&self) -> Engine {
@@ -508,8 +528,12 @@ impl Connection {
         }
     }
 
-    /// Runs a statement and returns how many rows it changed.
-    pub(crate) async fn execute(&mut self, sql: &'static str, values: Vec<Value>) -> Outcome<u64> {
+    /// Runs a statement and returns the number of affected rows.
+    pub(crate) async fn execute(
+        &mut self,
+        sql: &'static str,
+        values: Vec<Value>,
+    ) -> SqlResult<u64> {
         let values = Parameters::new(self.engine(), values)?;
         self.execute_with(prepare(self.engine(), sql), values).await
     }
@@ -519,74 +543,80 @@ impl Connection {
         &mut self,
         sql: &'static str,
         values: Vec<Value>,
-    ) -> Outcome<Vec<Row>> {
+    ) -> SqlResult<Vec<Row>> {
         let values = Parameters::new(self.engine(), values)?;
         self.fetch_with(prepare(self.engine(), sql), values).await
     }
 
-    /// Runs a statement and returns its only row, if it has one.
+    /// Runs a statement and returns its first row, if any.
     pub(crate) async fn fetch_one(
         &mut self,
         sql: &'static str,
         values: Vec<Value>,
-    ) -> Outcome<Option<Row>> {
+    ) -> SqlResult<Option<Row>> {
         Ok(self.fetch(sql, values).await?.into_iter().next())
     }
 
-    /// As [`fetch`](Self::fetch), for a text that was put together from checked identifiers.
-    pub(crate) async fn fetch_text(
+    /// Like [`fetch`](Self::fetch), for SQL built at run time from validated identifiers.
+    pub(crate) async fn fetch_dynamic(
         &mut self,
         sql: String,
         values: Vec<Value>,
-    ) -> Outcome<Vec<Row>> {
+    ) -> SqlResult<Vec<Row>> {
         let values = Parameters::new(self.engine(), values)?;
         self.fetch_with(AssertSqlSafe(sql).into_sql_str(), values)
             .await
     }
 
-    async fn execute_with(&mut self, sql: SqlStr, values: Parameters) -> Outcome<u64> {
+    async fn execute_with(&mut self, sql: SqlStr, values: Parameters) -> SqlResult<u64> {
         match (self, values) {
-            (Self::Postgres(link), Parameters::Postgres(values)) => link.execute(sql, values).await,
-            (Self::Sqlite(link), Parameters::Sqlite(values)) => {
-                let done = (&mut **link).execute(sqlx::query_with(sql, values));
-                let done = done.await;
-                Ok(link.heard(done)?.rows_affected())
+            (Self::Postgres(handle), Parameters::Postgres(values)) => {
+                handle.execute(sql, values).await
             }
-            _ => unreachable!("parameters are made for the connection's engine"),
+            (Self::Sqlite(handle), Parameters::Sqlite(values)) => {
+                let result = (&mut **handle).execute(sqlx::query_with(sql, values));
+                let result = result.await;
+                Ok(handle.check_broken(result)?.rows_affected())
+            }
+            _ => unreachable!("the parameters are built for the connection's engine"),
         }
     }
 
-    async fn fetch_with(&mut self, sql: SqlStr, values: Parameters) -> Outcome<Vec<Row>> {
+    async fn fetch_with(&mut self, sql: SqlStr, values: Parameters) -> SqlResult<Vec<Row>> {
         Ok(match (self, values) {
-            (Self::Postgres(link), Parameters::Postgres(values)) => {
-                let rows = link.fetch(sql, values).await?;
+            (Self::Postgres(handle), Parameters::Postgres(values)) => {
+                let rows = handle.fetch(sql, values).await?;
                 rows.into_iter().map(Row::Postgres).collect()
             }
-            (Self::Sqlite(link), Parameters::Sqlite(values)) => {
-                let rows = (&mut **link).fetch_all(sqlx::query_with(sql, values));
+            (Self::Sqlite(handle), Parameters::Sqlite(values)) => {
+                let rows = (&mut **handle).fetch_all(sqlx::query_with(sql, values));
                 let rows = rows.await;
-                link.heard(rows)?.into_iter().map(Row::Sqlite).collect()
+                handle
+                    .check_broken(rows)?
+                    .into_iter()
+                    .map(Row::Sqlite)
+                    .collect()
             }
-            _ => unreachable!("parameters are made for the connection's engine"),
+            _ => unreachable!("the parameters are built for the connection's engine"),
         })
     }
 
     /// Runs several statements without parameters.
-    pub(crate) async fn script(&mut self, sql: &str) -> Outcome<()> {
-        let sql = sqlx::raw_sql(AssertSqlSafe(self.engine().text(sql)));
+    pub(crate) async fn script(&mut self, sql: &str) -> SqlResult<()> {
+        let sql = sqlx::raw_sql(AssertSqlSafe(self.engine().expand(sql)));
         match self {
-            Self::Postgres(link) => (&mut **link).execute(sql).await.map(drop),
-            Self::Sqlite(link) => (&mut **link).execute(sql).await.map(drop),
+            Self::Postgres(handle) => (&mut **handle).execute(sql).await.map(drop),
+            Self::Sqlite(handle) => (&mut **handle).execute(sql).await.map(drop),
         }
     }
 
-    /// Runs `batch` over `rows` (all columns of the first row, then of the second, …); returns how many rows changed.
+    /// Runs `batch` over `rows`, given in row-major order, and returns the number of affected rows.
     pub(crate) async fn execute_batch(
         &mut self,
-        batch: &Batch,
+        batch: &BatchStatement,
         scalars: &[Value],
         rows: Vec<Value>,
-    ) -> Outcome<u64> {
+    ) -> SqlResult<u64> {
         let mut changed = 0;
         let mut chunks = Chunks::new(self.engine(), batch, scalars, rows);
         while let Some((sql, values)) = chunks.next()? {
@@ -595,20 +625,22 @@ impl Connection {
         Ok(changed)
     }
 
-    /// Runs writes of which none looks at what another one changes; how many rows each has changed. PostgreSQL is asked once for
-    /// all of them: that it is asked costs as much as most of them.
-    pub(crate) async fn write_together(&mut self, writes: Vec<Write>) -> Outcome<Vec<u64>> {
-        let small =
+    /// Runs independent writes and returns the number of rows affected by each. No write may depend
+    /// on the changes of another. On PostgreSQL, they are combined into one statement, because a
+    /// round trip costs as much as most writes.
+    pub(crate) async fn execute_combined(&mut self, writes: Vec<Write>) -> SqlResult<Vec<u64>> {
+        let fits_one_chunk =
             |write: &Write| write.rows.len() <= POSTGRES_CHUNK * write.statement.columns.len();
-        if writes.len() < 2 || self.engine() == Engine::Sqlite || !writes.iter().all(small) {
+        if writes.len() < 2 || self.engine() == Engine::Sqlite || !writes.iter().all(fits_one_chunk)
+        {
             let mut changed = Vec::with_capacity(writes.len());
             for write in writes {
-                let done = self.execute_batch(&write.statement, &write.scalars, write.rows);
-                changed.push(done.await?);
+                let result = self.execute_batch(&write.statement, &write.scalars, write.rows);
+                changed.push(result.await?);
             }
             return Ok(changed);
         }
-        let (sql, count) = (together(&writes), writes.len());
+        let (sql, count) = (combined_sql(&writes), writes.len());
         let mut arguments = PgArguments::default();
         for Write {
             statement,
@@ -617,8 +649,8 @@ impl Connection {
         } in writes
         {
             let mut chunks = Chunks::new(Engine::Postgres, &statement, &scalars, rows);
-            let whole = chunks.rows.len() / statement.columns.len();
-            chunks.arrays(whole, &mut arguments)?;
+            let row_count = chunks.rows.len() / statement.columns.len();
+            chunks.add_arrays(row_count, &mut arguments)?;
         }
         let changed = self
             .fetch_with(sql, Parameters::Postgres(arguments))
@@ -627,44 +659,48 @@ impl Connection {
         (0..count).map(|column| changed.count(column)).collect()
     }
 
-    /// Runs `batch` over `rows` and returns what it returns, in no particular order.
+    /// Runs `batch` over `rows` and returns the result rows in no particular order.
     pub(crate) async fn fetch_batch(
         &mut self,
-        batch: &Batch,
+        batch: &BatchStatement,
         scalars: &[Value],
         rows: Vec<Value>,
-    ) -> Outcome<Vec<Row>> {
-        let mut found = Vec::new();
+    ) -> SqlResult<Vec<Row>> {
+        let mut results = Vec::new();
         let mut chunks = Chunks::new(self.engine(), batch, scalars, rows);
         while let Some((sql, values)) = chunks.next()? {
-            found.extend(self.fetch_with(sql, values).await?);
+            results.extend(self.fetch_with(sql, values).await?);
         }
-        Ok(found)
+        Ok(results)
     }
 
-    /// Opens a transaction that is going to write.
-    pub(crate) async fn begin(&mut self) -> Outcome<()> {
+    /// Starts a read-write transaction.
+    pub(crate) async fn begin(&mut self) -> SqlResult<()> {
         match self {
-            Self::Postgres(link) => (&mut **link).execute("BEGIN").await.map(drop),
-            // A deferred transaction that turned to writing later could fail half-way on a lock.
-            Self::Sqlite(link) => (&mut **link).execute("BEGIN IMMEDIATE").await.map(drop),
+            Self::Postgres(handle) => (&mut **handle).execute("BEGIN").await.map(drop),
+            // A deferred transaction could fail midway when it tries to take the write lock.
+            Self::Sqlite(handle) => (&mut **handle).execute("BEGIN IMMEDIATE").await.map(drop),
         }
     }
 
-    /// Opens a transaction whose reads all see the same moment.
-    pub(crate) async fn begin_snapshot(&mut self) -> Outcome<()> {
+    /// Starts a read transaction in which all reads see the same snapshot.
+    pub(crate) async fn begin_snapshot(&mut self) -> SqlResult<()> {
         match self {
-            Self::Postgres(link) => {
+            Self::Postgres(handle) => {
                 let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY".into_sql_str();
-                link.execute(begin, PgArguments::default()).await.map(drop)
+                handle
+                    .execute(begin, PgArguments::default())
+                    .await
+                    .map(drop)
             }
-            Self::Sqlite(link) => (&mut **link).execute("BEGIN DEFERRED").await.map(drop),
+            Self::Sqlite(handle) => (&mut **handle).execute("BEGIN DEFERRED").await.map(drop),
         }
     }
 
-    /// Has PostgreSQL plan each question in the rest of this transaction by its values and by how large the tables are.
-    /// For readers it does not, as a rule, because their questions are known.
-    pub(crate) async fn plan_freely(&mut self) -> Outcome<()> {
+    /// Makes PostgreSQL plan each remaining query in this transaction from its parameter values and
+    /// the table sizes. By default, reader connections use generic plans, because their queries are
+    /// fixed.
+    pub(crate) async fn enable_custom_plans(&mut self) -> SqlResult<()> {
         if self.engine() == Engine::Postgres {
             let sql = "SELECT set_config('plan_cache_mode', 'auto', true), set_config('enable_seqscan', 'on', true),
                               set_config('enable_hashjoin', 'on', true), set_config('enable_mergejoin', 'on', true)";
@@ -673,46 +709,47 @@ impl Connection {
         Ok(())
     }
 
-    pub(crate) async fn commit(&mut self) -> Outcome<()> {
+    pub(crate) async fn commit(&mut self) -> SqlResult<()> {
         self.execute("COMMIT", Vec::new()).await.map(drop)
     }
 
-    /// Commits, and opens the next transaction in the same breath. Only for PostgreSQL, where that locks nothing yet.
-    pub(crate) async fn commit_and_chain(&mut self) -> Outcome<()> {
+    /// Commits and starts the next transaction in one round trip. Use this only on PostgreSQL,
+    /// where starting a transaction takes no locks.
+    pub(crate) async fn commit_and_chain(&mut self) -> SqlResult<()> {
         self.execute("COMMIT AND CHAIN", Vec::new()).await.map(drop)
     }
 
-    pub(crate) async fn rollback(&mut self) -> Outcome<()> {
+    pub(crate) async fn rollback(&mut self) -> SqlResult<()> {
         self.execute("ROLLBACK", Vec::new()).await.map(drop)
     }
 
-    /// Takes a connection out of use that may have been left inside a transaction.
+    /// Closes a connection that may still be inside a transaction, without returning it to a pool.
     pub(crate) async fn discard(self) {
-        // The connection is being given up: how that ends changes nothing.
+        // The connection is being discarded, so an error from closing it does not matter.
         match self {
-            Self::Postgres(link) => {
-                if let Some(connection) = link.alone() {
+            Self::Postgres(handle) => {
+                if let Some(connection) = handle.detach() {
                     let _ = connection.close_hard().await;
                 }
             }
-            Self::Sqlite(link) => {
-                if let Some(connection) = link.alone() {
+            Self::Sqlite(handle) => {
+                if let Some(connection) = handle.detach() {
                     let _ = connection.close().await;
                 }
             }
         }
     }
 
-    /// Closes the connection in good order.
+    /// Closes the connection gracefully.
     pub(crate) async fn close(self) {
         match self {
-            Self::Postgres(link) => {
-                if let Some(connection) = link.alone() {
+            Self::Postgres(handle) => {
+                if let Some(connection) = handle.detach() {
                     let _ = connection.close().await;
                 }
             }
-            Self::Sqlite(link) => {
-                if let Some(connection) = link.alone() {
+            Self::Sqlite(handle) => {
+                if let Some(connection) = handle.detach() {
                     let _ = connection.close().await;
                 }
             }
@@ -724,7 +761,7 @@ fn bad_argument(error: sqlx::error::BoxDynError) -> sqlx::Error {
     sqlx::Error::Encode(error)
 }
 
-fn add_to(arguments: &mut PgArguments, values: Vec<Value>) -> Outcome<()> {
+fn add_pg_arguments(arguments: &mut PgArguments, values: Vec<Value>) -> SqlResult<()> {
     for value in values {
         match value {
             Value::Int(value) => arguments.add(value),
@@ -736,7 +773,7 @@ fn add_to(arguments: &mut PgArguments, values: Vec<Value>) -> Outcome<()> {
     Ok(())
 }
 
-fn sqlite_arguments(values: Vec<Value>) -> Outcome<SqliteArguments> {
+fn sqlite_arguments(values: Vec<Value>) -> SqlResult<SqliteArguments> {
     let mut arguments = SqliteArguments::default();
     for value in values {
         match value {
@@ -749,18 +786,18 @@ fn sqlite_arguments(values: Vec<Value>) -> Outcome<SqliteArguments> {
     Ok(arguments)
 }
 
-/// Values as an engine takes them.
+/// Bind parameters in the driver format of one engine.
 enum Parameters {
     Postgres(PgArguments),
     Sqlite(SqliteArguments),
 }
 
 impl Parameters {
-    fn new(engine: Engine, values: Vec<Value>) -> Outcome<Self> {
+    fn new(engine: Engine, values: Vec<Value>) -> SqlResult<Self> {
         Ok(match engine {
             Engine::Postgres => {
                 let mut arguments = PgArguments::default();
-                add_to(&mut arguments, values)?;
+                add_pg_arguments(&mut arguments, values)?;
                 Self::Postgres(arguments)
             }
             Engine::Sqlite => Self::Sqlite(sqlite_arguments(values)?),
@@ -768,21 +805,31 @@ impl Parameters {
     }
 }
 
-/// Cuts rows into statements.
+/// Splits the input rows of a batch statement into chunks, each of which runs as one statement.
 struct Chunks<'a> {
     engine: Engine,
-    batch: &'a Batch,
+    batch: &'a BatchStatement,
     scalars: &'a [Value],
     rows: std::vec::IntoIter<Value>,
 }
 
 impl<'a> Chunks<'a> {
-    fn new(engine: Engine, batch: &'a Batch, scalars: &'a [Value], rows: Vec<Value>) -> Self {
-        assert_eq!(scalars.len(), batch.scalars, "scalars of {}", batch.sql);
+    fn new(
+        engine: Engine,
+        batch: &'a BatchStatement,
+        scalars: &'a [Value],
+        rows: Vec<Value>,
+    ) -> Self {
+        assert_eq!(
+            scalars.len(),
+            batch.scalars,
+            "wrong number of scalar parameters for {}",
+            batch.sql
+        );
         assert_eq!(
             rows.len() % batch.columns.len(),
             0,
-            "whole rows for {}",
+            "incomplete input row for {}",
             batch.sql
         );
         Self {
@@ -793,21 +840,21 @@ impl<'a> Chunks<'a> {
         }
     }
 
-    fn next(&mut self) -> Outcome<Option<(SqlStr, Parameters)>> {
+    fn next(&mut self) -> SqlResult<Option<(SqlStr, Parameters)>> {
         let width = self.batch.columns.len();
-        let left = self.rows.len() / width;
-        if left == 0 {
+        let remaining = self.rows.len() / width;
+        if remaining == 0 {
             return Ok(None);
         }
         let (count, parameters) = match self.engine {
             Engine::Postgres => {
-                let count = left.min(POSTGRES_CHUNK);
+                let count = remaining.min(POSTGRES_CHUNK);
                 let mut arguments = PgArguments::default();
-                self.arrays(count, &mut arguments)?;
+                self.add_arrays(count, &mut arguments)?;
                 (count, Parameters::Postgres(arguments))
             }
             Engine::Sqlite => {
-                let fits = |size: &&usize| **size <= left;
+                let fits = |size: &&usize| **size <= remaining;
                 let count = SQLITE_CHUNKS.iter().find(fits).copied().unwrap_or(1);
                 let mut values = self.scalars.to_vec();
                 values.extend(self.rows.by_ref().take(count * width));
@@ -817,8 +864,8 @@ impl<'a> Chunks<'a> {
         Ok(Some((self.batch.expanded(self.engine, count), parameters)))
     }
 
-    /// Adds the scalars and the next `count` rows, column by column.
-    fn arrays(&mut self, count: usize, arguments: &mut PgArguments) -> Outcome<()> {
+    /// Binds the scalar parameters and the next `count` input rows, as one array per column.
+    fn add_arrays(&mut self, count: usize, arguments: &mut PgArguments) -> SqlResult<()> {
         enum Array {
             Int(Vec<Option<i64>>),
             Text(Vec<Option<String>>),
@@ -838,14 +885,16 @@ impl<'a> Chunks<'a> {
                     (Array::Text(array), Some(Value::Text(value))) => array.push(value),
                     (Array::Bytes(array), Some(Value::Bytes(value))) => array.push(value),
                     _ => {
-                        let text =
-                            format!("a value is not of its column's kind in {}", self.batch.sql);
+                        let text = format!(
+                            "a value does not match its column's type in {}",
+                            self.batch.sql
+                        );
                         return Err(sqlx::Error::Encode(text.into()));
                     }
                 }
             }
         }
-        add_to(arguments, self.scalars.to_vec())?;
+        add_pg_arguments(arguments, self.scalars.to_vec())?;
         for array in arrays {
             match array {
                 Array::Int(array) => arguments.add(array),
@@ -858,7 +907,7 @@ impl<'a> Chunks<'a> {
     }
 }
 
-/// A row that was read. Columns are counted from 0.
+/// A result row from either database engine. Column indexes start at 0.
 pub(crate) enum Row {
     Postgres(PgRow),
     Sqlite(SqliteRow),
@@ -866,7 +915,7 @@ pub(crate) enum Row {
 
 macro_rules! getter {
     ($name:ident, $of:ty) => {
-        pub(crate) fn $name(&self, column: usize) -> Outcome<$of> {
+        pub(crate) fn $name(&self, column: usize) -> SqlResult<$of> {
             match self {
                 Self::Postgres(row) => row.try_get(column),
                 Self::Sqlite(row) => row.try_get(column),
@@ -883,8 +932,9 @@ impl Row {
     getter!(bytes, Vec<u8>);
     getter!(opt_bytes, Option<Vec<u8>>);
 
-    /// The whole row as a JSON object. From PostgreSQL it comes as one, in the first column.
-    pub(crate) fn json(&self) -> Outcome<String> {
+    /// Returns the row as a JSON object. On PostgreSQL, the query must already return that object
+    /// in its first column.
+    pub(crate) fn json(&self) -> SqlResult<String> {
         let row = match self {
             Self::Postgres(row) => return row.try_get(0),
             Self::Sqlite(row) => row,
@@ -911,12 +961,12 @@ impl Row {
         Ok(format!("{{{}}}", fields.join(",")))
     }
 
-    /// A column that holds a count or number, never below zero.
-    pub(crate) fn count(&self, column: usize) -> Outcome<u64> {
+    /// Returns a column that holds a count or sequence number, failing if it is negative.
+    pub(crate) fn count(&self, column: usize) -> SqlResult<u64> {
         let value = self.int(column)?;
         u64::try_from(value).map_err(|_| sqlx::Error::ColumnDecode {
             index: column.to_string(),
-            source: format!("{value} is below zero").into(),
+            source: format!("{value} is negative").into(),
         })
     }
 }

@@ -1,4 +1,5 @@
-//! A unit of work: everything that becomes durable together, and what came of it. Plain data.
+//! Defines the unit of work, which is a set of changes that are committed atomically, and its
+//! results and errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,79 +10,85 @@ use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::vault::{Criteria, VaultUpdate};
 use quorate_ledger::{AttachmentId, ConsumingTx, StateRef, Timestamp, TxId};
 
+use crate::backfill::BackfillPage;
 use crate::error::Error;
-use crate::fill::Page;
 
-/// Identifies one life of a sender's queue: its numbers begin anew with a new epoch.
+/// Identifies one incarnation of a sender's message queue. Sequence numbers are comparable only
+/// within one epoch.
 pub type Epoch = [u8; 16];
 
-/// Which states concern us: those in which one of our keys participates.
+/// Determines which states are relevant to this node: those with one of the node's keys as a
+/// participant.
 #[derive(Debug, Clone, Default)]
 pub struct Relevance {
     keys: Arc<BTreeSet<PublicKey>>,
 }
 
 impl Relevance {
-    /// The states in which one of `keys` participates.
-    pub fn of_keys(keys: impl IntoIterator<Item = PublicKey>) -> Self {
+    /// Creates a filter that matches the states with one of `keys` as a participant.
+    pub fn from_keys(keys: impl IntoIterator<Item = PublicKey>) -> Self {
         Self {
             keys: Arc::new(keys.into_iter().collect()),
         }
     }
 
-    pub(crate) fn concerns(&self, participants: &[PublicKey]) -> bool {
+    pub(crate) fn is_relevant(&self, participants: &[PublicKey]) -> bool {
         participants.iter().any(|key| self.keys.contains(key))
     }
 }
 
-/// Everything that becomes durable together. Units of different callers share a database transaction and its cost, and
-/// nothing else: each becomes durable whole or not at all.
+/// A set of changes that are committed atomically. Units from different callers may share a
+/// database transaction (group commit), but each is committed or rejected on its own.
 #[derive(Default)]
 pub struct UnitOfWork {
-    /// Steps of flows.
+    /// The flow steps to commit.
     pub steps: Vec<StepCommit>,
-    /// Messages from peers, to be put into the inbox unless they are there or were.
+    /// Messages from peers to add to the inbox. Duplicates are ignored.
     pub received: Vec<Received>,
-    /// Inbox messages that were dealt with outside of a flow's step.
+    /// Inbox messages that were processed outside a flow step and are to be deleted.
     pub consumed: Vec<InboxId>,
-    /// Messages to peers outside of a flow's step.
+    /// Messages to queue for peers outside a flow step.
     pub outgoing: Vec<Envelope>,
-    /// Transactions to record outside of a flow's step.
+    /// Transactions to record outside a flow step.
     pub recordings: Vec<Recording>,
-    /// States that were consumed by transactions which the store may never see.
+    /// States to mark as consumed, each with its consuming transaction, which this node may never
+    /// receive.
     pub consumed_elsewhere: Vec<(StateRef, TxId)>,
-    /// Messages that take the places of queued ones with these numbers, each in its recipient's queue.
+    /// Replacements for queued messages. Each envelope replaces the message with the given sequence
+    /// number in its recipient's outbox.
     pub replaced: Vec<(u64, Envelope)>,
-    /// Messages that a peer has accepted: all up to this number leave its queue.
+    /// Acknowledgements from peers. Each deletes the messages up to and including the given
+    /// sequence number from that peer's outbox.
     pub settled: Vec<(X500Name, u64)>,
-    /// Flows whose soft locks are released, although they have not ended.
+    /// Unfinished flows whose soft locks are to be released.
     pub unlocked: Vec<FlowId>,
-    /// Ended flows whose results are no longer wanted: their client ids are free again.
+    /// Finished flows whose results are to be deleted, which frees their client ids for reuse.
     pub forgotten: Vec<FlowId>,
-    /// Attachments to keep.
+    /// The attachments to store.
     pub attachments: Vec<NewAttachment>,
-    /// Settings to write, or to remove.
+    /// The settings to write, by name. A value of `None` deletes the setting.
     pub settings: Vec<(String, Option<String>)>,
-    /// Requests to a notary.
+    /// Notarisation requests for this notary to decide and commit.
     pub notary: Option<NotaryCommit>,
-    /// What users ask for, to be noted before it is done.
+    /// RPC calls to record in the audit log before they are executed.
     pub rpc_audit: Vec<RpcInvocation>,
-    /// Rows that are no longer wanted; made by [`crate::Store::outdated_rpc_audit`] and its like, and by
-    /// [`Filling`](crate::Filling).
+    /// Outdated rows to delete or replace, as found by methods such as
+    /// [`crate::Store::outdated_rpc_audit`] or by [`Backfill`](crate::Backfill).
     pub cleanup: Option<Cleanup>,
-    /// See [`UnitOfWork::restored()`].
+    /// Whether to record that the database was restored from a backup. See
+    /// [`UnitOfWork::restored()`].
     pub restored: bool,
-    /// See [`UnitOfWork::paused()`].
+    /// Whether to pause all unfinished flows. See [`UnitOfWork::paused()`].
     pub paused: bool,
 }
 
 impl UnitOfWork {
-    /// Nothing yet.
+    /// Creates an empty unit of work.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// One flow's step.
+    /// Creates a unit that commits one flow step.
     pub fn step(step: StepCommit) -> Self {
         Self {
             steps: vec![step],
@@ -89,7 +96,7 @@ impl UnitOfWork {
         }
     }
 
-    /// Messages from peers.
+    /// Creates a unit that adds messages from peers to the inbox.
     pub fn receive(received: Vec<Received>) -> Self {
         Self {
             received,
@@ -97,7 +104,7 @@ impl UnitOfWork {
         }
     }
 
-    /// States that the vault does not know to be consumed, each with the transaction that has done it.
+    /// Creates a unit that marks vault states as consumed, each by the given transaction.
     pub fn consumed_elsewhere(states: Vec<(StateRef, TxId)>) -> Self {
         Self {
             consumed_elsewhere: states,
@@ -105,7 +112,8 @@ impl UnitOfWork {
         }
     }
 
-    /// `peer` has accepted all messages up to the number `up_to`.
+    /// Creates a unit that deletes the messages that `peer` has accepted, up to and including
+    /// sequence number `up_to`.
     pub fn settle(peer: X500Name, up_to: u64) -> Self {
         Self {
             settled: vec![(peer, up_to)],
@@ -113,11 +121,16 @@ impl UnitOfWork {
         }
     }
 
-    /// What must be known before a database is used again that was restored from a backup, and lacks what has
-    /// happened since. New messages leave in a new life of each queue, or peers would take them for those that had
-    /// their numbers; what waited keeps its number, by which peers know whether they have had it. The next message of
-    /// each peer may have any later number than the last one. Flows that have not ended are paused: they would do
-    /// again what they have done since. The lease's next generation is one that nobody has had.
+    /// Creates the unit that must be committed before a database restored from a backup is used
+    /// again. It has these effects:
+    ///
+    /// * Each outbox starts a new epoch, so that peers do not discard new messages as duplicates.
+    ///   Messages that were already queued keep their epoch and sequence number, so that peers can
+    ///   still deduplicate them.
+    /// * The next message from each peer may skip sequence numbers.
+    /// * Unfinished flows are paused, because they would repeat work that they did after the
+    ///   backup.
+    /// * The next lease generation is one that no instance has held.
     pub fn restored() -> Self {
         Self {
             restored: true,
@@ -126,7 +139,8 @@ impl UnitOfWork {
         }
     }
 
-    /// All flows that have not ended are paused. For when none of them runs: one that does takes no notice.
+    /// Creates a unit that pauses all unfinished flows. Use it only while no flow is running,
+    /// because a running flow does not notice the change.
     pub fn paused() -> Self {
         Self {
             paused: true,
@@ -134,7 +148,7 @@ impl UnitOfWork {
         }
     }
 
-    /// A setting's value, or its removal.
+    /// Creates a unit that writes a setting, or deletes it if `value` is `None`.
     pub fn setting(name: impl Into<String>, value: Option<String>) -> Self {
         Self {
             settings: vec![(name.into(), value)],
@@ -142,7 +156,7 @@ impl UnitOfWork {
         }
     }
 
-    /// What a user asks for.
+    /// Creates a unit that records an RPC call in the audit log.
     pub fn rpc_invocation(invocation: RpcInvocation) -> Self {
         Self {
             rpc_audit: vec![invocation],
@@ -150,7 +164,7 @@ impl UnitOfWork {
         }
     }
 
-    /// The removal of these rows.
+    /// Creates a unit that deletes or replaces the outdated rows in `cleanup`.
     pub fn cleanup(cleanup: Cleanup) -> Self {
         Self {
             cleanup: Some(cleanup),
@@ -158,7 +172,7 @@ impl UnitOfWork {
         }
     }
 
-    /// An attachment.
+    /// Creates a unit that stores an attachment.
     pub fn attachment(attachment: NewAttachment) -> Self {
         Self {
             attachments: vec![attachment],
@@ -167,130 +181,143 @@ impl UnitOfWork {
     }
 }
 
-/// A message as it arrived.
+/// A message received from a peer.
 #[derive(Debug, Clone)]
 pub struct Received {
-    /// Who sent it, as proved by its connection.
+    /// The sender, as authenticated by its connection.
     pub peer: X500Name,
-    /// The life of the sender's queue.
+    /// The epoch of the sender's queue.
     pub epoch: Epoch,
-    /// Its number in that queue, from 1.
+    /// The message's sequence number in the sender's queue, starting at 1.
     pub sequence: u64,
     /// The encoded envelope.
     pub envelope: Arc<[u8]>,
 }
 
-/// What became of a received message.
+/// The result of adding a received message to the inbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reception {
-    /// It is in the inbox under this name. The number equals the sender's as long as its queue has its first epoch.
+pub enum ReceiveOutcome {
+    /// The message is in the inbox under this id. The id's sequence number is the sender's, plus an
+    /// offset if the sender's database has been recreated or restored from a backup.
     Accepted(InboxId),
-    /// It was received before: nothing changed, and the sender may be told that it was accepted.
+    /// The message was received before, so nothing changed. It can be acknowledged to the sender.
     Duplicate,
 }
 
-/// An attachment to keep.
+/// An attachment to store.
 #[derive(Debug, Clone)]
 pub struct NewAttachment {
-    /// The hash of the bytes.
+    /// The id of the attachment, which is the hash of its content.
     pub id: AttachmentId,
-    /// The bytes.
+    /// The content of the attachment.
     pub bytes: Arc<[u8]>,
-    /// Who brought it: `user` and a name, or `flow` and an id.
+    /// The uploader: `user` followed by a user name, or `flow` followed by a flow id.
     pub uploader: String,
 }
 
-/// One call by RPC, as it is noted. Nothing in it is shortened here; it must not hold secrets.
+/// An RPC call to record in the audit log. The store writes the values unchanged, so the caller
+/// must truncate them and remove secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RpcInvocation {
-    /// Names this call and no other; ids that grow keep calls of the same moment in their order.
+    /// The unique id of the call. Increasing ids preserve the order of calls recorded at the same
+    /// time.
     pub id: InvocationId,
-    /// Who asks.
+    /// The user who made the call.
     pub username: String,
-    /// By which interface.
+    /// The interface through which the call arrived.
     pub interface: &'static str,
-    /// For what.
+    /// The action that the user requested.
     pub action: String,
-    /// With which parameters.
+    /// The parameters of the call.
     pub parameters: String,
-    /// Whether the user has the permission.
+    /// Whether the user has permission for the call.
     pub allowed: bool,
 }
 
-/// Names one call by RPC.
+/// The unique id of an RPC call.
 pub type InvocationId = [u8; 16];
 
-/// Rows to be removed, a bounded number; found by reading, and removed only if they may still go when that is done.
+/// A limited set of outdated rows to delete. The rows are found by a read, and are deleted only if
+/// they are still eligible at commit time.
 #[derive(Debug)]
 pub struct Cleanup(pub(crate) Outdated);
 
 impl Cleanup {
-    /// Whether there is nothing to do.
+    /// Returns whether the cleanup has no rows to change.
     pub fn is_empty(&self) -> bool {
         match &self.0 {
             Outdated::RpcAudit(rows) => rows.is_empty(),
-            Outdated::Epochs { left, undated, .. } => left.is_empty() && undated.is_empty(),
+            Outdated::Epochs {
+                superseded,
+                undated,
+                ..
+            } => superseded.is_empty() && undated.is_empty(),
             Outdated::Mapped(_) => false,
         }
     }
 }
 
-/// What is to be removed.
+/// The rows that a cleanup deletes or replaces.
 #[derive(Debug)]
 pub(crate) enum Outdated {
     RpcAudit(Vec<(Timestamp, InvocationId)>),
     Epochs {
-        /// Epochs that their peers have left.
-        left: Vec<(String, Epoch)>,
-        /// Before this time.
+        /// The queue epochs that their peers have replaced with newer ones.
+        superseded: Vec<(String, Epoch)>,
+        /// An epoch is deleted only if its successor started before this time.
         before: Timestamp,
-        /// Epochs of which nobody knows since when they are there: they are dated, not removed.
+        /// Epochs with no recorded start time. They get the current time as their start time and
+        /// are not deleted.
         undated: Vec<(String, Epoch)>,
     },
-    /// Rows of an application's table, with those that take their place.
-    Mapped(Page),
+    /// A backfill page that replaces rows of an application table.
+    Mapped(BackfillPage),
 }
 
-/// One request to commit a transaction's inputs as spent.
+/// A notarisation request to commit a transaction's inputs as spent.
 #[derive(Debug, Clone)]
 pub struct NotaryEntry {
-    /// The transaction.
+    /// The id of the transaction to notarise.
     pub tx: TxId,
-    /// The states that it consumes.
+    /// The states that the transaction consumes.
     pub inputs: Vec<StateRef>,
-    /// The states that it only reads; they must not have been consumed.
+    /// The transaction's reference states, which must be unspent.
     pub references: Vec<StateRef>,
-    /// Who asks.
+    /// The party that requests notarisation.
     pub requester: X500Name,
     /// The requester's signature over the request, kept as evidence.
     pub request_signature: Vec<u8>,
-    /// Whether the present is within the transaction's time window. A transaction that was committed before is
-    /// confirmed regardless.
+    /// Whether the current time is within the transaction's time window. A transaction that is
+    /// already committed succeeds regardless.
     pub within_time_window: bool,
 }
 
-/// What became of a notary's entry.
+/// The notary's decision on a notarisation request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotaryResult {
-    /// Its inputs are spent by this transaction, now or already before.
+    /// The inputs are recorded as spent by this transaction, either by this request or by an
+    /// earlier one.
     Committed,
-    /// Other transactions have consumed some of its states. Nothing was changed.
+    /// Other transactions have spent some of the input or reference states. Nothing was written.
     Conflict(BTreeMap<StateRef, ConsumingTx>),
-    /// The present is outside of its time window. Nothing was changed.
+    /// The current time is outside the transaction's time window. Nothing was written.
     OutsideTimeWindow,
 }
 
-/// Makes the answers from the results, in the same order. It runs within the database transaction, so that an answer is
-/// queued if and only if its commit is durable; it must be quick, and may run again if the transaction has to be
-/// repeated. If there can be no answers for now, the text says why, and nothing of the unit is written.
-pub type Respond = Arc<dyn Fn(&[NotaryResult]) -> Result<Vec<Envelope>, String> + Send + Sync>;
+/// Builds the notary's response messages from its decisions, in the same order.
+///
+/// The callback runs inside the database transaction, so a response is queued if and only if its
+/// decision is durable. It must be fast, and it runs again if the transaction is retried. If it
+/// cannot build the responses, it returns the reason, and nothing in the unit is written.
+pub type ResponseBuilder =
+    Arc<dyn Fn(&[NotaryResult]) -> Result<Vec<Envelope>, String> + Send + Sync>;
 
-/// Requests to commit states as spent, decided in order, together with their answers.
+/// Notarisation requests that are decided in order and committed together with their responses.
 pub struct NotaryCommit {
-    /// The requests.
+    /// The notarisation requests, in the order in which they are decided.
     pub entries: Vec<NotaryEntry>,
-    /// Makes the answers.
-    pub respond: Respond,
+    /// The callback that builds the response messages from the decisions.
+    pub build_responses: ResponseBuilder,
 }
 
 impl fmt::Debug for NotaryCommit {
@@ -301,138 +328,150 @@ impl fmt::Debug for NotaryCommit {
     }
 }
 
-/// A message in a peer's queue.
+/// A message that has been added to a peer's outbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Queued {
-    /// Whose queue.
+    /// The recipient of the message.
     pub peer: X500Name,
-    /// Its number in that queue, from 1, without gaps.
+    /// The message's sequence number in the recipient's queue. Numbers start at 1 and have no gaps.
     pub sequence: u64,
-    /// The life of the queue.
+    /// The epoch of the recipient's queue.
     pub epoch: Epoch,
     /// The encoded envelope.
     pub envelope: Arc<[u8]>,
 }
 
-/// What a unit of work changed.
+/// The results of a committed unit of work.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Committed {
-    /// The messages now queued: those of the steps, then the unit's own, then the notary's answers, each in order.
+    /// The messages that were queued, in order: first those of the flow steps, then the unit's own,
+    /// then the notary's responses.
     pub outgoing: Vec<Queued>,
-    /// What became of the received messages, in order.
-    pub received: Vec<Reception>,
-    /// What changed in the vault.
+    /// The result for each received message, in input order.
+    pub received: Vec<ReceiveOutcome>,
+    /// The vault updates that the unit caused.
     pub vault_updates: Vec<VaultUpdate>,
-    /// The notary's results, in order.
+    /// The notary's decision on each request, in input order.
     pub notary: Vec<NotaryResult>,
-    /// Those flows that were there to be forgotten.
+    /// The finished flows whose results existed and were deleted.
     pub forgotten: Vec<FlowId>,
-    /// How many outdated rows were removed.
+    /// The number of outdated rows that were deleted.
     pub removed_rows: u64,
 }
 
-/// A request to soft-lock states for a flow.
+/// A request to soft-lock vault states for a flow.
 #[derive(Debug, Clone)]
 pub struct LockRequest {
-    /// The flow, which keeps the states until it ends.
+    /// The requesting flow, which holds the soft locks until it finishes.
     pub flow: FlowId,
-    /// Number of the request within the flow: asking again gives the same states.
+    /// The sequence number of the request within the flow. A repeated request with the same number
+    /// returns the same states.
     pub seq: u32,
-    /// Which states may be taken; always only unconsumed ones that no flow has locked.
+    /// The criteria that the states must match. Consumed states and states locked by other flows
+    /// are always excluded.
     pub criteria: Criteria,
-    /// How many.
+    /// The amount, the number of states, or the specific states to lock.
     pub target: LockTarget,
-    /// At the most this many.
+    /// Maximum number of states to lock.
     pub max_states: u32,
 }
 
-/// Why states were not locked.
+/// An error from soft-locking vault states.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LockError {
-    /// There are not enough of them. If what is available would do, it is spread over more states than the request
-    /// allows.
+    /// Not enough matching states are available. If the available amount is sufficient, it is
+    /// spread over more states than the request allows.
     #[error(
-        "{wanted} are wanted and {available} available in the vault: the rest is consumed or locked by other flows, or there would be enough, but spread over more states than the request allows"
+        "{requested} requested but {available} available in the vault: the rest is consumed \
+         or locked by other flows, or the amount is spread over more states than the request \
+         allows"
     )]
     Insufficient {
-        /// What there is: of the column that is summed, or a number of states.
+        /// The available amount, as a sum of the requested column or as a number of states.
         available: i64,
-        /// What was asked for.
-        wanted: i64,
+        /// The requested amount or number of states.
+        requested: i64,
     },
-    /// The flow has ended.
-    #[error("flow {0} has ended and can lock no states")]
+    /// The requesting flow has already finished.
+    #[error("flow {0} has finished and cannot lock states")]
     FlowEnded(FlowId),
-    /// As for any unit of work.
+    /// The database transaction that would write the soft locks failed.
     #[error(transparent)]
     Commit(#[from] CommitError),
 }
 
-/// Why a unit of work was not made durable. Shared by all the units that shared the failure.
+/// An error from committing a unit of work. All units affected by the same failure share the
+/// underlying error.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CommitError {
-    /// The lease has passed to somebody else: this process must stop writing. Nothing of this unit was written.
-    #[error("this instance may write no more")]
+    /// This process has lost the lease and must stop writing. Nothing in the unit was written.
+    #[error("this instance has lost the lease and can no longer write")]
     Fenced(#[source] Arc<Error>),
-    /// Nothing was written, and the same may succeed later: the database was out of reach, busy or full.
-    #[error("the database could not commit just now")]
+    /// The database was unreachable, busy or full. Nothing was written, and a retry may succeed.
+    #[error("the database is temporarily unable to commit")]
     Transient(#[source] Arc<Error>),
-    /// The connection was lost while the commit was under way and the database did not come back in time: it may or may
-    /// not have been written. Read from the database again before going on.
-    #[error("it is unknown whether the database committed")]
+    /// The connection broke during the commit, and the database did not recover in time to confirm
+    /// the result. The unit may or may not have been written, so the caller must reread the
+    /// database before it continues.
+    #[error("the outcome of the database commit is unknown")]
     Unknown(#[source] Arc<Error>),
-    /// This unit contradicts what is stored, and nothing of it was written. Trying again is pointless.
-    #[error("the database refused this unit of work")]
-    Refused(#[source] Arc<Refusal>),
-    /// The writer has been stopped.
+    /// The unit is invalid or conflicts with the stored data. Nothing was written, and a retry
+    /// would fail again.
+    #[error("the database rejected this unit of work")]
+    Rejected(#[source] Arc<RejectionError>),
+    /// The writer has stopped.
     #[error("the store is closed")]
     Closed,
 }
 
-/// What is wrong with a unit of work.
+/// The reason why a unit of work was rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
-    /// The client has given this id to another flow.
+pub enum RejectionError {
+    /// Another flow already has this client id.
     #[error("the client id '{0}' belongs to another flow")]
     ClientIdTaken(ClientId),
-    /// A message is missing before this one.
+    /// A received message skips one or more sequence numbers.
     #[error(
-        "message {found} from {peer} does not follow message {last}, the last one that the recipient's database knows of; if that database was restored from a backup, its node has to be stopped and `quorate database restored` to be run"
+        "message {found} from {peer} does not follow message {last}, the last one in the \
+         recipient's database; if that database was restored from a backup, stop its node and \
+         run `quorate database restored`"
     )]
     SequenceGap {
-        /// The sender.
+        /// The sender of the message.
         peer: X500Name,
-        /// The last message received.
+        /// The sequence number of the last message received from the sender.
         last: u64,
-        /// The one that came.
+        /// The sequence number of the rejected message.
         found: u64,
     },
-    /// An inbox message was consumed before.
+    /// The unit consumes inbox messages that were already consumed or never arrived.
     #[error(
-        "{count} of the inbox messages that this unit consumes were consumed before, or never arrived"
+        "{count} of the inbox messages that this unit consumes were already consumed or \
+         never arrived"
     )]
     AlreadyConsumed {
-        /// How many.
+        /// The number of messages that are missing from the inbox.
         count: u64,
     },
-    /// A step of a flow that is not there (any more).
-    #[error("flow {0} is not in the database, or has ended")]
+    /// A step belongs to a flow that does not exist or has finished.
+    #[error("flow {0} is not in the database or has finished")]
     NoSuchFlow(FlowId),
-    /// A signed transaction and the one stored under the same id cannot be merged.
+    /// A signed transaction cannot be merged with the stored transaction that has the same id.
     #[error("transaction {tx} cannot be recorded: {reason}")]
     Transaction {
-        /// The transaction.
+        /// The id of the transaction.
         tx: TxId,
-        /// Why.
+        /// The reason why the merge failed.
         reason: String,
     },
-    /// A request for locks asks for what does not exist or exceeds a limit.
-    #[error("the states to lock cannot be found")]
+    /// A soft lock request refers to something that does not exist, or exceeds a limit.
+    #[error("the query for the states to lock is invalid")]
     Query(#[source] quorate_ledger::vault::QueryError),
-    /// A notary's decisions could not be answered, so they were not written either.
-    #[error("the decisions of the notary cannot be answered: {0}")]
-    Unanswered(String),
-    /// The database's own reason.
-    #[error("the database does not accept it")]
+    /// The notary could not build its responses, so its decisions were not written either.
+    #[error("cannot build the notary's responses: {0}")]
+    ResponseFailed(String),
+    /// The database rejected a statement of the unit, for example because of a constraint
+    /// violation.
+    #[error("the database rejected a statement")]
     Database(#[source] Error),
 }

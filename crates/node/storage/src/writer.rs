@@ -1,15 +1,16 @@
-//! The group commit: one task writes for everybody.
+//! Group commit: one task writes the units of work of all callers.
 //!
-//! A commit costs a wait for the disk, so the units that arrive while one database transaction commits share the next
-//! one. Each transaction begins with the fence: the lease's row is updated under our generation, which locks it against a
-//! takeover until the commit, tells the database's time, gives a sign of life, and counts the batch. If the connection
-//! breaks during the commit, that count tells afterwards whether it happened.
+//! Each commit waits for the disk, so the units that arrive during one database transaction share
+//! the next one. Every transaction starts with the fence check, which updates the lease row under
+//! this writer's lease generation. That update blocks a takeover until the commit, returns the
+//! database's time, serves as a heartbeat, and increments a batch counter. If the connection breaks
+//! during the commit, the counter later shows whether the commit succeeded.
 //!
-//! Whoever renews the lease waits for the end of the transaction. So a batch is only as large as the database writes in a
-//! moment, however much waits ([`Pace`]).
+//! A lease renewal has to wait for the open transaction. [`BatchSizer`] therefore limits a batch to
+//! what the database can write quickly, however many units are queued.
 //!
-//! If the database refuses a batch, it is halved until the unit that is to blame stands alone. Start reading at
-//! [`WriterService::run`].
+//! If the database rejects a batch, the batch is bisected until the offending unit is isolated.
+//! Start reading at [`WriterService::run`].
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -17,40 +18,44 @@ use std::time::{Duration, Instant};
 use quorate_ledger::{StateAndRef, Timestamp};
 use quorate_runtime::Metrics;
 use quorate_runtime::metrics::{BATCH_BUCKETS, DURATION_BUCKETS, Histogram, IntCounter};
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, info, warn};
 
 use crate::Store;
-use crate::apply::{self, Batch, Failure, Results};
-use crate::database::{APPLICATION, Purpose};
-use crate::error::{Blame, Doing, Error};
+use crate::apply::{self, Batch, BatchError, BatchResults};
+use crate::database::{APPLICATION_NAME, ConnectionPurpose};
+use crate::error::{Error, ErrorClass, ErrorContext};
 use crate::lease::{self, Fence};
-use crate::prepare::{Prepared, PreparedLock};
-use crate::sql::{Connection, Engine, int, values, vanished};
-use crate::unit::{CommitError, Committed, LockError, LockRequest, Refusal, Relevance, UnitOfWork};
+use crate::prepare::{PreparedLock, PreparedUnit};
+use crate::sql::{Connection, Engine, int, response_timeout_error, values};
+use crate::unit::{
+    CommitError, Committed, LockError, LockRequest, RejectionError, Relevance, UnitOfWork,
+};
 
-/// Pause before a lost connection is tried again, at first and at the most.
-const RECONNECT_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// The initial and maximum backoff before reconnecting to the database.
+const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-/// How long the database must have taken nothing before that is told: a moment passes by itself.
-const TROUBLE_AFTER: Duration = Duration::from_secs(2);
+/// How long writes must fail before an outage is reported, so that brief failures are ignored.
+const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(2);
 
-/// After how long without an attempt it is no longer known whether the database would take something.
-const TROUBLE_UNTIL: Duration = Duration::from_secs(15);
+/// How long after the last failed write an outage is still reported. After that, the database's
+/// state is unknown.
+const OUTAGE_EXPIRY: Duration = Duration::from_secs(15);
 
-/// A database transaction that was written for longer than this is followed by smaller ones.
-const LONG_WRITE: Duration = Duration::from_millis(500);
+/// If writing a batch takes longer than this, the batch size limit is reduced.
+const SLOW_WRITE: Duration = Duration::from_millis(500);
 
-/// Units that a database transaction may have however long it takes: fewer would hardly be written faster. An instance
-/// begins with them, since it may take over much work, and does not know the database yet.
-const FEW_UNITS: usize = 32;
+/// The initial and minimum batch size limit. Smaller batches would hardly be faster. An instance
+/// starts with this limit because it may take over a large backlog before it has measured the
+/// database.
+const MIN_BATCH_UNITS: usize = 32;
 
 type Reply<T, E> = oneshot::Sender<Result<T, E>>;
 
-/// What somebody waits for.
+/// A queued request to the writer, with the channel for its result.
 enum Job {
-    Unit(Arc<Prepared>, Reply<Committed, CommitError>),
+    Unit(Arc<PreparedUnit>, Reply<Committed, CommitError>),
     Lock(Arc<PreparedLock>, Reply<Vec<StateAndRef>, LockError>),
 }
 
@@ -63,7 +68,7 @@ impl Job {
     }
 
     fn fail(self, error: CommitError) {
-        // Who no longer waits needs no answer.
+        // The send fails only if the caller has stopped waiting.
         match self {
             Self::Unit(_, reply) => drop(reply.send(Err(error))),
             Self::Lock(_, reply) => drop(reply.send(Err(error.into()))),
@@ -71,16 +76,17 @@ impl Job {
     }
 }
 
-/// Writes under one fence; cheap to clone. Needs its [`WriterService`] to run.
+/// A handle for committing units of work under one fence. It is cheap to clone, and works only
+/// while its [`WriterService`] is running.
 #[derive(Clone)]
 pub struct Writer {
     store: Store,
     fence: Fence,
     relevance: Relevance,
     jobs: mpsc::Sender<Job>,
-    signs: watch::Receiver<Option<Instant>>,
-    writes: Writes,
-    /// Why nothing is written any more, once the lease is lost.
+    heartbeats: watch::Receiver<Option<Instant>>,
+    health: WriteHealth,
+    /// The fencing error, which is set when the lease is lost.
     fenced: Arc<OnceLock<Arc<Error>>>,
 }
 
@@ -93,52 +99,56 @@ impl std::fmt::Debug for Writer {
 }
 
 impl Writer {
-    /// The fence under which this writes.
+    /// Returns the fencing token under which this writer commits.
     pub fn fence(&self) -> &Fence {
         &self.fence
     }
 
-    /// When the latest database transaction began that was committed. Each is a sign of life, so
-    /// that a busy holder need not renew its lease besides; with SQLite it would hardly get to.
-    pub fn signs_of_life(&self) -> watch::Receiver<Option<Instant>> {
-        self.signs.clone()
+    /// Returns a channel with the start time of the latest committed database transaction. Each
+    /// commit serves as a lease heartbeat, so a busy holder does not need separate renewals. On
+    /// SQLite, a separate renewal would rarely get the write lock.
+    pub fn heartbeats(&self) -> watch::Receiver<Option<Instant>> {
+        self.heartbeats.clone()
     }
 
-    /// Whether the database takes what is written.
-    pub fn writes(&self) -> &Writes {
-        &self.writes
+    /// Returns a handle that reports whether the database is accepting writes.
+    pub fn health(&self) -> &WriteHealth {
+        &self.health
     }
 
-    /// Makes a unit of work durable, and returns when it is. Units that are committed one after another, each after the
-    /// former's answer, are durable in that order.
+    /// Commits a unit of work and returns once it is durable. If a caller awaits each commit before
+    /// starting the next, the units become durable in that order.
     ///
-    /// If the returned future is dropped, the unit may become durable nevertheless.
+    /// If the returned future is dropped, the unit may still be committed.
     pub async fn commit(&self, unit: UnitOfWork) -> Result<Committed, CommitError> {
-        let prepared = Prepared::new(unit, &self.relevance, self.store.schemas());
-        let (reply, answer) = oneshot::channel();
+        let prepared = PreparedUnit::new(unit, &self.relevance, self.store.schemas());
+        let (reply, response) = oneshot::channel();
         self.send(Job::Unit(Arc::new(prepared), reply)).await?;
-        answer.await.unwrap_or_else(|_| Err(self.ended()))
+        response.await.unwrap_or_else(|_| Err(self.stopped_error()))
     }
 
-    /// Soft-locks states of the vault for a flow until it ends, and returns them in the order in which they were
-    /// produced. Asking again with the same flow and number returns the same states.
+    /// Soft-locks vault states for a flow until it finishes, and returns them in production order.
+    /// A repeated request with the same flow and sequence number returns the same states.
     ///
-    /// If the returned future is dropped, the states may be locked nevertheless.
+    /// If the returned future is dropped, the states may still be locked.
     pub async fn lock_states(&self, request: LockRequest) -> Result<Vec<StateAndRef>, LockError> {
         let prepared = PreparedLock::new(request, self.store.schemas());
-        let prepared =
-            prepared.map_err(|error| CommitError::Refused(Arc::new(Refusal::Query(error))))?;
-        let (reply, answer) = oneshot::channel();
+        let prepared = prepared
+            .map_err(|error| CommitError::Rejected(Arc::new(RejectionError::Query(error))))?;
+        let (reply, response) = oneshot::channel();
         self.send(Job::Lock(Arc::new(prepared), reply)).await?;
-        answer.await.unwrap_or_else(|_| Err(self.ended().into()))
+        response
+            .await
+            .unwrap_or_else(|_| Err(self.stopped_error().into()))
     }
 
     async fn send(&self, job: Job) -> Result<(), CommitError> {
-        self.jobs.send(job).await.map_err(|_| self.ended())
+        self.jobs.send(job).await.map_err(|_| self.stopped_error())
     }
 
-    /// Why the service takes nothing any more. Whoever comes late is told the reason too, for it may be the one who logs it.
-    fn ended(&self) -> CommitError {
+    /// Returns the reason why the writer service has stopped. Late callers also get the fencing
+    /// error, because one of them may be the caller that logs it.
+    fn stopped_error(&self) -> CommitError {
         match self.fenced.get() {
             Some(error) => CommitError::Fenced(error.clone()),
             None => CommitError::Closed,
@@ -146,55 +156,60 @@ impl Writer {
     }
 }
 
-/// What keeps the database from taking anything.
+/// A period during which the database accepts no writes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("nothing could be written for {:.0?}: {reason}", .since.elapsed())]
-pub struct Trouble {
-    /// Since when.
+#[error("database writes have been failing for {:.0?}: {reason}", .since.elapsed())]
+pub struct Outage {
+    /// The time of the first failed write.
     pub since: Instant,
-    /// What the database says.
+    /// The error message of the latest failed write.
     pub reason: String,
-    tried_at: Instant,
+    last_attempt: Instant,
 }
 
-/// Tells whether the database takes what is written; cheap to clone, and keeps no [`Writer`] alive.
+/// Reports whether the database is accepting writes. It is cheap to clone and does not keep the
+/// [`Writer`] alive.
 #[derive(Debug, Clone)]
-pub struct Writes(watch::Receiver<Option<Trouble>>);
+pub struct WriteHealth(watch::Receiver<Option<Outage>>);
 
-impl Writes {
-    /// What keeps the database from taking anything, if that has lasted for a while and is still so, as far as known.
-    pub fn trouble(&self) -> Option<Trouble> {
-        let trouble = self.0.borrow();
-        let lasting = trouble.as_ref().filter(|trouble| {
-            trouble.since.elapsed() >= TROUBLE_AFTER && trouble.tried_at.elapsed() < TROUBLE_UNTIL
+impl WriteHealth {
+    /// Returns the current outage, if writes have been failing for at least a few seconds and the
+    /// last failure is recent.
+    pub fn outage(&self) -> Option<Outage> {
+        let outage = self.0.borrow();
+        let ongoing = outage.as_ref().filter(|outage| {
+            outage.since.elapsed() >= OUTAGE_REPORT_DELAY
+                && outage.last_attempt.elapsed() < OUTAGE_EXPIRY
         });
-        lasting.cloned()
+        ongoing.cloned()
     }
 }
 
-/// How the writing ended.
+/// The reason why the writer service stopped.
 #[derive(Debug, Clone)]
-pub enum WriterEnd {
-    /// Every [`Writer`] is gone and everything they asked for is answered.
+pub enum WriterExit {
+    /// Every [`Writer`] was dropped and all requests have been completed.
     Closed,
-    /// The lease has passed to somebody else ([`Error::Fenced`]): this process must not act for the resource any more.
+    /// The lease was lost ([`Error::Fenced`]). This process must no longer act for the leased
+    /// resource.
     Fenced(Arc<Error>),
 }
 
-/// The task behind [`Writer`]: to be run by whoever made it, until it ends by itself. Dropping it half-way is safe for
-/// the database; those who wait are told that the store is closed, and what they wait for may have been committed.
+/// The background task that performs the commits of a [`Writer`]. Its creator must run it to
+/// completion. Dropping it early is safe for the database, but waiting callers then get a "store is
+/// closed" error although their units may have been committed.
 pub struct WriterService {
     store: Store,
     fence: Fence,
     jobs: mpsc::Receiver<Job>,
-    signs: watch::Sender<Option<Instant>>,
-    trouble: watch::Sender<Option<Trouble>>,
+    heartbeats: watch::Sender<Option<Instant>>,
+    outage: watch::Sender<Option<Outage>>,
     fenced: Arc<OnceLock<Arc<Error>>>,
     session: Option<Session>,
-    /// The session before, which may still hold the lease's row.
-    lost: Option<Backend>,
-    pace: Pace,
-    meters: Option<Meters>,
+    /// The previous PostgreSQL session, which may still hold the lock on the lease row.
+    abandoned_backend: Option<Backend>,
+    batch_sizer: BatchSizer,
+    metrics: Option<WriterMetrics>,
 }
 
 impl std::fmt::Debug for WriterService {
@@ -205,13 +220,13 @@ impl std::fmt::Debug for WriterService {
     }
 }
 
-struct Meters {
+struct WriterMetrics {
     units: Histogram,
     seconds: Histogram,
     retries: IntCounter,
 }
 
-/// A PostgreSQL session, told apart from a later one with the same id.
+/// Identifies a PostgreSQL session, and distinguishes it from a later session with the same PID.
 #[derive(Clone)]
 struct Backend {
     pid: i64,
@@ -221,87 +236,90 @@ struct Backend {
 struct Session {
     connection: Connection,
     backend: Option<Backend>,
-    /// The next database transaction is open, and has done nothing yet.
-    open: bool,
+    /// Whether the next database transaction has already been started, by `COMMIT AND CHAIN`, and
+    /// is still empty.
+    in_transaction: bool,
 }
 
-/// How many units the next database transaction may have.
-struct Pace {
+/// Adapts the maximum number of units per database transaction to the database's write speed.
+struct BatchSizer {
     units: usize,
-    most: usize,
+    max_units: usize,
 }
 
-impl Pace {
-    fn new(most: usize) -> Self {
-        let units = FEW_UNITS.min(most);
-        Self { units, most }
+impl BatchSizer {
+    fn new(max_units: usize) -> Self {
+        let units = MIN_BATCH_UNITS.min(max_units);
+        Self { units, max_units }
     }
 
-    /// Takes note of how long it took to write this many. The wait for the disk in the end is no part of that: it is as long
-    /// for a few.
-    fn wrote(&mut self, units: usize, took: Duration) {
-        if took > LONG_WRITE {
-            self.units = (units / 2).max(FEW_UNITS).min(self.most);
+    /// Adjusts the limit after writing `units` units took `elapsed`. That time excludes the final
+    /// disk sync, which does not depend on the batch size.
+    fn record(&mut self, units: usize, elapsed: Duration) {
+        if elapsed > SLOW_WRITE {
+            self.units = (units / 2).max(MIN_BATCH_UNITS).min(self.max_units);
         } else if units >= self.units {
-            self.units = (self.units * 2).min(self.most);
+            self.units = (self.units * 2).min(self.max_units);
         }
     }
 }
 
-/// Why a batch was not written.
-enum Attempt {
-    /// One unit, or one of several, is to blame.
-    Refused(Failure),
-    /// Nothing was written; the database was not able to.
+/// The reason why an attempt to commit a batch did not succeed.
+enum AttemptError {
+    /// Applying the batch failed, usually because one of its units is invalid.
+    Rejected(BatchError),
+    /// The database was unavailable, and nothing was written.
     NotCommitted(Error),
-    /// The commit was under way. If it happened, these are the results.
+    /// The commit failed with an unknown outcome. `results` are valid if the commit turns out to
+    /// have succeeded.
     InDoubt {
         batch: i64,
-        results: Box<Results>,
+        results: Box<BatchResults>,
         error: Error,
     },
-    /// The lease is lost.
+    /// The lease has been lost.
     Fenced(Error),
 }
 
 impl Store {
-    /// Group commit under `fence`: the handle and the task that has to run. There may be one such pair per fence.
+    /// Creates a group commit writer for `fence`, and returns its handle and the service that the
+    /// caller must run. Create at most one writer per fence.
     pub fn writer(&self, fence: Fence, relevance: Relevance) -> (Writer, WriterService) {
         let limits = &self.database().options().group_commit;
-        let (sender, jobs) = mpsc::channel(limits.queue.max(1));
-        let (signs, seen) = watch::channel(None);
-        let (trouble, writes) = watch::channel(None);
+        let (sender, jobs) = mpsc::channel(limits.queue_capacity.max(1));
+        let (heartbeats, heartbeat_receiver) = watch::channel(None);
+        let (outage, health) = watch::channel(None);
         let fenced = Arc::new(OnceLock::new());
         let writer = Writer {
             store: self.clone(),
             fence: fence.clone(),
             relevance,
             jobs: sender,
-            signs: seen,
-            writes: Writes(writes),
+            heartbeats: heartbeat_receiver,
+            health: WriteHealth(health),
             fenced: fenced.clone(),
         };
         let service = WriterService {
             store: self.clone(),
             fence,
             jobs,
-            signs,
-            trouble,
+            heartbeats,
+            outage,
             fenced,
             session: None,
-            lost: None,
-            pace: Pace::new(limits.max_units),
-            meters: None,
+            abandoned_backend: None,
+            batch_sizer: BatchSizer::new(limits.max_units),
+            metrics: None,
         };
         (writer, service)
     }
 }
 
 impl WriterService {
-    /// Measures batches and their durations.
+    /// Registers metrics for batch size, commit duration and retries.
     #[must_use]
     pub fn with_metrics(mut self, metrics: &Metrics) -> Self {
-        self.meters = Some(Meters {
+        self.metrics = Some(WriterMetrics {
             units: metrics.histogram(
                 "quorate_database_commit_units",
                 "Units of work that shared one database transaction",
@@ -309,49 +327,52 @@ impl WriterService {
             ),
             seconds: metrics.histogram(
                 "quorate_database_commit_seconds",
-                "Duration of a database transaction, from its begin to its durable end",
+                "Duration of a database transaction, from its start until it is durable",
                 DURATION_BUCKETS,
             ),
             retries: metrics.counter(
                 "quorate_database_commit_retries_total",
-                "Database transactions that had to be tried again because the database was out of reach or busy",
+                "Database transactions that were retried because the database was \
+                 unreachable or busy",
             ),
         });
         self
     }
 
-    /// Writes until every [`Writer`] is gone or the lease is lost.
-    pub async fn run(mut self) -> WriterEnd {
+    /// Commits queued units of work until every [`Writer`] is dropped or the lease is lost.
+    pub async fn run(mut self) -> WriterExit {
         let max_bytes = self.store.database().options().group_commit.max_bytes;
         while let Some(first) = self.jobs.recv().await {
             let mut size = first.size();
             let mut jobs = vec![first];
-            while jobs.len() < self.pace.units && size < max_bytes {
+            while jobs.len() < self.batch_sizer.units && size < max_bytes {
                 let Ok(job) = self.jobs.try_recv() else { break };
                 size += job.size();
                 jobs.push(job);
             }
             if let Err(error) = self.write(jobs).await {
-                return self.refuse_all(error);
+                return self.reject_all(error);
             }
         }
         if let Some(session) = self.session.take() {
             session.connection.close().await;
         }
-        WriterEnd::Closed
+        WriterExit::Closed
     }
 
-    fn refuse_all(&mut self, error: Arc<Error>) -> WriterEnd {
-        // Before the first one can find the door closed. It is set once.
+    fn reject_all(&mut self, error: Arc<Error>) -> WriterExit {
+        // Set the error before closing the channel, so that every caller that finds the channel
+        // closed sees it.
         let _ = self.fenced.set(error.clone());
         self.jobs.close();
         while let Ok(job) = self.jobs.try_recv() {
             job.fail(CommitError::Fenced(error.clone()));
         }
-        WriterEnd::Fenced(error)
+        WriterExit::Fenced(error)
     }
 
-    /// Writes and answers all jobs. An error means that the lease is lost; everybody has been told.
+    /// Commits the jobs and sends each caller its result. Returns an error if the lease is lost,
+    /// after failing the remaining jobs.
     async fn write(&mut self, jobs: Vec<Job>) -> Result<(), Arc<Error>> {
         let mut groups = vec![jobs];
         while let Some(mut group) = groups.pop() {
@@ -359,40 +380,45 @@ impl WriterService {
                 continue;
             }
             match self.persist(&group).await {
-                Ok((committed, locked)) => answer(group, committed, locked),
-                Err(Attempt::Refused(Failure::Unit(index, refusal))) => {
+                Ok((committed, locked)) => send_results(group, committed, locked),
+                Err(AttemptError::Rejected(BatchError::Unit(index, rejection))) => {
                     let unit = group
                         .iter()
                         .enumerate()
                         .filter(|(_, job)| matches!(job, Job::Unit(..)))
                         .nth(index);
                     if let Some(position) = unit.map(|(position, _)| position) {
-                        debug!("a unit of work was refused: {refusal}");
+                        debug!("a unit of work was rejected: {rejection}");
                         group
                             .remove(position)
-                            .fail(CommitError::Refused(Arc::new(refusal)));
+                            .fail(CommitError::Rejected(Arc::new(rejection)));
                     }
                     groups.push(group);
                 }
-                Err(Attempt::Refused(Failure::Some(refusal))) if group.len() == 1 => {
-                    debug!("a unit of work was refused: {refusal}");
-                    let refusal = Arc::new(refusal);
+                Err(AttemptError::Rejected(BatchError::UnidentifiedUnit(rejection)))
+                    if group.len() == 1 =>
+                {
+                    debug!("a unit of work was rejected: {rejection}");
+                    let rejection = Arc::new(rejection);
                     for job in group {
-                        job.fail(CommitError::Refused(refusal.clone()));
+                        job.fail(CommitError::Rejected(rejection.clone()));
                     }
                 }
-                Err(Attempt::Refused(Failure::Some(_))) => {
+                Err(AttemptError::Rejected(BatchError::UnidentifiedUnit(_))) => {
                     let rest = group.split_off(group.len() / 2);
                     groups.push(rest);
                     groups.push(group);
                 }
-                Err(Attempt::Refused(Failure::Database(error)) | Attempt::NotCommitted(error)) => {
+                Err(
+                    AttemptError::Rejected(BatchError::Database(error))
+                    | AttemptError::NotCommitted(error),
+                ) => {
                     let error = Arc::new(error);
                     for job in group.into_iter().chain(groups.drain(..).flatten()) {
                         job.fail(CommitError::Transient(error.clone()));
                     }
                 }
-                Err(Attempt::InDoubt { error, .. }) => {
+                Err(AttemptError::InDoubt { error, .. }) => {
                     let error = Arc::new(error);
                     for job in group {
                         job.fail(CommitError::Unknown(error.clone()));
@@ -401,7 +427,7 @@ impl WriterService {
                         job.fail(CommitError::Transient(error.clone()));
                     }
                 }
-                Err(Attempt::Fenced(error)) => {
+                Err(AttemptError::Fenced(error)) => {
                     let error = Arc::new(error);
                     for job in group.into_iter().chain(groups.drain(..).flatten()) {
                         job.fail(CommitError::Fenced(error.clone()));
@@ -413,41 +439,47 @@ impl WriterService {
         Ok(())
     }
 
-    /// Writes one group, again and again while only the connection is to blame.
-    async fn persist(&mut self, group: &[Job]) -> Result<Results, Attempt> {
-        let patience = self.store.database().options().group_commit.patience;
+    /// Commits one group of jobs. Retries with backoff while the database is unavailable, until the
+    /// retry timeout expires.
+    async fn persist(&mut self, group: &[Job]) -> Result<BatchResults, AttemptError> {
+        let retry_timeout = self.store.database().options().group_commit.retry_timeout;
         let started = Instant::now();
-        let mut pause = RECONNECT_PAUSE.0;
+        let mut backoff = RECONNECT_BACKOFF.0;
         loop {
-            let begun = Instant::now();
+            let attempt_start = Instant::now();
             let outcome = match self.attempt(group).await {
-                Err(Attempt::InDoubt {
+                Err(AttemptError::InDoubt {
                     batch,
                     results,
                     error,
-                }) => self.settle(batch, results, error, started).await,
+                }) => self.resolve_in_doubt(batch, results, error, started).await,
                 outcome => outcome,
             };
             match outcome {
-                Err(Attempt::NotCommitted(error) | Attempt::Refused(Failure::Database(error))) => {
-                    self.abandon().await;
-                    self.in_trouble(&error);
-                    if started.elapsed() >= patience {
-                        return Err(Attempt::NotCommitted(error));
+                Err(
+                    AttemptError::NotCommitted(error)
+                    | AttemptError::Rejected(BatchError::Database(error)),
+                ) => {
+                    self.discard_session().await;
+                    self.record_outage(&error);
+                    if started.elapsed() >= retry_timeout {
+                        return Err(AttemptError::NotCommitted(error));
                     }
-                    if let Some(meters) = &self.meters {
-                        meters.retries.inc();
+                    if let Some(metrics) = &self.metrics {
+                        metrics.retries.inc();
                     }
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(RECONNECT_PAUSE.1);
+                    tokio::time::sleep(backoff).await;
+                    backoff = (backoff * 2).min(RECONNECT_BACKOFF.1);
                 }
                 outcome => {
-                    if matches!(outcome, Ok(_) | Err(Attempt::Refused(_))) {
-                        self.out_of_trouble();
+                    if matches!(outcome, Ok(_) | Err(AttemptError::Rejected(_))) {
+                        self.clear_outage();
                     }
-                    if let (Some(meters), Ok(_)) = (&self.meters, &outcome) {
-                        meters.units.observe(group.len() as f64);
-                        meters.seconds.observe(begun.elapsed().as_secs_f64());
+                    if let (Some(metrics), Ok(_)) = (&self.metrics, &outcome) {
+                        metrics.units.observe(group.len() as f64);
+                        metrics
+                            .seconds
+                            .observe(attempt_start.elapsed().as_secs_f64());
                     }
                     return outcome;
                 }
@@ -455,32 +487,36 @@ impl WriterService {
         }
     }
 
-    /// Nothing could be written. The log is told once for each reason, however often it is tried.
-    fn in_trouble(&self, error: &Error) {
-        let reason = chain(error);
+    /// Records a failed write. Logs a warning only if the reason differs from that of the previous
+    /// failure.
+    fn record_outage(&self, error: &Error) {
+        let reason = error_chain(error);
         let now = Instant::now();
-        self.trouble.send_modify(|trouble| {
-            if trouble.as_ref().is_none_or(|known| known.reason != reason) {
-                warn!("the database could not commit, and is tried until it can: {reason}");
+        self.outage.send_modify(|outage| {
+            if outage
+                .as_ref()
+                .is_none_or(|previous| previous.reason != reason)
+            {
+                warn!("the database could not commit; retrying: {reason}");
             }
-            *trouble = Some(Trouble {
-                since: trouble.as_ref().map_or(now, |known| known.since),
+            *outage = Some(Outage {
+                since: outage.as_ref().map_or(now, |previous| previous.since),
                 reason,
-                tried_at: now,
+                last_attempt: now,
             });
         });
     }
 
-    fn out_of_trouble(&self) {
-        let in_trouble = self.trouble.borrow().is_some();
-        if in_trouble && let Some(trouble) = self.trouble.send_replace(None) {
-            let lasted = trouble.since.elapsed();
-            info!("the database commits again, after {lasted:.1?}");
+    fn clear_outage(&self) {
+        let has_outage = self.outage.borrow().is_some();
+        if has_outage && let Some(outage) = self.outage.send_replace(None) {
+            let duration = outage.since.elapsed();
+            info!("database commits succeed again after {duration:.1?}");
         }
     }
 
-    /// One database transaction.
-    async fn attempt(&mut self, group: &[Job]) -> Result<Results, Attempt> {
+    /// Writes and commits a group of jobs in one database transaction.
+    async fn attempt(&mut self, group: &[Job]) -> Result<BatchResults, AttemptError> {
         let (mut units, mut locks) = (Vec::new(), Vec::new());
         for job in group {
             match job {
@@ -488,38 +524,41 @@ impl WriterService {
                 Job::Lock(lock, _) => locks.push(lock.clone()),
             }
         }
-        let silence = self.store.database().silence();
-        self.connect().await.map_err(Attempt::NotCommitted)?;
-        // Taken out while at work: a future that is dropped half-way drops the connection with its open transaction.
+        let response_timeout = self.store.database().response_timeout();
+        self.connect().await.map_err(AttemptError::NotCommitted)?;
+        // Move the session into this future, so that dropping the future also drops the connection
+        // and its open transaction.
         let Some(mut session) = self.session.take() else {
-            unreachable!("connected above")
+            unreachable!("the session was opened above")
         };
-        let began = Instant::now();
-        let open = std::mem::take(&mut session.open);
+        let started = Instant::now();
+        let in_transaction = std::mem::take(&mut session.in_transaction);
         let connection = &mut session.connection;
         let work = async {
-            if !open {
-                let doing = "opening a database transaction";
-                let begun = connection.begin().await;
-                begun.doing(doing).map_err(Attempt::NotCommitted)?;
+            if !in_transaction {
+                let operation = "starting a database transaction";
+                let begin_result = connection.begin().await;
+                begin_result
+                    .context(operation)
+                    .map_err(AttemptError::NotCommitted)?;
             }
-            let (batch, now) = show(connection, &self.fence).await?;
+            let (batch, now) = check_fence(connection, &self.fence).await?;
             let schemas = self.store.schemas();
             let mut context = Batch::new(&mut *connection, schemas, &self.fence, now);
             let results = apply::apply(&mut context, &units, &locks)
                 .await
-                .map_err(Attempt::Refused)?;
+                .map_err(AttemptError::Rejected)?;
             Ok((batch, results))
         };
-        let written = within(silence, "writing", work).await;
-        let written = written.map_err(Attempt::NotCommitted).flatten();
-        self.pace.wrote(group.len(), began.elapsed());
+        let written = with_timeout(response_timeout, "writing a batch", work).await;
+        let written = written.map_err(AttemptError::NotCommitted).flatten();
+        self.batch_sizer.record(group.len(), started.elapsed());
         let (batch, results) = match written {
             Ok(written) => written,
-            Err(Attempt::Refused(Failure::Unit(..) | Failure::Some(_)))
-            | Err(Attempt::Fenced(_))
+            Err(AttemptError::Rejected(BatchError::Unit(..) | BatchError::UnidentifiedUnit(_)))
+            | Err(AttemptError::Fenced(_))
                 if matches!(
-                    within(silence, "rolling back", connection.rollback()).await,
+                    with_timeout(response_timeout, "rolling back", connection.rollback()).await,
                     Ok(Ok(()))
                 ) =>
             {
@@ -527,13 +566,13 @@ impl WriterService {
                 return written.map(|(_, results)| results);
             }
             Err(error) => {
-                self.lost = session.backend.clone();
+                self.abandoned_backend = session.backend.clone();
                 session.connection.discard().await;
                 return Err(error);
             }
         };
-        let doing = "committing";
-        // Whatever waits is written at once.
+        let operation = "committing";
+        // If more jobs are queued, start the next transaction in the same round trip.
         let chained = connection.engine() == Engine::Postgres && !self.jobs.is_empty();
         let commit = async {
             match chained {
@@ -541,202 +580,236 @@ impl WriterService {
                 false => connection.commit().await,
             }
         };
-        let commit = within(silence, doing, commit).await;
-        let error = match commit.and_then(|answer| answer.doing(doing)) {
+        let commit = with_timeout(response_timeout, operation, commit).await;
+        let error = match commit.and_then(|result| result.context(operation)) {
             Ok(()) => {
-                session.open = chained;
+                session.in_transaction = chained;
                 self.session = Some(session);
-                self.signs.send_replace(Some(began));
+                self.heartbeats.send_replace(Some(started));
                 return Ok(results);
             }
             Err(error) => error,
         };
-        // Only PostgreSQL's own word that it failed is proof that it failed; and it may be the next transaction that did.
-        let refused = connection.engine() == Engine::Postgres
+        // Only an explicit PostgreSQL error proves that the commit failed. With `COMMIT AND CHAIN`,
+        // the error could also come from starting the next transaction.
+        let rejected = connection.engine() == Engine::Postgres
             && !chained
-            && error.blame() != Blame::Connection;
-        self.lost = session.backend.clone();
+            && error.class() != ErrorClass::Connection;
+        self.abandoned_backend = session.backend.clone();
         session.connection.discard().await;
-        if refused {
-            return Err(Attempt::Refused(error.into()));
+        if rejected {
+            return Err(AttemptError::Rejected(error.into()));
         }
-        Err(Attempt::InDoubt {
+        Err(AttemptError::InDoubt {
             batch,
             results: Box::new(results),
             error,
         })
     }
 
-    /// Finds out what became of a commit.
-    async fn settle(
+    /// Determines whether an interrupted commit succeeded, reconnecting until the retry timeout
+    /// expires.
+    async fn resolve_in_doubt(
         &mut self,
         batch: i64,
-        results: Box<Results>,
+        results: Box<BatchResults>,
         error: Error,
         started: Instant,
-    ) -> Result<Results, Attempt> {
-        warn!("the connection broke during a commit: {}", chain(&error));
-        let patience = self.store.database().options().group_commit.patience;
-        let mut pause = RECONNECT_PAUSE.0;
+    ) -> Result<BatchResults, AttemptError> {
+        warn!(
+            "the connection broke during a commit: {}",
+            error_chain(&error)
+        );
+        let retry_timeout = self.store.database().options().group_commit.retry_timeout;
+        let mut backoff = RECONNECT_BACKOFF.0;
         loop {
-            let doing = "finding out whether a commit happened";
-            let silence = self.store.database().silence();
-            let answer = within(silence, doing, self.was_committed(batch)).await;
-            match answer.flatten() {
+            let operation = "checking the outcome of an interrupted commit";
+            let response_timeout = self.store.database().response_timeout();
+            let result = with_timeout(response_timeout, operation, self.was_committed(batch)).await;
+            match result.flatten() {
                 Ok(Some(true)) => {
-                    info!("the interrupted commit did happen");
+                    info!("the interrupted commit had succeeded");
                     return Ok(*results);
                 }
-                Ok(Some(false)) if error.blame() == Blame::Operation => {
-                    return Err(Attempt::Refused(error.into()));
+                Ok(Some(false)) if error.class() == ErrorClass::Operation => {
+                    return Err(AttemptError::Rejected(error.into()));
                 }
-                Ok(Some(false)) => return Err(Attempt::NotCommitted(error)),
+                Ok(Some(false)) => return Err(AttemptError::NotCommitted(error)),
                 Ok(None) => {
-                    return Err(Attempt::InDoubt {
+                    return Err(AttemptError::InDoubt {
                         batch,
                         results,
                         error,
                     });
                 }
-                Err(_) if started.elapsed() < patience => {}
+                Err(_) if started.elapsed() < retry_timeout => {}
                 Err(_) => {
-                    // It may be what does not answer.
-                    self.abandon().await;
-                    return Err(Attempt::InDoubt {
+                    // The current connection may be the one that is unresponsive.
+                    self.discard_session().await;
+                    return Err(AttemptError::InDoubt {
                         batch,
                         results,
                         error,
                     });
                 }
             }
-            self.abandon().await;
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RECONNECT_PAUSE.1);
+            self.discard_session().await;
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(RECONNECT_BACKOFF.1);
         }
     }
 
-    /// Whether the batch of this number was committed; `None` if nothing tells.
+    /// Returns whether the batch with this number was committed, or `None` if the database has no
+    /// record that shows it.
     async fn was_committed(&mut self, batch: i64) -> Result<Option<bool>, Error> {
-        let doing = "finding out whether a commit happened";
+        let operation = "checking the outcome of an interrupted commit";
         self.connect().await?;
         let Some(session) = &mut self.session else {
             return Ok(None);
         };
         let (resource, generation) = (self.fence.resource(), int(self.fence.generation())?);
-        // Changes nothing, but waits until the interrupted transaction has ended one way or the other.
+        // This update changes nothing, but it waits for the row lock until the interrupted
+        // transaction has committed or rolled back.
         let sql = "UPDATE leases SET last_batch = last_batch WHERE resource = $1 AND generation = $2 RETURNING last_batch";
         if let Some(row) = session
             .connection
             .fetch_one(sql, values![resource, generation])
             .await
-            .doing(doing)?
+            .context(operation)?
         {
-            return Ok(Some(row.int(0).doing(doing)? >= batch));
+            return Ok(Some(row.int(0).context(operation)? >= batch));
         }
-        // Somebody has taken the lease since, and has noted how far we came.
+        // Another instance has taken over the lease, and has recorded this writer's last batch
+        // number in the lease history.
         let sql = "SELECT last_batch FROM lease_history WHERE resource = $1 AND generation = $2";
         let row = session
             .connection
             .fetch_one(sql, values![resource, generation])
             .await
-            .doing(doing)?;
-        let last = row.map_or(Ok(None), |row| row.opt_int(0)).doing(doing)?;
+            .context(operation)?;
+        let last = row
+            .map_or(Ok(None), |row| row.opt_int(0))
+            .context(operation)?;
         Ok(last.map(|last| last >= batch))
     }
 
-    /// Makes sure that there is a connection.
+    /// Opens a database session unless one is already open.
     async fn connect(&mut self) -> Result<(), Error> {
         if self.session.is_some() {
             return Ok(());
         }
-        let doing = "opening the writer's session";
-        let silence = self.store.database().silence();
-        let opened = within(silence, doing, self.open_session(doing)).await;
+        let operation = "opening the writer's session";
+        let response_timeout = self.store.database().response_timeout();
+        let opened = with_timeout(response_timeout, operation, self.open_session(operation)).await;
         opened.flatten()
     }
 
-    async fn open_session(&mut self, doing: &'static str) -> Result<(), Error> {
-        let mut connection = self.store.database().connect(Purpose::Write).await?;
+    async fn open_session(&mut self, operation: &'static str) -> Result<(), Error> {
+        let mut connection = self
+            .store
+            .database()
+            .connect(ConnectionPurpose::Write)
+            .await?;
         let mut backend = None;
         if connection.engine() == Engine::Postgres {
-            if let Some(lost) = &self.lost {
-                // It may sit in the middle of its transaction and hold the lease's row.
+            if let Some(abandoned_backend) = &self.abandoned_backend {
+                // The previous session may still be inside its transaction and hold the lock on the
+                // lease row.
                 let sql = "SELECT CAST(pg_terminate_backend(pid) AS TEXT) FROM pg_stat_activity
                            WHERE pid = CAST($1 AS INTEGER) AND CAST(backend_start AS TEXT) = $2 AND application_name = $3";
-                let parameters = values![lost.pid, lost.started.as_str(), APPLICATION];
-                connection.fetch(sql, parameters).await.doing(doing)?;
+                let parameters = values![
+                    abandoned_backend.pid,
+                    abandoned_backend.started.as_str(),
+                    APPLICATION_NAME
+                ];
+                connection.fetch(sql, parameters).await.context(operation)?;
             }
             let sql =
                 "SELECT CAST(pid AS BIGINT), CAST(backend_start AS TEXT) FROM pg_stat_activity
                        WHERE pid = pg_backend_pid()";
-            if let Some(row) = connection.fetch_one(sql, values![]).await.doing(doing)? {
+            if let Some(row) = connection
+                .fetch_one(sql, values![])
+                .await
+                .context(operation)?
+            {
                 backend = Some(Backend {
-                    pid: row.int(0).doing(doing)?,
-                    started: row.text(1).doing(doing)?,
+                    pid: row.int(0).context(operation)?,
+                    started: row.text(1).context(operation)?,
                 });
             }
-            // Whatever the server's default, an answer means that it is on the disk.
+            // A successful commit must be on disk, regardless of the server's default.
             let sql = "SELECT set_config('synchronous_commit', 'on', false)
                        WHERE current_setting('synchronous_commit') = 'off'";
-            connection.fetch(sql, values![]).await.doing(doing)?;
-            // Whatever the server's default, a statement sees what was committed before it began: what is read after
-            // waiting for a lock is not older than the lock.
+            connection.fetch(sql, values![]).await.context(operation)?;
+            // Use READ COMMITTED regardless of the server's default, so that a read after waiting
+            // for a lock sees the previous lock holder's changes.
             let sql = "SELECT set_config('default_transaction_isolation', 'read committed', false)";
-            connection.fetch(sql, values![]).await.doing(doing)?;
+            connection.fetch(sql, values![]).await.context(operation)?;
         }
-        self.lost = None;
+        self.abandoned_backend = None;
         self.session = Some(Session {
             connection,
             backend,
-            open: false,
+            in_transaction: false,
         });
         Ok(())
     }
 
-    /// Gives up the connection.
-    async fn abandon(&mut self) {
+    /// Closes the current session and remembers it, so that the next session can terminate it on
+    /// the server.
+    async fn discard_session(&mut self) {
         if let Some(session) = self.session.take() {
-            self.lost = session.backend;
+            self.abandoned_backend = session.backend;
             session.connection.discard().await;
         }
     }
 }
 
-/// Awaits `work`, which may take several answers of the server, for as long as one answer may take: a server that needs
-/// more time must have vanished.
-async fn within<T>(
-    silence: Duration,
-    doing: &'static str,
+/// Awaits `work` for at most `response_timeout`, even if it needs several round trips. A slower
+/// server is considered unreachable.
+async fn with_timeout<T>(
+    response_timeout: Duration,
+    operation: &'static str,
     work: impl Future<Output = T>,
 ) -> Result<T, Error> {
-    let done = tokio::time::timeout(silence, work).await;
-    done.map_err(|_| vanished()).doing(doing)
+    let result = tokio::time::timeout(response_timeout, work).await;
+    result
+        .map_err(|_| response_timeout_error())
+        .context(operation)
 }
 
-/// Shows the fence; returns the batch's number and the database's time.
-async fn show(connection: &mut Connection, fence: &Fence) -> Result<(i64, Timestamp), Attempt> {
-    let doing = "showing the fence";
+/// Checks and locks the lease row under `fence`. Returns the new batch number and the database's
+/// time.
+async fn check_fence(
+    connection: &mut Connection,
+    fence: &Fence,
+) -> Result<(i64, Timestamp), AttemptError> {
+    let operation = "checking the fence";
     let sql = "UPDATE leases SET last_batch = last_batch + 1, renewed_at = {now}, renewals = renewals + 1
                WHERE resource = $1 AND generation = $2 AND released = 0 RETURNING last_batch, renewed_at";
-    let generation = int(fence.generation()).map_err(Attempt::Fenced)?;
+    let generation = int(fence.generation()).map_err(AttemptError::Fenced)?;
     let row = connection
         .fetch_one(sql, values![fence.resource(), generation])
         .await;
-    let Some(row) = row.doing(doing).map_err(Attempt::NotCommitted)? else {
-        return Err(Attempt::Fenced(lease::fenced(connection, fence).await));
+    let Some(row) = row.context(operation).map_err(AttemptError::NotCommitted)? else {
+        return Err(AttemptError::Fenced(
+            lease::fenced_error(connection, fence).await,
+        ));
     };
     let read = || Ok::<_, sqlx::Error>((row.int(0)?, Timestamp::from_micros(row.int(1)?)));
-    read().doing(doing).map_err(Attempt::NotCommitted)
+    read()
+        .context(operation)
+        .map_err(AttemptError::NotCommitted)
 }
 
-fn answer(
+fn send_results(
     jobs: Vec<Job>,
     committed: Vec<Committed>,
     locked: Vec<Result<Vec<StateAndRef>, LockError>>,
 ) {
     let (mut committed, mut locked) = (committed.into_iter(), locked.into_iter());
     for job in jobs {
-        // Who no longer waits needs no answer.
+        // A send fails only if the caller has stopped waiting.
         match job {
             Job::Unit(_, reply) => drop(reply.send(committed.next().ok_or(CommitError::Closed))),
             Job::Lock(_, reply) => {

@@ -1,7 +1,7 @@
-//! The few file operations that the log needs, and the folder that performs them.
+//! The file system operations that the WAL needs, and their implementation on a real directory.
 //!
-//! What is written is not durable before [`File::sync`], a file's name not before [`Disk::sync`]. An error of either
-//! means that nobody knows what is on the disk.
+//! Written data is durable only after [`File::sync`], and the creation or removal of a file only
+//! after [`Disk::sync`]. If either sync fails, the state of the disk is unknown.
 
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io::{self, Read as _, Write as _};
@@ -9,58 +9,60 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The file whose lock says that a process uses the folder.
-const LOCK: &str = "LOCK";
+/// The name of the lock file that prevents two processes from using the same directory.
+const LOCK_FILE_NAME: &str = "LOCK";
 
-/// A process's number and the end of the line.
+/// The maximum number of bytes read from a lock file, which holds a process id and a newline.
 const MAX_HOLDER_BYTES: u64 = 16;
 
-/// A flat folder of files that belongs to one process.
+/// A flat directory of files that one process uses exclusively.
 pub trait Disk: Send + Sync {
-    /// The names of all files, in no particular order.
+    /// Returns the names of all files, in no particular order.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// A new empty file. Its name is durable after [`Disk::sync`].
+    /// Creates an empty file. The directory entry is durable only after [`Disk::sync`].
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>>;
-    /// A file that exists.
+    /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>>;
-    /// Removes a file; those who have it open may go on reading it.
+    /// Removes a file. Handles that are already open can still read it.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes the names of files durable.
+    /// Syncs the directory, which makes file creations and removals durable.
     fn sync(&self) -> io::Result<()>;
-    /// A file's whole name, for people.
-    fn locate(&self, name: &str) -> String;
+    /// Returns the full path of a file, for use in messages.
+    fn display_path(&self, name: &str) -> String;
 }
 
-/// An open file.
+/// An open file on a [`Disk`].
 pub trait File: Send + Sync {
-    /// Its length in bytes.
+    /// Returns the file's length in bytes.
     fn length(&self) -> io::Result<u64>;
-    /// Fills the buffer from `offset` on; a file that ends before is an error.
+    /// Fills `buffer` with the bytes at `offset`. Fails if the file is too short.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
     /// Writes all bytes at `offset`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Cuts the file to `length` bytes.
+    /// Truncates the file to `length` bytes.
     fn truncate(&self, length: u64) -> io::Result<()>;
-    /// Makes durable what was written.
+    /// Makes all previous writes to the file durable.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// A folder of the file system, locked against other processes as long as this value lives.
-pub struct Folder {
+/// A [`Disk`] backed by a file system directory, which is locked against other processes until this
+/// value is dropped.
+pub struct DirectoryDisk {
     path: PathBuf,
     _lock: fs::File,
 }
 
-impl Folder {
-    /// The folder at `path`, created if it does not exist. [`io::ErrorKind::WouldBlock`] if another process uses it.
+impl DirectoryDisk {
+    /// Opens and locks the directory at `path`, creating it if necessary. Fails with
+    /// [`io::ErrorKind::WouldBlock`] if another process holds the lock.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let path = path.as_ref().to_path_buf();
         fs::create_dir_all(&path)?;
-        let lock = lock(&path.join(LOCK)).map_err(|error| match error.kind() {
+        let lock = lock(&path.join(LOCK_FILE_NAME)).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => io::Error::new(
                 io::ErrorKind::WouldBlock,
                 format!(
-                    "{} is in use by {error}; end that one first",
+                    "{} is in use by {error}; stop that process first",
                     path.display()
                 ),
             ),
@@ -70,11 +72,12 @@ impl Folder {
     }
 }
 
-/// Locks a file for this process as long as the answer lives. If another one has it, the error is of the kind
-/// [`io::ErrorKind::WouldBlock`], and says nothing but which.
+/// Takes an exclusive lock on the file at `path`. The lock is held until the returned file is
+/// dropped.
 ///
 /// # Errors
-/// Those of the file, too.
+/// Returns [`io::ErrorKind::WouldBlock`] if another process holds the lock, with a message that
+/// only identifies that process. Also returns an error if the file cannot be opened or locked.
 pub fn lock(path: &Path) -> io::Result<fs::File> {
     let mut file = OpenOptions::new()
         .create(true)
@@ -84,7 +87,8 @@ pub fn lock(path: &Path) -> io::Result<fs::File> {
         .open(path)?;
     match file.try_lock() {
         Ok(()) => {
-            // For people only: a disk that is full is no reason against it.
+            // The process id is only informational, so a failed write (such as on a full disk) is
+            // ignored.
             let _ = file
                 .set_len(0)
                 .and_then(|()| writeln!(file, "{}", std::process::id()));
@@ -93,8 +97,11 @@ pub fn lock(path: &Path) -> io::Result<fs::File> {
         Err(TryLockError::Error(error)) => Err(error),
         Err(TryLockError::WouldBlock) => {
             let mut holder = String::new();
-            let known = file.take(MAX_HOLDER_BYTES).read_to_string(&mut holder);
-            let holder = match known.ok().and_then(|_| holder.trim().parse::<u32>().ok()) {
+            let read_result = file.take(MAX_HOLDER_BYTES).read_to_string(&mut holder);
+            let holder = match read_result
+                .ok()
+                .and_then(|_| holder.trim().parse::<u32>().ok())
+            {
                 Some(pid) => format!("another process (pid {pid})"),
                 None => "another process".to_owned(),
             };
@@ -103,12 +110,12 @@ pub fn lock(path: &Path) -> io::Result<fs::File> {
     }
 }
 
-impl Disk for Folder {
+impl Disk for DirectoryDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let entry = entry?;
-            if entry.file_type()?.is_file() && entry.file_name() != LOCK {
+            if entry.file_type()?.is_file() && entry.file_name() != LOCK_FILE_NAME {
                 names.push(entry.file_name().to_string_lossy().into_owned());
             }
         }
@@ -141,7 +148,7 @@ impl Disk for Folder {
         fs::File::open(&self.path)?.sync_all()
     }
 
-    fn locate(&self, name: &str) -> String {
+    fn display_path(&self, name: &str) -> String {
         self.path.join(name).display().to_string()
     }
 }

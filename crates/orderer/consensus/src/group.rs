@@ -1,13 +1,14 @@
-//! One member's part in one replicated log.
-//! [`Group`] says how it is driven and what it does about members that forgot; start there. [`beginning`] has the ways
-//! in which a member comes into being, [`door`] refuses what makes no sense, [`memory`] is the way back of a member
-//! that forgot, [`store`] is what the raft library sees of the log, [`values`] are what goes in and comes out.
+//! One member of a Raft group, as a state machine.
+//!
+//! Start reading at [`Group`], which documents the driver loop and recovery from WAL loss.
+//! Submodules contain the constructors, message validation, the recovery protocol, the `raft`
+//! crate's storage adapter, and the public input and output types.
 
-mod beginning;
-mod door;
+mod bootstrap;
 mod membership;
-mod memory;
+mod recovery;
 mod store;
+mod validation;
 mod values;
 
 use std::collections::VecDeque;
@@ -16,251 +17,278 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
 
-pub use self::door::{MAX_ENTRY_BYTES, MAX_MEMBERS};
 pub use self::membership::MAX_MEMBERSHIP_CONTEXT_BYTES;
-use self::memory::{Inquiry, asks_for_term};
+use self::recovery::{TermProbe, is_term_probe};
 pub use self::store::MAX_CACHED_BYTES;
-use self::store::Store;
+use self::store::RaftStorage;
+pub use self::validation::{MAX_ENTRY_BYTES, MAX_MEMBERS};
 pub use self::values::{
-    Committed, CommittedKind, GroupError, GroupState, Member, Membership, Options, Ready, Role,
-    Snapshot, Status,
+    CommittedEntry, CommittedKind, GroupError, GroupState, MemberProgress, MembershipChange,
+    Options, Ready, Role, Snapshot, Status,
 };
 use crate::GroupId;
-use crate::log::{Compaction, LogError, Standing, Write};
+use crate::log::{Compaction, RecoveryState, WalError, WalWrite};
 use crate::logger::LOG_TARGET;
 
-/// Entries that stay behind a snapshot for followers that are only a little late; more of them are sent the snapshot.
+/// The number of entries kept before a snapshot, so that slightly lagging followers can catch up
+/// without receiving the snapshot.
 pub const CATCH_UP_ENTRIES: u64 = 4;
 
-/// For how many election timeouts a member without a past stays out of elections, unless it catches up earlier.
-pub const JOIN_SILENCE: usize = 2;
+/// The number of election timeouts for which a joining member abstains from elections, unless it
+/// catches up sooner.
+pub const JOIN_ABSTAIN_TIMEOUTS: usize = 2;
 
-/// Bytes of committed entries in one [`Ready`]; a single larger entry comes alone.
+/// The maximum size, in bytes, of the committed entries in one [`Ready`]. A single larger entry is
+/// delivered on its own.
 pub const MAX_COMMITTED_BYTES: u64 = 16 << 20;
 
-/// One member of one group.
+/// One member of a Raft group.
 ///
-/// # The loop
+/// # Driver loop
 ///
-/// Give the group what happens: [`Group::tick`], [`Group::step`], [`Group::propose`], [`Group::written`] …; after
-/// each, take [`Group::ready`] until it answers `None`, and do what it says:
+/// Pass inputs to the group with [`Group::tick`], [`Group::step`], [`Group::propose`],
+/// [`Group::persisted`] and similar methods. After each input, call [`Group::ready`] until it
+/// returns `None`, and process each [`Ready`]:
 ///
-/// 1. `send` leaves at once. A leader's entries are on their way to the others before they are on its own disk.
-/// 2. `write` goes to the [`Log`](crate::Log). When it is durable: [`Group::written`], then `send_after_write`: these
-///    messages promise what was written. Writes of one group become durable in order.
-/// 3. `snapshot`, then `committed`, are applied in order. They may be applied before `write` is durable.
-///    [`Group::apply_membership`] for every change of members, [`Group::applied`] when done.
+/// 1. Send the messages in `send` immediately. A leader replicates entries in parallel with writing
+///    them to its own disk.
+/// 2. Append `write` to the [`Wal`](crate::Wal). Once it is durable, call [`Group::persisted`],
+///    then send `send_after_write`, whose messages depend on that write. The writes of one group
+///    become durable in order.
+/// 3. Apply `snapshot`, then `committed`, in order. This need not wait until `write` is durable.
+///    Call [`Group::apply_membership`] for every membership change, and [`Group::applied`] when
+///    done.
 ///
-/// A group does not know time: how long a tick is, is the owner's business. It does not do I/O either, except that
-/// entries which left its memory are read back through [`Entries`](crate::Entries).
+/// A group has no clock: the caller chooses the tick interval. Its only I/O is reading uncached
+/// entries through [`EntryReader`](crate::EntryReader).
 ///
-/// # Members that forgot
+/// # Recovery from WAL loss
 ///
-/// A member's vote and its confirmation of an entry are promises. One whose log is gone must not make promises that
-/// contradict those it forgot. Every group therefore begins by writing into the log that it exists; who finds its
-/// group missing there, although the group had begun, uses [`Group::forgotten`]. It follows nobody before it has learned
-/// the term from the others ([`Group::ask_for_term`]), and takes no part in elections until it holds all that the present
-/// leader has committed, and among that an entry of the leader's own term, that is, everything that was ever committed.
+/// A member that has lost its WAL must not contradict the votes and acknowledgements that it sent
+/// earlier. Every group therefore starts by recording its existence in the WAL. If a group that had
+/// started is missing from the WAL, the caller uses [`Group::rejoin_after_wal_loss`]. The
+/// recovering member follows no leader until it has learned the current term from the other members
+/// ([`Group::probe_term`]). It abstains from elections until it has all entries that the current
+/// leader has committed, including one from the leader's own term, and therefore every entry that
+/// was ever committed.
 ///
-/// A member that joins ([`Group::join`]) and one that lost everything look the same from
-/// inside; it stays out of elections for [`JOIN_SILENCE`] election timeouts or until it has caught up. A leader that
-/// counts on entries which we do not have is the proof of a loss: [`GroupError::LogLost`]. The leader is told, and sends
-/// them again.
+/// A joining member ([`Group::join`]) cannot determine whether it is new or has lost all its data.
+/// It abstains from elections for [`JOIN_ABSTAIN_TIMEOUTS`] election timeouts, or until it has
+/// caught up. If a leader relies on entries that this member does not have, the WAL was lost, and
+/// [`Group::step`] returns [`GroupError::WalLost`]. The member notifies the leader, which resends
+/// the entries.
 pub struct Group {
     id: GroupId,
     options: Options,
-    node: RawNode<Store>,
-    standing: Standing,
-    /// The log does not know the present standing yet.
-    standing_changed: bool,
-    /// Ticks of silence that are left to a member that joins.
-    silence: usize,
-    /// Of a member that forgot, until it has learned the term.
-    inquiry: Option<Inquiry>,
-    /// What the group was born with and has to write first.
-    birth: Option<Write>,
-    /// The number of the latest ready.
+    node: RawNode<RaftStorage>,
+    recovery_state: RecoveryState,
+    /// Whether the current recovery state still has to be written to the WAL.
+    recovery_state_changed: bool,
+    /// The remaining ticks for which a joining member abstains from elections.
+    abstain_ticks: usize,
+    /// The term probe of a recovering member. Set until the member has learned the current term.
+    term_probe: Option<TermProbe>,
+    /// The group's initial state, which must be its first write to the WAL.
+    bootstrap_write: Option<WalWrite>,
+    /// The sequence number of the most recent [`Ready`].
     number: u64,
-    /// Writes that are not durable yet.
-    unwritten: VecDeque<Unwritten>,
-    /// Campaign as soon as the writes that stand in the way are durable.
-    campaign_later: bool,
-    /// The last index whose effects the owner had at the beginning.
+    /// The writes that have been returned to the caller but are not yet durable.
+    pending_writes: VecDeque<PendingWrite>,
+    /// Whether to campaign as soon as the pending writes are durable.
+    campaign_deferred: bool,
+    /// The last index that the application had applied when the group was started.
     applied: u64,
-    /// The last index that was given to the owner.
-    given: u64,
-    /// The last index that the owner has applied since.
-    confirmed: u64,
-    /// Changes of members that were given to the owner and not yet come back.
-    changes: VecDeque<(u64, Membership)>,
-    /// Members from an index on, since the newest snapshot: ascending, never empty.
-    history: VecDeque<(u64, Vec<u64>)>,
-    reported: Role,
-    /// Where election timeouts come from when they have to be repeatable, and how many roles there have been.
+    /// The last committed index that was delivered to the application.
+    last_delivered: u64,
+    /// The last index that the application has reported as applied since the group was started.
+    last_applied: u64,
+    /// Membership changes that were delivered to the application but not yet passed to
+    /// [`Group::apply_membership`].
+    pending_changes: VecDeque<(u64, MembershipChange)>,
+    /// Each member set since the newest snapshot, with the index at which it took effect. Sorted by
+    /// index and never empty.
+    membership_history: VecDeque<(u64, Vec<u64>)>,
+    reported_role: Role,
+    /// In deterministic tests, the seed for election timeouts and a counter of role changes.
     seed: Option<(u64, u64)>,
-    failure: Option<LogError>,
+    failure: Option<WalError>,
 }
 
-struct Unwritten {
+struct PendingWrite {
     number: u64,
-    /// The raft library's number of the same ready; none for what it does not know of.
-    raft: Option<u64>,
-    /// The last entry of this write that no later one replaced.
-    last: u64,
-    /// The index of the snapshot in it.
-    snapshot: Option<u64>,
+    /// The `raft` crate's number for the same ready, or `None` for the bootstrap write.
+    raft_ready_number: Option<u64>,
+    /// The index of the last entry in this write that no later write has replaced.
+    last_index: u64,
+    /// The index of the snapshot that this write installs, if any.
+    snapshot_index: Option<u64>,
 }
 
 impl Group {
-    /// Draws election timeouts from a seed instead of the operating system, for tests that have to be repeatable.
+    /// Derives election timeouts from `seed` instead of the operating system's RNG, for
+    /// deterministic tests.
     pub fn with_seed(mut self, seed: u64) -> Self {
         self.seed = Some((seed, 0));
-        self.repeatable();
+        self.apply_seeded_timeout();
         self
     }
 
-    /// The group's identity on this disk.
+    /// Returns the id of the group in the local WAL.
     pub fn id(&self) -> GroupId {
         self.id
     }
 
-    /// Lets one tick pass.
+    /// Advances the group's logical clock by one tick.
     pub fn tick(&mut self) {
         if self.node.raft.state != StateRole::Leader {
-            self.listen();
-            if matches!(self.standing, Standing::Joining(_)) {
-                self.silence = self.silence.saturating_sub(1);
-                if self.silence == 0 {
-                    // No leader has shown that it confirmed anything, and its vote may be needed.
-                    self.stand(Standing::Whole);
+            self.check_caught_up();
+            if matches!(self.recovery_state, RecoveryState::Joining(_)) {
+                self.abstain_ticks = self.abstain_ticks.saturating_sub(1);
+                if self.abstain_ticks == 0 {
+                    // No leader has shown evidence of earlier acknowledgements by this member, and
+                    // the group may need its vote.
+                    self.set_recovery_state(RecoveryState::Normal);
                 }
             }
-            if self.held() || self.silent() {
-                self.miss_leader();
+            if self.must_defer_campaign() || self.is_abstaining() {
+                self.tick_without_campaigning();
                 return;
             }
         }
         self.node.tick();
-        self.repeatable();
+        self.apply_seeded_timeout();
     }
 
-    /// A tick of a member that may not campaign: the library would notice by campaigning that the leader is gone.
-    fn miss_leader(&mut self) {
+    /// Handles a tick for a member that must not campaign. The `raft` crate clears an unresponsive
+    /// leader only by campaigning, so this method clears it after two election timeouts.
+    fn tick_without_campaigning(&mut self) {
         let raft = &mut self.node.raft;
         if raft.leader_id == 0 {
             return;
         }
         raft.election_elapsed += 1;
         if raft.election_elapsed >= 2 * self.options.election_tick {
-            self.forget_leader();
+            self.clear_leader();
         }
     }
 
-    /// Believes no longer that there is a leader: from now on this member lets others be elected, instead of waiting until
-    /// the leader has been silent for an election timeout. For owners who know by other means that the leader has ended. One
-    /// that lives after all is followed again with its next message.
-    pub fn forget_leader(&mut self) {
+    /// Makes a follower treat its leader as lost, so that it grants votes without waiting for an
+    /// election timeout.
+    ///
+    /// Call this when the leader is known by other means to have stopped. If the leader is still
+    /// alive, its next message makes this member follow it again.
+    pub fn clear_leader(&mut self) {
         let raft = &mut self.node.raft;
         if raft.state == StateRole::Follower && raft.leader_id != 0 {
             let term = raft.term;
             raft.become_follower(term, 0);
-            self.repeatable();
+            self.apply_seeded_timeout();
         }
     }
 
-    /// Stands for election now; does nothing where the member leads already or must not be elected.
+    /// Starts an election. Does nothing if this member is already the leader or must abstain from
+    /// elections.
     pub fn campaign(&mut self) {
-        if self.silent() {
+        if self.is_abstaining() {
             return;
         }
-        if self.held() {
-            self.campaign_later = true;
+        if self.must_defer_campaign() {
+            self.campaign_deferred = true;
             return;
         }
-        // It refuses by a log line.
+        // If the `raft` crate declines to campaign, it logs the reason.
         let _ = self.node.campaign();
-        self.repeatable();
+        self.apply_seeded_timeout();
     }
 
-    /// Takes a message of another member. An error concerns the message, unless it is [`GroupError::LogLost`]: then
-    /// it concerns this member, and somebody should be told.
+    /// Processes a Raft message from another member.
+    ///
+    /// # Errors
+    /// Returns [`GroupError::WalLost`] if the message proves that this member has lost its WAL,
+    /// which should be reported to the operator. Any other error affects only this message.
     pub fn step(&mut self, mut message: Message) -> Result<(), GroupError> {
         let (kind, from) = (message.get_msg_type(), message.from);
-        let refused = |reason| {
-            Err(GroupError::Refused {
+        let rejection = |reason| {
+            Err(GroupError::InvalidMessage {
                 from,
                 kind: format!("{kind:?}"),
                 reason,
             })
         };
-        if let Err(reason) = door::examine(self.options.id, &message) {
-            return refused(reason);
+        if let Err(reason) = validation::validate_message(self.options.id, &message) {
+            return rejection(reason);
         }
-        // Fields that other implementations do not know.
+        // Clear the fields that other Raft implementations do not support.
         message.request_snapshot = 0;
         message.commit_term = 0;
         message.priority = 0;
         message.deprecated_priority = 0;
 
-        self.notice_loss(&message)?;
-        self.note_goal(&message);
-        if self.inquiry.is_some() {
-            self.step_in_inquiry(&message);
+        self.detect_wal_loss(&message)?;
+        self.update_catch_up_target(&message);
+        if self.term_probe.is_some() {
+            self.step_while_probing(&message);
             return Ok(());
         }
         let raft = &self.node.raft;
-        let (leads, last) = (raft.state == StateRole::Leader, raft.raft_log.last_index());
+        let (is_leader, last) = (raft.state == StateRole::Leader, raft.raft_log.last_index());
         match kind {
             MessageType::MsgAppendResponse
-                if leads && message.reject && message.term == raft.term =>
+                if is_leader && message.reject && message.term == raft.term =>
             {
-                let is_believed = self.believe(&message);
-                if !is_believed {
+                let is_accepted = self.accept_append_rejection(&message);
+                if !is_accepted {
                     return Ok(());
                 }
             }
             MessageType::MsgAppendResponse
-                if leads
+                if is_leader
                     && !message.reject
                     && message.term == raft.term
                     && message.index > last =>
             {
-                return refused("it confirms entries that do not exist");
+                return rejection("the message acknowledges entries that do not exist");
             }
-            // On its way through a follower the library would panic.
-            MessageType::MsgTransferLeader if !leads => return Ok(()),
-            MessageType::MsgTimeoutNow if self.held() || self.silent() => return Ok(()),
-            // The term it has learned by now.
-            _ if asks_for_term(&message) && self.has_forgotten() => {}
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if self.silent() => {
+            // The `raft` crate would panic when forwarding this message from a follower.
+            MessageType::MsgTransferLeader if !is_leader => return Ok(()),
+            MessageType::MsgTimeoutNow if self.must_defer_campaign() || self.is_abstaining() => {
+                return Ok(());
+            }
+            // A recovering member that has learned the term may respond to term probes.
+            _ if is_term_probe(&message) && self.is_recovering() => {}
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
+                if self.is_abstaining() =>
+            {
                 tracing::info!(
                     target: LOG_TARGET,
                     channel = self.options.name,
                     node = self.options.id,
-                    "ignored {kind:?} from {from}: this member does not know yet what it may have promised"
+                    "ignored {kind:?} from {from}: this member abstains from elections until \
+                     it has caught up"
                 );
                 return Ok(());
             }
-            // Nobody answers a request that has not left: with entries still to be written, it has not.
+            // Vote requests are sent only after pending entries are durable, so a response before
+            // then cannot be valid.
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
-                if self.owes_entries() || !raft.promotable() =>
+                if self.has_unpersisted_entries() || !raft.promotable() =>
             {
                 return Ok(());
             }
             _ => {}
         }
-        let stepped = self.node.step(message);
-        self.listen();
-        self.repeatable();
-        match stepped {
+        let step_result = self.node.step(message);
+        self.check_caught_up();
+        self.apply_seeded_timeout();
+        match step_result {
             Ok(()) => Ok(()),
             Err(raft::Error::StepPeerNotFound) => Err(GroupError::NotMember { from }),
-            Err(_) => refused("the raft library has no use for it"),
+            Err(_) => rejection("the Raft library rejected the message"),
         }
     }
 
-    /// Proposes an entry. Leader only: nothing is forwarded. Whether it is committed is seen among the committed
-    /// entries; a new leader may drop it.
+    /// Proposes an entry. Only the leader accepts proposals, and followers do not forward them. The
+    /// entry appears in [`Ready::committed`] once it is committed, but a new leader may drop it.
     pub fn propose(&mut self, data: Bytes) -> Result<(), GroupError> {
         self.append(Entry {
             data,
@@ -268,17 +296,18 @@ impl Group {
         })
     }
 
-    /// Proposes a change of members. Leader only; refused while another change is not yet applied.
+    /// Proposes a membership change. Only the leader accepts the proposal, and only if all earlier
+    /// changes have been applied.
     pub fn propose_membership(
         &mut self,
-        change: Membership,
+        change: MembershipChange,
         context: Bytes,
     ) -> Result<(), GroupError> {
-        self.leading()?;
+        self.ensure_leader()?;
         if self.node.raft.has_pending_conf() {
             return Err(GroupError::MembershipPending);
         }
-        if let Membership::Remove(member) = change
+        if let MembershipChange::Remove(member) = change
             && self.node.store().members() == [member]
         {
             return Err(GroupError::LastMember(member));
@@ -290,7 +319,7 @@ impl Group {
     }
 
     fn append(&mut self, entry: Entry) -> Result<(), GroupError> {
-        self.leading()?;
+        self.ensure_leader()?;
         if entry.data.len() > MAX_ENTRY_BYTES {
             return Err(GroupError::TooLarge {
                 bytes: entry.data.len(),
@@ -307,7 +336,7 @@ impl Group {
             .map_err(|_| GroupError::Transferring)
     }
 
-    fn leading(&self) -> Result<(), GroupError> {
+    fn ensure_leader(&self) -> Result<(), GroupError> {
         if self.node.raft.state == StateRole::Leader {
             Ok(())
         } else {
@@ -318,18 +347,19 @@ impl Group {
         }
     }
 
-    /// Asks the leader (this member or another) to hand over to `to`. Whether it does is seen in the role.
+    /// Requests that the current leader, which may be another member, transfers leadership to
+    /// member `to`. A successful transfer appears as a change of [`Role`].
     pub fn transfer_leader(&mut self, to: u64) {
         self.node.transfer_leader(to);
     }
 
-    /// A message to `to` could not be sent.
+    /// Reports that a message to member `to` could not be sent.
     pub fn report_unreachable(&mut self, to: u64) {
         self.node.report_unreachable(to);
     }
 
-    /// A snapshot message to `to` was sent (`true`) or could not be (`false`). Must be called for each of them, or
-    /// nothing more is sent to that member.
+    /// Reports whether a snapshot message was successfully sent to member `to`. Call this for every
+    /// snapshot message, or replication to that member stalls.
     pub fn report_snapshot(&mut self, to: u64, sent: bool) {
         self.node.report_snapshot(
             to,
@@ -341,159 +371,178 @@ impl Group {
         );
     }
 
-    /// What has to be done now, if anything. Call after each input until it answers `None`.
+    /// Returns the next batch of work for the caller, if any. After each input, call this until it
+    /// returns `None`.
     ///
-    /// An error is final: entries could not be read back, and the group must not be used any more.
+    /// # Errors
+    /// Returns an error if entries cannot be read back from the WAL. The error is fatal, and the
+    /// group must not be used again.
     pub fn ready(&mut self) -> Result<Option<Ready>, GroupError> {
-        self.check()?;
-        if let Some(birth) = self.birth.take() {
-            let last = birth.entries.last().map_or(0, |entry| entry.index);
+        self.check_wal_failure()?;
+        if let Some(bootstrap_write) = self.bootstrap_write.take() {
+            let last = bootstrap_write
+                .entries
+                .last()
+                .map_or(0, |entry| entry.index);
             let number = self.number();
-            self.unwritten.push_back(Unwritten {
+            self.pending_writes.push_back(PendingWrite {
                 number,
-                raft: None,
-                last,
-                snapshot: None,
+                raft_ready_number: None,
+                last_index: last,
+                snapshot_index: None,
             });
             return Ok(Some(Ready {
                 number,
-                write: Some(birth),
+                write: Some(bootstrap_write),
                 ..Default::default()
             }));
         }
-        // Before its beginning is durable a group has no existence that it could promise or apply anything by.
-        let unborn = self
-            .unwritten
+        // The group must not vote, acknowledge or apply anything until its bootstrap write is
+        // durable.
+        let is_bootstrapping = self
+            .pending_writes
             .front()
-            .is_some_and(|write| write.raft.is_none());
-        if unborn || (!self.node.has_ready() && !self.standing_changed) {
+            .is_some_and(|write| write.raft_ready_number.is_none());
+        if is_bootstrapping || (!self.node.has_ready() && !self.recovery_state_changed) {
             return Ok(None);
         }
         let mut raft = self.node.ready();
-        // Committed entries were read for it.
-        self.check()?;
+        // Building the ready read committed entries from the WAL, which may have failed.
+        self.check_wal_failure()?;
 
         let mut ready = Ready {
             number: self.number(),
             ..Default::default()
         };
-        let installed = (!raft.snapshot().is_empty()).then(|| own_snapshot(raft.snapshot()));
+        let installed = (!raft.snapshot().is_empty()).then(|| from_raft_snapshot(raft.snapshot()));
         let entries = raft.take_entries();
         ready.committed = raft
             .take_committed_entries()
             .into_iter()
             .map(committed)
             .collect::<Result<_, _>>()
-            .map_err(|reason| GroupError::Refused {
+            .map_err(|reason| GroupError::InvalidMessage {
                 from: self.options.id,
                 kind: "committed entry".to_owned(),
                 reason,
             })?;
-        let known_changes = self.changes.len();
+        let previous_change_count = self.pending_changes.len();
         for entry in &ready.committed {
-            self.given = entry.index;
-            if let CommittedKind::Membership { change, .. } = &entry.kind {
-                self.changes.push_back((entry.index, *change));
+            self.last_delivered = entry.index;
+            if let CommittedKind::MembershipChange { change, .. } = &entry.kind {
+                self.pending_changes.push_back((entry.index, *change));
             }
         }
-        // That a new set of members is in force should be known after a restart: it is worth a write. Otherwise an
-        // advance of the commit index alone is not: it is found out again.
-        let must_write =
-            raft.must_sync() || self.standing_changed || self.changes.len() > known_changes;
-        ready.send = joined(
-            outgoing(raft.take_messages()),
+        // Persist the commit index when a membership change commits, so that the change is still in
+        // effect after a restart. Otherwise a new commit index alone needs no write, because it can
+        // be learned again.
+        let must_write = raft.must_sync()
+            || self.recovery_state_changed
+            || self.pending_changes.len() > previous_change_count;
+        ready.send = coalesce_appends(
+            filter_outgoing(raft.take_messages()),
             self.options.max_size_per_message,
         );
-        ready.send_after_write = outgoing(raft.take_persisted_messages());
+        ready.send_after_write = filter_outgoing(raft.take_persisted_messages());
 
         if let Some(snapshot) = &installed {
             self.node.mut_store().install(snapshot.clone());
-            self.unwritten.iter_mut().for_each(|write| write.last = 0);
-            // Changes that the owner has yet to bring back are contained in it.
-            self.history = VecDeque::from([(snapshot.index, snapshot.members.clone())]);
-            self.given = snapshot.index;
+            self.pending_writes
+                .iter_mut()
+                .for_each(|write| write.last_index = 0);
+            // The snapshot includes any membership changes that the application has not applied
+            // yet.
+            self.membership_history = VecDeque::from([(snapshot.index, snapshot.members.clone())]);
+            self.last_delivered = snapshot.index;
         }
         if let Some(first) = entries.first() {
-            self.unwritten
+            self.pending_writes
                 .iter_mut()
-                .for_each(|write| write.last = write.last.min(first.index - 1));
+                .for_each(|write| write.last_index = write.last_index.min(first.index - 1));
         }
         self.node.mut_store().append(&entries);
-        self.node.mut_store().trim(self.given);
+        self.node.mut_store().trim(self.last_delivered);
         let number = raft.number();
         self.node.advance_append_async(raft);
 
         if must_write {
-            self.unwritten.push_back(Unwritten {
+            self.pending_writes.push_back(PendingWrite {
                 number: ready.number,
-                raft: Some(number),
-                last: entries.last().map_or(0, |entry| entry.index),
-                snapshot: installed.as_ref().map(|snapshot| snapshot.index),
+                raft_ready_number: Some(number),
+                last_index: entries.last().map_or(0, |entry| entry.index),
+                snapshot_index: installed.as_ref().map(|snapshot| snapshot.index),
             });
-            ready.write = Some(Write {
-                standing: std::mem::take(&mut self.standing_changed).then_some(self.standing),
+            ready.write = Some(WalWrite {
+                recovery_state: std::mem::take(&mut self.recovery_state_changed)
+                    .then_some(self.recovery_state),
                 install: installed.clone(),
                 entries,
                 hard_state: Some(self.node.raft.hard_state()),
                 compact: None,
             });
-        } else if self.unwritten.is_empty() {
+        } else if self.pending_writes.is_empty() {
             self.node.on_persist_ready(number);
             ready.send.append(&mut ready.send_after_write);
         } else if !ready.send_after_write.is_empty() {
-            // They may promise what an earlier write contains.
-            self.unwritten.push_back(Unwritten {
+            // These messages may depend on an earlier pending write, so queue an empty write behind
+            // it.
+            self.pending_writes.push_back(PendingWrite {
                 number: ready.number,
-                raft: Some(number),
-                last: 0,
-                snapshot: None,
+                raft_ready_number: Some(number),
+                last_index: 0,
+                snapshot_index: None,
             });
-            ready.write = Some(Write::default());
+            ready.write = Some(WalWrite::default());
         }
         ready.snapshot = installed;
         let role = self.role();
-        ready.role = (role != self.reported).then_some(role);
-        self.reported = role;
+        ready.role = (role != self.reported_role).then_some(role);
+        self.reported_role = role;
         Ok(Some(ready))
     }
 
-    /// The write of the ready of this number, and all before it, are durable.
-    pub fn written(&mut self, number: u64) {
+    /// Reports that the writes of the [`Ready`] with this number and of all earlier ones are
+    /// durable.
+    pub fn persisted(&mut self, number: u64) {
         let (mut raft, mut last, mut installed) = (None, 0, None);
-        while let Some(write) = self.unwritten.pop_front_if(|write| write.number <= number) {
-            raft = write.raft.or(raft);
-            installed = write.snapshot.or(installed);
-            // What an installed snapshot put away does not come back.
-            last = if write.snapshot.is_some() {
-                write.last
+        while let Some(write) = self
+            .pending_writes
+            .pop_front_if(|write| write.number <= number)
+        {
+            raft = write.raft_ready_number.or(raft);
+            installed = write.snapshot_index.or(installed);
+            // Installing a snapshot discards the entries of earlier writes.
+            last = if write.snapshot_index.is_some() {
+                write.last_index
             } else {
-                last.max(write.last)
+                last.max(write.last_index)
             };
         }
         if let Some(number) = raft {
             self.node.on_persist_ready(number);
         }
-        self.node.mut_store().durable_to(last);
-        self.node.mut_store().trim(self.given);
+        self.node.mut_store().mark_durable(last);
+        self.node.mut_store().trim(self.last_delivered);
         if let Some(index) = installed {
-            // The library took over the snapshot's members when it came, and has nothing older to apply.
-            self.applied_by_raft(index);
+            // The `raft` crate adopted the snapshot's members on receipt, and has no older entries
+            // to apply.
+            self.advance_raft_applied(index);
         }
-        self.applied_by_raft(self.confirmed);
-        self.listen();
-        if self.campaign_later && !self.held() {
-            self.campaign_later = false;
+        self.advance_raft_applied(self.last_applied);
+        self.check_caught_up();
+        if self.campaign_deferred && !self.must_defer_campaign() {
+            self.campaign_deferred = false;
             self.campaign();
         }
     }
 
-    /// Everything up to `index` was applied.
+    /// Reports that the application has applied all entries up to and including `index`.
     pub fn applied(&mut self, index: u64) {
-        self.confirmed = self.confirmed.max(index.min(self.given));
-        self.applied_by_raft(self.confirmed);
+        self.last_applied = self.last_applied.max(index.min(self.last_delivered));
+        self.advance_raft_applied(self.last_applied);
     }
 
-    fn applied_by_raft(&mut self, index: u64) {
+    fn advance_raft_applied(&mut self, index: u64) {
         let log = &self.node.raft.raft_log;
         let index = index.min(log.committed).min(log.persisted);
         if index > log.applied {
@@ -501,25 +550,25 @@ impl Group {
         }
     }
 
-    /// Applies a committed change; answers the members from now on, in ascending order.
+    /// Applies a committed membership change and returns the new member ids in ascending order.
     ///
     /// # Panics
     ///
-    /// When it is given something else than the changes of the readies in their order: a member that goes on with
-    /// other members than the others have would do damage.
-    pub fn apply_membership(&mut self, change: Membership) -> Vec<u64> {
+    /// Panics unless `change` is the next membership change delivered in a [`Ready`]. Continuing
+    /// with a member set that differs from the rest of the group would be unsafe.
+    pub fn apply_membership(&mut self, change: MembershipChange) -> Vec<u64> {
         let (index, expected) = self
-            .changes
+            .pending_changes
             .pop_front()
-            .expect("only committed changes are applied, each once");
+            .expect("each committed membership change is applied exactly once");
         assert_eq!(
             change, expected,
-            "committed changes are applied in their order"
+            "membership changes must be applied in commit order"
         );
         if self
-            .history
+            .membership_history
             .front()
-            .is_some_and(|&(contained, _)| index <= contained)
+            .is_some_and(|&(snapshot_index, _)| index <= snapshot_index)
         {
             return self.node.store().members().to_vec();
         }
@@ -528,34 +577,40 @@ impl Group {
                 let mut members = state.voters;
                 members.sort_unstable();
                 self.node.mut_store().set_members(members.clone());
-                self.history.push_back((index, members));
+                self.membership_history.push_back((index, members));
             }
             Err(error) => tracing::error!(
                 target: LOG_TARGET,
                 channel = self.options.name,
                 node = self.options.id,
-                "the committed change {change:?} at {index} has no effect: {error}"
+                "cannot apply the committed membership change {change:?} at index {index}: \
+                 {error}"
             ),
         }
         let members = self.node.store().members().to_vec();
         if self.node.raft.state != StateRole::Follower && !members.contains(&self.options.id) {
-            // The library would go on leading, or be elected by, a group that it does not belong to, and trip.
+            // Step down. Otherwise the `raft` crate would keep leading or campaigning after this
+            // member's removal, and then fail.
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, 0);
-            self.repeatable();
+            self.apply_seeded_timeout();
         }
         members
     }
 
-    /// Replaces the entries up to `index` (which must be applied) by `data`, keeping [`CATCH_UP_ENTRIES`] for
-    /// followers that are only a little behind. The write goes to the log like a ready's, before the next ready is
-    /// asked for; nobody has to be told when it is durable.
+    /// Compacts the log by replacing the entries up to `index`, which must be applied, with a
+    /// snapshot that contains `data`. The last [`CATCH_UP_ENTRIES`] entries are kept for slightly
+    /// lagging followers.
     ///
-    /// A snapshot taken right after a change of members lets a new member begin with the members of today.
-    pub fn take_snapshot(&mut self, index: u64, data: Bytes) -> Result<Write, GroupError> {
+    /// Append the returned write to the WAL before the next call to [`Group::ready`]. Its
+    /// completion need not be reported to the group.
+    ///
+    /// Taking a snapshot right after a membership change lets a new member start with the current
+    /// member set.
+    pub fn take_snapshot(&mut self, index: u64, data: Bytes) -> Result<WalWrite, GroupError> {
         let (applied, store) = (self.node.raft.raft_log.applied, self.node.store());
         let previous = store.newest_snapshot().map_or(0, |snapshot| snapshot.index);
-        let refused = GroupError::SnapshotIndex {
+        let rejection = GroupError::InvalidSnapshotIndex {
             index,
             applied,
             previous,
@@ -564,20 +619,20 @@ impl Group {
             return Err(GroupError::TooLarge { bytes: data.len() });
         }
         if index > applied || index <= previous {
-            return Err(refused);
+            return Err(rejection);
         }
-        let term = store.term_of(index).ok_or(refused)?;
+        let term = store.term_of(index).ok_or(rejection)?;
         while self
-            .history
+            .membership_history
             .get(1)
             .is_some_and(|&(since, _)| since <= index)
         {
-            self.history.pop_front();
+            self.membership_history.pop_front();
         }
         let (since, members) = self
-            .history
+            .membership_history
             .front_mut()
-            .expect("there are always members, if only none");
+            .expect("the membership history is never empty");
         *since = index;
         let snapshot = Snapshot {
             index,
@@ -592,32 +647,32 @@ impl Group {
         );
         let compact = Compaction {
             snapshot,
-            keep_from: store.first(),
-            before: store.before(),
+            keep_from: store.first_index(),
+            prev_term: store.prev_term(),
         };
-        Ok(Write {
+        Ok(WalWrite {
             compact: Some(compact),
             ..Default::default()
         })
     }
 
-    /// The newest snapshot, if there is one.
+    /// Returns the group's newest snapshot, if any.
     pub fn snapshot(&self) -> Option<&Snapshot> {
         self.node.store().newest_snapshot()
     }
 
-    /// Where the group stands.
+    /// Returns this member's role, term, log indexes and view of the other members.
     pub fn status(&self) -> Status {
         let (raft, store) = (&self.node.raft, self.node.store());
-        let leads = raft.state == StateRole::Leader;
-        let member = |&id: &u64| match raft.prs().get(id).filter(|_| leads) {
-            Some(progress) => Member {
+        let is_leader = raft.state == StateRole::Leader;
+        let member = |&id: &u64| match raft.prs().get(id).filter(|_| is_leader) {
+            Some(progress) => MemberProgress {
                 id,
                 matched: progress.matched,
                 next: progress.next_idx,
                 recent_active: progress.recent_active || id == self.options.id,
             },
-            None => Member {
+            None => MemberProgress {
                 id,
                 matched: 0,
                 next: 0,
@@ -629,26 +684,29 @@ impl Group {
             role: self.role(),
             term: raft.term,
             commit: raft.raft_log.committed,
-            applied: self.applied.max(self.confirmed),
-            first: store.first(),
+            applied: self.applied.max(self.last_applied),
+            first: store.first_index(),
             last: raft.raft_log.last_index(),
             members: store.members().iter().map(member).collect(),
         }
     }
 
-    /// The present term, and its leader: 0 if none is known.
-    pub fn reign(&self) -> (u64, u64) {
+    /// Returns the current term and the id of its leader. The id is 0 if no leader is known.
+    pub fn term_and_leader(&self) -> (u64, u64) {
         (self.node.raft.term, self.node.raft.leader_id)
     }
 
-    /// Whether somebody asks for a vote whose log ends before ours, so that he cannot have it.
-    pub fn outdoes(&self, request: &Message) -> bool {
-        let asks = matches!(
+    /// Returns whether `request` is a vote or pre-vote request from a candidate whose log is behind
+    /// this member's log. Such a candidate cannot get this member's vote.
+    pub fn is_ahead_of_candidate(&self, request: &Message) -> bool {
+        let is_vote_request = matches!(
             request.get_msg_type(),
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote
         );
         let log = &self.node.raft.raft_log;
-        asks && !asks_for_term(request) && !log.is_up_to_date(request.index, request.log_term)
+        is_vote_request
+            && !is_term_probe(request)
+            && !log.is_up_to_date(request.index, request.log_term)
     }
 
     fn role(&self) -> Role {
@@ -669,48 +727,58 @@ impl Group {
         self.number
     }
 
-    fn check(&mut self) -> Result<(), GroupError> {
+    fn check_wal_failure(&mut self) -> Result<(), GroupError> {
         if self.failure.is_none() {
             self.failure = self.node.store().take_failure();
         }
         self.failure
             .clone()
-            .map_or(Ok(()), |failure| Err(GroupError::Log(failure)))
+            .map_or(Ok(()), |failure| Err(GroupError::Wal(failure)))
     }
 
-    /// Elections have to wait: the library assumes that everything is on disk before it campaigns. For several
-    /// members that comes by itself, since requests for votes wait for the disk; a single one elects itself at once.
-    /// And before a snapshot is in place the library looks for entries that the snapshot has replaced.
-    fn held(&self) -> bool {
-        // The library's own view: a snapshot changes it before anybody has seen it.
+    /// Returns whether a campaign must wait for pending writes.
+    ///
+    /// The `raft` crate assumes that all data is durable before a campaign. In a larger group this
+    /// holds because vote requests wait for the disk, but a single voter elects itself immediately.
+    /// Also, while a snapshot is being installed, the crate would read entries that the snapshot
+    /// has replaced.
+    fn must_defer_campaign(&self) -> bool {
+        // Use the `raft` crate's voter set, because an incoming snapshot changes it before the
+        // store is updated.
         let voters = self.node.raft.prs().conf().voters().ids();
-        let alone = voters.iter().all(|id| id == self.options.id);
-        let owes = self.birth.is_some() || !self.unwritten.is_empty() || self.owes_entries();
-        (alone && owes) || self.unwritten.iter().any(|write| write.snapshot.is_some())
+        let is_sole_voter = voters.iter().all(|id| id == self.options.id);
+        let has_pending_data = self.bootstrap_write.is_some()
+            || !self.pending_writes.is_empty()
+            || self.has_unpersisted_entries();
+        (is_sole_voter && has_pending_data)
+            || self
+                .pending_writes
+                .iter()
+                .any(|write| write.snapshot_index.is_some())
     }
 
-    /// Whether there are entries that are not durable.
-    fn owes_entries(&self) -> bool {
+    /// Returns whether any entry or snapshot is not yet durable.
+    fn has_unpersisted_entries(&self) -> bool {
         let log = &self.node.raft.raft_log;
         log.persisted != log.last_index()
             || self
-                .unwritten
+                .pending_writes
                 .iter()
-                .any(|write| write.last > 0 || write.snapshot.is_some())
+                .any(|write| write.last_index > 0 || write.snapshot_index.is_some())
     }
 
-    /// With a seed, replaces the election timeout that the library drew: by a number that depends on nothing but the
-    /// seed and the state.
-    fn repeatable(&mut self) {
+    /// If a seed is set, replaces the `raft` crate's random election timeout with one derived from
+    /// the seed and the member's state.
+    fn apply_seeded_timeout(&mut self) {
         let role = self.role();
         let raft = &mut self.node.raft;
-        let Some((seed, roles)) = &mut self.seed else {
+        let Some((seed, role_changes)) = &mut self.seed else {
             return;
         };
-        if role != self.reported {
-            *roles += 1;
+        if role != self.reported_role {
+            *role_changes += 1;
         }
-        let mut mixed = *seed ^ raft.id.rotate_left(32) ^ raft.term.rotate_left(16) ^ *roles;
+        let mut mixed = *seed ^ raft.id.rotate_left(32) ^ raft.term.rotate_left(16) ^ *role_changes;
         for _ in 0..2 {
             mixed = (mixed ^ (mixed >> 31)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         }
@@ -719,7 +787,7 @@ impl Group {
     }
 }
 
-fn own_snapshot(snapshot: &raft::eraftpb::Snapshot) -> Snapshot {
+fn from_raft_snapshot(snapshot: &raft::eraftpb::Snapshot) -> Snapshot {
     let metadata = snapshot.get_metadata();
     let mut members = metadata.get_conf_state().voters.clone();
     members.sort_unstable();
@@ -731,55 +799,63 @@ fn own_snapshot(snapshot: &raft::eraftpb::Snapshot) -> Snapshot {
     }
 }
 
-fn committed(entry: Entry) -> Result<Committed, &'static str> {
+fn committed(entry: Entry) -> Result<CommittedEntry, &'static str> {
     let kind = match entry.get_entry_type() {
         EntryType::EntryNormal if entry.data.is_empty() => CommittedKind::Empty,
         EntryType::EntryNormal => CommittedKind::Data(entry.data),
         EntryType::EntryConfChange => {
             let (change, context) = membership::decode(&entry.data)?;
-            CommittedKind::Membership { change, context }
+            CommittedKind::MembershipChange { change, context }
         }
-        EntryType::EntryConfChangeV2 => return Err("it changes several members at once"),
+        EntryType::EntryConfChangeV2 => {
+            return Err("joint consensus changes (ConfChangeV2) are not supported");
+        }
     };
-    Ok(Committed {
+    Ok(CommittedEntry {
         index: entry.index,
         term: entry.term,
         kind,
     })
 }
 
-/// The change of members in an entry of the log, if it is one.
-pub(crate) fn change_in(entry: &Entry) -> Result<Option<Membership>, &'static str> {
+/// Decodes the membership change in a log entry. Returns `None` for a normal entry.
+pub(crate) fn membership_change_in(
+    entry: &Entry,
+) -> Result<Option<MembershipChange>, &'static str> {
     match entry.get_entry_type() {
         EntryType::EntryNormal => Ok(None),
         EntryType::EntryConfChange => {
             membership::decode(&entry.data).map(|(change, _)| Some(change))
         }
-        EntryType::EntryConfChangeV2 => Err("it changes several members at once"),
+        EntryType::EntryConfChangeV2 => {
+            Err("joint consensus changes (ConfChangeV2) are not supported")
+        }
     }
 }
 
-/// Followers would forward what they cannot decide; the owner of a proposal asks the leader itself.
-fn outgoing(mut messages: Vec<Message>) -> Vec<Message> {
+/// Removes forwarded proposals and redundant acknowledgements from outgoing messages. The
+/// application sends proposals to the leader itself.
+fn filter_outgoing(mut messages: Vec<Message>) -> Vec<Message> {
     messages.retain(|message| message.get_msg_type() != MessageType::MsgPropose);
-    // Of confirmations in a row the last says it all; for each the leader would tell everybody a new commit index.
-    let confirms = |message: &Message| {
-        let is_one = message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject;
-        is_one.then_some((message.to, message.term))
+    // Keep only the highest of consecutive acknowledgements. Each one would make the leader
+    // broadcast a new commit index.
+    let ack_key = |message: &Message| {
+        let is_ack = message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject;
+        is_ack.then_some((message.to, message.term))
     };
     messages.dedup_by(|later, kept| {
-        let repeats = confirms(later).is_some() && confirms(later) == confirms(kept);
-        if repeats && later.index >= kept.index {
+        let is_duplicate = ack_key(later).is_some() && ack_key(later) == ack_key(kept);
+        if is_duplicate && later.index >= kept.index {
             std::mem::swap(later, kept);
         }
-        repeats
+        is_duplicate
     });
     messages
 }
 
-/// Makes one append of those to a member that continue each other, with up to `max_bytes` of data. What arrives as one is
-/// synced and confirmed as one.
-fn joined(messages: Vec<Message>, max_bytes: u64) -> Vec<Message> {
+/// Merges contiguous append messages to the same member, up to `max_bytes` of entry data. The
+/// follower then needs only one sync and one acknowledgement.
+fn coalesce_appends(messages: Vec<Message>, max_bytes: u64) -> Vec<Message> {
     let bytes = |append: &Message| -> u64 {
         append
             .entries
@@ -787,21 +863,24 @@ fn joined(messages: Vec<Message>, max_bytes: u64) -> Vec<Message> {
             .map(|entry| entry.data.len() as u64)
             .sum()
     };
-    let continues = |first: &Message, next: &Message| {
+    let is_contiguous = |first: &Message, next: &Message| {
         [first.msg_type, next.msg_type] == [MessageType::MsgAppend; 2]
             && first.term == next.term
             && first.index + first.entries.len() as u64 == next.index
             && bytes(first) + bytes(next) <= max_bytes
     };
-    let mut joined: Vec<Message> = Vec::with_capacity(messages.len());
+    let mut coalesced: Vec<Message> = Vec::with_capacity(messages.len());
     for next in messages {
-        match joined.iter_mut().rfind(|former| former.to == next.to) {
-            Some(former) if continues(former, &next) => {
-                former.commit = next.commit;
-                former.entries.extend(next.entries);
+        match coalesced
+            .iter_mut()
+            .rfind(|previous| previous.to == next.to)
+        {
+            Some(previous) if is_contiguous(previous, &next) => {
+                previous.commit = next.commit;
+                previous.entries.extend(next.entries);
             }
-            _ => joined.push(next),
+            _ => coalesced.push(next),
         }
     }
-    joined
+    coalesced
 }

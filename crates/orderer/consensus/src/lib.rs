@@ -1,15 +1,17 @@
-//! Replicated logs: many Raft groups over one shared durable log.
+//! Multiple Raft groups that share one write-ahead log (WAL).
 //!
-//! A [`Group`] is one member's part in one replicated log: a pure state machine that is ticked, given messages and
-//! proposals, and asked for a [`Ready`] with everything that has to be done. A [`Log`] is where all groups of a
-//! process keep what they must not forget: one sequential, checksummed log on one disk, so that groups which are
-//! ready together share one fsync. [`snapshots`] keeps a bounded number of snapshot files per group.
+//! A [`Group`] is one member of a Raft group. It is a pure state machine that takes ticks, messages
+//! and proposals, and returns the resulting work as a [`Ready`]. The [`Wal`] stores the durable
+//! state of all groups in a process in one sequential, checksummed log, so that concurrent writes
+//! share one fsync (group commit). [`snapshots`] keeps a limited number of snapshot files per
+//! group.
 //!
-//! The algorithm is the `raft` crate's; this crate decides when something may be sent, what has to be durable
-//! before, what is refused at the door and how a crashed or forgetful member comes back. It leaves to others what
-//! a group is for, what entries and snapshots mean, where members live and how messages travel.
+//! The Raft algorithm comes from the `raft` crate. This crate decides what must be durable before a
+//! message is sent, validates incoming messages, and recovers members after a crash or WAL loss.
+//! The application defines the meaning of entries and snapshots, and provides addressing and
+//! transport.
 //!
-//! Start reading at [`Group`]; its documentation gives the loop that drives it.
+//! Start reading at [`Group`], which documents the driver loop.
 
 pub mod disk;
 mod group;
@@ -19,23 +21,24 @@ pub mod simulation;
 pub mod snapshots;
 
 pub use group::{
-    CATCH_UP_ENTRIES, Committed, CommittedKind, Group, GroupError, GroupState, JOIN_SILENCE,
-    MAX_CACHED_BYTES, MAX_COMMITTED_BYTES, MAX_ENTRY_BYTES, MAX_MEMBERS,
-    MAX_MEMBERSHIP_CONTEXT_BYTES, Member, Membership, Options, Ready, Role, Snapshot, Status,
+    CATCH_UP_ENTRIES, CommittedEntry, CommittedKind, Group, GroupError, GroupState,
+    JOIN_ABSTAIN_TIMEOUTS, MAX_CACHED_BYTES, MAX_COMMITTED_BYTES, MAX_ENTRY_BYTES, MAX_MEMBERS,
+    MAX_MEMBERSHIP_CONTEXT_BYTES, MemberProgress, MembershipChange, Options, Ready, Role, Snapshot,
+    Status,
 };
 pub use log::{
-    DEFAULT_LOG_BYTES, Entries, Log, LogError, LogOptions, MAX_BATCH_BYTES, MAX_QUEUED_WRITES,
-    MAX_SEGMENT_BYTES, MIN_LOG_BYTES, OnDurable, Recovered, Usage, Write,
+    DEFAULT_WAL_BYTES, EntryReader, MAX_BATCH_BYTES, MAX_QUEUED_WRITES, MAX_SEGMENT_BYTES,
+    MIN_WAL_BYTES, OnDurable, RecoveredGroup, Wal, WalError, WalOptions, WalUsage, WalWrite,
 };
 pub use logger::LOG_TARGET;
 pub use raft::eraftpb;
 
 use std::fmt;
 
-/// The identity of a group on this member's disk.
+/// The id of a Raft group in the local WAL.
 ///
-/// It names an *incarnation*: a member that leaves a group and joins it again later takes a new one, so that
-/// nothing of its former life can be mistaken for the present one.
+/// The id identifies an *incarnation*. A member that leaves a group and later rejoins uses a new
+/// id, so that old state cannot be mistaken for current state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub [u8; 16]);
 

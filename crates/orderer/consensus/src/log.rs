@@ -1,16 +1,16 @@
-//! The durable log that all groups of a process share.
+//! The write-ahead log (WAL) that all Raft groups of a process share.
 //!
-//! Groups hand in [`Write`]s; one thread writes what has come together and syncs once for all of it. While the disk
-//! works, the next batch collects. A write is reported durable after its sync and not before; after the first failure
-//! of the disk nothing is ever reported durable again, until the log is opened anew.
+//! Groups submit [`WalWrite`]s. One thread writes them in batches with a single sync per batch
+//! (group commit), while the next batch accumulates. A write is reported as durable only after its
+//! sync. After the first disk error, all writes fail until the WAL is reopened.
 //!
-//! [`record`] says what the bytes are, [`recovery`] how they are read, [`shelf`] where everything stands, [`journal`]
-//! how batches are written and old segments go; here are the types and the thread.
+//! This module contains the public types and the writer thread. Submodules implement the record
+//! format, recovery, the in-memory index, and batch writing and segment deletion.
 
+mod index;
 mod journal;
 mod record;
 mod recovery;
-mod shelf;
 #[cfg(test)]
 mod tests;
 
@@ -24,44 +24,45 @@ use std::thread::{self, JoinHandle};
 
 use raft::eraftpb::{Entry, HardState};
 
-use self::journal::Journal;
-pub(crate) use self::record::{read_snapshot_file, snapshot_file};
-use self::shelf::Shelf;
+use self::index::WalIndex;
+use self::journal::WalWriter;
+pub(crate) use self::record::{decode_snapshot_file, encode_snapshot_file};
 use crate::disk::Disk;
-use crate::group::change_in;
+use crate::group::membership_change_in;
 use crate::simulation::SimDisk;
-use crate::{GroupId, Membership, Snapshot};
+use crate::{GroupId, MembershipChange, Snapshot};
 
-/// Writes that wait for the disk. When there are more, [`Log::append`] waits.
+/// The maximum number of queued writes. When the queue is full, [`Wal::append`] blocks.
 pub const MAX_QUEUED_WRITES: usize = 16_384;
 
-/// Bytes that are written together; a batch ends with the write that goes beyond.
+/// The target size of a write batch, in bytes. The write that reaches this size is the last in its
+/// batch.
 pub const MAX_BATCH_BYTES: u64 = 8 << 20;
 
-/// The largest segment.
+/// The maximum size of a WAL segment file, in bytes.
 pub const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
-/// The smallest log that [`LogOptions::within`] takes.
-pub const MIN_LOG_BYTES: u64 = 64 << 20;
+/// The smallest WAL size limit, in bytes, that [`WalOptions::with_size_limit`] applies.
+pub const MIN_WAL_BYTES: u64 = 64 << 20;
 
-/// What the log may take on the disk unless something else is said.
-pub const DEFAULT_LOG_BYTES: u64 = 4 << 30;
+/// The default limit on the WAL's disk usage, in bytes.
+pub const DEFAULT_WAL_BYTES: u64 = 4 << 30;
 
-/// What a group asks to be made durable: hard state, entries, a snapshot, a new beginning of its log. Made by
-/// [`Group`](crate::Group) only; becomes durable as a whole or not at all.
+/// An atomic update to a group's durable state: hard state, entries, a snapshot or a compaction.
+/// Only a [`Group`](crate::Group) creates these updates.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[must_use = "what is not appended to the log is not durable"]
-pub struct Write {
-    pub(crate) standing: Option<Standing>,
+#[must_use = "a write is not durable until it is appended to the WAL"]
+pub struct WalWrite {
+    pub(crate) recovery_state: Option<RecoveryState>,
     pub(crate) install: Option<Snapshot>,
     pub(crate) entries: Vec<Entry>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) compact: Option<Compaction>,
 }
 
-impl Write {
-    /// About how many bytes it takes.
-    fn bytes(&self) -> u64 {
+impl WalWrite {
+    /// Returns the approximate size of this write on disk, in bytes.
+    fn estimated_size(&self) -> u64 {
         let entries: usize = self.entries.iter().map(|entry| entry.data.len() + 64).sum();
         let snapshots = [
             self.install.as_ref(),
@@ -76,215 +77,229 @@ impl Write {
     }
 }
 
-/// Whether a member remembers what it promised.
+/// Whether a member still has all the votes and acknowledgements that it has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// It does.
-    Whole,
-    /// It has just come, or has lost everything without a trace.
-    Joining(Goal),
-    /// It is known to have lost its log.
-    Forgotten(Goal),
+pub(crate) enum RecoveryState {
+    /// The member's WAL is complete, and the member takes part in elections.
+    Normal,
+    /// The member is new, or has lost all its data and cannot detect that.
+    Joining(CatchUpTarget),
+    /// The member is known to have lost its WAL and has not caught up yet.
+    Recovering(CatchUpTarget),
 }
 
-impl Standing {
-    pub(crate) fn goal(self) -> Option<Goal> {
+impl RecoveryState {
+    pub(crate) fn catch_up_target(self) -> Option<CatchUpTarget> {
         match self {
-            Self::Whole => None,
-            Self::Joining(goal) | Self::Forgotten(goal) => Some(goal),
+            Self::Normal => None,
+            Self::Joining(catch_up_target) | Self::Recovering(catch_up_target) => {
+                Some(catch_up_target)
+            }
         }
     }
 }
 
-/// How far a member that does not remember has to catch up. What a later leader says counts more.
+/// The log index that a joining or recovering member must reach before it votes. A target from a
+/// later term takes precedence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Goal {
-    /// Of the leader that says so.
+pub(crate) struct CatchUpTarget {
+    /// The term of the leader that reported this target.
     pub(crate) term: u64,
     pub(crate) index: u64,
 }
 
-/// A snapshot in place of the entries before `keep_from`.
+/// A log compaction: a snapshot that replaces the entries before the index `keep_from`.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Compaction {
     pub(crate) snapshot: Snapshot,
     pub(crate) keep_from: u64,
     /// The term of the entry before `keep_from`.
-    pub(crate) before: u64,
+    pub(crate) prev_term: u64,
 }
 
-/// Called once, when a write is durable or when it never will be. Runs on the log's thread and must not wait.
-pub type OnDurable = Box<dyn FnOnce(Result<(), LogError>) + Send>;
+/// A callback that runs once, when a write has become durable or has failed. It runs on the WAL's
+/// writer thread and must not block.
+pub type OnDurable = Box<dyn FnOnce(Result<(), WalError>) + Send>;
 
-/// Settings of the shared log.
+/// The settings of the shared WAL.
 #[derive(Clone, Debug)]
-pub struct LogOptions {
-    /// A segment that has grown to this many bytes is closed and the next one begun; at most [`MAX_SEGMENT_BYTES`].
+pub struct WalOptions {
+    /// The size, in bytes, at which a segment is closed and a new one is started. Capped at
+    /// [`MAX_SEGMENT_BYTES`].
     pub segment_bytes: u64,
-    /// When groups need more bytes of the log than this, [`Log::share`] says how many each may keep.
-    pub needed_bytes: u64,
-    /// Random bytes that mark the batch records of new segments. Clients must not know them: a batch record forged
-    /// inside an entry would make a torn write look like corruption. The default (zeros) is for tests.
+    /// The limit on the live data of all groups, in bytes. Above it, [`Wal::group_quota`] returns
+    /// how much each group may keep.
+    pub max_live_bytes: u64,
+    /// Random bytes that mark the batch records of new segments. Clients must not know them: a
+    /// batch record forged inside an entry would make a torn write look like corruption. The
+    /// default (zeros) is for tests.
     pub salt: [u8; 16],
 }
 
-impl LogOptions {
-    /// For a log whose files together stay below `bytes`, if groups take snapshots as [`Log::share`] asks for. At least
-    /// [`MIN_LOG_BYTES`].
-    pub fn within(bytes: u64, salt: [u8; 16]) -> Self {
-        let bytes = bytes.max(MIN_LOG_BYTES);
-        // The files may be twice as long as what is needed of them, and some segments more.
+impl WalOptions {
+    /// Creates options that keep the WAL's files below `bytes` in total, provided that groups take
+    /// snapshots to stay within [`Wal::group_quota`]. A limit below [`MIN_WAL_BYTES`] is raised to
+    /// that value.
+    pub fn with_size_limit(bytes: u64, salt: [u8; 16]) -> Self {
+        let bytes = bytes.max(MIN_WAL_BYTES);
+        // The files can grow to twice the size of the live data, plus a few segments.
         Self {
             segment_bytes: (bytes / 16).min(16 << 20),
-            needed_bytes: bytes / 4,
+            max_live_bytes: bytes / 4,
             salt,
         }
     }
 }
 
-impl Default for LogOptions {
+impl Default for WalOptions {
     fn default() -> Self {
-        Self::within(DEFAULT_LOG_BYTES, [0; 16])
+        Self::with_size_limit(DEFAULT_WAL_BYTES, [0; 16])
     }
 }
 
-/// How much of the disk the log takes.
+/// The disk usage of the WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// The length of all segments, in bytes.
+pub struct WalUsage {
+    /// The total size of all segments, in bytes.
     pub bytes: u64,
-    /// Of that, what groups still need: what is not yet covered by snapshots.
-    pub needed: u64,
+    /// The size, in bytes, of the records that groups still need because no snapshot covers them
+    /// yet.
+    pub live_bytes: u64,
 }
 
-/// What was found of a group when the log was opened; [`Group::recover`](crate::Group::recover) continues from it.
+/// The state of a group as read from the WAL. Pass it to [`Group::recover`](crate::Group::recover)
+/// to restart the group.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Recovered {
+pub struct RecoveredGroup {
     pub(crate) group: GroupId,
-    pub(crate) standing: Standing,
+    pub(crate) recovery_state: RecoveryState,
     pub(crate) hard_state: HardState,
     pub(crate) snapshot: Option<Snapshot>,
-    /// The first entry there is, and the term of the one before.
-    pub(crate) first: u64,
-    pub(crate) before: u64,
-    pub(crate) last: u64,
-    /// Where each term begins.
+    /// The index of the first entry in the log.
+    pub(crate) first_index: u64,
+    pub(crate) prev_term: u64,
+    pub(crate) last_index: u64,
+    /// The first index of each term, as `(index, term)` pairs.
     pub(crate) terms: VecDeque<(u64, u64)>,
-    /// Changes of members behind the snapshot.
-    pub(crate) changes: Vec<(u64, Membership)>,
+    /// The membership changes after the snapshot, with their indexes.
+    pub(crate) membership_changes: Vec<(u64, MembershipChange)>,
 }
 
-impl Recovered {
-    /// Whose it is.
+impl RecoveredGroup {
+    /// Returns the id of the recovered group.
     pub fn group(&self) -> GroupId {
         self.group
     }
 
-    /// The last entry in the log, or the snapshot's index; 0 if there is neither.
-    pub fn last(&self) -> u64 {
-        self.last
+    /// Returns the index of the last entry, or the snapshot's index if there are no entries, or 0
+    /// if there is neither.
+    pub fn last_index(&self) -> u64 {
+        self.last_index
     }
 
-    /// The newest snapshot.
+    /// Returns the group's newest snapshot, if any.
     pub fn snapshot(&self) -> Option<&Snapshot> {
         self.snapshot.as_ref()
     }
 
-    /// What no group can have written, although every record is valid: the raft library would stumble over it.
-    pub(crate) fn contradiction(&self) -> Option<&'static str> {
-        // The term of an entry that is not there any more is known, unless there never was one.
-        if (self.first == 1) != (self.before == 0) {
-            return Some("its first entry does not follow anything");
+    /// Returns the first Raft invariant that the recovered state violates, if any. Valid records
+    /// can still add up to a state that the `raft` crate cannot handle.
+    pub(crate) fn find_inconsistency(&self) -> Option<&'static str> {
+        // The term before the first entry is 0 if and only if the log has never been compacted.
+        if (self.first_index == 1) != (self.prev_term == 0) {
+            return Some("the first index and the term before it do not match");
         }
-        let mut newest = self.before;
+        let mut latest_term = self.prev_term;
         for &(_, term) in &self.terms {
-            if term < newest.max(1) {
-                return Some("the terms of its entries go back");
+            if term < latest_term.max(1) {
+                return Some("the entry terms are zero or decreasing");
             }
-            newest = term;
+            latest_term = term;
         }
-        if self.hard_state.term < newest {
-            return Some("it has entries of a term that it has not reached");
+        if self.hard_state.term < latest_term {
+            return Some("an entry's term is higher than the current term");
         }
         let snapshot = self.snapshot.as_ref()?;
-        let covered = self
+        let snapshot_term = self
             .terms
             .iter()
             .rev()
             .find(|(since, _)| *since <= snapshot.index)
-            .map_or(self.before, |&(_, term)| term);
-        if snapshot.term != covered || snapshot.members.contains(&0) {
-            return Some("its snapshot is of something else");
+            .map_or(self.prev_term, |&(_, term)| term);
+        if snapshot.term != snapshot_term || snapshot.members.contains(&0) {
+            return Some("the snapshot's term or members do not match the log");
         }
         None
     }
 }
 
-/// Why the log cannot do what it was asked to do. After a failed write or sync nothing can be written any more.
+/// An error from the WAL. After a failed write or sync, all further writes fail.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum LogError {
-    /// The log was closed.
-    #[error("the log is closed")]
+pub enum WalError {
+    /// The WAL has been closed.
+    #[error("the WAL is closed")]
     Closed,
-    /// The entries asked for are not there.
-    #[error("group {group} has no entry {index} in the log")]
-    Missing {
-        /// The group.
+    /// A requested entry is not in the WAL.
+    #[error("the WAL has no entry {index} for group {group}")]
+    MissingEntry {
+        /// The id of the group whose entry was requested.
         group: GroupId,
-        /// The first index that is not there.
+        /// The first requested index that is missing.
         index: u64,
     },
-    /// The disk refused.
+    /// A file system operation failed.
     #[error("cannot {operation} {file}")]
     Io {
-        /// What was tried.
+        /// The operation that failed, such as `write` or `sync`.
         operation: &'static str,
-        /// With which file.
+        /// The path of the affected file or directory.
         file: String,
-        /// What the system says.
+        /// The error from the operating system.
         #[source]
         source: Arc<io::Error>,
     },
-    /// What was durable is damaged.
+    /// Data that had been durably written to the WAL is corrupt.
     #[error(
-        "{file} is damaged at offset {offset}: {reason}. This is not an interrupted write but the loss of something \
-         that was durable: restore the file, or begin with an empty log, as a member that has lost its own"
+        "{file} is damaged at offset {offset}: {reason}. Durable data was lost; this is not \
+         an interrupted write. Restore the file, or restart with an empty WAL so that this \
+         member recovers from the others"
     )]
     Corrupt {
-        /// The file.
+        /// The path of the corrupt segment file.
         file: String,
-        /// Where in the file.
+        /// The byte offset of the corruption in the file.
         offset: u64,
-        /// What is wrong.
+        /// A description of the corruption.
         reason: &'static str,
     },
-    /// A segment has a format version that this program cannot read.
+    /// A segment has a format version that this binary cannot read.
     #[error(
         "{file} has log format version {version}, but this program reads only version {}",
         record::VERSION
     )]
     UnsupportedVersion {
-        /// The file.
+        /// The path of the segment file.
         file: String,
         /// The version in the file's start record.
         version: u32,
     },
-    /// All records are valid, and yet a group is not complete.
+    /// All WAL records are valid, but part of a group's state is missing.
     #[error(
-        "group {group} is not complete in the {segments} segments of the log: {what}. Restore the missing files, or \
-         begin with an empty log, as a member that has lost its own"
+        "group {group} is incomplete in the {segments} segments of the WAL: {reason}. \
+         Restore the missing files, or restart with an empty WAL so that this member recovers \
+         from the others"
     )]
     Inconsistent {
-        /// The group.
+        /// The id of the incomplete group.
         group: GroupId,
-        /// What is missing.
-        what: &'static str,
-        /// How many segments there are.
+        /// A description of the missing data.
+        reason: &'static str,
+        /// The number of segments in the WAL.
         segments: usize,
     },
 }
 
-impl LogError {
+impl WalError {
     fn io(operation: &'static str, file: String, error: io::Error) -> Self {
         Self::Io {
             operation,
@@ -302,64 +317,68 @@ impl LogError {
     }
 }
 
-/// Entries of a group that are no longer in its memory.
-pub trait Entries: Send + Sync {
-    /// The entries of `range`, as many as fit into `max_bytes` but at least one.
-    fn entries(
+/// Reads the log entries that a group no longer caches in memory.
+pub trait EntryReader: Send + Sync {
+    /// Reads the entries of `group` in `range`, up to `max_bytes` in total. The first entry is
+    /// returned even if it is larger.
+    fn read_entries(
         &self,
         group: GroupId,
         range: Range<u64>,
         max_bytes: u64,
-    ) -> Result<Vec<Entry>, LogError>;
+    ) -> Result<Vec<Entry>, WalError>;
 }
 
-/// A handle on the shared log. Cheap to clone; the log is closed, and its folder free for another process, when the
-/// last handle is gone.
+/// A handle to the shared write-ahead log. Cheap to clone. Dropping the last handle closes the WAL
+/// and unlocks its directory.
 #[derive(Clone)]
-pub struct Log {
+pub struct Wal {
     inner: Arc<Inner>,
 }
 
 struct Inner {
-    shelf: Arc<Mutex<Shelf>>,
+    wal_index: Arc<Mutex<WalIndex>>,
     syncs: Arc<AtomicU64>,
-    share: Arc<AtomicU64>,
-    failure: Arc<OnceLock<LogError>>,
-    writer: Writer,
+    group_quota: Arc<AtomicU64>,
+    failure: Arc<OnceLock<WalError>>,
+    writer: WriterHandle,
 }
 
-enum Writer {
+enum WriterHandle {
     Thread {
-        // Boxed: the queue has all its places from the beginning.
-        sender: Option<SyncSender<Box<Request>>>,
+        // Requests are boxed because the channel allocates its full capacity up front.
+        sender: Option<SyncSender<Box<WriteRequest>>>,
         thread: Option<JoinHandle<()>>,
     },
-    /// Everything is written while the caller waits.
-    Inline(Mutex<Journal>),
+    /// Writes synchronously on the caller's thread.
+    Inline(Mutex<WalWriter>),
 }
 
-struct Request {
+struct WriteRequest {
     group: GroupId,
-    /// Nothing: the group is removed.
-    write: Option<Write>,
+    /// The data to write, or `None` to remove the group.
+    write: Option<WalWrite>,
     on_durable: OnDurable,
 }
 
-impl Log {
-    /// Opens the log on `disk` and reports every group found on it, in the order of their ids. Reads all of it.
+impl Wal {
+    /// Opens the WAL on `disk` and reads it completely. Returns the WAL and the state of every
+    /// group in it, sorted by group id.
     pub fn open(
         disk: Arc<dyn Disk>,
-        options: LogOptions,
-    ) -> Result<(Self, Vec<Recovered>), LogError> {
-        let place = disk.locate("");
-        let (journal, recovered) = Journal::open(disk, options)?;
-        let log = Self::written_by(journal, |journal| {
+        options: WalOptions,
+    ) -> Result<(Self, Vec<RecoveredGroup>), WalError> {
+        let location = disk.display_path("");
+        let (wal_writer, recovered) = WalWriter::open(disk, options)?;
+        let log = Self::with_writer(wal_writer, |wal_writer| {
             let (sender, receiver) = sync_channel(MAX_QUEUED_WRITES);
             let thread = thread::Builder::new()
                 .name("quorate-log".to_owned())
-                .spawn(move || write_all(journal, &receiver))
-                .map_err(|error| LogError::io("start a thread for", place, error))?;
-            Ok(Writer::Thread {
+                .spawn(move || run_writer(wal_writer, &receiver))
+                .map_err(|error| {
+                    WalError::io("start the WAL writer thread for", location, error)
+                })?;
+            Ok(WriterHandle::Thread {
                 sender: Some(sender),
                 thread: Some(thread),
             })
@@ -367,186 +386,192 @@ impl Log {
         Ok((log, recovered))
     }
 
-    /// Opens the log on `disk` without a thread: [`Log::append`] returns when the write is durable or has failed. For
-    /// simulations, where nothing may happen by itself.
+    /// Opens the WAL on `disk` without a writer thread, for deterministic simulations.
+    /// [`Wal::append`] then returns only once the write is durable or has failed.
     pub fn open_inline(
         disk: Arc<dyn Disk>,
-        options: LogOptions,
-    ) -> Result<(Self, Vec<Recovered>), LogError> {
-        let (journal, recovered) = Journal::open(disk, options)?;
-        let inline = |journal| Ok(Writer::Inline(Mutex::new(journal)));
-        Ok((Self::written_by(journal, inline)?, recovered))
+        options: WalOptions,
+    ) -> Result<(Self, Vec<RecoveredGroup>), WalError> {
+        let (wal_writer, recovered) = WalWriter::open(disk, options)?;
+        let inline = |wal_writer| Ok(WriterHandle::Inline(Mutex::new(wal_writer)));
+        Ok((Self::with_writer(wal_writer, inline)?, recovered))
     }
 
-    fn written_by(
-        journal: Journal,
-        writer: impl FnOnce(Journal) -> Result<Writer, LogError>,
-    ) -> Result<Self, LogError> {
+    fn with_writer(
+        wal_writer: WalWriter,
+        writer: impl FnOnce(WalWriter) -> Result<WriterHandle, WalError>,
+    ) -> Result<Self, WalError> {
         let inner = Inner {
-            shelf: journal.shelf(),
-            syncs: journal.syncs(),
-            share: journal.share(),
-            failure: journal.failure(),
-            writer: writer(journal)?,
+            wal_index: wal_writer.wal_index(),
+            syncs: wal_writer.syncs(),
+            group_quota: wal_writer.group_quota(),
+            failure: wal_writer.failure(),
+            writer: writer(wal_writer)?,
         };
         Ok(Self {
             inner: Arc::new(inner),
         })
     }
 
-    /// A log that lives in memory and works while the caller waits: for tests.
+    /// Creates a synchronous in-memory WAL for tests.
     pub fn in_memory() -> Self {
-        let opened = Self::open_inline(Arc::new(SimDisk::new(0)), LogOptions::default());
-        opened.expect("an empty disk in memory can be opened").0
+        let opened = Self::open_inline(Arc::new(SimDisk::new(0)), WalOptions::default());
+        opened.expect("opening an empty simulated disk succeeds").0
     }
 
-    /// Queues a write; `on_durable` hears when it is durable. Writes of one group become durable in order. Waits when
-    /// [`MAX_QUEUED_WRITES`] are waiting already.
-    pub fn append(&self, group: GroupId, write: Write, on_durable: OnDurable) {
-        self.request(Request {
+    /// Queues a write and calls `on_durable` when it is durable or has failed. The writes of one
+    /// group become durable in order. Blocks if [`MAX_QUEUED_WRITES`] writes are already queued.
+    pub fn append(&self, group: GroupId, write: WalWrite, on_durable: OnDurable) {
+        self.submit(WriteRequest {
             group,
             write: Some(write),
             on_durable,
         });
     }
 
-    /// Forgets a group and everything it wrote. A group that is not there is no error.
+    /// Removes a group and all its data from the WAL. Removing an unknown group succeeds.
     pub fn remove(&self, group: GroupId, on_durable: OnDurable) {
-        self.request(Request {
+        self.submit(WriteRequest {
             group,
             write: None,
             on_durable,
         });
     }
 
-    /// What the log has of a group now, as it would be found if the log were opened anew; `None` if it is not there.
-    /// For a group whose former owner has ended and will write nothing more. Waits for the disk.
+    /// Returns the current state of a group as it would be recovered by reopening the WAL, or
+    /// `None` if the group is unknown.
+    ///
+    /// The group's previous instance must have stopped writing. Blocks until queued writes are
+    /// durable.
     ///
     /// # Errors
-    /// [`LogError`] if the log has failed, or what it has of the group cannot be read.
-    pub fn recover(&self, group: GroupId) -> Result<Option<Recovered>, LogError> {
-        // What the former owner had queued counts.
+    /// Returns an error if the WAL has failed or the group's records cannot be read.
+    pub fn recover(&self, group: GroupId) -> Result<Option<RecoveredGroup>, WalError> {
+        // Wait for the writes that the group's previous instance has queued.
         let (done, durable) = sync_channel(1);
         self.append(
             group,
-            Write::default(),
+            WalWrite::default(),
             Box::new(move |result| {
                 let _ = done.send(result);
             }),
         );
-        durable.recv().unwrap_or(Err(LogError::Closed))?;
-        let shelved = self.shelf().copy(group);
-        let Some(shelved) = shelved else {
+        durable.recv().unwrap_or(Err(WalError::Closed))?;
+        let group_view = self.wal_index().group_view(group);
+        let Some(group_view) = group_view else {
             return Ok(None);
         };
-        let snapshot = shelved.snapshot(group)?;
-        let base = snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
-        let mut found = Recovered {
+        let snapshot = group_view.snapshot(group)?;
+        let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+        let mut found = RecoveredGroup {
             group,
-            standing: shelved.standing,
-            hard_state: shelved.state,
-            first: shelved.first,
-            before: shelved.before,
-            last: shelved.first + shelved.terms.len() as u64 - 1,
+            recovery_state: group_view.recovery_state,
+            hard_state: group_view.hard_state,
+            first_index: group_view.first_index,
+            prev_term: group_view.prev_term,
+            last_index: group_view.first_index + group_view.terms.len() as u64 - 1,
             terms: VecDeque::new(),
-            changes: Vec::new(),
+            membership_changes: Vec::new(),
             snapshot,
         };
-        for (index, term) in (found.first..).zip(shelved.terms) {
+        for (index, term) in (found.first_index..).zip(group_view.terms) {
             if found.terms.back().is_none_or(|&(_, last)| last != term) {
                 found.terms.push_back((index, term));
             }
         }
-        let mut next = found.first.max(base + 1);
-        while next <= found.last {
-            for entry in self.entries(group, next..found.last + 1, MAX_BATCH_BYTES)? {
+        let mut next = found.first_index.max(snapshot_index + 1);
+        while next <= found.last_index {
+            for entry in self.read_entries(group, next..found.last_index + 1, MAX_BATCH_BYTES)? {
                 next = entry.index + 1;
-                let change = change_in(&entry).map_err(|what| LogError::Inconsistent {
-                    group,
-                    what,
-                    segments: 1,
-                })?;
+                let change =
+                    membership_change_in(&entry).map_err(|reason| WalError::Inconsistent {
+                        group,
+                        reason,
+                        segments: 1,
+                    })?;
                 found
-                    .changes
+                    .membership_changes
                     .extend(change.map(|change| (entry.index, change)));
             }
         }
         Ok(Some(found))
     }
 
-    /// How many batches have become durable since the log was opened.
+    /// Returns the number of batches that have been synced since the WAL was opened.
     pub fn syncs(&self) -> u64 {
         self.inner.syncs.load(Ordering::Relaxed)
     }
 
-    /// How much of the disk the log takes.
-    pub fn usage(&self) -> Usage {
-        self.shelf().usage()
+    /// Returns the WAL's current disk usage.
+    pub fn usage(&self) -> WalUsage {
+        self.wal_index().usage()
     }
 
-    /// While groups need more of the log than it may hold: the bytes of entries that each of them may keep. Whoever has
-    /// more takes a snapshot.
-    pub fn share(&self) -> Option<u64> {
-        let share = self.inner.share.load(Ordering::Relaxed);
-        (share != journal::ENOUGH_ROOM).then_some(share)
+    /// Returns how many bytes of entries each group may keep while the WAL's live data exceeds its
+    /// limit, or `None` while it does not. A group that exceeds the quota should take a snapshot.
+    pub fn group_quota(&self) -> Option<u64> {
+        let group_quota = self.inner.group_quota.load(Ordering::Relaxed);
+        (group_quota != journal::NO_QUOTA).then_some(group_quota)
     }
 
-    /// How many bytes the entries of a group take from index `first` on.
+    /// Returns the size on disk, in bytes, of a group's entries from index `first` onwards.
     pub fn entry_bytes(&self, group: GroupId, first: u64) -> u64 {
-        self.shelf().entry_bytes(group, first)
+        self.wal_index().entry_bytes(group, first)
     }
 
-    fn shelf(&self) -> MutexGuard<'_, Shelf> {
+    fn wal_index(&self) -> MutexGuard<'_, WalIndex> {
         self.inner
-            .shelf
+            .wal_index
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why nothing can be written any more, if that is so: until the log is opened anew.
-    pub fn failure(&self) -> Option<&LogError> {
+    /// Returns the error that has disabled writing, if any. Writes keep failing until the WAL is
+    /// reopened.
+    pub fn failure(&self) -> Option<&WalError> {
         self.inner.failure.get()
     }
 
-    fn request(&self, request: Request) {
+    fn submit(&self, request: WriteRequest) {
         match &self.inner.writer {
-            Writer::Thread { sender, .. } => {
+            WriterHandle::Thread { sender, .. } => {
                 let sender = sender
                     .as_ref()
-                    .expect("it is taken away when the last handle is gone");
+                    .expect("the sender exists until the last handle is dropped");
                 if let Err(returned) = sender.send(Box::new(request)) {
-                    (returned.0.on_durable)(Err(LogError::Closed));
+                    (returned.0.on_durable)(Err(WalError::Closed));
                 }
             }
-            Writer::Inline(journal) => {
-                let mut journal = journal.lock().unwrap_or_else(PoisonError::into_inner);
-                let on_durable = collect(&mut journal, request);
-                let result = journal.flush();
-                drop(journal);
+            WriterHandle::Inline(wal_writer) => {
+                let mut wal_writer = wal_writer.lock().unwrap_or_else(PoisonError::into_inner);
+                let on_durable = enqueue(&mut wal_writer, request);
+                let result = wal_writer.flush();
+                drop(wal_writer);
                 on_durable(result);
             }
         }
     }
 }
 
-impl Entries for Log {
-    fn entries(
+impl EntryReader for Wal {
+    fn read_entries(
         &self,
         group: GroupId,
         range: Range<u64>,
         max_bytes: u64,
-    ) -> Result<Vec<Entry>, LogError> {
-        let found = self.shelf().find(group, range, max_bytes)?;
-        let read = |(index, place, file): shelf::Found| file.entry(place, group, index);
+    ) -> Result<Vec<Entry>, WalError> {
+        let found = self.wal_index().locate_entries(group, range, max_bytes)?;
+        let read =
+            |(index, location, file): index::LocatedEntry| file.read_entry(location, group, index);
         found.into_iter().map(read).collect()
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        if let Writer::Thread { sender, thread } = &mut self.writer {
+        if let WriterHandle::Thread { sender, thread } = &mut self.writer {
             drop(sender.take());
-            // The last handle may go on the log's own thread, inside a callback.
+            // A callback may drop the last handle on the writer thread, which must not join itself.
             if let Some(thread) = thread
                 .take()
                 .filter(|thread| thread.thread().id() != thread::current().id())
@@ -557,28 +582,28 @@ impl Drop for Inner {
     }
 }
 
-/// The work of the log's thread: ends when there are no handles and nothing is left to write.
-fn write_all(mut journal: Journal, requests: &Receiver<Box<Request>>) {
-    let mut waiting = Vec::new();
+/// Runs the writer thread's group commit loop until all handles are dropped and the queue is empty.
+fn run_writer(mut wal_writer: WalWriter, requests: &Receiver<Box<WriteRequest>>) {
+    let mut callbacks = Vec::new();
     while let Ok(first) = requests.recv() {
-        waiting.push(collect(&mut journal, *first));
-        while journal.queued_bytes() < MAX_BATCH_BYTES {
+        callbacks.push(enqueue(&mut wal_writer, *first));
+        while wal_writer.queued_bytes() < MAX_BATCH_BYTES {
             match requests.try_recv() {
-                Ok(request) => waiting.push(collect(&mut journal, *request)),
+                Ok(request) => callbacks.push(enqueue(&mut wal_writer, *request)),
                 Err(TryRecvError::Empty | TryRecvError::Disconnected) => break,
             }
         }
-        let result = journal.flush();
-        for on_durable in waiting.drain(..) {
+        let result = wal_writer.flush();
+        for on_durable in callbacks.drain(..) {
             on_durable(result.clone());
         }
     }
 }
 
-fn collect(journal: &mut Journal, request: Request) -> OnDurable {
+fn enqueue(wal_writer: &mut WalWriter, request: WriteRequest) -> OnDurable {
     match request.write {
-        Some(write) => journal.append(request.group, write),
-        None => journal.remove(request.group),
+        Some(write) => wal_writer.append(request.group, write),
+        None => wal_writer.remove(request.group),
     }
     request.on_durable
 }

@@ -1,19 +1,20 @@
-//! The raft library's log lines, told through `tracing`.
+//! Forwards the `raft` crate's `slog` output to `tracing`.
 //!
-//! The library's texts are those of its ancestor, which operators' scripts look for, except that it leaves out the
-//! member's id in front; it is put back here. The fields `channel` and `node` name the group.
+//! The crate's messages match those of etcd's Raft, which operators' scripts search for, except
+//! that they omit the leading member id. This module adds the id back. The fields `channel` and
+//! `node` identify the group and the member.
 
 use std::fmt::{self, Write as _};
 
 use slog::{Drain, KV, Level, Logger, OwnedKVList, Record, Serializer};
 
-/// Under which target consensus speaks.
+/// The `tracing` target of consensus log messages, which matches Fabric's logger name.
 pub const LOG_TARGET: &str = "orderer.consensus.etcdraft";
 
-/// A logger for one member of one group.
+/// Creates the `slog` logger for member `id` of the group called `name`.
 pub(crate) fn logger(name: &str, id: u64) -> Logger {
     Logger::root(
-        Bridge {
+        TracingDrain {
             name: name.to_owned(),
             id,
         }
@@ -22,12 +23,12 @@ pub(crate) fn logger(name: &str, id: u64) -> Logger {
     )
 }
 
-struct Bridge {
+struct TracingDrain {
     name: String,
     id: u64,
 }
 
-impl Drain for Bridge {
+impl Drain for TracingDrain {
     type Ok = ();
     type Err = slog::Never;
 
@@ -49,8 +50,8 @@ impl Drain for Bridge {
             return Ok(());
         }
         let mut text = format!("{:x} {}", self.id, record.msg());
-        let mut pairs = Pairs {
-            told: record.msg().to_string(),
+        let mut pairs = PairWriter {
+            message: record.msg().to_string(),
             text: &mut text,
             count: 0,
         };
@@ -66,7 +67,8 @@ impl Drain for Bridge {
             }
             Level::Warning => tracing::warn!(target: LOG_TARGET, channel, node, "{text}"),
             Level::Info => tracing::info!(target: LOG_TARGET, channel, node, "{text}"),
-            // These show every message with its content; whoever asks for debug lines wants decisions, not traffic.
+            // The crate's debug output dumps every message, which is too verbose for the debug
+            // level.
             Level::Debug | Level::Trace => {
                 tracing::trace!(target: LOG_TARGET, channel, node, "{text}")
             }
@@ -75,25 +77,26 @@ impl Drain for Bridge {
     }
 }
 
-/// Key-value pairs as `text [key: value, key: value]`, without those that the text itself tells.
-struct Pairs<'a> {
-    told: String,
+/// Appends key-value pairs as `text [key: value, key: value]`, omitting values that already appear
+/// in the message.
+struct PairWriter<'a> {
+    message: String,
     text: &'a mut String,
     count: usize,
 }
 
-impl Serializer for Pairs<'_> {
+impl Serializer for PairWriter<'_> {
     fn emit_arguments(&mut self, key: slog::Key, value: &fmt::Arguments<'_>) -> slog::Result {
         let value = value.to_string();
         if self
-            .told
+            .message
             .split(|c: char| !c.is_alphanumeric())
             .any(|word| word == value)
         {
             return Ok(());
         }
-        let before = if self.count == 0 { " [" } else { ", " };
+        let separator = if self.count == 0 { " [" } else { ", " };
         self.count += 1;
-        Ok(write!(self.text, "{before}{key}: {value}")?)
+        Ok(write!(self.text, "{separator}{key}: {value}")?)
     }
 }

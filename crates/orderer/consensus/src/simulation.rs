@@ -1,4 +1,4 @@
-//! A disk that fails on demand, for tests that must be repeatable.
+//! A deterministic simulated disk with fault injection, for tests.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,21 +6,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::disk::{Disk, File};
 
-/// What survives a crash is decided for pieces of this size.
-const SECTOR: usize = 512;
+/// The unit, in bytes, in which unsynced data survives a crash or is lost.
+const SECTOR_BYTES: usize = 512;
 
-/// A small repeatable source of numbers.
+/// A small deterministic random number generator (SplitMix64) for simulations.
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct SimRng(u64);
 
-impl Dice {
-    /// The same seed gives the same numbers.
+impl SimRng {
+    /// Creates a generator. The same seed always yields the same sequence.
     pub fn new(seed: u64) -> Self {
         Self(seed ^ 0x9e37_79b9_7f4a_7c15)
     }
 
-    /// The next number.
-    pub fn roll(&mut self) -> u64 {
+    /// Returns the next random number.
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -28,66 +28,67 @@ impl Dice {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a random number in `0..bound`. `bound` must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.roll() % bound
+        self.next_u64() % bound
     }
 
-    /// True in `percent` of cases.
-    pub fn chance(&mut self, percent: u64) -> bool {
+    /// Returns `true` with a probability of `percent` per cent.
+    pub fn gen_percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 }
 
-/// A disk in memory that loses at a crash what was not synced: all of it, some of it, torn in sectors. Cheap to
-/// clone; the clones are one disk.
+/// An in-memory disk on which a crash loses unsynced data, either completely or sector by sector.
+/// Cheap to clone, and clones share the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
     inner: Arc<Mutex<Inner>>,
 }
 
 struct Inner {
-    dice: Dice,
-    /// Crashes so far: handles of an earlier life do not work any more.
-    life: u64,
+    rng: SimRng,
+    /// The number of crashes and restarts so far. File handles from an earlier epoch are invalid.
+    epoch: u64,
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
-    files: Vec<Content>,
-    /// Operations until one fails, and how.
+    files: Vec<FileState>,
+    /// The scheduled fault, and the number of operations that succeed before it.
     fault: Option<(u64, Fault)>,
     syncs: u64,
 }
 
 #[derive(Default)]
-struct Content {
+struct FileState {
     live: Vec<u8>,
     durable: Vec<u8>,
-    unsynced: Vec<Change>,
+    unsynced: Vec<UnsyncedChange>,
 }
 
-enum Change {
+enum UnsyncedChange {
     Write(usize, Vec<u8>),
     Truncate(usize),
 }
 
-/// How an operation fails.
+/// A fault that can be injected into a simulated disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// There is no space left: of a write, some part may be done.
+    /// The disk is full. A write may be partially applied.
     Full,
-    /// The operation fails; what was not synced before never will be.
+    /// The operation fails with an I/O error. If it is a sync, the file's unsynced data never
+    /// becomes durable.
     Broken,
-    /// The machine stops: every operation from now on fails until [`SimDisk::crash`].
+    /// The machine halts, and every further modification fails until [`SimDisk::crash`] is called.
     Stop,
 }
 
 impl SimDisk {
-    /// An empty disk.
+    /// Creates an empty disk. `seed` determines which unsynced data survives a crash.
     pub fn new(seed: u64) -> Self {
         Self {
             inner: Arc::new(Mutex::new(Inner {
-                dice: Dice::new(seed),
-                life: 0,
+                rng: SimRng::new(seed),
+                epoch: 0,
                 names: BTreeMap::new(),
                 durable_names: BTreeMap::new(),
                 files: Vec::new(),
@@ -97,16 +98,18 @@ impl SimDisk {
         }
     }
 
-    /// After `operations` more writes, syncs, creations and removals one fails.
+    /// Injects `fault` after `operations` more successful writes, syncs, file creations or
+    /// removals.
     pub fn fail_after(&self, operations: u64, fault: Fault) {
         self.lock().fault = Some((operations, fault));
     }
 
-    /// The machine stops and starts again: handles are dead, what was not synced may be gone.
+    /// Simulates a power failure and reboot. Open handles become invalid, and unsynced data may be
+    /// lost.
     pub fn crash(&self) {
         let mut inner = self.lock();
         let Inner {
-            dice,
+            rng,
             names,
             durable_names,
             files,
@@ -114,19 +117,19 @@ impl SimDisk {
         } = &mut *inner;
         for content in files.iter_mut() {
             let mut after = std::mem::take(&mut content.durable);
-            let keep = dice.below(4);
+            let keep = rng.below(4);
             for change in content.unsynced.drain(..) {
                 match change {
-                    Change::Write(offset, bytes) => {
-                        for (at, sector) in bytes.chunks(SECTOR).enumerate() {
-                            // Everything, nothing, or each sector as it happens.
-                            if keep == 0 || (keep > 1 && dice.chance(50)) {
-                                write(&mut after, offset + at * SECTOR, sector);
+                    UnsyncedChange::Write(offset, bytes) => {
+                        for (sector_index, sector) in bytes.chunks(SECTOR_BYTES).enumerate() {
+                            // Keep all unsynced sectors, none of them, or a random subset.
+                            if keep == 0 || (keep > 1 && rng.gen_percent(50)) {
+                                write(&mut after, offset + sector_index * SECTOR_BYTES, sector);
                             }
                         }
                     }
-                    Change::Truncate(length) => {
-                        if dice.chance(50) {
+                    UnsyncedChange::Truncate(length) => {
+                        if rng.gen_percent(50) {
                             after.truncate(length);
                         }
                     }
@@ -137,31 +140,32 @@ impl SimDisk {
         }
         let mut after = durable_names.clone();
         for (name, &file) in names.iter() {
-            if !durable_names.contains_key(name) && dice.chance(50) {
+            if !durable_names.contains_key(name) && rng.gen_percent(50) {
                 after.insert(name.clone(), file);
             }
         }
         for name in durable_names.keys() {
-            if !names.contains_key(name) && dice.chance(50) {
+            if !names.contains_key(name) && rng.gen_percent(50) {
                 after.remove(name);
             }
         }
         *names = after.clone();
         *durable_names = after;
-        inner.life += 1;
+        inner.epoch += 1;
         inner.fault = None;
     }
 
-    /// Only the process starts again: handles are dead, but the system still has in memory what it had, whether it was
-    /// synced or not.
+    /// Simulates a process restart. Open handles become invalid, but unsynced data stays in the
+    /// page cache.
     pub fn restart(&self) {
         let mut inner = self.lock();
-        inner.life += 1;
+        inner.epoch += 1;
         inner.fault = None;
     }
 
-    /// Inverts one bit of a file, as a bad disk does. Does nothing if there is no such byte.
-    pub fn flip(&self, name: &str, offset: usize, bit: u8) {
+    /// Flips one bit in a file to simulate bit rot. Does nothing if the file or offset does not
+    /// exist.
+    pub fn flip_bit(&self, name: &str, offset: usize, bit: u8) {
         let mut inner = self.lock();
         if let Some(&file) = inner.names.get(name) {
             let content = &mut inner.files[file];
@@ -173,12 +177,12 @@ impl SimDisk {
         }
     }
 
-    /// How many times a file was synced.
+    /// Returns the total number of file syncs on this disk.
     pub fn syncs(&self) -> u64 {
         self.lock().syncs
     }
 
-    /// Bytes in all files.
+    /// Returns the total size of all files, in bytes.
     pub fn size(&self) -> u64 {
         let inner = self.lock();
         inner
@@ -195,15 +199,15 @@ impl SimDisk {
     fn handle(&self, inner: &Inner, file: usize) -> Arc<dyn File> {
         Arc::new(SimFile {
             disk: self.clone(),
-            life: inner.life,
+            epoch: inner.epoch,
             file,
         })
     }
 }
 
 impl Inner {
-    /// Counts an operation; `Err` is its failure.
-    fn operate(&mut self) -> Result<(), Fault> {
+    /// Counts one operation, and returns the scheduled fault if it is due.
+    fn count_operation(&mut self) -> Result<(), Fault> {
         match &mut self.fault {
             Some((0, fault)) => {
                 let fault = *fault;
@@ -212,8 +216,8 @@ impl Inner {
                 }
                 Err(fault)
             }
-            Some((left, _)) => {
-                *left -= 1;
+            Some((remaining, _)) => {
+                *remaining -= 1;
                 Ok(())
             }
             None => Ok(()),
@@ -238,11 +242,11 @@ impl Disk for SimDisk {
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
         let mut inner = self.lock();
-        inner.operate()?;
+        inner.count_operation()?;
         if inner.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        inner.files.push(Content::default());
+        inner.files.push(FileState::default());
         let file = inner.files.len() - 1;
         inner.names.insert(name.to_owned(), file);
         Ok(self.handle(&inner, file))
@@ -256,7 +260,7 @@ impl Disk for SimDisk {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut inner = self.lock();
-        inner.operate()?;
+        inner.count_operation()?;
         inner
             .names
             .remove(name)
@@ -266,26 +270,26 @@ impl Disk for SimDisk {
 
     fn sync(&self) -> io::Result<()> {
         let mut inner = self.lock();
-        inner.operate()?;
+        inner.count_operation()?;
         inner.durable_names = inner.names.clone();
         Ok(())
     }
 
-    fn locate(&self, name: &str) -> String {
+    fn display_path(&self, name: &str) -> String {
         format!("simulated disk: {name}")
     }
 }
 
 struct SimFile {
     disk: SimDisk,
-    life: u64,
+    epoch: u64,
     file: usize,
 }
 
 impl SimFile {
-    fn with<R>(&self, work: impl FnOnce(&mut Inner) -> io::Result<R>) -> io::Result<R> {
+    fn with_disk<R>(&self, work: impl FnOnce(&mut Inner) -> io::Result<R>) -> io::Result<R> {
         let mut inner = self.disk.lock();
-        if inner.life != self.life {
+        if inner.epoch != self.epoch {
             return Err(io::Error::other("the simulated machine was restarted"));
         }
         work(&mut inner)
@@ -294,11 +298,11 @@ impl SimFile {
 
 impl File for SimFile {
     fn length(&self) -> io::Result<u64> {
-        self.with(|inner| Ok(inner.files[self.file].live.len() as u64))
+        self.with_disk(|inner| Ok(inner.files[self.file].live.len() as u64))
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.with(|inner| {
+        self.with_disk(|inner| {
             let offset = usize::try_from(offset).map_err(|_| io::ErrorKind::UnexpectedEof)?;
             let live = &inner.files[self.file].live;
             let bytes = live.get(offset..).and_then(|rest| rest.get(..buffer.len()));
@@ -308,53 +312,56 @@ impl File for SimFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.with(|inner| {
+        self.with_disk(|inner| {
             let mut bytes = bytes;
-            let done = inner.operate();
-            if done.is_err() {
-                // Some of it may have been done.
-                let part = inner.dice.below(bytes.len() as u64 + 1) as usize;
-                bytes = &bytes[..part];
+            let result = inner.count_operation();
+            if result.is_err() {
+                // A failed write may be partially applied.
+                let written_length = inner.rng.below(bytes.len() as u64 + 1) as usize;
+                bytes = &bytes[..written_length];
             }
             let content = &mut inner.files[self.file];
             write(&mut content.live, offset as usize, bytes);
             content
                 .unsynced
-                .push(Change::Write(offset as usize, bytes.to_vec()));
-            Ok(done?)
+                .push(UnsyncedChange::Write(offset as usize, bytes.to_vec()));
+            Ok(result?)
         })
     }
 
     fn truncate(&self, length: u64) -> io::Result<()> {
-        self.with(|inner| {
-            inner.operate()?;
+        self.with_disk(|inner| {
+            inner.count_operation()?;
             let content = &mut inner.files[self.file];
             content.live.truncate(length as usize);
-            content.unsynced.push(Change::Truncate(length as usize));
+            content
+                .unsynced
+                .push(UnsyncedChange::Truncate(length as usize));
             Ok(())
         })
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.with(|inner| {
-            let done = inner.operate();
+        self.with_disk(|inner| {
+            let result = inner.count_operation();
             inner.syncs += 1;
             let content = &mut inner.files[self.file];
-            match done {
+            match result {
                 Ok(()) => {
                     for change in content.unsynced.drain(..) {
                         match change {
-                            Change::Write(offset, bytes) => {
+                            UnsyncedChange::Write(offset, bytes) => {
                                 write(&mut content.durable, offset, &bytes)
                             }
-                            Change::Truncate(length) => content.durable.truncate(length),
+                            UnsyncedChange::Truncate(length) => content.durable.truncate(length),
                         }
                     }
                     Ok(())
                 }
                 Err(Fault::Stop) => Err(Fault::Stop.into()),
                 Err(fault) => {
-                    // The system takes the pages for written from now on. They are not.
+                    // After a failed sync, the kernel marks the dirty pages as clean although they
+                    // were never written.
                     content.unsynced.clear();
                     Err(fault.into())
                 }
@@ -363,12 +370,12 @@ impl File for SimFile {
     }
 }
 
-fn write(into: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
+fn write(target: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     if bytes.is_empty() {
         return;
     }
-    if into.len() < offset + bytes.len() {
-        into.resize(offset + bytes.len(), 0);
+    if target.len() < offset + bytes.len() {
+        target.resize(offset + bytes.len(), 0);
     }
-    into[offset..offset + bytes.len()].copy_from_slice(bytes);
+    target[offset..offset + bytes.len()].copy_from_slice(bytes);
 }

@@ -1,54 +1,56 @@
-//! Snapshot files: one folder per group, one file per snapshot, the newest few kept.
+//! Stores snapshot files, with one directory per group and one file per snapshot. Only the newest
+//! few are kept.
 //!
-//! The log holds a group's newest snapshot itself; these files are for operators and their tools, which know a
-//! snapshot by its file, and for looking back. A file that was not written completely is recognised by its checksum
-//! and removed at the next opening: there is never a second, temporary file beside the snapshots.
+//! The WAL already contains each group's newest snapshot. These files exist for operators and tools
+//! that expect snapshot files, and as a history. No temporary files are used: a partially written
+//! file fails its checksum and is removed when the directory is next opened.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use crate::Snapshot;
-use crate::log::{read_snapshot_file, snapshot_file};
+use crate::log::{decode_snapshot_file, encode_snapshot_file};
 
-/// How many snapshot files of one group are kept.
+/// The maximum number of snapshot files kept per group.
 pub const MAX_SNAPSHOT_FILES: usize = 5;
 
-/// The snapshot files of one group.
+/// The directory of snapshot files of one Raft group.
 #[derive(Debug)]
 pub struct SnapshotFiles {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl SnapshotFiles {
-    /// The files in `folder`, which is created when it does not exist. Removes what was not written completely.
-    pub fn open(folder: impl AsRef<Path>) -> io::Result<Self> {
+    /// Opens the snapshot directory `dir`, creating it if necessary, and removes incomplete
+    /// snapshot files.
+    pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         let files = Self {
-            folder: folder.as_ref().to_path_buf(),
+            dir: dir.as_ref().to_path_buf(),
         };
-        fs::create_dir_all(&files.folder)?;
+        fs::create_dir_all(&files.dir)?;
         for (_, index, path) in files.list()? {
-            if let Err(reason) = read_snapshot_file(&fs::read(&path)?, index) {
-                tracing::warn!(file = %path.display(), "an incomplete snapshot file is removed: {reason}");
+            if let Err(reason) = decode_snapshot_file(&fs::read(&path)?, index) {
+                tracing::warn!(file = %path.display(), "removing an incomplete snapshot file: {reason}");
                 fs::remove_file(&path)?;
             }
         }
         Ok(files)
     }
 
-    /// Writes a snapshot durably under its name, which contains term and index, and removes the oldest ones beyond
-    /// [`MAX_SNAPSHOT_FILES`].
+    /// Durably writes a snapshot to a file named after its term and index, then removes the oldest
+    /// files beyond [`MAX_SNAPSHOT_FILES`].
     pub fn save(&self, snapshot: &Snapshot) -> io::Result<()> {
-        // Operators remove these folders; that must not stop a group.
-        fs::create_dir_all(&self.folder)?;
+        // An operator may have deleted the directory, which must not stop the group.
+        fs::create_dir_all(&self.dir)?;
         let name = format!("{:016x}-{:016x}.snap", snapshot.term, snapshot.index);
-        let path = self.folder.join(name);
+        let path = self.dir.join(name);
         let mut file = OpenOptions::new()
             .create(true)
             .truncate(true)
             .write(true)
             .open(path)?;
-        file.write_all(&snapshot_file(snapshot))?;
+        file.write_all(&encode_snapshot_file(snapshot))?;
         file.sync_data()?;
         let files = self.list()?;
         for (_, _, path) in files
@@ -57,23 +59,23 @@ impl SnapshotFiles {
         {
             fs::remove_file(path)?;
         }
-        File::open(&self.folder)?.sync_all()
+        File::open(&self.dir)?.sync_all()
     }
 
-    /// The newest snapshot that can be read.
+    /// Returns the newest snapshot whose file is valid, if any.
     pub fn newest(&self) -> io::Result<Option<Snapshot>> {
         for (_, index, path) in self.list()?.into_iter().rev() {
-            if let Ok(snapshot) = read_snapshot_file(&fs::read(path)?, index) {
+            if let Ok(snapshot) = decode_snapshot_file(&fs::read(path)?, index) {
                 return Ok(Some(snapshot));
             }
         }
         Ok(None)
     }
 
-    /// Term, index and path of every file that is named like a snapshot, the oldest first.
+    /// Returns the term, index and path of every snapshot file, oldest first.
     fn list(&self) -> io::Result<Vec<(u64, u64, PathBuf)>> {
         let mut found = Vec::new();
-        for entry in fs::read_dir(&self.folder)? {
+        for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
             let stem = path
                 .file_name()
@@ -112,8 +114,8 @@ mod tests {
         }
     }
 
-    fn names(folder: &Path) -> Vec<String> {
-        let entries = fs::read_dir(folder).unwrap();
+    fn names(dir: &Path) -> Vec<String> {
+        let entries = fs::read_dir(dir).unwrap();
         let mut names: Vec<_> = entries
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
@@ -122,34 +124,34 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_five_are_kept_and_nothing_else_is_there() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path().join("testchannel");
-        let files = SnapshotFiles::open(&folder).unwrap();
+    fn only_newest_five_files_are_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().join("testchannel");
+        let files = SnapshotFiles::open(&dir).unwrap();
         for index in 1..=7 {
             files.save(&snapshot(index)).unwrap();
         }
-        assert_eq!(names(&folder).len(), MAX_SNAPSHOT_FILES);
-        assert_eq!(names(&folder)[0], "0000000000000002-0000000000000003.snap");
+        assert_eq!(names(&dir).len(), MAX_SNAPSHOT_FILES);
+        assert_eq!(names(&dir)[0], "0000000000000002-0000000000000003.snap");
         assert_eq!(files.newest().unwrap(), Some(snapshot(7)));
-        fs::remove_dir_all(&folder).unwrap();
+        fs::remove_dir_all(&dir).unwrap();
         files.save(&snapshot(8)).unwrap();
         assert_eq!(files.newest().unwrap(), Some(snapshot(8)));
     }
 
     #[test]
-    fn a_damaged_file_is_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = SnapshotFiles::open(folder.path()).unwrap();
+    fn damaged_file_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = SnapshotFiles::open(dir.path()).unwrap();
         files.save(&snapshot(1)).unwrap();
         files.save(&snapshot(2)).unwrap();
-        let path = folder.path().join(&names(folder.path())[1]);
-        let whole = fs::read(&path).unwrap();
-        for length in 0..whole.len() {
-            fs::write(&path, &whole[..length]).unwrap();
+        let path = dir.path().join(&names(dir.path())[1]);
+        let contents = fs::read(&path).unwrap();
+        for length in 0..contents.len() {
+            fs::write(&path, &contents[..length]).unwrap();
             assert_eq!(files.newest().unwrap(), Some(snapshot(1)), "{length}");
         }
-        SnapshotFiles::open(folder.path()).unwrap();
-        assert_eq!(names(folder.path()).len(), 1);
+        SnapshotFiles::open(dir.path()).unwrap();
+        assert_eq!(names(dir.path()).len(), 1);
     }
 }

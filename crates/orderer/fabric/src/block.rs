@@ -1,8 +1,9 @@
-//! Blocks: their header hash, their metadata, and what is signed over them.
+//! Block hashing, block metadata and block signatures.
 //!
-//! A block's identity is the hash of its header alone; the header holds the hash of the data and of the previous
-//! header. Metadata lies outside: every orderer signs its own copy. Start with [`new_block`] and [`sign`] for making
-//! a block, with [`check_link`] and [`verify_signatures`] for accepting one that somebody else made.
+//! A block is identified by the hash of its header. The header contains the hash of the block data
+//! and the hash of the previous header. The metadata is not hashed, so every orderer can sign its
+//! own copy of a block. Use [`new_block`] and [`sign`] to create a block, and [`check_link`] and
+//! [`verify_signatures`] to validate a block from another orderer.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
@@ -17,13 +18,14 @@ use crate::proto::common::{
 };
 use crate::proto::etcdraft;
 
-/// Entries in the metadata of every block that Fabric makes, one for each `BlockMetadataIndex`.
+/// The number of metadata entries in a Fabric block, one for each `BlockMetadataIndex`.
 pub const METADATA_ENTRIES: usize = 5;
 
-/// A SHA-256 hash: of a header, or of a block's data.
+/// The SHA-256 hash of a block header or of block data.
 pub type Hash = [u8; 32];
 
-/// Why a block is not what it says it is, or not the one that was expected. The texts are Fabric's.
+/// The reason why a block is malformed, inconsistent or out of sequence. The messages match
+/// Fabric's.
 #[derive(Debug, thiserror::Error)]
 pub enum BlockError {
     /// The block has no header.
@@ -32,82 +34,88 @@ pub enum BlockError {
     /// The block has no data.
     #[error("missing block data")]
     NoData,
-    /// The block has no metadata at all.
+    /// The block has no metadata.
     #[error("no metadata in block")]
     NoMetadata,
-    /// The metadata ends before the entry that was looked for.
+    /// The block metadata has no entry at the requested index.
     #[error("no metadata at index [{0}]")]
     NoMetadataEntry(&'static str),
-    /// A part of the block is no message of the expected type.
+    /// A part of the block cannot be decoded as the expected protobuf message.
     #[error("error unmarshalling {part} of block [{number}]")]
     Undecodable {
-        /// The block's number.
+        /// The block number.
         number: u64,
-        /// Which part.
+        /// The name of the block part that cannot be decoded.
         part: &'static str,
-        /// What the decoder said.
+        /// The protobuf decoding error.
         #[source]
         source: prost::DecodeError,
     },
-    /// A signature does not say who made it.
+    /// The signature header of a block signature cannot be decoded, so the signer is unknown.
     #[error("failed unmarshaling signature header for block with id {number}: {reason}")]
     SignatureHeader {
-        /// The block's number.
+        /// The block number.
         number: u64,
-        /// What is wrong with the bytes.
+        /// The decoding error.
         reason: WireError,
     },
-    /// The hash of the data is not the one in the header.
+    /// The hash of the block data differs from the data hash in the block header.
     #[error(
         "computed hash of block ({number}) ({computed}) doesn't match claimed hash ({claimed})"
     )]
     DataHash {
-        /// The block's number.
+        /// The block number.
         number: u64,
-        /// The hash of the data, in hexadecimal digits.
+        /// The computed hash of the block data, hex-encoded.
         computed: String,
-        /// The hash in the header, in hexadecimal digits.
+        /// The data hash stated in the block header, hex-encoded.
         claimed: String,
     },
-    /// The block does not have the number after the previous one's.
+    /// The block number is not the previous block's number plus one.
     #[error("sequences {previous} and {number} were received consecutively")]
     Sequence {
-        /// The previous block's number.
+        /// The number of the previous block.
         previous: u64,
-        /// The block's number.
+        /// The number of the rejected block.
         number: u64,
     },
-    /// The header does not name the previous header's hash.
+    /// The previous-block hash in the block header differs from the hash of the previous block's
+    /// header.
     #[error(
         "block [{previous}]'s hash ({computed}) mismatches block [{number}]'s prev block hash ({claimed})"
     )]
     PreviousHash {
-        /// The previous block's number.
+        /// The number of the previous block.
         previous: u64,
-        /// The previous header's hash, in hexadecimal digits.
+        /// The computed hash of the previous block's header, hex-encoded.
         computed: String,
-        /// The block's number.
+        /// The number of the rejected block.
         number: u64,
-        /// The hash that the block names, in hexadecimal digits.
+        /// The previous-block hash stated in the rejected block, hex-encoded.
         claimed: String,
     },
-    /// The signatures do not satisfy the channel's rule for blocks.
-    #[error("block [{number}] is not signed as the channel demands")]
+    /// The block signatures do not satisfy the channel's block validation policy.
+    #[error(
+        "the signatures of block [{number}] do not satisfy the channel's block validation \
+         policy"
+    )]
     Signatures {
-        /// The block's number.
+        /// The block number.
         number: u64,
-        /// What the policy said.
+        /// The policy evaluation error.
         #[source]
         source: PolicyError,
     },
 }
 
-/// The bytes that are hashed as a block's header: ASN.1 DER of number, previous hash and data hash.
+/// Encodes a block header for hashing: the ASN.1 DER sequence of block number, previous hash and
+/// data hash.
 #[must_use]
 pub fn header_bytes(header: &BlockHeader) -> Vec<u8> {
     let number = header.number.to_be_bytes();
     let leading = (header.number.leading_zeros() / 8) as usize;
-    // The shortest form of a number that is not negative: at least one byte, and a zero in front of a set top bit.
+    // DER encodes a non-negative integer in its shortest form: at least one byte, with a leading
+    // zero byte if the top bit is set.
     let number = &number[leading.min(7)..];
     let sign: &[u8] = if number[0] >= 0x80 { &[0] } else { &[] };
 
@@ -127,7 +135,7 @@ fn put_der(out: &mut Vec<u8>, tag: u8, parts: &[&[u8]]) {
     if length < 0x80 {
         out.push(length as u8);
     } else {
-        // Hashes have 32 bytes, but the header may come from anybody.
+        // Valid hashes have 32 bytes, but an untrusted header can contain longer values.
         let bytes = length.to_be_bytes();
         let leading = (length.leading_zeros() / 8) as usize;
         out.push(0x80 | (bytes.len() - leading) as u8);
@@ -138,13 +146,13 @@ fn put_der(out: &mut Vec<u8>, tag: u8, parts: &[&[u8]]) {
     }
 }
 
-/// The hash by which the next block refers to this header.
+/// Returns the hash of a block header, which the next block stores as its previous hash.
 #[must_use]
 pub fn header_hash(header: &BlockHeader) -> Hash {
     sha256([header_bytes(header)])
 }
 
-/// The hash of a block's data: of its envelopes' bytes, one after the other.
+/// Returns the SHA-256 hash of the concatenated envelopes of a block.
 #[must_use]
 pub fn data_hash(data: &BlockData) -> Hash {
     sha256(&data.data)
@@ -159,10 +167,11 @@ fn sha256(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Hash {
         .finish()
         .as_ref()
         .try_into()
-        .expect("SHA-256 has 32 bytes")
+        .expect("a SHA-256 digest has 32 bytes")
 }
 
-/// A block of `envelopes` as it is proposed: header complete, five empty metadata entries.
+/// Creates an unsigned block of `envelopes`, with a complete header and five empty metadata
+/// entries.
 #[must_use]
 pub fn new_block(number: u64, previous_hash: &[u8], envelopes: Vec<Bytes>) -> Block {
     let data = BlockData { data: envelopes };
@@ -179,18 +188,18 @@ pub fn new_block(number: u64, previous_hash: &[u8], envelopes: Vec<Bytes>) -> Bl
     }
 }
 
-/// The block's header.
+/// Returns the block's header.
 ///
 /// # Errors
-/// [`BlockError::NoHeader`].
+/// Returns [`BlockError::NoHeader`] if the block has no header.
 pub fn header(block: &Block) -> Result<&BlockHeader, BlockError> {
     block.header.as_ref().ok_or(BlockError::NoHeader)
 }
 
-/// Checks that the block's data is what its header says.
+/// Checks that the block data matches the data hash in the block header.
 ///
 /// # Errors
-/// [`BlockError`] naming the hashes, or the part that is missing.
+/// Returns an error if the hashes differ, or if the header or the data is missing.
 pub fn check_data_hash(block: &Block) -> Result<(), BlockError> {
     let header = header(block)?;
     let computed = data_hash(block.data.as_ref().ok_or(BlockError::NoData)?);
@@ -204,10 +213,12 @@ pub fn check_data_hash(block: &Block) -> Result<(), BlockError> {
     Ok(())
 }
 
-/// Checks that the block's data is what its header says, and that it follows the block with the header `previous`.
+/// Checks that the block data matches the block header, and that the block directly follows the
+/// block whose header is `previous`.
 ///
 /// # Errors
-/// [`BlockError`] naming what does not fit.
+/// Returns an error if the block is incomplete, or if its data hash, number or previous hash is
+/// wrong.
 pub fn check_link(previous: &BlockHeader, block: &Block) -> Result<(), BlockError> {
     check_data_hash(block)?;
     let header = header(block)?;
@@ -229,10 +240,11 @@ pub fn check_link(previous: &BlockHeader, block: &Block) -> Result<(), BlockErro
     Ok(())
 }
 
-/// The message of a block that holds one alone, as configuration blocks do. What cannot be read is an ordinary message to
-/// everybody else, too, and is none here.
+/// Returns the parsed message of a block that contains exactly one envelope, as configuration
+/// blocks do. Returns `None` for other blocks, and for an envelope that cannot be parsed, which
+/// other nodes also treat as an ordinary message.
 #[must_use]
-pub fn only_message(block: &Block) -> Option<EnvelopeParts> {
+pub fn single_message(block: &Block) -> Option<EnvelopeParts> {
     let [envelope] = block.data.as_ref()?.data.as_slice() else {
         return None;
     };
@@ -240,19 +252,22 @@ pub fn only_message(block: &Block) -> Option<EnvelopeParts> {
     EnvelopeParts::parse(&envelope).ok()
 }
 
-/// Whether the block is a configuration block: one envelope, of type `CONFIG` or `ORDERER_TRANSACTION`.
+/// Returns whether the block is a configuration block, that is, contains exactly one envelope of
+/// type `CONFIG` or `ORDERER_TRANSACTION`.
 #[must_use]
 pub fn is_config(block: &Block) -> bool {
-    only_message(block).is_some_and(|parts| {
-        parts.channel_header.is(HeaderType::Config)
-            || parts.channel_header.is(HeaderType::OrdererTransaction)
+    single_message(block).is_some_and(|parts| {
+        parts.channel_header.has_type(HeaderType::Config)
+            || parts
+                .channel_header
+                .has_type(HeaderType::OrdererTransaction)
     })
 }
 
-/// The bytes of the metadata entry at `index`.
+/// Returns the encoded block metadata entry at `index`.
 ///
 /// # Errors
-/// [`BlockError`] when there is no such entry.
+/// Returns an error if the block has no such entry.
 fn metadata_bytes(block: &Block, index: common::BlockMetadataIndex) -> Result<&Bytes, BlockError> {
     let metadata = block.metadata.as_ref().ok_or(BlockError::NoMetadata)?;
     metadata
@@ -273,15 +288,16 @@ fn decode<M: Message + Default>(
     })
 }
 
-/// The metadata entry at `index`; an empty entry is an empty message.
+/// Decodes the block metadata entry at `index`. An empty entry decodes to an empty message.
 ///
 /// # Errors
-/// [`BlockError`] when there is no such entry or it is no `Metadata`.
+/// Returns an error if the entry is missing or is not a valid `Metadata` message.
 pub fn metadata(block: &Block, index: common::BlockMetadataIndex) -> Result<Metadata, BlockError> {
     decode(block, index.as_str_name(), metadata_bytes(block, index)?)
 }
 
-/// Replaces the metadata entry at `index`, adding empty ones until there are [`METADATA_ENTRIES`].
+/// Replaces the block metadata entry at `index`, first padding the metadata to [`METADATA_ENTRIES`]
+/// entries.
 pub fn set_metadata(block: &mut Block, index: common::BlockMetadataIndex, value: Bytes) {
     let entries = &mut block.metadata.get_or_insert_default().metadata;
     if entries.len() < METADATA_ENTRIES {
@@ -290,23 +306,25 @@ pub fn set_metadata(block: &mut Block, index: common::BlockMetadataIndex, value:
     entries[index as usize] = value;
 }
 
-/// What orderers vouch for beside the header: where the configuration is, and the consenter's metadata.
-fn vouched(block: &Block) -> Result<Option<OrdererBlockMetadata>, BlockError> {
-    let signed = metadata(block, common::BlockMetadataIndex::Signatures)?;
-    if signed.value.is_empty() {
+/// Decodes the metadata that orderers sign along with the block header: the last configuration
+/// block number and the consenter metadata. Returns `None` if that metadata is empty.
+fn orderer_metadata(block: &Block) -> Result<Option<OrdererBlockMetadata>, BlockError> {
+    let entry = metadata(block, common::BlockMetadataIndex::Signatures)?;
+    if entry.value.is_empty() {
         return Ok(None);
     }
-    decode(block, "orderer block metadata", &signed.value).map(Some)
+    decode(block, "orderer block metadata", &entry.value).map(Some)
 }
 
-/// The number of the last configuration block, as this block says; a configuration block names itself.
+/// Returns the number of the last configuration block, as recorded in this block's metadata. A
+/// configuration block records its own number.
 ///
 /// # Errors
-/// [`BlockError`] when the metadata is missing or undecodable.
+/// Returns an error if the metadata is missing or cannot be decoded.
 pub fn last_config(block: &Block) -> Result<u64, BlockError> {
-    let last_config = match vouched(block)? {
-        Some(vouched) => vouched.last_config.unwrap_or_default(),
-        // So did orderers before Fabric 1.4.1.
+    let last_config = match orderer_metadata(block)? {
+        Some(orderer_metadata) => orderer_metadata.last_config.unwrap_or_default(),
+        // Orderers before Fabric 1.4.1 wrote the number to a separate metadata entry.
         None => {
             let entry = metadata(block, common::BlockMetadataIndex::LastConfig)?;
             decode::<LastConfig>(block, "LastConfig", &entry.value)?
@@ -315,13 +333,17 @@ pub fn last_config(block: &Block) -> Result<u64, BlockError> {
     Ok(last_config.index)
 }
 
-/// The Raft metadata that the block carries; none in a genesis block.
+/// Returns the Raft metadata stored in the block, or `None` if it has none, as in a genesis block.
 ///
 /// # Errors
-/// [`BlockError`] when the metadata is missing or undecodable.
+/// Returns an error if the block metadata is missing or cannot be decoded.
 pub fn consenter_metadata(block: &Block) -> Result<Option<etcdraft::BlockMetadata>, BlockError> {
-    let entry = match vouched(block)? {
-        Some(vouched) => decode(block, "consenter metadata", &vouched.consenter_metadata)?,
+    let entry = match orderer_metadata(block)? {
+        Some(orderer_metadata) => decode(
+            block,
+            "consenter metadata",
+            &orderer_metadata.consenter_metadata,
+        )?,
         None => metadata(block, common::BlockMetadataIndex::Orderer)?,
     };
     if entry.value.is_empty() {
@@ -330,13 +352,14 @@ pub fn consenter_metadata(block: &Block) -> Result<Option<etcdraft::BlockMetadat
     decode(block, "etcdraft metadata", &entry.value).map(Some)
 }
 
-/// Signs a block that is about to be stored, and writes the metadata entries that an orderer writes.
+/// Signs a block before it is stored, and writes its signature and last-configuration metadata
+/// entries.
 ///
-/// `last_config` is the number of the last configuration block (the block's own if it is one). `nonce` must never
-/// have been used by this signer before.
+/// `last_config` is the number of the last configuration block, or the block's own number if it is
+/// a configuration block. The signer must not have used `nonce` before.
 ///
 /// # Errors
-/// [`SignError`] if the signer's key could not be used.
+/// Returns an error if the signer's key cannot be used.
 pub fn sign(
     block: &mut Block,
     last_config: u64,
@@ -380,17 +403,18 @@ pub fn sign(
     Ok(())
 }
 
-/// The bytes that an orderer signs: what it vouches for, who it is, and the block's header.
+/// Returns the bytes that an orderer signs for a block: the metadata value, the signature header
+/// and the encoded block header, concatenated.
 #[must_use]
 pub fn signature_input(value: &[u8], signature_header: &[u8], header: &BlockHeader) -> Vec<u8> {
     [value, signature_header, &header_bytes(header)].concat()
 }
 
-/// The signatures that the block carries, for a policy to judge, each made when it is asked for: what was signed is mostly the
-/// same. None in a genesis block.
+/// Returns the block's signatures for policy evaluation. A genesis block has none. The items are
+/// built lazily, because each holds a copy of nearly the same signed bytes.
 ///
 /// # Errors
-/// [`BlockError`] when header or metadata are missing or undecodable.
+/// Returns an error if the block header or metadata is missing or cannot be decoded.
 pub fn signatures(block: &Block) -> Result<impl Iterator<Item = SignedData>, BlockError> {
     let header = header(block)?;
     let metadata = metadata(block, common::BlockMetadataIndex::Signatures)?;
@@ -415,12 +439,16 @@ pub fn signatures(block: &Block) -> Result<impl Iterator<Item = SignedData>, Blo
         }))
 }
 
-/// Checks the block's signatures against the channel's rule for blocks, `/Channel/Orderer/BlockValidation`.
+/// Verifies the block's signatures against the channel's `/Channel/Orderer/BlockValidation` policy.
 ///
 /// # Errors
-/// [`BlockError`] when they do not satisfy it, or cannot be read.
-pub fn verify_signatures(block: &Block, rule: &Policy) -> Result<(), BlockError> {
+/// Returns an error if the signatures cannot be decoded or do not satisfy the policy.
+pub fn verify_signatures(block: &Block, policy: &Policy) -> Result<(), BlockError> {
     let number = header(block)?.number;
-    rule.evaluate_identities(&verified_identities(rule.membership(), signatures(block)?))
+    policy
+        .evaluate_identities(&verified_identities(
+            policy.membership(),
+            signatures(block)?,
+        ))
         .map_err(|source| BlockError::Signatures { number, source })
 }

@@ -1,15 +1,18 @@
-//! A channel's configuration: parsed, validated, and the rules by which one follows another.
+//! Parses and validates channel configurations, and applies configuration updates.
 //!
-//! [`ChannelConfig`] is what an orderer knows about a channel; it exists only if everything in it makes sense and is
-//! supported. [`ChannelConfig::propose_update`] leads from one to the next; [`raft_config`] judges the consenter set and
-//! the options of etcdraft channels. What depends on the state of a running cluster is passed as an argument; who may
-//! send a message at all is the orderer's to check.
+//! A [`ChannelConfig`] can only be built from a configuration that is valid and that this orderer
+//! supports. [`ChannelConfig::propose_update`] computes the next configuration from an update.
+//! [`raft_config`] validates the consenter set and the options of etcdraft channels. The state of
+//! the running cluster is passed in as arguments. The orderer, not this module, checks whether the
+//! sender may submit messages to the channel.
 //!
-//! The rules are those of Fabric v2.5, and so are the texts of the refusals: clients compare them.
+//! The rules and the error messages are those of Fabric v2.5, because clients match on the
+//! messages.
 
 pub mod capabilities;
 mod certificates;
 mod creation;
+pub mod desired;
 mod difference;
 pub mod duration;
 mod elements;
@@ -19,7 +22,6 @@ mod maintenance;
 pub mod raft_config;
 mod review;
 mod update;
-pub mod wanted;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,6 +30,7 @@ use std::time::Duration;
 
 pub use capabilities::{ApplicationCapabilities, ChannelCapabilities, OrdererCapabilities};
 pub use creation::CreatedChannel;
+pub use desired::DesiredConfig;
 pub use difference::compute_update;
 pub use error::ConfigError;
 pub use groups::{
@@ -35,10 +38,10 @@ pub use groups::{
     OrdererOrg, OrganisationConfig,
 };
 pub use review::{
-    Judgement, Review, UpdateSigner, config_update_message, merge_signatures, open_config_update,
+    PolicyCheck, UpdateReview, UpdateSigner, config_update_message, merge_signatures,
+    parse_config_update,
 };
 pub use update::{ProposedUpdate, sign_update};
-pub use wanted::Wanted;
 
 use crate::envelope::{ChannelId, EnvelopeParts, RawEnvelope};
 use crate::msp::Membership;
@@ -49,21 +52,21 @@ use crate::proto::common::{
 };
 use crate::proto::etcdraft::ConfigMetadata;
 use error::decode;
-use groups::{MspCollection, Values};
+use groups::{MspCollection, ValueReader};
 use quorate_identity::x509::Certificate;
 
-/// The consensus type that this orderer serves.
+/// The only consensus type that this orderer supports.
 pub const ETCDRAFT: &str = "etcdraft";
 
-/// The name of the outermost group in paths.
+/// The name of the root group in configuration paths.
 const ROOT_GROUP: &str = "Channel";
 const ORDERER_GROUP: &str = "Orderer";
 const APPLICATION_GROUP: &str = "Application";
 const CONSORTIUMS_GROUP: &str = "Consortiums";
 const CAPABILITIES: &str = "Capabilities";
 
-/// The configuration of one channel at one sequence: every group parsed and valid, its orderer group present, its
-/// capabilities supported.
+/// A validated channel configuration at one sequence number. Every group is parsed and valid, the
+/// orderer group is present, and all required capabilities are supported.
 pub struct ChannelConfig {
     channel_id: String,
     config: Config,
@@ -78,128 +81,136 @@ pub struct ChannelConfig {
 }
 
 impl ChannelConfig {
-    /// Parses and validates a configuration.
+    /// Parses and validates a channel configuration.
     ///
     /// # Errors
-    /// What is missing, malformed, contradictory or not supported, in Fabric's words.
+    /// Returns an error with Fabric's message if the configuration is incomplete, malformed,
+    /// inconsistent or unsupported.
     pub fn new(channel_id: &str, config: Config) -> Result<Self, ConfigError> {
-        Parsed::new(channel_id, config)?.serve()
+        ParsedConfig::new(channel_id, config)?.into_supported()
     }
 
-    /// The configuration that a CONFIG message carries.
+    /// Parses and validates the channel configuration in a CONFIG message.
     ///
     /// # Errors
-    /// The envelope is no CONFIG message, or what it holds is refused by [`ChannelConfig::new`].
+    /// Returns an error if the envelope is not a CONFIG message, or if [`ChannelConfig::new`]
+    /// rejects the configuration.
     pub fn from_envelope(envelope: &RawEnvelope) -> Result<Self, ConfigError> {
-        let (channel_id, config) = open_config(envelope)?;
+        let (channel_id, config) = parse_config_envelope(envelope)?;
         let config = config
             .config
             .ok_or_else(|| ConfigError::new("channelconfig Config cannot be nil"))?;
         Self::new(&channel_id, config)
     }
 
-    /// The configuration that a configuration block carries. The block that creates a channel through a system channel
-    /// is no such block: it holds another channel's configuration.
+    /// Parses and validates the channel configuration in a configuration block. A system channel
+    /// block that creates another channel is not accepted, because it contains the other channel's
+    /// configuration.
     ///
     /// # Errors
-    /// The block is no configuration block, or what it holds is refused by [`ChannelConfig::new`].
+    /// Returns an error if the block is not a configuration block, or if [`ChannelConfig::new`]
+    /// rejects the configuration.
     pub fn from_block(block: &Block) -> Result<Self, ConfigError> {
-        Self::from_envelope(&only_envelope(block)?)
+        Self::from_envelope(&single_envelope(block)?)
     }
 
-    /// The channel's name.
+    /// Returns the channel name.
     pub fn channel_id(&self) -> &str {
         &self.channel_id
     }
 
-    /// How many updates the channel has seen; messages validated under another sequence are validated again.
+    /// Returns the configuration sequence number, which counts the channel's updates. A message
+    /// that was validated under a different sequence number must be validated again.
     pub fn sequence(&self) -> u64 {
         self.config.sequence
     }
 
-    /// The message this was made from.
+    /// Returns the protobuf message from which this configuration was parsed.
     pub fn proto(&self) -> &Config {
         &self.config
     }
 
-    /// What the channel group requires of everybody.
+    /// Returns the capabilities that the channel group requires of orderers and peers.
     pub fn capabilities(&self) -> &ChannelCapabilities {
         &self.capabilities
     }
 
-    /// The orderer group.
+    /// Returns the orderer group of the configuration.
     pub fn orderer(&self) -> &OrdererGroup {
         &self.orderer
     }
 
-    /// The application group; a system channel has none.
+    /// Returns the application group, or `None` if there is none, as in a system channel.
     pub fn application(&self) -> Option<&ApplicationGroup> {
         self.application.as_ref()
     }
 
-    /// The consortiums by name, in system channels only.
+    /// Returns the consortiums by name, or `None` if the channel is not a system channel.
     pub fn consortiums(&self) -> Option<&BTreeMap<String, Consortium>> {
         self.consortiums.as_ref()
     }
 
-    /// When a block is full.
+    /// Returns the size limits at which a block is cut.
     pub fn batch_size(&self) -> BatchSize {
         self.orderer.batch_size
     }
 
-    /// How long a message waits for others to fill its block.
+    /// Returns how long the orderer waits for more messages before it cuts a partial block.
     pub fn batch_timeout(&self) -> Duration {
         self.orderer.batch_timeout
     }
 
-    /// The consensus type's name, [`ETCDRAFT`] where we can serve the channel.
+    /// Returns the name of the consensus type. This orderer can only serve [`ETCDRAFT`] channels.
     pub fn consensus_type(&self) -> &str {
         &self.orderer.consensus_type
     }
 
-    /// Normal work, or maintenance.
+    /// Returns whether the channel is in normal operation or in maintenance mode.
     pub fn state(&self) -> ConsensusState {
         self.orderer.state
     }
 
-    /// Consenters and options; empty where the consensus type is another one or the bytes make no sense
-    /// ([`raft_config::metadata`] says why).
+    /// Returns the channel's consenters and Raft options. The result is empty if the consensus type
+    /// is not etcdraft or the metadata cannot be decoded. [`raft_config::metadata`] reports the
+    /// reason.
     pub fn raft_metadata(&self) -> &ConfigMetadata {
         &self.raft_metadata
     }
 
-    /// Where the channel's orderers are reached, each address with the TLS authorities that its certificate may come
-    /// from. Organisations' own endpoints count; only if there are none at all, the channel-wide addresses do, and any
-    /// organisation may then be behind one.
+    /// Returns the addresses of the channel's orderers, each with the TLS CAs that may have issued
+    /// its certificate.
+    ///
+    /// Per-organisation endpoints take precedence. If no organisation has any, the channel-wide
+    /// addresses are returned, each with the TLS CAs of all orderer organisations.
     pub fn orderer_endpoints(&self) -> Vec<OrdererEndpoint> {
         let organisations = self.orderer.organisations.values();
-        let own: Vec<OrdererEndpoint> = organisations
+        let org_endpoints: Vec<OrdererEndpoint> = organisations
             .flat_map(|org| {
-                let authorities = self.tls_authorities(org);
+                let tls_cas = self.org_tls_cas(org);
                 org.endpoints.iter().map(move |address| OrdererEndpoint {
                     address: address.clone(),
-                    authorities: Arc::clone(&authorities),
+                    tls_cas: Arc::clone(&tls_cas),
                 })
             })
             .collect();
-        if !own.is_empty() {
-            return own;
+        if !org_endpoints.is_empty() {
+            return org_endpoints;
         }
         let organisations = self.orderer.organisations.values();
-        let all: Arc<[Certificate]> = organisations
-            .flat_map(|org| self.tls_authorities(org).to_vec())
+        let all_cas: Arc<[Certificate]> = organisations
+            .flat_map(|org| self.org_tls_cas(org).to_vec())
             .collect();
         self.orderer_addresses
             .iter()
             .map(|address| OrdererEndpoint {
                 address: address.clone(),
-                authorities: Arc::clone(&all),
+                tls_cas: Arc::clone(&all_cas),
             })
             .collect()
     }
 
-    /// TLS roots and intermediates of an organisation: whoever connects trusts both.
-    fn tls_authorities(&self, org: &OrdererOrg) -> Arc<[Certificate]> {
+    /// Returns an organisation's TLS root and intermediate certificates. Clients trust both kinds.
+    fn org_tls_cas(&self, org: &OrdererOrg) -> Arc<[Certificate]> {
         self.membership
             .msp(&org.organisation.msp_id)
             .map(|msp| [msp.tls_intermediates(), msp.tls_roots()].concat())
@@ -207,17 +218,18 @@ impl ChannelConfig {
             .into()
     }
 
-    /// The channel-wide orderer addresses; each organisation's own are in [`OrdererOrg::endpoints`].
+    /// Returns the channel-wide orderer addresses. Per-organisation addresses are in
+    /// [`OrdererOrg::endpoints`].
     pub fn orderer_addresses(&self) -> &[String] {
         &self.orderer_addresses
     }
 
-    /// Who is a member of which organisation.
+    /// Returns the channel's MSPs, which determine the organisation that an identity belongs to.
     pub fn membership(&self) -> &Arc<Membership> {
         &self.membership
     }
 
-    /// The policies of all groups.
+    /// Returns the policies of all configuration groups.
     pub fn policies(&self) -> &Policies {
         &self.policies
     }
@@ -226,19 +238,20 @@ impl ChannelConfig {
         self.config
             .channel_group
             .as_ref()
-            .expect("a configuration without channel group is refused when it is parsed")
+            .expect("parsing rejects a configuration without a channel group")
     }
 
-    /// Whether `next`, valid in itself, may follow this configuration.
+    /// Checks that the valid configuration `next` is allowed to replace this configuration.
     ///
     /// # Errors
-    /// A group would vanish or appear, an organisation would change its MSP ID, or the consensus type would change
-    /// where that is not possible.
+    /// Returns an error if `next` removes the application group, adds or removes the consortiums
+    /// group, changes an organisation's MSP ID, or changes the consensus type without the required
+    /// capability.
     pub fn check_successor(&self, next: &Self) -> Result<(), ConfigError> {
-        let refuse = |text: String| Err(ConfigError::new(text));
+        let reject = |text: String| Err(ConfigError::new(text));
         let (old_type, new_type) = (self.consensus_type(), next.consensus_type());
         if !self.capabilities.consensus_type_migration() && old_type != new_type {
-            return refuse(format!(
+            return reject(format!(
                 "attempted to change consensus type from {old_type} to {new_type}"
             ));
         }
@@ -252,7 +265,7 @@ impl ChannelConfig {
 
         if let Some(application) = &self.application {
             let Some(next_application) = &next.application else {
-                return refuse(
+                return reject(
                     "current config has application section, but new config does not".to_owned(),
                 );
             };
@@ -268,12 +281,12 @@ impl ChannelConfig {
         match (&self.consortiums, &next.consortiums) {
             (None, None) => {}
             (None, Some(_)) => {
-                return refuse(
+                return reject(
                     "current config has no consortiums section, but new config does".to_owned(),
                 );
             }
             (Some(_), None) => {
-                return refuse(
+                return reject(
                     "current config has consortiums section, but new config does not".to_owned(),
                 );
             }
@@ -300,16 +313,17 @@ impl ChannelConfig {
     }
 }
 
-/// Where an orderer is reached.
+/// The address of an orderer, with the CAs to trust when connecting to it.
 #[derive(Debug, Clone)]
 pub struct OrdererEndpoint {
-    /// `host:port`.
+    /// The orderer's address, as `host:port`.
     pub address: String,
-    /// The TLS authorities of the organisation behind it, or of all.
-    pub authorities: Arc<[Certificate]>,
+    /// The TLS CA certificates of the orderer's organisation, or of all orderer organisations for a
+    /// channel-wide address.
+    pub tls_cas: Arc<[Certificate]>,
 }
 
-/// Policies and membership have nothing to say in a log.
+/// Omits the policies and the MSPs, which are of no use in a log.
 impl fmt::Debug for ChannelConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChannelConfig")
@@ -319,7 +333,7 @@ impl fmt::Debug for ChannelConfig {
     }
 }
 
-/// Organisations may come and go, but not become somebody else under the same name.
+/// Checks that no organisation changes its MSP ID. Adding and removing organisations is allowed.
 fn check_msp_ids(
     section: &str,
     old: &BTreeMap<String, String>,
@@ -337,8 +351,8 @@ fn check_msp_ids(
     Ok(())
 }
 
-/// A configuration that makes sense, whether or not this orderer can serve it.
-struct Parsed {
+/// A valid channel configuration that has not yet been checked for compatibility with this orderer.
+struct ParsedConfig {
     channel_id: String,
     config: Config,
     capabilities: ChannelCapabilities,
@@ -350,26 +364,27 @@ struct Parsed {
     policies: Policies,
 }
 
-impl Parsed {
+impl ParsedConfig {
     fn new(channel_id: &str, config: Config) -> Result<Self, ConfigError> {
         let Some(group) = &config.channel_group else {
             return Err(ConfigError::new("config must contain a channel group"));
         };
         check_capabilities_order(group)?;
         let channel = ChannelGroup::parse(group)
-            .map_err(|error| error.within("initializing channelconfig failed"))?;
+            .map_err(|error| error.with_context("initializing channelconfig failed"))?;
         let policies =
             Policies::new(ROOT_GROUP, group, Arc::clone(&channel.membership)).map_err(|error| {
                 ConfigError::new(format!("initializing policymanager failed: {error}"))
             })?;
-        let updatable = || {
+        let check_updatable = || {
             ChannelId::new(channel_id)
                 .map_err(|error| ConfigError::new(format!("bad channel ID: {error}")))?;
             elements::elements(Some(group))
-                .map_err(|error| error.within("error converting config to map"))
+                .map_err(|error| error.with_context("error converting config to map"))
         };
-        updatable()
-            .map_err(|error: ConfigError| error.within("initializing configtx manager failed"))?;
+        check_updatable().map_err(|error: ConfigError| {
+            error.with_context("initializing configtx manager failed")
+        })?;
         Ok(Self {
             channel_id: channel_id.to_owned(),
             capabilities: channel.capabilities,
@@ -383,15 +398,16 @@ impl Parsed {
         })
     }
 
-    /// The configuration, if this orderer understands all that it requires.
-    fn serve(self) -> Result<ChannelConfig, ConfigError> {
+    /// Converts the parsed configuration into a [`ChannelConfig`], provided that it has an orderer
+    /// group and this orderer supports all required capabilities.
+    fn into_supported(self) -> Result<ChannelConfig, ConfigError> {
         let Some(orderer) = self.orderer else {
             return Err(ConfigError::incompatible(
                 "config does not contain orderer config",
             ));
         };
-        orderer.capabilities.supported()?;
-        self.capabilities.supported()?;
+        orderer.capabilities.check_supported()?;
+        self.capabilities.check_supported()?;
         let raft_metadata = if orderer.consensus_type == ETCDRAFT {
             decode(&orderer.consensus_metadata).unwrap_or_default()
         } else {
@@ -412,7 +428,8 @@ impl Parsed {
     }
 }
 
-/// Capabilities begin with the orderer's: nobody may require of others what the orderers might not understand.
+/// Checks that channel and application capabilities are only enabled if orderer capabilities are,
+/// because older orderers might not understand them.
 fn check_capabilities_order(group: &ConfigGroup) -> Result<(), ConfigError> {
     let Some(orderer) = group.groups.get(ORDERER_GROUP) else {
         return Ok(());
@@ -432,7 +449,7 @@ fn check_capabilities_order(group: &ConfigGroup) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// What the channel group says, and the groups below it.
+/// The parsed values and sub-groups of the channel group.
 struct ChannelGroup {
     capabilities: ChannelCapabilities,
     orderer_addresses: Vec<String>,
@@ -444,7 +461,7 @@ struct ChannelGroup {
 
 impl ChannelGroup {
     fn parse(group: &ConfigGroup) -> Result<Self, ConfigError> {
-        let mut values = Values::of(group);
+        let mut values = ValueReader::new(group);
         let hashing: HashingAlgorithm = values.take("HashingAlgorithm")?;
         let structure: BlockDataHashingStructure = values.take("BlockDataHashingStructure")?;
         let addresses: OrdererAddresses = values.take("OrdererAddresses")?;
@@ -452,7 +469,7 @@ impl ChannelGroup {
         let capabilities: Capabilities = values.take(CAPABILITIES)?;
         values.finish()?;
         let capabilities = ChannelCapabilities::new(capabilities);
-        // Blocks are hashed with SHA-256 whatever the name here.
+        // Blocks are always hashed with SHA-256, regardless of this setting.
         if !["SHA256", "SHA3_256"].contains(&hashing.name.as_str()) {
             return Err(ConfigError::new(format!(
                 "Unknown hashing algorithm type: {}",
@@ -477,30 +494,30 @@ impl ChannelGroup {
             membership: Arc::new(Membership::new([])),
         };
         for (name, group) in &group.groups {
-            let within = |error: ConfigError| {
-                error.within(format_args!(
+            let add_context = |error: ConfigError| {
+                error.with_context(format_args!(
                     "could not create channel {name} sub-group config"
                 ))
             };
             match name.as_str() {
                 APPLICATION_GROUP => {
-                    let group = ApplicationGroup::parse(group, &mut msps).map_err(within)?;
+                    let group = ApplicationGroup::parse(group, &mut msps).map_err(add_context)?;
                     parsed.application = Some(group);
                 }
                 ORDERER_GROUP => {
                     let group = OrdererGroup::parse(group, &parsed.capabilities, &mut msps)
-                        .map_err(within)?;
+                        .map_err(add_context)?;
                     parsed.orderer = Some(group);
                 }
                 CONSORTIUMS_GROUP => {
                     let consortiums =
-                        groups::parse_consortiums(group, &mut msps).map_err(within)?;
+                        groups::parse_consortiums(group, &mut msps).map_err(add_context)?;
                     parsed.consortiums = Some(consortiums);
                 }
                 _ => {
                     return Err(ConfigError::new(format!(
                         "Disallowed channel group: {}",
-                        groups::outline(group)
+                        groups::summarise(group)
                     )));
                 }
             }
@@ -510,31 +527,34 @@ impl ChannelGroup {
     }
 }
 
-/// Whether a configuration block is a system channel's: told without judging the configuration.
+/// Returns whether a configuration block belongs to a system channel. Does not validate the
+/// configuration.
 #[must_use]
 pub fn is_system_channel(block: &Block) -> bool {
     channel_group(block).is_some_and(|group| group.groups.contains_key(CONSORTIUMS_GROUP))
 }
 
-/// Whether a configuration block says who orders: told without judging the configuration.
+/// Returns whether the configuration in a block has an orderer group. Does not validate the
+/// configuration.
 #[must_use]
-pub fn names_orderers(block: &Block) -> bool {
+pub fn has_orderer_group(block: &Block) -> bool {
     channel_group(block).is_some_and(|group| group.groups.contains_key(ORDERER_GROUP))
 }
 
 fn channel_group(block: &Block) -> Option<ConfigGroup> {
-    let (_, config) = only_envelope(block)
-        .and_then(|envelope| open_config(&envelope))
+    let (_, config) = single_envelope(block)
+        .and_then(|envelope| parse_config_envelope(&envelope))
         .ok()?;
     config.config?.channel_group
 }
 
-/// The envelope of a block that holds one.
-fn only_envelope(block: &Block) -> Result<RawEnvelope, ConfigError> {
+/// Returns the envelope of a block that contains exactly one envelope.
+fn single_envelope(block: &Block) -> Result<RawEnvelope, ConfigError> {
     let envelopes = block.data.as_ref().map_or(&[][..], |data| &data.data);
     let [envelope] = envelopes else {
         return Err(ConfigError::new(format!(
-            "a configuration block holds one envelope, this one holds {}",
+            "a configuration block must contain exactly one envelope, but this block \
+             contains {}",
             envelopes.len()
         )));
     };
@@ -542,17 +562,17 @@ fn only_envelope(block: &Block) -> Result<RawEnvelope, ConfigError> {
         .map_err(|error| ConfigError::new(format!("error unmarshalling Envelope: {error}")))
 }
 
-/// Opens a CONFIG message: the channel it is for and its data.
-fn open_config(envelope: &RawEnvelope) -> Result<(String, ConfigEnvelope), ConfigError> {
+/// Parses a CONFIG message and returns its channel name and its `ConfigEnvelope`.
+fn parse_config_envelope(envelope: &RawEnvelope) -> Result<(String, ConfigEnvelope), ConfigError> {
     let parts =
         EnvelopeParts::parse(envelope).map_err(|error| ConfigError::new(error.to_string()))?;
-    if !parts.channel_header.is(HeaderType::Config) {
+    if !parts.channel_header.has_type(HeaderType::Config) {
         return Err(ConfigError::new(format!(
             "unexpected header type: {}",
             parts.channel_header.header_type
         )));
     }
     let config = decode(&parts.data)
-        .map_err(|error| error.within("failed to unmarshal config envelope from payload"))?;
+        .map_err(|error| error.with_context("failed to unmarshal config envelope from payload"))?;
     Ok((parts.channel_header.channel_id, config))
 }

@@ -1,8 +1,9 @@
-//! Keys and certificates for whole organisations, from a `crypto-config.yaml`.
+//! Generates keys and certificates for whole organisations from a `crypto-config.yaml`.
 //!
-//! The folders, their files and the certificates are those of Fabric's `cryptogen`, so that whoever finds its way
-//! around there finds its way around here. Meant for trying and testing, as that tool is: all keys of all
-//! organisations are made in one place. Start with [`generate`] or [`extend`], then [`Material::write`].
+//! The directory layout, the files and the certificates are the same as those of Fabric's
+//! `cryptogen`. Like that tool, this module is meant for evaluation and testing, because it
+//! generates the keys of all organisations in one place. Start with [`generate`] or [`extend`],
+//! then call [`CryptoMaterial::write`].
 
 mod authority;
 mod yaml;
@@ -16,166 +17,171 @@ use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 use zeroize::Zeroizing;
 
-use self::authority::{Authority, Leaf, Node};
+use self::authority::{Ca, IssuedCertificate, MemberRole};
 use self::yaml::Org;
 
-/// Nodes, and users, that one organisation may have. A few bytes of input must not become days of work.
+/// The maximum `Template.Count` and `Users.Count` of one organisation. The limit prevents a small
+/// input from causing days of work.
 pub const MAX_PER_ORGANIZATION: u32 = 10_000;
 
-/// Why no material can be made or written.
+/// The reason why keys and certificates cannot be generated or written.
 #[derive(Debug, thiserror::Error)]
 pub enum CryptoError {
-    /// The file is no YAML, or holds something that does not belong there.
-    #[error("crypto-config.yaml cannot be read: {0}")]
+    /// `crypto-config.yaml` is not valid YAML, or contains an unexpected key or value.
+    #[error("cannot read crypto-config.yaml: {0}")]
     Yaml(String),
-    /// A setting is missing or cannot have this value.
+    /// A setting in `crypto-config.yaml` is missing or has an invalid value.
     #[error("{section}: {problem}")]
     Setting {
-        /// The organisation, and what of it.
+        /// The organisation or path that the invalid setting concerns.
         section: String,
-        /// What is wrong there, and what would be right.
+        /// A description of the problem and of how to fix it.
         problem: String,
     },
-    /// A certificate cannot be made.
-    #[error("no certificate for {name}: {reason}")]
+    /// A certificate cannot be generated.
+    #[error("cannot generate a certificate for {name}: {reason}")]
     Certificate {
-        /// The common name.
+        /// The common name of the certificate.
         name: String,
-        /// What the library said.
+        /// The error message of the certificate library.
         reason: String,
     },
-    /// An organisation's folder is there already.
+    /// The output directory of an organisation already exists.
     #[error(
-        "{} exists already; its keys are not replaced: `quorate crypto extend` adds what is missing there, or choose another \
-         output folder",
+        "{} already exists and its keys will not be replaced: run `quorate crypto extend` to \
+         add missing material, or choose another output directory",
         .0.display()
     )]
     Exists(PathBuf),
-    /// A file of what is to be extended cannot be read.
+    /// A file of the existing key material that is being extended cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
-        /// The file.
+        /// The path of the unreadable file.
         path: PathBuf,
-        /// What the file system said.
+        /// The underlying I/O error.
         #[source]
         source: std::io::Error,
     },
-    /// A file or folder cannot be written.
+    /// A file or directory cannot be written.
     #[error("cannot write {}", path.display())]
     Write {
-        /// The file or folder.
+        /// The path that cannot be written.
         path: PathBuf,
-        /// What the file system said.
+        /// The underlying I/O error.
         #[source]
         source: std::io::Error,
     },
 }
 
-fn setting(section: impl Into<String>, problem: impl Into<String>) -> CryptoError {
+fn setting_error(section: impl Into<String>, problem: impl Into<String>) -> CryptoError {
     CryptoError::Setting {
         section: section.into(),
         problem: problem.into(),
     }
 }
 
-/// A folder tree, still in memory. Private keys are wiped when it is dropped.
+/// An in-memory directory tree of generated keys and certificates. Private keys are zeroised on
+/// drop.
 #[derive(Default)]
-pub struct Material {
-    /// What is extended; nothing when everything is new.
+pub struct CryptoMaterial {
+    /// The existing directory that is being extended, or `None` if all material is new.
     base: Option<PathBuf>,
     organizations: Vec<PathBuf>,
     members: Vec<PathBuf>,
-    folders: BTreeSet<PathBuf>,
-    files: BTreeMap<PathBuf, File>,
+    dirs: BTreeSet<PathBuf>,
+    files: BTreeMap<PathBuf, FileContent>,
 }
 
-enum File {
+enum FileContent {
     Public(String),
     Secret(Zeroizing<String>),
 }
 
-/// Makes the material for all organisations in the text of a `crypto-config.yaml`.
+/// Generates keys and certificates for all organisations in the text of a `crypto-config.yaml`.
 ///
-/// Certificates are valid for ten years from five minutes before `now`.
+/// Certificates are valid for ten years, starting five minutes before `now`.
 ///
 /// # Errors
-/// [`CryptoError`] naming the organisation and the setting.
-pub fn generate(crypto_config: &str, now: OffsetDateTime) -> Result<Material, CryptoError> {
-    make(crypto_config, Material::default(), now)
+/// Returns an error if a setting is invalid. The error names the organisation and the setting.
+pub fn generate(crypto_config: &str, now: OffsetDateTime) -> Result<CryptoMaterial, CryptoError> {
+    build_material(crypto_config, CryptoMaterial::default(), now)
 }
 
-/// Makes what the text of a `crypto-config.yaml` names and the folder `base` does not have yet: organisations, nodes, users.
-/// Those of organisations that are there get their certificates from the authorities that are there. `base` may have been made by
+/// Generates the organisations, nodes and users that are listed in the text of a
+/// `crypto-config.yaml` but missing from the directory `base`. New members of an existing
+/// organisation are certified by that organisation's existing CAs. `base` may have been created by
 /// `cryptogen`.
 ///
 /// # Errors
-/// [`CryptoError`] naming the organisation and the setting, or the file that cannot be read.
+/// Returns an error if a setting is invalid or a file in `base` cannot be read.
 pub fn extend(
     crypto_config: &str,
     base: &Path,
     now: OffsetDateTime,
-) -> Result<Material, CryptoError> {
-    let material = Material {
+) -> Result<CryptoMaterial, CryptoError> {
+    let material = CryptoMaterial {
         base: Some(base.to_owned()),
-        ..Material::default()
+        ..CryptoMaterial::default()
     };
-    make(crypto_config, material, now)
+    build_material(crypto_config, material, now)
 }
 
-fn make(
+fn build_material(
     crypto_config: &str,
-    mut material: Material,
+    mut material: CryptoMaterial,
     now: OffsetDateTime,
-) -> Result<Material, CryptoError> {
+) -> Result<CryptoMaterial, CryptoError> {
     let config = yaml::read(crypto_config)?;
     for org in config.peer_orgs.iter().flatten() {
-        material.organization(Kind::Peer, org, now)?;
+        material.add_organization(OrgKind::Peer, org, now)?;
     }
     for org in config.orderer_orgs.iter().flatten() {
-        material.organization(Kind::Orderer, org, now)?;
+        material.add_organization(OrgKind::Orderer, org, now)?;
     }
     Ok(material)
 }
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum OrgKind {
     Peer,
     Orderer,
 }
 
-impl Material {
-    /// The files' paths below the output folder, and their contents.
+impl CryptoMaterial {
+    /// Returns the path, relative to the output directory, and the content of each generated file.
     pub fn files(&self) -> impl Iterator<Item = (&Path, &[u8])> {
         self.files.iter().map(|(path, file)| match file {
-            File::Public(text) => (path.as_path(), text.as_bytes()),
-            File::Secret(text) => (path.as_path(), text.as_bytes()),
+            FileContent::Public(text) => (path.as_path(), text.as_bytes()),
+            FileContent::Secret(text) => (path.as_path(), text.as_bytes()),
         })
     }
 
-    /// The organisations' folders below the output folder.
+    /// Returns the directories of the organisations, relative to the output directory.
     pub fn organizations(&self) -> impl Iterator<Item = &Path> {
         self.organizations.iter().map(PathBuf::as_path)
     }
 
-    /// The folders of nodes and users below the output folder.
+    /// Returns the directories of the generated nodes and users, relative to the output directory.
     pub fn members(&self) -> impl Iterator<Item = &Path> {
         self.members.iter().map(PathBuf::as_path)
     }
 
-    /// Writes everything below `output`. Private keys are readable by their owner only.
+    /// Writes all generated files under `output`. Private keys are readable only by their owner.
     ///
     /// # Errors
-    /// [`CryptoError::Exists`] before anything is written, [`CryptoError::Write`] naming the file.
+    /// Returns [`CryptoError::Exists`], before writing anything, if newly generated material would
+    /// overwrite an organisation's directory. Returns [`CryptoError::Write`] if a file cannot be
+    /// written.
     pub fn write(&self, output: &Path) -> Result<(), CryptoError> {
-        for folder in &self.organizations {
-            let folder = output.join(folder);
-            if folder.exists() && self.base.is_none() {
-                return Err(CryptoError::Exists(folder));
+        for dir in &self.organizations {
+            let dir = output.join(dir);
+            if dir.exists() && self.base.is_none() {
+                return Err(CryptoError::Exists(dir));
             }
         }
         let parents = self.files.keys().filter_map(|path| path.parent());
-        for folder in self.folders.iter().map(PathBuf::as_path).chain(parents) {
-            let path = output.join(folder);
+        for dir in self.dirs.iter().map(PathBuf::as_path).chain(parents) {
+            let path = output.join(dir);
             std::fs::create_dir_all(&path).map_err(|source| CryptoError::Write { path, source })?;
         }
         for (path, file) in &self.files {
@@ -185,101 +191,97 @@ impl Material {
         Ok(())
     }
 
-    fn organization(
+    fn add_organization(
         &mut self,
-        kind: Kind,
+        kind: OrgKind,
         org: &Org,
         now: OffsetDateTime,
     ) -> Result<(), CryptoError> {
         let domain = &org.domain;
         check_name(&org.name, domain)?;
-        let (parent, nodes_folder) = match kind {
-            Kind::Peer => ("peerOrganizations", "peers"),
-            Kind::Orderer => ("ordererOrganizations", "orderers"),
+        let (parent, nodes_dir) = match kind {
+            OrgKind::Peer => ("peerOrganizations", "peers"),
+            OrgKind::Orderer => ("ordererOrganizations", "orderers"),
         };
-        let folder = Path::new(parent).join(domain);
-        if self.organizations.contains(&folder) {
-            return Err(setting(
+        let dir = Path::new(parent).join(domain);
+        if self.organizations.contains(&dir) {
+            return Err(setting_error(
                 &org.name,
-                format!("a second organization with domain {domain}"),
+                format!("another organisation already has the domain {domain}"),
             ));
         }
-        self.organizations.push(folder.clone());
+        self.organizations.push(dir.clone());
 
         let ca_name = yaml::ca_name(org)?;
         check_name(&org.name, &ca_name)?;
-        let ca = self.authority(&folder.join("ca"), org, &ca_name, now)?;
-        let tls_ca = self.authority(&folder.join("tlsca"), org, &format!("tls{ca_name}"), now)?;
-        let authorities = Authorities {
+        let ca = self.load_or_create_ca(&dir.join("ca"), org, &ca_name, now)?;
+        let tls_ca =
+            self.load_or_create_ca(&dir.join("tlsca"), org, &format!("tls{ca_name}"), now)?;
+        let cas = OrgCas {
             ca: &ca,
             tls_ca: &tls_ca,
             node_ous: org.enable_node_ous,
         };
-        let is_new = !self.has(&folder);
+        let is_new = !self.exists_in_base(&dir);
         if is_new {
-            self.verifying_msp(&folder.join("msp"), &authorities)?;
+            self.add_verifying_msp(&dir.join("msp"), &cas)?;
         }
 
         let admin = format!("Admin@{domain}");
         let admin_file = certificate_file(&admin);
         let admin_certificate = {
-            let users = folder.join("users");
+            let users = dir.join("users");
             let user_count = match kind {
-                Kind::Peer => org.users.as_ref().map_or(0, |users| users.count),
-                // An ordering organisation has nobody but its administrator.
-                Kind::Orderer => 0,
+                OrgKind::Peer => org.users.as_ref().map_or(0, |users| users.count),
+                // An orderer organisation has no users other than its administrator.
+                OrgKind::Orderer => 0,
             };
             if user_count > MAX_PER_ORGANIZATION {
-                let problem = format!("Users.Count {user_count} is above {MAX_PER_ORGANIZATION}");
-                return Err(setting(&org.name, problem));
+                let problem =
+                    format!("Users.Count {user_count} exceeds the limit of {MAX_PER_ORGANIZATION}");
+                return Err(setting_error(&org.name, problem));
             }
             for number in 1..=user_count {
                 let name = format!("User{number}@{domain}");
-                self.member(&users.join(&name), &name, &[], Node::Client, &authorities)?;
+                self.add_member(&users.join(&name), &name, &[], MemberRole::Client, &cas)?;
             }
-            self.member(&users.join(&admin), &admin, &[], Node::Admin, &authorities)?
+            self.add_member(&users.join(&admin), &admin, &[], MemberRole::Admin, &cas)?
         };
         let role = match kind {
-            Kind::Peer => Node::Peer,
-            Kind::Orderer => Node::Orderer,
+            OrgKind::Peer => MemberRole::Peer,
+            OrgKind::Orderer => MemberRole::Orderer,
         };
         let nodes = yaml::nodes(org, role)?;
         for node in nodes {
             check_name(&org.name, &node.common_name)?;
-            let node_folder = folder.join(nodes_folder).join(&node.common_name);
-            if self.has(&node_folder) {
+            let node_dir = dir.join(nodes_dir).join(&node.common_name);
+            if self.exists_in_base(&node_dir) {
                 continue;
             }
-            self.member(
-                &node_folder,
-                &node.common_name,
-                &node.sans,
-                role,
-                &authorities,
-            )?;
+            self.add_member(&node_dir, &node.common_name, &node.sans, role, &cas)?;
             if !org.enable_node_ous {
-                // Without organisational units only this file says who the administrator is.
-                let admins = node_folder.join("msp").join("admincerts");
+                // Without node OUs, only this file identifies the administrator.
+                let admins = node_dir.join("msp").join("admincerts");
                 self.files.retain(|path, _| !path.starts_with(&admins));
-                self.public(admins.join(&admin_file), &admin_certificate)?;
+                self.add_public(admins.join(&admin_file), &admin_certificate)?;
             }
         }
         if !org.enable_node_ous && is_new {
-            let admins = folder.join("msp").join("admincerts");
-            self.public(admins.join(&admin_file), &admin_certificate)?;
+            let admins = dir.join("msp").join("admincerts");
+            self.add_public(admins.join(&admin_file), &admin_certificate)?;
         }
         Ok(())
     }
 
-    /// Whether what is extended has this folder.
-    fn has(&self, folder: &Path) -> bool {
+    /// Returns whether `dir` exists in the directory that is being extended.
+    fn exists_in_base(&self, dir: &Path) -> bool {
         self.base
             .as_ref()
-            .is_some_and(|base| base.join(folder).exists())
+            .is_some_and(|base| base.join(dir).exists())
     }
 
-    /// A file of what is extended.
-    fn read(&self, file: &Path) -> Result<Zeroizing<String>, CryptoError> {
+    /// Reads a file from the directory that is being extended.
+    fn read_from_base(&self, file: &Path) -> Result<Zeroizing<String>, CryptoError> {
         let path = self.base.iter().collect::<PathBuf>().join(file);
         match std::fs::read_to_string(&path) {
             Ok(text) => Ok(Zeroizing::new(text)),
@@ -287,113 +289,108 @@ impl Material {
         }
     }
 
-    /// The authority in a folder: the one that is there, or a new one.
-    fn authority(
+    /// Loads the CA in `dir` if that directory exists, and generates a new CA otherwise.
+    fn load_or_create_ca(
         &mut self,
-        folder: &Path,
+        dir: &Path,
         org: &Org,
         name: &str,
         now: OffsetDateTime,
-    ) -> Result<Authority, CryptoError> {
-        let (key, certificate) = (folder.join("priv_sk"), folder.join(certificate_file(name)));
-        if self.has(folder) {
-            let certificate = self.read(&certificate)?.to_string();
-            return Authority::resume(name, &org.ca, now, certificate, &self.read(&key)?);
+    ) -> Result<Ca, CryptoError> {
+        let (key, certificate) = (dir.join("priv_sk"), dir.join(certificate_file(name)));
+        if self.exists_in_base(dir) {
+            let certificate = self.read_from_base(&certificate)?.to_string();
+            return Ca::load(name, &org.ca, now, certificate, &self.read_from_base(&key)?);
         }
-        let authority = Authority::new(&org.domain, name, &org.ca, now)?;
-        self.secret(key, authority.key_pem())?;
-        self.public(certificate, authority.certificate_pem())?;
-        Ok(authority)
+        let ca = Ca::new(&org.domain, name, &org.ca, now)?;
+        self.add_secret(key, ca.key_pem())?;
+        self.add_public(certificate, ca.certificate_pem())?;
+        Ok(ca)
     }
 
-    /// What every MSP folder has.
-    fn verifying_msp(
-        &mut self,
-        folder: &Path,
-        authorities: &Authorities<'_>,
-    ) -> Result<(), CryptoError> {
-        let ca_file = certificate_file(authorities.ca.name());
-        let tls_ca_file = certificate_file(authorities.tls_ca.name());
-        self.folders.insert(folder.join("admincerts"));
-        self.public(
-            folder.join("cacerts").join(&ca_file),
-            authorities.ca.certificate_pem(),
+    /// Adds the files that every MSP directory has: the CA certificates and the node OU
+    /// configuration.
+    fn add_verifying_msp(&mut self, dir: &Path, cas: &OrgCas<'_>) -> Result<(), CryptoError> {
+        let ca_file = certificate_file(cas.ca.name());
+        let tls_ca_file = certificate_file(cas.tls_ca.name());
+        self.dirs.insert(dir.join("admincerts"));
+        self.add_public(dir.join("cacerts").join(&ca_file), cas.ca.certificate_pem())?;
+        self.add_public(
+            dir.join("tlscacerts").join(tls_ca_file),
+            cas.tls_ca.certificate_pem(),
         )?;
-        self.public(
-            folder.join("tlscacerts").join(tls_ca_file),
-            authorities.tls_ca.certificate_pem(),
-        )?;
-        if authorities.node_ous {
-            self.public(folder.join("config.yaml"), &node_ous(&ca_file))?;
+        if cas.node_ous {
+            self.add_public(dir.join("config.yaml"), &node_ous(&ca_file))?;
         }
         Ok(())
     }
 
-    /// A node's or user's MSP and TLS folders, unless they are there; returns its certificate.
-    fn member(
+    /// Adds the MSP and TLS directories of a node or user, unless they exist. Returns the member's
+    /// signing certificate.
+    fn add_member(
         &mut self,
-        folder: &Path,
+        dir: &Path,
         name: &str,
         sans: &[String],
-        node: Node,
-        authorities: &Authorities<'_>,
+        node: MemberRole,
+        cas: &OrgCas<'_>,
     ) -> Result<String, CryptoError> {
-        let msp = folder.join("msp");
-        if self.has(folder) {
+        let msp = dir.join("msp");
+        if self.exists_in_base(dir) {
             let certificate = msp.join("signcerts").join(certificate_file(name));
-            return Ok(self.read(&certificate)?.to_string());
+            return Ok(self.read_from_base(&certificate)?.to_string());
         }
-        self.members.push(folder.to_owned());
-        self.verifying_msp(&msp, authorities)?;
-        let unit = authorities.node_ous.then(|| node.unit());
-        let Leaf { key, certificate } = authorities.ca.issue_identity(name, unit)?;
-        self.secret(msp.join("keystore").join("priv_sk"), key)?;
+        self.members.push(dir.to_owned());
+        self.add_verifying_msp(&msp, cas)?;
+        let unit = cas.node_ous.then(|| node.unit());
+        let IssuedCertificate { key, certificate } = cas.ca.issue_identity(name, unit)?;
+        self.add_secret(msp.join("keystore").join("priv_sk"), key)?;
         let file = certificate_file(name);
-        self.public(msp.join("signcerts").join(&file), &certificate)?;
-        if !authorities.node_ous {
-            self.public(msp.join("admincerts").join(&file), &certificate)?;
+        self.add_public(msp.join("signcerts").join(&file), &certificate)?;
+        if !cas.node_ous {
+            self.add_public(msp.join("admincerts").join(&file), &certificate)?;
         }
 
-        let tls = folder.join("tls");
+        let tls = dir.join("tls");
         let prefix = match node {
-            Node::Peer | Node::Orderer => "server",
-            Node::Client | Node::Admin => "client",
+            MemberRole::Peer | MemberRole::Orderer => "server",
+            MemberRole::Client | MemberRole::Admin => "client",
         };
-        let leaf = authorities.tls_ca.issue_tls(name, sans)?;
-        self.public(tls.join("ca.crt"), authorities.tls_ca.certificate_pem())?;
-        self.public(tls.join(format!("{prefix}.crt")), &leaf.certificate)?;
-        self.secret(tls.join(format!("{prefix}.key")), leaf.key)?;
+        let leaf = cas.tls_ca.issue_tls(name, sans)?;
+        self.add_public(tls.join("ca.crt"), cas.tls_ca.certificate_pem())?;
+        self.add_public(tls.join(format!("{prefix}.crt")), &leaf.certificate)?;
+        self.add_secret(tls.join(format!("{prefix}.key")), leaf.key)?;
         Ok(certificate)
     }
 
-    fn public(&mut self, path: PathBuf, text: &str) -> Result<(), CryptoError> {
-        self.add(path, File::Public(text.to_owned()))
+    fn add_public(&mut self, path: PathBuf, text: &str) -> Result<(), CryptoError> {
+        self.add(path, FileContent::Public(text.to_owned()))
     }
 
-    fn secret(&mut self, path: PathBuf, text: Zeroizing<String>) -> Result<(), CryptoError> {
-        self.add(path, File::Secret(text))
+    fn add_secret(&mut self, path: PathBuf, text: Zeroizing<String>) -> Result<(), CryptoError> {
+        self.add(path, FileContent::Secret(text))
     }
 
-    fn add(&mut self, path: PathBuf, file: File) -> Result<(), CryptoError> {
+    fn add(&mut self, path: PathBuf, file: FileContent) -> Result<(), CryptoError> {
         if self.files.contains_key(&path) {
-            let problem = "would be there twice; give every node its own name";
-            return Err(setting(path.display().to_string(), problem));
+            let problem = "would be generated twice; give every node a unique name";
+            return Err(setting_error(path.display().to_string(), problem));
         }
         self.files.insert(path, file);
         Ok(())
     }
 }
 
-/// Paths only: the contents are keys.
-impl fmt::Debug for Material {
+/// Shows only the paths, because the contents include private keys.
+impl fmt::Debug for CryptoMaterial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.files.keys()).finish()
     }
 }
 
-struct Authorities<'a> {
-    ca: &'a Authority,
-    tls_ca: &'a Authority,
+struct OrgCas<'a> {
+    ca: &'a Ca,
+    tls_ca: &'a Ca,
     node_ous: bool,
 }
 
@@ -401,29 +398,29 @@ fn certificate_file(name: &str) -> String {
     format!("{name}-cert.pem")
 }
 
-/// Names become folders, so they must not lead anywhere else.
+/// Checks that a name is safe to use as a directory name and cannot escape the output directory.
 fn check_name(org: &str, name: &str) -> Result<(), CryptoError> {
-    let harmless = !name.is_empty()
+    let is_safe = !name.is_empty()
         && name != "."
         && name != ".."
         && !name.contains(['/', '\\'])
         && !name.contains(char::is_control);
-    if harmless {
+    if is_safe {
         return Ok(());
     }
-    Err(setting(
+    Err(setting_error(
         org,
-        format!("{name:?} cannot be a domain or host name"),
+        format!("{name:?} is not a valid domain or host name"),
     ))
 }
 
 fn node_ous(ca_file: &str) -> String {
     let mut out = "NodeOUs:\n  Enable: true\n".to_owned();
     for (name, unit) in [
-        ("Client", Node::Client),
-        ("Peer", Node::Peer),
-        ("Admin", Node::Admin),
-        ("Orderer", Node::Orderer),
+        ("Client", MemberRole::Client),
+        ("Peer", MemberRole::Peer),
+        ("Admin", MemberRole::Admin),
+        ("Orderer", MemberRole::Orderer),
     ] {
         out.push_str(&format!(
             "  {name}OUIdentifier:\n    Certificate: cacerts/{ca_file}\n    OrganizationalUnitIdentifier: {}\n",
@@ -433,12 +430,12 @@ fn node_ous(ca_file: &str) -> String {
     out
 }
 
-fn write(path: &Path, file: &File) -> std::io::Result<()> {
+fn write(path: &Path, file: &FileContent) -> std::io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
     let text = match file {
-        File::Public(text) => text.as_bytes(),
-        File::Secret(text) => {
+        FileContent::Public(text) => text.as_bytes(),
+        FileContent::Secret(text) => {
             #[cfg(unix)]
             std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
             text.as_bytes()

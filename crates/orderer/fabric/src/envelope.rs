@@ -1,7 +1,8 @@
-//! Envelopes: the unit that clients submit, that orderers order and that blocks hold.
+//! Envelopes: the signed messages that clients submit, orderers order and blocks contain.
 //!
-//! [`RawEnvelope`] keeps the bytes that were received and looks into them without copying; [`EnvelopeParts`] opens
-//! the payload as far as an orderer reads it. Whether a signer may do what it asks for is the business of policies.
+//! [`RawEnvelope`] keeps the received bytes and gives zero-copy access to their fields.
+//! [`EnvelopeParts`] parses the payload as far as an orderer needs it. Authorising the signer is
+//! left to policies.
 
 use std::ops::Range;
 
@@ -12,15 +13,16 @@ use prost_types::Timestamp;
 use crate::msp::{SignError, Signer};
 use crate::policy::SignedData;
 use crate::proto::common;
-use crate::wire::{self, Fields, Malformed, Value};
+use crate::wire::{self, FieldReader, Malformed, Value};
 
-/// Why bytes are no message, in the words of Fabric's protobuf library.
+/// The reason why bytes are not a valid protobuf message. The messages match those of Fabric's
+/// protobuf library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// A tag, length or value is cut off or impossible.
+    /// A tag, length or value is truncated or invalid.
     #[error("proto: cannot parse invalid wire-format data")]
     Malformed,
-    /// A text field holds bytes that are no UTF-8.
+    /// A string field is not valid UTF-8.
     #[error("string field contains invalid UTF-8")]
     Utf8,
 }
@@ -31,10 +33,11 @@ impl From<Malformed> for WireError {
     }
 }
 
-/// An envelope together with the bytes that go into a block.
+/// An envelope together with the encoding in which it is stored in a block.
 ///
-/// Those bytes are what Fabric would store: payload, signature, unknown fields in the order of their arrival. They
-/// are the received bytes themselves when these are already in that form, as those of every usual client are.
+/// The encoding is the one that Fabric would store: the payload, the signature, then unknown fields
+/// in their original order. If the received bytes already have this form, as they do for all common
+/// clients, they are kept without copying.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RawEnvelope {
     encoded: Bytes,
@@ -43,16 +46,17 @@ pub struct RawEnvelope {
 }
 
 impl RawEnvelope {
-    /// Reads an envelope. Of a field that occurs twice the last one counts; unknown fields are kept.
+    /// Decodes an envelope. If a field occurs twice, the last value wins. Unknown fields are
+    /// preserved.
     ///
     /// # Errors
-    /// [`WireError`] when the bytes are no protobuf message.
+    /// Returns an error if the bytes are not a valid protobuf message.
     pub fn decode(received: Bytes) -> Result<Self, WireError> {
         let mut payload = 0..0;
         let mut signature = 0..0;
         let mut unknown: Vec<Range<usize>> = Vec::new();
         let mut known_bytes = 0;
-        let mut fields = Fields::of(&received);
+        let mut fields = FieldReader::new(&received);
         while let Some(field) = fields.next()? {
             match (field.number, field.value) {
                 (1, Value::Bytes(range)) => payload = range,
@@ -64,8 +68,9 @@ impl RawEnvelope {
             }
             known_bytes += field.span.len();
         }
-        // In order, each once, nothing empty and no number longer than needed: these are the bytes that we would
-        // write. The sum says it all, because everything that deviates takes more room.
+        // The received bytes are canonical if the fields are in order, occur once, are not empty
+        // and use minimal varints. Apart from the order, comparing the total length suffices,
+        // because every deviation takes more bytes.
         let ordered = (signature.is_empty() || payload.start < signature.start)
             && unknown
                 .first()
@@ -85,7 +90,7 @@ impl RawEnvelope {
         ))
     }
 
-    /// An envelope made of an encoded `Payload` and the signature over it.
+    /// Creates an envelope from an encoded `Payload` and the signature over it.
     #[must_use]
     pub fn new(payload: &[u8], signature: &[u8]) -> Self {
         Self::assemble(payload, signature, &[])
@@ -95,14 +100,14 @@ impl RawEnvelope {
         let known = known_len(payload.len(), signature.len());
         let total = known + unknown.iter().map(|field| field.len()).sum::<usize>();
         let mut out = Vec::with_capacity(total);
-        let mut place = |number, value: &[u8]| {
+        let mut append_field = |number, value: &[u8]| {
             if !value.is_empty() {
                 wire::put_bytes(&mut out, number, value);
             }
             out.len() - value.len()..out.len()
         };
-        let payload = place(1, payload);
-        let signature = place(2, signature);
+        let payload = append_field(1, payload);
+        let signature = append_field(2, signature);
         for field in unknown {
             out.extend_from_slice(field);
         }
@@ -114,27 +119,29 @@ impl RawEnvelope {
         }
     }
 
-    /// The bytes that a block holds and that are forwarded.
+    /// Returns the encoded envelope, as it is stored in blocks and forwarded to other orderers.
     pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
 
-    /// The encoded `Payload`.
+    /// Returns the encoded `Payload`.
     pub fn payload(&self) -> &Bytes {
         &self.payload
     }
 
-    /// The signature over the payload.
+    /// Returns the signature over the payload.
     pub fn signature(&self) -> &Bytes {
         &self.signature
     }
 
-    /// What counts for `AbsoluteMaxBytes` and `PreferredMaxBytes`: payload and signature, in bytes.
+    /// Returns the size in bytes of the payload plus the signature, which is what
+    /// `AbsoluteMaxBytes` and `PreferredMaxBytes` limit.
     pub fn size(&self) -> usize {
         self.payload.len() + self.signature.len()
     }
 
-    /// The envelope as a message, for embedding into other messages. Loses unknown fields.
+    /// Converts the envelope to the generated protobuf type, for embedding in other messages.
+    /// Unknown fields are lost.
     pub fn to_proto(&self) -> common::Envelope {
         common::Envelope {
             payload: self.payload.clone(),
@@ -149,7 +156,7 @@ impl From<&common::Envelope> for RawEnvelope {
     }
 }
 
-/// The length of an encoded envelope without unknown fields.
+/// Returns the encoded length of an envelope that has no unknown fields.
 fn known_len(payload: usize, signature: usize) -> usize {
     [payload, signature]
         .into_iter()
@@ -158,7 +165,7 @@ fn known_len(payload: usize, signature: usize) -> usize {
         .sum()
 }
 
-/// Shows sizes only: payloads are long, and they are the clients' own affair.
+/// Shows only sizes, because payloads are large and contain client data.
 impl std::fmt::Debug for RawEnvelope {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RawEnvelope")
@@ -168,58 +175,59 @@ impl std::fmt::Debug for RawEnvelope {
     }
 }
 
-/// Why an envelope's payload or headers cannot be used. The texts are Fabric's.
+/// The reason why an envelope's payload or headers are invalid. The messages match Fabric's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
-    /// The payload is no `Payload`.
+    /// The payload is not a valid `Payload` message.
     #[error("error unmarshalling Payload: {0}")]
     Payload(WireError),
     /// The payload has no header.
     #[error("header not set")]
     NoHeader,
-    /// The header has no channel header.
+    /// The payload header has no channel header.
     #[error("channel header not set")]
     NoChannelHeader,
-    /// The channel header is no `ChannelHeader`.
+    /// The channel header is not a valid `ChannelHeader` message.
     #[error("error unmarshalling channel header: error unmarshalling ChannelHeader: {0}")]
     ChannelHeader(WireError),
-    /// The signature header is no `SignatureHeader`.
+    /// The signature header is not a valid `SignatureHeader` message.
     #[error("GetSignatureHeaderFromBytes failed, err {0}")]
     SignatureHeader(WireError),
 }
 
-/// A channel header, read as Fabric reads it.
+/// The channel header of an envelope, decoded by the same rules as in Fabric.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ChannelHeader {
-    /// The number of a `HeaderType`; numbers without a name are ordinary messages.
+    /// The numeric `HeaderType`. Unknown numbers denote ordinary messages.
     pub header_type: i32,
     /// The version of the message protocol.
     pub version: i32,
-    /// When the sender made the message.
+    /// The time at which the sender created the message.
     pub timestamp: Option<Timestamp>,
-    /// The channel; not yet checked to be a possible name.
+    /// The channel name, which has not been validated yet.
     pub channel_id: String,
-    /// The transaction's identifier.
+    /// The transaction ID.
     pub tx_id: String,
     /// The epoch, always 0 in practice.
     pub epoch: u64,
-    /// What the header type says it is.
+    /// Additional data whose format depends on the header type.
     pub extension: Bytes,
-    /// The hash of the sender's TLS certificate, for requests bound to their connection.
+    /// The hash of the sender's TLS certificate, which binds a request to its connection.
     pub tls_cert_hash: Bytes,
 }
 
 impl ChannelHeader {
-    /// Reads an encoded `ChannelHeader`.
+    /// Decodes a `ChannelHeader` message.
     ///
     /// # Errors
-    /// [`WireError`] when the bytes are no protobuf message, or a text in it is none.
+    /// Returns an error if the bytes are not a valid protobuf message, or if a string field is not
+    /// valid UTF-8.
     pub fn decode(encoded: &Bytes) -> Result<Self, WireError> {
         let mut header = Self::default();
-        let mut fields = Fields::of(encoded);
+        let mut fields = FieldReader::new(encoded);
         while let Some(field) = fields.next()? {
             match (field.number, field.value) {
-                // Integers of 32 bits are the low half of what was sent.
+                // Protobuf truncates a varint to its low 32 bits for 32-bit fields.
                 (1, Value::Varint(value)) => header.header_type = value as i32,
                 (2, Value::Varint(value)) => header.version = value as i32,
                 (3, Value::Bytes(range)) => {
@@ -237,30 +245,30 @@ impl ChannelHeader {
         Ok(header)
     }
 
-    /// Whether the header has the named type.
+    /// Returns whether the channel header has the given header type.
     #[must_use]
-    pub fn is(&self, header_type: common::HeaderType) -> bool {
+    pub fn has_type(&self, header_type: common::HeaderType) -> bool {
         self.header_type == header_type as i32
     }
 }
 
-/// A signature header, read as Fabric reads it.
+/// The signature header of an envelope, decoded by the same rules as in Fabric.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SignatureHeader {
-    /// The sender: an encoded `SerializedIdentity`.
+    /// The sender's identity, as an encoded `SerializedIdentity`.
     pub creator: Bytes,
-    /// A number used once.
+    /// The nonce that the sender chose for this message.
     pub nonce: Bytes,
 }
 
 impl SignatureHeader {
-    /// Reads an encoded `SignatureHeader`.
+    /// Decodes a `SignatureHeader` message.
     ///
     /// # Errors
-    /// [`WireError`] when the bytes are no protobuf message.
+    /// Returns an error if the bytes are not a valid protobuf message.
     pub fn decode(encoded: &Bytes) -> Result<Self, WireError> {
         let mut header = Self::default();
-        let mut fields = Fields::of(encoded);
+        let mut fields = FieldReader::new(encoded);
         while let Some(field) = fields.next()? {
             match (field.number, field.value) {
                 (1, Value::Bytes(range)) => header.creator = encoded.slice(range),
@@ -272,22 +280,23 @@ impl SignatureHeader {
     }
 }
 
-/// An envelope's payload, opened as far as an orderer reads it.
+/// The payload of an envelope, parsed as far as an orderer needs it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EnvelopeParts {
-    /// The channel header.
+    /// The decoded channel header.
     pub channel_header: ChannelHeader,
-    /// The encoded signature header, decoded only when the signature is judged.
+    /// The encoded signature header. It is only decoded when the signature is verified.
     pub signature_header: Bytes,
-    /// What the header type says it is.
+    /// The payload data, whose format depends on the header type.
     pub data: Bytes,
 }
 
 impl EnvelopeParts {
-    /// Opens the payload, with Fabric's refusals in Fabric's order.
+    /// Parses the payload of an envelope, with the same checks in the same order as Fabric.
     ///
     /// # Errors
-    /// [`EnvelopeError`]; its text is what Fabric says about such an envelope.
+    /// Returns an error with Fabric's message if the payload or its channel header is missing or
+    /// malformed.
     pub fn parse(envelope: &RawEnvelope) -> Result<Self, EnvelopeError> {
         let payload = Payload::decode(envelope.payload()).map_err(EnvelopeError::Payload)?;
         if !payload.has_header {
@@ -304,18 +313,19 @@ impl EnvelopeParts {
         })
     }
 
-    /// The decoded signature header. Without one, creator and nonce are empty.
+    /// Decodes the signature header. If the envelope has none, the creator and the nonce are empty.
     ///
     /// # Errors
-    /// [`EnvelopeError::SignatureHeader`] when the bytes are no protobuf message.
+    /// Returns [`EnvelopeError::SignatureHeader`] if the header is not a valid protobuf message.
     pub fn signature_header(&self) -> Result<SignatureHeader, EnvelopeError> {
         SignatureHeader::decode(&self.signature_header).map_err(EnvelopeError::SignatureHeader)
     }
 
-    /// What a policy has to judge about `envelope`, whose parts these are.
+    /// Returns the payload, creator and signature of `envelope` for policy evaluation. `self` must
+    /// have been parsed from `envelope`.
     ///
     /// # Errors
-    /// [`EnvelopeError::SignatureHeader`] when there is no telling who signed.
+    /// Returns [`EnvelopeError::SignatureHeader`] if the signature header cannot be decoded.
     pub fn signed_data(&self, envelope: &RawEnvelope) -> Result<SignedData, EnvelopeError> {
         Ok(SignedData {
             data: envelope.payload().clone(),
@@ -325,7 +335,7 @@ impl EnvelopeParts {
     }
 }
 
-/// A payload's parts, not yet interpreted.
+/// The fields of a payload, still encoded.
 #[derive(Default)]
 struct Payload {
     has_header: bool,
@@ -337,10 +347,10 @@ struct Payload {
 impl Payload {
     fn decode(encoded: &Bytes) -> Result<Self, WireError> {
         let mut payload = Self::default();
-        let mut fields = Fields::of(encoded);
+        let mut fields = FieldReader::new(encoded);
         while let Some(field) = fields.next()? {
             match (field.number, field.value) {
-                // A second header adds to the first, as protobuf has it for messages.
+                // Protobuf merges a repeated message field into its earlier occurrence.
                 (1, Value::Bytes(range)) => payload.merge_header(&encoded.slice(range))?,
                 (2, Value::Bytes(range)) => payload.data = encoded.slice(range),
                 _ => {}
@@ -351,7 +361,7 @@ impl Payload {
 
     fn merge_header(&mut self, header: &Bytes) -> Result<(), WireError> {
         self.has_header = true;
-        let mut fields = Fields::of(header);
+        let mut fields = FieldReader::new(header);
         while let Some(field) = fields.next()? {
             match (field.number, field.value) {
                 (1, Value::Bytes(range)) => self.channel_header = header.slice(range),
@@ -364,7 +374,7 @@ impl Payload {
 }
 
 fn merge_timestamp(timestamp: &mut Timestamp, encoded: &[u8]) -> Result<(), WireError> {
-    let mut fields = Fields::of(encoded);
+    let mut fields = FieldReader::new(encoded);
     while let Some(field) = fields.next()? {
         match (field.number, field.value) {
             (1, Value::Varint(value)) => timestamp.seconds = value as i64,
@@ -382,7 +392,7 @@ fn text(bytes: &[u8]) -> Result<String, WireError> {
     }
 }
 
-/// The transaction identifier that Fabric's clients derive from nonce and creator.
+/// Computes the transaction ID from the nonce and the creator, as Fabric clients do.
 #[must_use]
 pub fn tx_id(nonce: &[u8], creator: &[u8]) -> String {
     let mut digest = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
@@ -391,10 +401,10 @@ pub fn tx_id(nonce: &[u8], creator: &[u8]) -> String {
     hex::encode(digest.finish())
 }
 
-/// Makes an envelope and signs it. `nonce` must never have been used by this signer before.
+/// Builds and signs an envelope. The signer must not have used `nonce` before.
 ///
 /// # Errors
-/// [`SignError`] if the signer's key could not be used.
+/// Returns an error if the signer's key cannot be used.
 pub fn sign(
     channel_header: &common::ChannelHeader,
     data: Vec<u8>,
@@ -417,18 +427,19 @@ pub fn sign(
     Ok(RawEnvelope::new(&payload, &signature))
 }
 
-/// The name of a channel: a letter, then letters, digits, dots and dashes, all lower case.
+/// A valid channel name: a lower-case letter followed by lower-case letters, digits, dots and
+/// dashes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ChannelId(String);
 
 impl ChannelId {
-    /// The longest name, in bytes.
+    /// The maximum length of a channel name, in bytes.
     pub const MAX_LENGTH: usize = 249;
 
-    /// Checks a name.
+    /// Validates a channel name.
     ///
     /// # Errors
-    /// [`ChannelIdError`] saying which rule the name breaks.
+    /// Returns an error if the name is empty, is too long or contains illegal characters.
     pub fn new(name: &str) -> Result<Self, ChannelIdError> {
         if name.is_empty() {
             return Err(ChannelIdError::Empty);
@@ -436,14 +447,15 @@ impl ChannelId {
         if name.len() > Self::MAX_LENGTH {
             return Err(ChannelIdError::TooLong);
         }
-        let inside = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'.' || c == b'-';
-        if !name.as_bytes()[0].is_ascii_lowercase() || !name.bytes().all(inside) {
+        let is_allowed =
+            |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'.' || c == b'-';
+        if !name.as_bytes()[0].is_ascii_lowercase() || !name.bytes().all(is_allowed) {
             return Err(ChannelIdError::Characters(name.to_owned()));
         }
         Ok(Self(name.to_owned()))
     }
 
-    /// The name.
+    /// Returns the channel name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -462,16 +474,16 @@ impl std::str::FromStr for ChannelId {
     }
 }
 
-/// Why a text is no channel name. The texts are Fabric's.
+/// The reason why a string is not a valid channel name. The messages match Fabric's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChannelIdError {
-    /// Nothing.
+    /// The channel name is empty.
     #[error("channel ID illegal, cannot be empty")]
     Empty,
-    /// More than [`ChannelId::MAX_LENGTH`] bytes.
+    /// The channel name is longer than [`ChannelId::MAX_LENGTH`] bytes.
     #[error("channel ID illegal, cannot be longer than {}", ChannelId::MAX_LENGTH)]
     TooLong,
-    /// A character that may not be in a name.
+    /// The channel name contains an illegal character.
     #[error("'{0}' contains illegal characters")]
     Characters(String),
 }

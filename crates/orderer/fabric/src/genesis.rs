@@ -1,8 +1,9 @@
-//! A channel's first block, made from a profile of `configtx.yaml`.
+//! Creates the genesis block of a channel from a profile in `configtx.yaml`.
 //!
-//! The file is Fabric's, as `configtxgen` reads it, and the block is the one that it makes: the same groups, values,
-//! policies and versions. Start with [`Profile::read`], then [`Profile::genesis_block`]. Whether an orderer would
-//! accept the configuration is judged by [`config`](crate::config), not here.
+//! The file format is that of Fabric's `configtxgen`, and the block has the same groups, values,
+//! policies and versions as that tool's. Start with [`Profile::from_yaml`], then call
+//! [`Profile::genesis_block`]. The [`config`](crate::config) module, not this one, checks whether
+//! an orderer would accept the configuration.
 
 mod rule;
 pub(crate) mod yaml;
@@ -14,108 +15,112 @@ use bytes::Bytes;
 use prost::Message;
 use prost_types::Timestamp;
 
-use self::yaml::{Application, Consenter, Orderer, Organization, Policies, Text};
+use self::yaml::{Application, Consenter, Orderer, Organization, Policies, ScalarText};
 use crate::block;
 use crate::config::duration::GoDuration;
 use crate::envelope::{ChannelId, RawEnvelope, tx_id};
-use crate::msp::{FolderError, msp_config_from_folder};
+use crate::msp::{MspDirError, msp_config_from_dir};
 use crate::proto::common::{
     self, Block, ConfigGroup, ConfigPolicy, ConfigValue, HeaderType, policy::PolicyType,
 };
 use crate::proto::{etcdraft, msp, orderer, protos};
 use crate::wire;
 
-/// Who may change nearly everything: the policy of that name in the same group.
+/// The mod policy of nearly all elements: the `Admins` policy of the same group.
 const ADMINS: &str = "Admins";
-/// Who may change what concerns the whole ordering service.
+/// The mod policy of elements that affect the whole ordering service.
 const ORDERER_ADMINS: &str = "/Channel/Orderer/Admins";
-/// The policies that every group must have.
+/// The policies that every configuration group must define.
 const REQUIRED_POLICIES: [&str; 3] = [ADMINS, "Readers", "Writers"];
-/// The policy by which blocks are accepted.
+/// The name of the policy that block signatures must satisfy.
 const BLOCK_VALIDATION: &str = "BlockValidation";
-/// What Fabric's tool writes when no addresses are given.
+/// The orderer address that `configtxgen` writes if the profile has none.
 const DEFAULT_ADDRESS: &str = "127.0.0.1:7050";
 
-/// Why no genesis block can be made.
+/// The reason why a genesis block cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum GenesisError {
-    /// The file is no YAML, or holds something that does not belong there.
-    #[error("configtx.yaml cannot be read: {0}")]
+    /// `configtx.yaml` is not valid YAML, or contains an unexpected key or value.
+    #[error("cannot read configtx.yaml: {0}")]
     Yaml(String),
-    /// There is no such profile.
-    #[error("could not find profile: {name}; the file has {}", known.join(", "))]
+    /// `configtx.yaml` has no profile with the requested name.
+    #[error("could not find profile: {name}; available profiles: {}", known.join(", "))]
     NoProfile {
-        /// The name that was asked for.
+        /// The requested profile name.
         name: String,
-        /// The names that there are.
+        /// The names of the profiles in the file.
         known: Vec<String>,
     },
-    /// A setting is missing or cannot have this value.
+    /// A setting in the profile is missing or has an invalid value.
     #[error("{section}: {problem}")]
     Setting {
-        /// The part of the profile.
+        /// The profile section that contains the invalid setting.
         section: String,
-        /// What is wrong there, and what would be right.
+        /// A description of the problem and of how to fix it.
         problem: String,
     },
-    /// An organisation's MSP folder cannot be used.
-    #[error("error loading MSP configuration for org {organization} from {}", folder.display())]
+    /// An organisation's MSP directory cannot be loaded.
+    #[error("error loading MSP configuration for org {organization} from {}", dir.display())]
     Msp {
-        /// The organisation's name.
+        /// The name of the organisation.
         organization: String,
-        /// Its folder, as the profile names it.
-        folder: PathBuf,
-        /// What is wrong with it.
+        /// The MSP directory, as written in the profile.
+        dir: PathBuf,
+        /// The reason why the MSP directory cannot be loaded.
         #[source]
-        source: Box<FolderError>,
+        source: Box<MspDirError>,
     },
     /// A consenter's certificate cannot be read.
     #[error("cannot load the certificate of consenter {consenter} from {}", path.display())]
     Certificate {
-        /// The consenter, `host:port`.
+        /// The consenter's address, as `host:port`.
         consenter: String,
-        /// The file, as the profile names it.
+        /// The path of the certificate file, as written in the profile.
         path: PathBuf,
-        /// What the file system said.
+        /// The underlying I/O error.
         #[source]
         source: std::io::Error,
     },
 }
 
-pub(crate) fn setting(section: impl Into<String>, problem: impl Into<String>) -> GenesisError {
+pub(crate) fn setting_error(
+    section: impl Into<String>,
+    problem: impl Into<String>,
+) -> GenesisError {
     GenesisError::Setting {
         section: section.into(),
         problem: problem.into(),
     }
 }
 
-/// The files that a profile names.
-pub trait Files {
-    /// The membership definition in an MSP folder.
+/// Loads the MSP directories and certificate files that a `configtx.yaml` profile refers to.
+pub trait ProfileFiles {
+    /// Loads the MSP definition from an MSP directory.
     ///
     /// # Errors
-    /// [`FolderError`] naming the file.
-    fn msp(&self, folder: &Path, msp_id: &str) -> Result<msp::MspConfig, FolderError>;
+    /// Returns an error if a file in the directory is missing or invalid.
+    fn msp(&self, dir: &Path, msp_id: &str) -> Result<msp::MspConfig, MspDirError>;
 
-    /// A certificate file's content.
+    /// Returns the content of a certificate file.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns an error if the file cannot be read.
     fn certificate(&self, path: &Path) -> std::io::Result<Vec<u8>>;
 }
 
-/// Files on disk; relative names are relative to the folder of `configtx.yaml`. One with a private key in it is refused.
+/// Loads a profile's files from disk. Relative paths are resolved against the wrapped directory,
+/// which is the one that contains `configtx.yaml`. Files that contain a private key are rejected.
 #[derive(Debug, Clone)]
-pub struct BesideConfigtx(pub PathBuf);
+pub struct DiskFiles(pub PathBuf);
 
-impl Files for BesideConfigtx {
-    fn msp(&self, folder: &Path, msp_id: &str) -> Result<msp::MspConfig, FolderError> {
-        let path = self.0.join(folder);
-        let definition = msp_config_from_folder(&path, msp_id)?;
-        match check_public(&definition.config) {
+impl ProfileFiles for DiskFiles {
+    fn msp(&self, dir: &Path, msp_id: &str) -> Result<msp::MspConfig, MspDirError> {
+        let path = self.0.join(dir);
+        let definition = msp_config_from_dir(&path, msp_id)?;
+        match check_no_private_key(&definition.config) {
             Ok(()) => Ok(definition),
-            Err(source) => Err(FolderError::Read {
-                what: "the certificates",
+            Err(source) => Err(MspDirError::Read {
+                description: "the certificates",
                 path,
                 source,
             }),
@@ -124,34 +129,37 @@ impl Files for BesideConfigtx {
 
     fn certificate(&self, path: &Path) -> std::io::Result<Vec<u8>> {
         let pem = std::fs::read(self.0.join(path))?;
-        check_public(&pem)?;
+        check_no_private_key(&pem)?;
         Ok(pem)
     }
 }
 
-/// Files go into a configuration as they are, and some hold a certificate together with its key. What stands in a channel
-/// once, all its members can read for ever.
-fn check_public(pem: &[u8]) -> std::io::Result<()> {
+/// Rejects PEM data that contains a private key. Files are copied verbatim into the channel
+/// configuration, where all members can read them permanently, and some files hold a certificate
+/// together with its key.
+fn check_no_private_key(pem: &[u8]) -> std::io::Result<()> {
     const KEY: &[u8] = b"PRIVATE KEY-----";
     if pem.windows(KEY.len()).any(|part| part == KEY) {
         return Err(std::io::Error::other(
-            "there is a private key in it, which all members of the channel would see; put the certificate into a file of \
-             its own",
+            "the file contains a private key, which all channel members would be able to \
+             read; put the certificate in a separate file",
         ));
     }
     Ok(())
 }
 
-/// A profile of `configtx.yaml`.
+/// A channel profile from `configtx.yaml`.
 #[derive(Debug, Clone)]
 pub struct Profile(yaml::Profile);
 
 impl Profile {
-    /// The profile `name` in the text of a `configtx.yaml`, anchors and merge keys resolved.
+    /// Parses the text of a `configtx.yaml`, resolving anchors and merge keys, and returns the
+    /// profile called `name`.
     ///
     /// # Errors
-    /// [`GenesisError::Yaml`] with line and column, [`GenesisError::NoProfile`] with the names that there are.
-    pub fn read(configtx: &str, name: &str) -> Result<Self, GenesisError> {
+    /// Returns [`GenesisError::Yaml`], with line and column, if the text is invalid. Returns
+    /// [`GenesisError::NoProfile`], with the available names, if the profile does not exist.
+    pub fn from_yaml(configtx: &str, name: &str) -> Result<Self, GenesisError> {
         let mut file = yaml::read(configtx)?;
         match file.profiles.remove(name) {
             Some(profile) => Ok(Self(profile)),
@@ -162,17 +170,18 @@ impl Profile {
         }
     }
 
-    /// The first block of a channel with this profile's configuration.
+    /// Creates the genesis block of a channel with this profile's configuration.
     ///
-    /// `made_at` is in seconds since 1970; `nonce` is random, so that no two channels begin with the same block.
+    /// `timestamp` is in seconds since the Unix epoch. `nonce` must be random, so that no two
+    /// channels start with the same block.
     ///
     /// # Errors
-    /// [`GenesisError`] naming the setting or the file.
+    /// Returns an error if a setting is invalid or a file that it names cannot be used.
     pub fn genesis_block(
         &self,
         channel: &ChannelId,
-        files: &dyn Files,
-        made_at: i64,
+        files: &dyn ProfileFiles,
+        timestamp: i64,
         nonce: &[u8],
     ) -> Result<Block, GenesisError> {
         let config = common::ConfigEnvelope {
@@ -182,12 +191,12 @@ impl Profile {
             }),
             last_update: None,
         };
-        // Nobody has signed, so the identifier is made from the nonce alone.
+        // The envelope has no creator, so the transaction ID is derived from the nonce alone.
         let channel_header = common::ChannelHeader {
             r#type: HeaderType::Config as i32,
             version: 1,
             timestamp: Some(Timestamp {
-                seconds: made_at,
+                seconds: timestamp,
                 nanos: 0,
             }),
             channel_id: channel.as_str().to_owned(),
@@ -223,19 +232,19 @@ impl Profile {
         Ok(block)
     }
 
-    fn channel_group(&self, files: &dyn Files) -> Result<ConfigGroup, GenesisError> {
+    fn channel_group(&self, files: &dyn ProfileFiles) -> Result<ConfigGroup, GenesisError> {
         let profile = &self.0;
         let mut group = new_group("Channel", profile.policies.as_ref(), &[])?;
         let hashing = common::HashingAlgorithm {
             name: "SHA256".to_owned(),
         };
-        put(&mut group, "HashingAlgorithm", ADMINS, &hashing);
-        // One flat hash over all the data, no tree.
+        put_value(&mut group, "HashingAlgorithm", ADMINS, &hashing);
+        // The block data is hashed as a whole, not as a Merkle tree.
         let structure = common::BlockDataHashingStructure { width: u32::MAX };
-        put(&mut group, "BlockDataHashingStructure", ADMINS, &structure);
+        put_value(&mut group, "BlockDataHashingStructure", ADMINS, &structure);
         if let Some(name) = profile.consortium.as_ref().filter(|name| !name.is_empty()) {
             let consortium = common::Consortium { name: name.clone() };
-            put(&mut group, "Consortium", ADMINS, &consortium);
+            put_value(&mut group, "Consortium", ADMINS, &consortium);
         }
         put_capabilities(&mut group, profile.capabilities.as_ref());
 
@@ -246,7 +255,7 @@ impl Profile {
             };
             if !addresses.is_empty() {
                 let addresses = common::OrdererAddresses { addresses };
-                put(&mut group, "OrdererAddresses", ORDERER_ADMINS, &addresses);
+                put_value(&mut group, "OrdererAddresses", ORDERER_ADMINS, &addresses);
             }
             let orderer = orderer_group(orderer, files)?;
             group.groups.insert("Orderer".to_owned(), orderer);
@@ -263,50 +272,51 @@ impl Profile {
     }
 }
 
-fn orderer_group(orderer: &Orderer, files: &dyn Files) -> Result<ConfigGroup, GenesisError> {
+fn orderer_group(orderer: &Orderer, files: &dyn ProfileFiles) -> Result<ConfigGroup, GenesisError> {
     let mut group = new_group("Orderer", orderer.policies.as_ref(), &[BLOCK_VALIDATION])?;
     let kind = orderer.orderer_type.as_deref().unwrap_or("solo");
     if kind != "etcdraft" {
         let problem = format!("unknown orderer type: {kind}; only etcdraft is supported");
-        return Err(setting("Orderer.OrdererType", problem));
+        return Err(setting_error("Orderer.OrdererType", problem));
     }
     let raft = orderer
         .etcd_raft
         .as_ref()
-        .ok_or_else(|| setting("Orderer", "etcdraft configuration missing"))?;
+        .ok_or_else(|| setting_error("Orderer", "etcdraft configuration missing"))?;
 
     let size = orderer.batch_size.clone().unwrap_or_default();
-    let or = |text: Option<Text>, name: &str, default: u32| -> Result<u32, GenesisError> {
-        let value = number(&format!("Orderer.BatchSize.{name}"), text)?;
-        Ok(if value == 0 { default } else { value })
-    };
+    let or_default =
+        |text: Option<ScalarText>, name: &str, default: u32| -> Result<u32, GenesisError> {
+            let value = parse_number(&format!("Orderer.BatchSize.{name}"), text)?;
+            Ok(if value == 0 { default } else { value })
+        };
     let size = orderer::BatchSize {
-        max_message_count: or(size.max_message_count, "MaxMessageCount", 500)?,
-        absolute_max_bytes: or(size.absolute_max_bytes, "AbsoluteMaxBytes", 10 << 20)?,
-        preferred_max_bytes: or(size.preferred_max_bytes, "PreferredMaxBytes", 2 << 20)?,
+        max_message_count: or_default(size.max_message_count, "MaxMessageCount", 500)?,
+        absolute_max_bytes: or_default(size.absolute_max_bytes, "AbsoluteMaxBytes", 10 << 20)?,
+        preferred_max_bytes: or_default(size.preferred_max_bytes, "PreferredMaxBytes", 2 << 20)?,
     };
-    put(&mut group, "BatchSize", ADMINS, &size);
+    put_value(&mut group, "BatchSize", ADMINS, &size);
     let timeout = orderer.batch_timeout.clone().unwrap_or_default();
-    // As Go prints it, so that `60s` becomes `1m0s`.
-    let timeout = match duration("Orderer.BatchTimeout", &timeout.0, "2s")? {
+    // The timeout is normalised to Go's format, so `60s` becomes `1m0s`.
+    let timeout = match parse_duration("Orderer.BatchTimeout", &timeout.0, "2s")? {
         GoDuration(0) => GoDuration(2_000_000_000),
-        given => given,
+        configured => configured,
     };
     let timeout = orderer::BatchTimeout {
         timeout: timeout.to_string(),
     };
-    put(&mut group, "BatchTimeout", ADMINS, &timeout);
+    put_value(&mut group, "BatchTimeout", ADMINS, &timeout);
     let restrictions = orderer::ChannelRestrictions {
         max_count: orderer.max_channels.unwrap_or_default(),
     };
-    put(&mut group, "ChannelRestrictions", ADMINS, &restrictions);
+    put_value(&mut group, "ChannelRestrictions", ADMINS, &restrictions);
     put_capabilities(&mut group, orderer.capabilities.as_ref());
     let consensus = orderer::ConsensusType {
         r#type: kind.to_owned(),
         metadata: raft_metadata(raft, files)?.encode_to_vec(),
         state: orderer::consensus_type::State::Normal as i32,
     };
-    put(&mut group, "ConsensusType", ADMINS, &consensus);
+    put_value(&mut group, "ConsensusType", ADMINS, &consensus);
 
     for organization in orderer.organizations.iter().flatten() {
         let mut org = organization_group("Orderer", organization, files)?;
@@ -314,7 +324,7 @@ fn orderer_group(orderer: &Orderer, files: &dyn Files) -> Result<ConfigGroup, Ge
             && !addresses.is_empty()
         {
             let addresses = common::OrdererAddresses { addresses };
-            put(&mut org, "Endpoints", ADMINS, &addresses);
+            put_value(&mut org, "Endpoints", ADMINS, &addresses);
         }
         group.groups.insert(organization.name.clone(), org);
     }
@@ -323,38 +333,39 @@ fn orderer_group(orderer: &Orderer, files: &dyn Files) -> Result<ConfigGroup, Ge
 
 fn raft_metadata(
     raft: &yaml::EtcdRaft,
-    files: &dyn Files,
+    files: &dyn ProfileFiles,
 ) -> Result<etcdraft::ConfigMetadata, GenesisError> {
-    let given = raft.options.clone().unwrap_or_default();
-    let or = |text: Option<Text>, name: &str, default: u32| -> Result<u32, GenesisError> {
-        let value = number(&format!("Orderer.EtcdRaft.Options.{name}"), text)?;
-        Ok(if value == 0 { default } else { value })
-    };
-    let tick_interval = match given.tick_interval {
-        Some(Text(text)) if !text.is_empty() => text,
+    let configured = raft.options.clone().unwrap_or_default();
+    let or_default =
+        |text: Option<ScalarText>, name: &str, default: u32| -> Result<u32, GenesisError> {
+            let value = parse_number(&format!("Orderer.EtcdRaft.Options.{name}"), text)?;
+            Ok(if value == 0 { default } else { value })
+        };
+    let tick_interval = match configured.tick_interval {
+        Some(ScalarText(text)) if !text.is_empty() => text,
         _ => "500ms".to_owned(),
     };
-    duration("Orderer.EtcdRaft.Options.TickInterval", &tick_interval, "")?;
+    parse_duration("Orderer.EtcdRaft.Options.TickInterval", &tick_interval, "")?;
     let options = etcdraft::Options {
         tick_interval,
-        election_tick: or(given.election_tick, "ElectionTick", 10)?,
-        heartbeat_tick: or(given.heartbeat_tick, "HeartbeatTick", 1)?,
-        max_inflight_blocks: or(given.max_inflight_blocks, "MaxInflightBlocks", 5)?,
-        snapshot_interval_size: or(
-            given.snapshot_interval_size,
+        election_tick: or_default(configured.election_tick, "ElectionTick", 10)?,
+        heartbeat_tick: or_default(configured.heartbeat_tick, "HeartbeatTick", 1)?,
+        max_inflight_blocks: or_default(configured.max_inflight_blocks, "MaxInflightBlocks", 5)?,
+        snapshot_interval_size: or_default(
+            configured.snapshot_interval_size,
             "SnapshotIntervalSize",
             16 << 20,
         )?,
     };
     if options.election_tick <= options.heartbeat_tick {
-        return Err(setting(
+        return Err(setting_error(
             "Orderer.EtcdRaft.Options",
             "election tick must be greater than heartbeat tick",
         ));
     }
     let consenters = raft.consenters.as_deref().unwrap_or_default();
     if consenters.is_empty() {
-        return Err(setting(
+        return Err(setting_error(
             "Orderer.EtcdRaft",
             "etcdraft configuration did not specify any consenter",
         ));
@@ -371,19 +382,19 @@ fn raft_metadata(
 
 pub(crate) fn raft_consenter(
     consenter: &Consenter,
-    files: &dyn Files,
+    files: &dyn ProfileFiles,
 ) -> Result<etcdraft::Consenter, GenesisError> {
-    let missing = |what: &str| {
-        setting(
+    let missing = |field: &str| {
+        setting_error(
             "Orderer.EtcdRaft.Consenters",
-            format!("consenter info in etcdraft configuration did not specify {what}"),
+            format!("consenter info in etcdraft configuration did not specify {field}"),
         )
     };
-    let given = |text: &Option<String>, what: &str| {
+    let required = |text: &Option<String>, field: &str| {
         let text = text.clone().filter(|text| !text.is_empty());
-        text.ok_or_else(|| missing(what))
+        text.ok_or_else(|| missing(field))
     };
-    let host = given(&consenter.host, "host")?;
+    let host = required(&consenter.host, "host")?;
     let port = consenter.port.filter(|port| *port > 0);
     let port = port.ok_or_else(|| missing("port"))?;
     let certificate = |path: String| {
@@ -397,8 +408,8 @@ pub(crate) fn raft_consenter(
             })
     };
     Ok(etcdraft::Consenter {
-        client_tls_cert: certificate(given(&consenter.client_tls_cert, "client TLS cert")?)?,
-        server_tls_cert: certificate(given(&consenter.server_tls_cert, "server TLS cert")?)?,
+        client_tls_cert: certificate(required(&consenter.client_tls_cert, "client TLS cert")?)?,
+        server_tls_cert: certificate(required(&consenter.server_tls_cert, "server TLS cert")?)?,
         port: u32::from(port),
         host,
     })
@@ -406,7 +417,7 @@ pub(crate) fn raft_consenter(
 
 fn application_group(
     application: &Application,
-    files: &dyn Files,
+    files: &dyn ProfileFiles,
 ) -> Result<ConfigGroup, GenesisError> {
     let mut group = new_group("Application", application.policies.as_ref(), &[])?;
     if let Some(acls) = application.acls.as_ref().filter(|acls| !acls.is_empty()) {
@@ -417,7 +428,7 @@ fn application_group(
         let acls = protos::AcLs {
             acls: acls.collect(),
         };
-        put(&mut group, "ACLs", ADMINS, &acls);
+        put_value(&mut group, "ACLs", ADMINS, &acls);
     }
     put_capabilities(&mut group, application.capabilities.as_ref());
     for organization in application.organizations.iter().flatten() {
@@ -431,29 +442,31 @@ fn application_group(
             .collect();
         if !anchor_peers.is_empty() {
             let peers = protos::AnchorPeers { anchor_peers };
-            put(&mut org, "AnchorPeers", ADMINS, &peers);
+            put_value(&mut org, "AnchorPeers", ADMINS, &peers);
         }
         group.groups.insert(organization.name.clone(), org);
     }
     Ok(group)
 }
 
-/// The consortiums of a system channel. Their settings belong to the ordering service.
+/// Builds the consortiums group of a system channel. The orderer administrators control its
+/// settings.
 fn consortiums_group(
     consortiums: &BTreeMap<String, yaml::Consortium>,
-    files: &dyn Files,
+    files: &dyn ProfileFiles,
 ) -> Result<ConfigGroup, GenesisError> {
     let mut group = ConfigGroup {
         mod_policy: ORDERER_ADMINS.to_owned(),
         ..Default::default()
     };
-    // Nobody asks this policy; it keeps the channel's implicit policies from being blocked by this group.
-    let anybody = common::SignaturePolicyEnvelope {
+    // This accept-all policy is never evaluated on its own. It keeps this group from blocking the
+    // channel's implicit meta policies.
+    let accept_all = common::SignaturePolicyEnvelope {
         rule: Some(rule::n_out_of(0, Vec::new())),
         ..Default::default()
     };
-    let anybody = config_policy(PolicyType::Signature, &anybody, ORDERER_ADMINS);
-    group.policies.insert(ADMINS.to_owned(), anybody);
+    let accept_all = config_policy(PolicyType::Signature, &accept_all, ORDERER_ADMINS);
+    group.policies.insert(ADMINS.to_owned(), accept_all);
     for (name, consortium) in consortiums {
         let mut inner = ConfigGroup {
             mod_policy: ORDERER_ADMINS.to_owned(),
@@ -471,7 +484,7 @@ fn consortiums_group(
             r#type: PolicyType::ImplicitMeta as i32,
             value: any_admin.encode_to_vec(),
         };
-        put(
+        put_value(
             &mut inner,
             "ChannelCreationPolicy",
             ORDERER_ADMINS,
@@ -485,11 +498,11 @@ fn consortiums_group(
 pub(crate) fn organization_group(
     section: &str,
     organization: &Organization,
-    files: &dyn Files,
+    files: &dyn ProfileFiles,
 ) -> Result<ConfigGroup, GenesisError> {
     let section = format!("{section} organization {}", organization.name);
     if organization.skip_as_foreign {
-        return Err(setting(
+        return Err(setting_error(
             section,
             "is marked to be skipped as foreign; all org definitions must be local for a genesis block",
         ));
@@ -498,31 +511,32 @@ pub(crate) fn organization_group(
         None | Some("" | "bccsp") => {}
         Some(other) => {
             let problem = format!("MSPType {other} is not supported; only bccsp is");
-            return Err(setting(section, problem));
+            return Err(setting_error(section, problem));
         }
     }
     let mut group = new_group(&section, organization.policies.as_ref(), &[])?;
-    let folder = PathBuf::from(organization.msp_dir.clone().unwrap_or_default());
+    let dir = PathBuf::from(organization.msp_dir.clone().unwrap_or_default());
     let id = organization.id.as_deref().unwrap_or_default();
-    let msp = files.msp(&folder, id).map_err(|source| GenesisError::Msp {
+    let msp = files.msp(&dir, id).map_err(|source| GenesisError::Msp {
         organization: organization.name.clone(),
-        folder,
+        dir,
         source: Box::new(source),
     })?;
-    put(&mut group, "MSP", ADMINS, &msp);
+    put_value(&mut group, "MSP", ADMINS, &msp);
     Ok(group)
 }
 
-/// A group with its policies, which must include the usual three and `also`.
+/// Creates a configuration group with the given policies, which must include `Admins`,
+/// `BlockFileReader`, `Writers` and all of `extra_required`.
 fn new_group(
     section: &str,
     policies: Option<&Policies>,
-    also: &[&str],
+    extra_required: &[&str],
 ) -> Result<ConfigGroup, GenesisError> {
-    let policies = policies.ok_or_else(|| setting(section, "no policies defined"))?;
-    for name in also.iter().chain(&REQUIRED_POLICIES) {
+    let policies = policies.ok_or_else(|| setting_error(section, "no policies defined"))?;
+    for name in extra_required.iter().chain(&REQUIRED_POLICIES) {
         if !policies.contains_key(*name) {
-            return Err(setting(section, format!("no {name} policy defined")));
+            return Err(setting_error(section, format!("no {name} policy defined")));
         }
     }
     let mut group = ConfigGroup {
@@ -536,14 +550,14 @@ fn new_group(
     Ok(group)
 }
 
-/// A policy in the language of the file; the group's admins may change it.
+/// Parses a policy in the syntax of `configtx.yaml`. Its mod policy is the group's `Admins` policy.
 pub(crate) fn read_policy(
     section: &str,
     policy: &yaml::Policy,
 ) -> Result<ConfigPolicy, GenesisError> {
     let invalid = |kind: &str, problem: String| {
         let problem = format!("invalid {kind} policy rule '{}': {problem}", policy.rule);
-        setting(section, problem)
+        setting_error(section, problem)
     };
     match policy.kind.as_str() {
         "ImplicitMeta" => Ok(config_policy(
@@ -557,8 +571,9 @@ pub(crate) fn read_policy(
             ADMINS,
         )),
         other => {
-            let problem = format!("unknown policy type: {other}; known: Signature, ImplicitMeta");
-            Err(setting(section, problem))
+            let problem =
+                format!("unknown policy type: {other}; expected Signature or ImplicitMeta");
+            Err(setting_error(section, problem))
         }
     }
 }
@@ -574,7 +589,12 @@ fn config_policy(kind: PolicyType, rule: &impl Message, mod_policy: &str) -> Con
     }
 }
 
-pub(crate) fn put(group: &mut ConfigGroup, name: &str, mod_policy: &str, value: &impl Message) {
+pub(crate) fn put_value(
+    group: &mut ConfigGroup,
+    name: &str,
+    mod_policy: &str,
+    value: &impl Message,
+) {
     put_encoded(group, name, mod_policy, value.encode_to_vec());
 }
 
@@ -594,8 +614,8 @@ pub(crate) fn put_capabilities(
     let Some(capabilities) = capabilities.filter(|capabilities| !capabilities.is_empty()) else {
         return;
     };
-    // `Capabilities` by hand: Go writes a map's value even when it is an empty message, prost leaves it out. Tools
-    // that compare configurations compare these bytes.
+    // `Capabilities` is encoded by hand, because Go writes a map value even if it is an empty
+    // message, whereas prost omits it. Tools that compare configurations compare these bytes.
     let mut value = Vec::new();
     for (name, _) in capabilities.iter().filter(|(_, required)| **required) {
         let mut entry = Vec::new();
@@ -606,9 +626,9 @@ pub(crate) fn put_capabilities(
     put_encoded(group, "Capabilities", ADMINS, value);
 }
 
-/// A number, or a size such as `64 KB`. Absent is 0.
-pub(crate) fn number(name: &str, text: Option<Text>) -> Result<u32, GenesisError> {
-    let Some(Text(text)) = text else {
+/// Parses a number, or a size such as `64 KB`. Returns 0 if the setting is absent.
+pub(crate) fn parse_number(name: &str, text: Option<ScalarText>) -> Result<u32, GenesisError> {
+    let Some(ScalarText(text)) = text else {
         return Ok(0);
     };
     let text = text.trim();
@@ -623,7 +643,7 @@ pub(crate) fn number(name: &str, text: Option<Text>) -> Result<u32, GenesisError
         "g" | "gb" => 30,
         _ => {
             let problem = format!("{text:?} is neither a number nor a size such as \"10 MB\"");
-            return Err(setting(name, problem));
+            return Err(setting_error(name, problem));
         }
     };
     value
@@ -631,11 +651,19 @@ pub(crate) fn number(name: &str, text: Option<Text>) -> Result<u32, GenesisError
         .ok()
         .and_then(|value| value.checked_mul(1 << shift))
         .and_then(|value| u32::try_from(value).ok())
-        .ok_or_else(|| setting(name, format!("{text:?} does not fit into 32 bits")))
+        .ok_or_else(|| setting_error(name, format!("{text:?} does not fit in 32 bits")))
 }
 
-pub(crate) fn duration(name: &str, text: &str, default: &str) -> Result<GoDuration, GenesisError> {
+pub(crate) fn parse_duration(
+    name: &str,
+    text: &str,
+    default: &str,
+) -> Result<GoDuration, GenesisError> {
     let text = if text.is_empty() { default } else { text };
-    text.parse()
-        .map_err(|error| setting(name, format!("{error}; write it as 200ms, 2s or 1m")))
+    text.parse().map_err(|error| {
+        setting_error(
+            name,
+            format!("{error}; use a duration such as 200ms, 2s or 1m"),
+        )
+    })
 }

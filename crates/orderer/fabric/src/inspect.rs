@@ -1,10 +1,12 @@
-//! Blocks, envelopes and configurations as JSON that people and scripts can read.
+//! Renders blocks, envelopes and channel configurations as JSON and as text.
 //!
-//! The nesting and the names are those of Fabric's `configtxlator`, on which scripts rely: what stands as bytes in a
-//! message is decoded in place when its type is known, 64-bit numbers are strings, other bytes are base64, and
-//! what is absent is `null`. Unlike that tool we do not give up over a part that cannot be decoded; it stays base64.
-//! Start with [`block`]; [`block_text`] and [`config_text`] write the same for people only. [`Document`] is for files of
-//! which nobody has said what they are.
+//! The JSON structure and names are those of Fabric's `configtxlator`, on which scripts rely. Byte
+//! fields of a known message type are decoded in place, 64-bit numbers are strings, other bytes are
+//! base64, and absent fields are `null`. Unlike in `configtxlator`, a part that cannot be decoded
+//! is not an error and stays base64.
+//!
+//! Start with [`block`]. [`block_text`] and [`config_text`] produce human-readable text instead.
+//! [`Document`] detects the message type of a file.
 
 mod difference;
 mod document;
@@ -23,13 +25,14 @@ pub use self::text::{block_text, config_text};
 use crate::proto::common::{self, HeaderType, policy::PolicyType};
 use crate::proto::{etcdraft, msp, orderer, protos};
 
-/// How deep envelopes may stand in envelopes. Real ones do so twice: a block's envelope holds a configuration, and
-/// that the envelope of the update that led to it. Deeper ones stay base64.
-const MAX_ENVELOPES: usize = 8;
+/// The maximum nesting depth of envelopes that are decoded. Deeper ones stay base64. Real blocks
+/// nest two levels: a configuration envelope contains the envelope of the update that produced it.
+const MAX_ENVELOPE_DEPTH: usize = 8;
 
-/// Where in a configuration's tree a group stands; it decides what the names below it mean.
+/// The kind of a configuration group, given by its position in the tree. It determines the types of
+/// the group's values and sub-groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum GroupKind {
     Channel,
     Orderer,
     OrdererOrg,
@@ -41,8 +44,8 @@ enum Place {
     Unknown,
 }
 
-impl Place {
-    fn below(self, name: &str) -> Self {
+impl GroupKind {
+    fn child(self, name: &str) -> Self {
         match (self, name) {
             (Self::Channel, "Orderer") => Self::Orderer,
             (Self::Channel, "Application") => Self::Application,
@@ -56,7 +59,8 @@ impl Place {
     }
 }
 
-/// A block, with everything in its envelopes that orderers understand. Metadata stay base64.
+/// Renders a block as JSON, decoding all envelope content that orderers understand. The block
+/// metadata stays base64.
 #[must_use]
 pub fn block(block: &common::Block) -> Value {
     let data = block.data.as_ref().map(|data| {
@@ -73,14 +77,14 @@ pub fn block(block: &common::Block) -> Value {
     let metadata = block
         .metadata
         .as_ref()
-        .map(|metadata| json!({ "metadata": each_bytes(&metadata.metadata) }));
+        .map(|metadata| json!({ "metadata": bytes_list(&metadata.metadata) }));
     json!({ "header": header, "data": data, "metadata": metadata })
 }
 
-/// An encoded envelope.
+/// Renders an encoded envelope as JSON.
 #[must_use]
 pub fn envelope(encoded: &[u8]) -> Value {
-    inner_envelope(encoded, MAX_ENVELOPES)
+    inner_envelope(encoded, MAX_ENVELOPE_DEPTH)
 }
 
 fn inner_envelope(encoded: &[u8], depth: usize) -> Value {
@@ -95,20 +99,21 @@ fn inner_envelope(encoded: &[u8], depth: usize) -> Value {
     })
 }
 
-/// A channel's configuration.
+/// Renders a channel configuration as JSON.
 #[must_use]
 pub fn config(config: &common::Config) -> Value {
     json!({
         "sequence": config.sequence.to_string(),
-        "channel_group": config.channel_group.as_ref().map(|root| group(root, Place::Channel)),
+        "channel_group": config.channel_group.as_ref().map(|root| group(root, GroupKind::Channel)),
     })
 }
 
-/// A change to a channel's configuration, as it is signed.
+/// Renders a channel configuration update as JSON.
 #[must_use]
 pub fn config_update(update: &common::ConfigUpdate) -> Value {
-    let set =
-        |root: &Option<common::ConfigGroup>| root.as_ref().map(|root| group(root, Place::Channel));
+    let set = |root: &Option<common::ConfigGroup>| {
+        root.as_ref().map(|root| group(root, GroupKind::Channel))
+    };
     let isolated: Map<String, Value> = update
         .isolated_data
         .iter()
@@ -122,12 +127,13 @@ pub fn config_update(update: &common::ConfigUpdate) -> Value {
     })
 }
 
-/// Bytes in place of a message: decoded, or base64 if they are none. Empty bytes are absent.
-fn decoded<M: Message + Default>(encoded: &[u8], show: impl FnOnce(M) -> Value) -> Value {
+/// Decodes an embedded message and renders it with `render`. Falls back to base64 if the bytes
+/// cannot be decoded, and returns `null` if they are empty.
+fn decoded<M: Message + Default>(encoded: &[u8], render: impl FnOnce(M) -> Value) -> Value {
     if encoded.is_empty() {
         return Value::Null;
     }
-    M::decode(encoded).map_or_else(|_| bytes(encoded), show)
+    M::decode(encoded).map_or_else(|_| bytes(encoded), render)
 }
 
 fn bytes(value: &[u8]) -> Value {
@@ -137,13 +143,14 @@ fn bytes(value: &[u8]) -> Value {
     STANDARD.encode(value).into()
 }
 
-/// In a list an empty element keeps its place.
-fn each_bytes(values: &[impl AsRef<[u8]>]) -> Value {
+/// Renders a list of byte strings as base64. Empty elements stay empty strings instead of becoming
+/// `null`.
+fn bytes_list(values: &[impl AsRef<[u8]>]) -> Value {
     values.iter().map(|value| STANDARD.encode(value)).collect()
 }
 
-/// An enumeration's name, or its number if it has none.
-fn named<E: TryFrom<i32>>(number: i32, name: fn(&E) -> &'static str) -> Value {
+/// Renders a protobuf enum value as its name, or as its number if the value is unknown.
+fn enum_name<E: TryFrom<i32>>(number: i32, name: fn(&E) -> &'static str) -> Value {
     E::try_from(number).map_or_else(|_| number.into(), |value| name(&value).into())
 }
 
@@ -161,7 +168,7 @@ fn payload(payload: common::Payload, depth: usize) -> Value {
         Some(HeaderType::ConfigUpdate) => decoded(&payload.data, config_update_envelope),
         Some(HeaderType::OrdererTransaction) => inner_envelope(&payload.data, depth),
         Some(HeaderType::DeliverSeekInfo) => decoded(&payload.data, seek_info),
-        // What peers put into their transactions is none of an orderer's business.
+        // The content of other transactions is opaque to an orderer.
         _ => bytes(&payload.data),
     };
     json!({
@@ -236,8 +243,8 @@ fn seek_info(seek: orderer::SeekInfo) -> Value {
             Some(Type::Newest(_)) => json!({ "newest": {} }),
             Some(Type::Oldest(_)) => json!({ "oldest": {} }),
             Some(Type::NextCommit(_)) => json!({ "next_commit": {} }),
-            Some(Type::Specified(at)) => {
-                json!({ "specified": { "number": at.number.to_string() } })
+            Some(Type::Specified(specified)) => {
+                json!({ "specified": { "number": specified.number.to_string() } })
             }
             None => json!({}),
         })
@@ -245,40 +252,40 @@ fn seek_info(seek: orderer::SeekInfo) -> Value {
     json!({
         "start": position(seek.start),
         "stop": position(seek.stop),
-        "behavior": named(seek.behavior, SeekBehavior::as_str_name),
-        "error_response": named(seek.error_response, SeekErrorResponse::as_str_name),
+        "behavior": enum_name(seek.behavior, SeekBehavior::as_str_name),
+        "error_response": enum_name(seek.error_response, SeekErrorResponse::as_str_name),
     })
 }
 
-fn group(group: &common::ConfigGroup, place: Place) -> Value {
-    // Protobuf messages of any depth are refused when they are decoded, so this ends.
+fn group(group: &common::ConfigGroup, group_kind: GroupKind) -> Value {
+    // The recursion is bounded, because the protobuf decoder limits the nesting depth.
     let groups: Map<String, Value> = group
         .groups
         .iter()
-        .map(|(name, inner)| (name.clone(), self::group(inner, place.below(name))))
+        .map(|(name, inner)| (name.clone(), self::group(inner, group_kind.child(name))))
         .collect();
     let values: Map<String, Value> = group
         .values
         .iter()
         .map(|(name, entry)| {
-            let shown = json!({
+            let rendered = json!({
                 "version": entry.version.to_string(),
                 "mod_policy": entry.mod_policy,
-                "value": value(place, name, &entry.value),
+                "value": value(group_kind, name, &entry.value),
             });
-            (name.clone(), shown)
+            (name.clone(), rendered)
         })
         .collect();
     let policies: Map<String, Value> = group
         .policies
         .iter()
         .map(|(name, entry)| {
-            let shown = json!({
+            let rendered = json!({
                 "version": entry.version.to_string(),
                 "mod_policy": entry.mod_policy,
                 "policy": entry.policy.as_ref().map(policy),
             });
-            (name.clone(), shown)
+            (name.clone(), rendered)
         })
         .collect();
     json!({
@@ -290,70 +297,72 @@ fn group(group: &common::ConfigGroup, place: Place) -> Value {
     })
 }
 
-/// A configuration value, by its name and the group that holds it.
-fn value(place: Place, name: &str, encoded: &[u8]) -> Value {
-    match (place, name) {
-        (Place::Channel, "HashingAlgorithm") => decoded(
+/// Renders a configuration value, whose type is determined by its name and the kind of its group.
+fn value(group_kind: GroupKind, name: &str, encoded: &[u8]) -> Value {
+    match (group_kind, name) {
+        (GroupKind::Channel, "HashingAlgorithm") => decoded(
             encoded,
             |value: common::HashingAlgorithm| json!({ "name": value.name }),
         ),
-        (Place::Channel, "BlockDataHashingStructure") => decoded(
+        (GroupKind::Channel, "BlockDataHashingStructure") => decoded(
             encoded,
             |value: common::BlockDataHashingStructure| json!({ "width": value.width }),
         ),
-        (Place::Channel, "OrdererAddresses") | (Place::OrdererOrg, "Endpoints") => decoded(
+        (GroupKind::Channel, "OrdererAddresses") | (GroupKind::OrdererOrg, "Endpoints") => decoded(
             encoded,
             |value: common::OrdererAddresses| json!({ "addresses": value.addresses }),
         ),
-        (Place::Channel, "Consortium") => decoded(
+        (GroupKind::Channel, "Consortium") => decoded(
             encoded,
             |value: common::Consortium| json!({ "name": value.name }),
         ),
-        (Place::Channel | Place::Orderer | Place::Application, "Capabilities") => {
+        (GroupKind::Channel | GroupKind::Orderer | GroupKind::Application, "Capabilities") => {
             decoded(encoded, |value: common::Capabilities| {
                 let names = value.capabilities.into_keys();
                 let names: Map<String, Value> = names.map(|name| (name, json!({}))).collect();
                 json!({ "capabilities": names })
             })
         }
-        (Place::Orderer, "ConsensusType") => decoded(encoded, consensus_type),
-        (Place::Orderer, "BatchSize") => decoded(encoded, |value: orderer::BatchSize| {
+        (GroupKind::Orderer, "ConsensusType") => decoded(encoded, consensus_type),
+        (GroupKind::Orderer, "BatchSize") => decoded(encoded, |value: orderer::BatchSize| {
             json!({
                 "max_message_count": value.max_message_count,
                 "absolute_max_bytes": value.absolute_max_bytes,
                 "preferred_max_bytes": value.preferred_max_bytes,
             })
         }),
-        (Place::Orderer, "BatchTimeout") => decoded(
+        (GroupKind::Orderer, "BatchTimeout") => decoded(
             encoded,
             |value: orderer::BatchTimeout| json!({ "timeout": value.timeout }),
         ),
-        (Place::Orderer, "KafkaBrokers") => decoded(
+        (GroupKind::Orderer, "KafkaBrokers") => decoded(
             encoded,
             |value: orderer::KafkaBrokers| json!({ "brokers": value.brokers }),
         ),
-        (Place::Orderer, "ChannelRestrictions") => decoded(
+        (GroupKind::Orderer, "ChannelRestrictions") => decoded(
             encoded,
             |value: orderer::ChannelRestrictions| json!({ "max_count": value.max_count.to_string() }),
         ),
-        (Place::Application, "ACLs") => decoded(encoded, |value: protos::AcLs| {
+        (GroupKind::Application, "ACLs") => decoded(encoded, |value: protos::AcLs| {
             let acls = value.acls.into_iter();
             let acls: Map<String, Value> = acls
                 .map(|(name, acl)| (name, json!({ "policy_ref": acl.policy_ref })))
                 .collect();
             json!({ "acls": acls })
         }),
-        (Place::ApplicationOrg, "AnchorPeers") => decoded(encoded, |value: protos::AnchorPeers| {
-            let peers = value.anchor_peers.into_iter();
-            let peers: Vec<Value> = peers
-                .map(|peer| json!({ "host": peer.host, "port": peer.port }))
-                .collect();
-            json!({ "anchor_peers": peers })
-        }),
-        (Place::Consortium, "ChannelCreationPolicy") => {
+        (GroupKind::ApplicationOrg, "AnchorPeers") => {
+            decoded(encoded, |value: protos::AnchorPeers| {
+                let peers = value.anchor_peers.into_iter();
+                let peers: Vec<Value> = peers
+                    .map(|peer| json!({ "host": peer.host, "port": peer.port }))
+                    .collect();
+                json!({ "anchor_peers": peers })
+            })
+        }
+        (GroupKind::Consortium, "ChannelCreationPolicy") => {
             decoded(encoded, |value: common::Policy| policy(&value))
         }
-        (Place::OrdererOrg | Place::ApplicationOrg | Place::ConsortiumOrg, "MSP") => {
+        (GroupKind::OrdererOrg | GroupKind::ApplicationOrg | GroupKind::ConsortiumOrg, "MSP") => {
             decoded(encoded, msp_config)
         }
         _ => bytes(encoded),
@@ -369,7 +378,7 @@ fn consensus_type(value: orderer::ConsensusType) -> Value {
     json!({
         "type": value.r#type,
         "metadata": metadata,
-        "state": named(value.state, orderer::consensus_type::State::as_str_name),
+        "state": enum_name(value.state, orderer::consensus_type::State::as_str_name),
     })
 }
 
@@ -403,7 +412,7 @@ fn policy(policy: &common::Policy) -> Value {
         Ok(PolicyType::ImplicitMeta) => {
             decoded(&policy.value, |meta: common::ImplicitMetaPolicy| {
                 json!({
-                    "rule": named(meta.rule, common::implicit_meta_policy::Rule::as_str_name),
+                    "rule": enum_name(meta.rule, common::implicit_meta_policy::Rule::as_str_name),
                     "sub_policy": meta.sub_policy,
                 })
             })
@@ -441,7 +450,7 @@ fn principal(principal: &common::MspPrincipal) -> Value {
         Ok(Classification::Role) => decoded(&principal.principal, |role: common::MspRole| {
             json!({
                 "msp_identifier": role.msp_identifier,
-                "role": named(role.role, common::msp_role::MspRoleType::as_str_name),
+                "role": enum_name(role.role, common::msp_role::MspRoleType::as_str_name),
             })
         }),
         Ok(Classification::OrganizationUnit) => {
@@ -458,13 +467,13 @@ fn principal(principal: &common::MspPrincipal) -> Value {
     };
     json!({
         "principal_classification":
-            named(principal.principal_classification, Classification::as_str_name),
+            enum_name(principal.principal_classification, Classification::as_str_name),
         "principal": value,
     })
 }
 
 fn msp_config(config: msp::MspConfig) -> Value {
-    /// The X.509 kind; others (Idemix) are shown as bytes.
+    /// The type number of X.509 MSPs. Other types (Idemix) are rendered as base64.
     const FABRIC: i32 = 0;
     let inner = if config.r#type == FABRIC {
         decoded(&config.config, fabric_msp)
@@ -498,7 +507,8 @@ fn fabric_msp(msp: msp::FabricMspConfig) -> Value {
             "identity_identifier_hash_function": crypto.identity_identifier_hash_function,
         })
     });
-    // Never in a channel, and never to be shown: the private part is left out.
+    // The private key is omitted. It never belongs in a channel configuration and must never be
+    // shown.
     let signing_identity = msp
         .signing_identity
         .as_ref()
@@ -510,15 +520,15 @@ fn fabric_msp(msp: msp::FabricMspConfig) -> Value {
         .collect();
     json!({
         "name": msp.name,
-        "root_certs": each_bytes(&msp.root_certs),
-        "intermediate_certs": each_bytes(&msp.intermediate_certs),
-        "admins": each_bytes(&msp.admins),
-        "revocation_list": each_bytes(&msp.revocation_list),
+        "root_certs": bytes_list(&msp.root_certs),
+        "intermediate_certs": bytes_list(&msp.intermediate_certs),
+        "admins": bytes_list(&msp.admins),
+        "revocation_list": bytes_list(&msp.revocation_list),
         "signing_identity": signing_identity,
         "organizational_unit_identifiers": units,
         "crypto_config": crypto,
-        "tls_root_certs": each_bytes(&msp.tls_root_certs),
-        "tls_intermediate_certs": each_bytes(&msp.tls_intermediate_certs),
+        "tls_root_certs": bytes_list(&msp.tls_root_certs),
+        "tls_intermediate_certs": bytes_list(&msp.tls_intermediate_certs),
         "fabric_node_ous": node_ous,
     })
 }

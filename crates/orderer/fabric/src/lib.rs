@@ -1,18 +1,18 @@
-//! Hyperledger Fabric's frozen bytes, and the rules that decide over them.
+//! Hyperledger Fabric's wire formats and the validation rules that apply to them.
 //!
-//! Everything here is pure: bytes in, values or refusals out; the time is an argument. Sockets, files and clocks are
-//! the business of the crate `orderer`.
+//! The rules are pure functions from bytes to values or errors, with the current time as an
+//! argument. Networking, ledger storage and clocks belong to the `orderer` crate.
 //!
-//! * [`proto`]: the generated message types.
-//! * [`envelope`]: what clients submit; channel names.
-//! * [`block`]: hashes, metadata and signatures of blocks.
-//! * [`config`]: a channel's configuration and the rules by which it changes.
-//! * [`msp`]: who is a member of which organisation, and in what role.
-//! * [`policy`]: which signatures are wanted for what.
-//! * [`crypto_material`]: keys and certificates for organisations, from `crypto-config.yaml`.
-//! * [`genesis`]: first blocks from `configtx.yaml`.
-//! * [`inspect`]: all of it as JSON and text, for people.
-//! * [`raftpb`]: the messages of etcd's Raft, as the crate `raft` understands them.
+//! * [`proto`]: the generated protobuf types.
+//! * [`envelope`]: the messages that clients submit, and channel names.
+//! * [`block`]: block hashes, metadata and signatures.
+//! * [`config`]: channel configurations and the rules for updating them.
+//! * [`msp`]: organisation membership and roles.
+//! * [`policy`]: signature policies and their evaluation.
+//! * [`crypto_material`]: keys and certificates generated from `crypto-config.yaml`.
+//! * [`genesis`]: genesis blocks created from `configtx.yaml`.
+//! * [`inspect`]: JSON and text renderings of Fabric messages.
+//! * [`raftpb`]: conversion between etcd's Raft messages and the types of the `raft` crate.
 
 pub mod block;
 pub mod config;

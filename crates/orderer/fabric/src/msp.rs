@@ -1,18 +1,19 @@
-//! Membership service providers: which certificates speak for which organisation, and in what role.
+//! Membership service providers (MSPs), which map certificates to organisations and roles.
 //!
-//! A channel's configuration defines one [`Msp`] per organisation; all of them together are its [`Membership`]. An
-//! [`Identity`] is a certificate in the light of its MSP. An orderer's own identity is a [`LocalMsp`], read from a folder.
+//! A channel configuration defines one [`Msp`] per organisation, and together they form the
+//! channel's [`Membership`]. An [`Identity`] is a certificate combined with its MSP. An orderer's
+//! own identity is a [`LocalMsp`], loaded from a directory.
 //!
-//! Rules and texts are Fabric's, because an orderer that judges differently from its neighbours splits the cluster, and
-//! because the texts reach clients. No clock is asked: whether an identity is a member does not depend on the time (Fabric
-//! validates a chain at the certificate's own time), and whether it has expired is for the caller to compare with
-//! [`Identity::expires_at`].
+//! The rules and error messages are Fabric's, because orderers that validate differently would
+//! split the cluster, and because clients see the messages. This module never reads a clock. As in
+//! Fabric, a chain is validated at the start of the certificate's own validity, so membership does
+//! not depend on the current time. Callers check expiry with [`Identity::expires_at`].
 //!
-//! Where to start reading: [`Membership::identity`] is what happens for every message, [`Msp::from_config`] what happens
-//! for every configuration.
+//! Start with [`Membership::identity`], which runs for every message, and [`Msp::from_config`],
+//! which runs for every configuration.
 
 mod definition;
-mod folder;
+mod directory;
 mod identity;
 mod membership;
 mod rules;
@@ -20,67 +21,67 @@ mod rules;
 use bytes::Bytes;
 
 pub use definition::{Msp, MspVersion};
-pub use folder::{FolderError, LocalMsp, SigningIdentity, msp_config_from_folder};
+pub use directory::{LocalMsp, MspDirError, SigningIdentity, msp_config_from_dir};
 pub use identity::Identity;
 pub(crate) use identity::Principal;
 pub use membership::{MAX_CACHED_IDENTITIES, Membership};
 
-/// Signs as one identity.
+/// Signs messages on behalf of one MSP identity.
 pub trait Signer: Send + Sync {
-    /// The `SerializedIdentity` that goes into signature headers.
+    /// Returns the signer's encoded `SerializedIdentity`, for use in signature headers.
     fn creator(&self) -> Bytes;
 
-    /// An ECDSA signature over SHA-256 of `message`, DER with low S.
+    /// Signs the SHA-256 hash of `message` with ECDSA and returns the DER-encoded low-S signature.
     ///
     /// # Errors
-    /// [`SignError`] if the key could not be used.
+    /// Returns an error if the private key cannot be used.
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, SignError>;
 }
 
-/// A signature could not be made.
+/// The error returned when an MSP identity fails to sign a message.
 #[derive(Debug, thiserror::Error)]
-#[error("the identity of {msp_id} could not sign: {reason}")]
+#[error("cannot sign with the identity of {msp_id}: {reason}")]
 pub struct SignError {
-    /// Whose identity.
+    /// The MSP ID of the signing identity.
     pub msp_id: String,
-    /// What the cryptographic library or the device said.
+    /// The error message of the cryptographic library or the HSM.
     pub reason: String,
 }
 
-/// Why an MSP definition is not acceptable; texts as Fabric's.
+/// The reason why an MSP definition is invalid. The messages match Fabric's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MspError {
-    /// The definition breaks a rule.
+    /// The MSP definition breaks one of Fabric's rules.
     #[error("{0}")]
     Invalid(String),
 }
 
-/// Why bytes are not an identity, or why an identity is refused; texts as Fabric's.
+/// The reason why an identity cannot be decoded or is rejected. The messages match Fabric's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
-    /// The bytes are not a `SerializedIdentity`, or what is in it is not a usable certificate.
+    /// The bytes are not a `SerializedIdentity`, or do not contain a usable certificate.
     #[error("{0}")]
     Malformed(String),
-    /// It belongs to an MSP that the channel does not have.
+    /// The identity belongs to an MSP that the channel does not define.
     #[error("MSP {msp_id} is not defined on channel")]
     UnknownMsp {
-        /// The MSP that it says.
+        /// The MSP ID that the identity claims.
         msp_id: String,
     },
-    /// The MSP does not accept it, or it is not what a principal asks for.
+    /// The MSP does not accept the identity, or the identity does not satisfy a principal.
     #[error("{0}")]
-    Refused(String),
-    /// A signature that is not this identity's.
+    Rejected(String),
+    /// A signature cannot be verified with the identity's public key.
     #[error("{0}")]
     Signature(String),
 }
 
-/// What Go's protobuf library says of bytes that are not protobuf.
+/// The error message of Go's protobuf library for malformed input.
 pub(crate) const GO_PROTO_MALFORMED: &str = "proto: cannot parse invalid wire-format data";
 
-/// Bytes as Go prints them in a list of numbers.
+/// Formats bytes as Go prints a byte slice, such as `[1 2 3]`.
 pub(crate) fn go_bytes(bytes: &[u8]) -> String {
     let numbers: Vec<String> = bytes.iter().map(u8::to_string).collect();
     format!("[{}]", numbers.join(" "))

@@ -1,10 +1,11 @@
-//! Policies: which signatures a channel wants to see before it allows something.
+//! Channel policies, which define the signatures required to authorise an operation.
 //!
-//! [`Policies`] is the tree of all policies of a channel's configuration. Evaluating one verifies each signature once
-//! ([`verified_identities`]), then asks the tree who the signers are. (Fabric verifies the signatures for every sub policy
-//! again; since all of them ask the same membership, the answer is the same.)
+//! [`Policies`] is the tree of all policies in a channel configuration. Evaluation verifies each
+//! signature once ([`verified_identities`]) and then matches the signers against the policy. Fabric
+//! verifies the signatures again for every sub-policy, with the same result, because all
+//! sub-policies use the same MSPs.
 //!
-//! Texts are Fabric's: they reach clients.
+//! The error messages match Fabric's, because clients see them.
 
 mod requirement;
 mod signature;
@@ -22,119 +23,125 @@ use crate::proto::common::{ConfigGroup, ImplicitMetaPolicy};
 pub use requirement::Requirement;
 use signature::SignaturePolicy;
 
-/// A signature, what it is over, and who is said to have made it.
+/// A signature, the signed bytes and the claimed signer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedData {
-    /// What was signed.
+    /// The signed bytes.
     pub data: Bytes,
-    /// The signer's `SerializedIdentity`.
+    /// The signer's encoded `SerializedIdentity`.
     pub identity: Bytes,
-    /// The signature.
+    /// The signature over `data`.
     pub signature: Bytes,
 }
 
-/// Why a policy is not satisfied or not acceptable; texts as Fabric's.
+/// The reason why a policy is invalid or not satisfied. The messages match Fabric's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PolicyError {
-    /// The definition breaks a rule.
+    /// The policy definition is invalid.
     #[error("{0}")]
     Invalid(String),
     /// The signatures do not satisfy a signature policy.
     #[error("signature set did not satisfy policy")]
     Unsatisfied,
-    /// Too few of the policies below are satisfied.
+    /// Too few sub-policies of an implicit meta policy are satisfied.
     #[error(
         "implicit policy evaluation failed - {satisfied} sub-policies were satisfied, but this policy requires {required} of the '{sub_policy}' sub-policies to be satisfied"
     )]
-    TooFew {
-        /// How many are.
+    TooFewSatisfied {
+        /// The number of satisfied sub-policies.
         satisfied: usize,
-        /// How many should be.
+        /// The number of sub-policies that must be satisfied.
         required: usize,
-        /// Their name.
+        /// The name of the sub-policies, such as `Writers`.
         sub_policy: String,
     },
 }
 
-/// How many wrong signatures of one identity are looked at in one set. Each costs a verification, and whoever sends a set may
-/// fill it with as many as a message holds.
-const MAX_WRONG_SIGNATURES: usize = 8;
+/// The maximum number of invalid signatures that are verified per identity in one signature set.
+/// Verification is expensive, and a sender could otherwise fill a whole message with invalid
+/// signatures.
+const MAX_INVALID_SIGNATURES: usize = 8;
 
-/// The signers of a set of signatures: valid signatures only, every identity once, in the order of the set.
+/// Verifies a set of signatures and returns the identities whose signature is valid, without
+/// duplicates and in input order.
 ///
-/// That an identity has signed does not mean that its MSP accepts it; principals see to that. What was signed is often the same
-/// long message with a short addition: the set is consumed one by one, so that it need not be in memory as a whole.
+/// The identities are not validated against their MSP, which happens when principals are matched.
+/// The signatures are consumed one at a time, because each often carries a copy of the same large
+/// message.
 #[must_use]
 pub fn verified_identities(
     membership: &Membership,
     signatures: impl IntoIterator<Item = SignedData>,
 ) -> Vec<Arc<Identity>> {
-    let mut found: Vec<Arc<Identity>> = Vec::new();
-    // How often each has been tried in vain; as often as it may be, once it has signed.
-    let mut tried: BTreeMap<(String, String), usize> = BTreeMap::new();
+    let mut signers: Vec<Arc<Identity>> = Vec::new();
+    // Counts the failed verifications per identity. A valid signature sets the count to the limit,
+    // so that the identity's further signatures are skipped.
+    let mut attempts_by_identity: BTreeMap<(String, String), usize> = BTreeMap::new();
     for signed in signatures {
         let Ok(identity) = membership.identity(&signed.identity) else {
             continue;
         };
-        let who = (identity.msp_id().to_owned(), identity.id().to_owned());
-        let times = tried.entry(who).or_default();
-        // Before the verification, so that nobody can keep us busy with one signature a thousand times.
-        if *times == MAX_WRONG_SIGNATURES {
+        let identity_key = (identity.msp_id().to_owned(), identity.id().to_owned());
+        let attempts = attempts_by_identity.entry(identity_key).or_default();
+        // The limit is checked before verifying, so that repeating a signature cannot be used for
+        // denial of service.
+        if *attempts == MAX_INVALID_SIGNATURES {
             continue;
         }
         if identity.verify(&signed.data, &signed.signature).is_ok() {
-            *times = MAX_WRONG_SIGNATURES;
-            found.push(identity);
+            *attempts = MAX_INVALID_SIGNATURES;
+            signers.push(identity);
         } else {
-            *times += 1;
+            *attempts += 1;
         }
     }
-    found
+    signers
 }
 
-/// The policies of a configuration group and the groups below it, by path. Cheap to clone.
+/// The policies of a configuration group and its sub-groups, by path. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Policies {
     membership: Arc<Membership>,
-    manager: Arc<Manager>,
+    manager: Arc<PolicyManager>,
 }
 
 #[derive(Debug)]
-struct Manager {
-    /// `Channel/Application`
+struct PolicyManager {
+    /// The path of the group, such as `Channel/Application`.
     path: String,
-    policies: BTreeMap<String, Arc<Node>>,
-    managers: BTreeMap<String, Arc<Manager>>,
+    policies: BTreeMap<String, Arc<PolicyNode>>,
+    managers: BTreeMap<String, Arc<PolicyManager>>,
 }
 
-/// One policy, ready for evaluation. Cheap to clone.
+/// A compiled policy, ready for evaluation. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Policy {
     membership: Arc<Membership>,
-    node: Arc<Node>,
+    node: Arc<PolicyNode>,
 }
 
 #[derive(Debug)]
-enum Node {
+enum PolicyNode {
     Signature(SignaturePolicy),
-    Implicit(Implicit),
+    ImplicitMeta(ImplicitPolicy),
 }
 
 #[derive(Debug)]
-struct Implicit {
+struct ImplicitPolicy {
     name: String,
     required: usize,
-    /// One for each group below, by the policy's path; `None` where the group has no such policy, which then is never
-    /// satisfied.
-    parts: Vec<(String, Option<Arc<Node>>)>,
+    /// The path and the sub-policy of each sub-group. The policy is `None`, and never satisfied, if
+    /// the sub-group does not define it.
+    parts: Vec<(String, Option<Arc<PolicyNode>>)>,
 }
 
 impl Policies {
-    /// Reads all policies of a group named `root` (`Channel`) and the groups below it.
+    /// Compiles all policies of a configuration group and its sub-groups. `root` is the name of the
+    /// group, normally `Channel`.
     ///
     /// # Errors
-    /// [`PolicyError`] naming the policy that is malformed.
+    /// Returns an error that names the malformed policy.
     pub fn new(
         root: &str,
         group: &ConfigGroup,
@@ -142,12 +149,12 @@ impl Policies {
     ) -> Result<Self, PolicyError> {
         Ok(Self {
             membership,
-            manager: Arc::new(Manager::read(root.to_owned(), group)?),
+            manager: Arc::new(PolicyManager::read(root.to_owned(), group)?),
         })
     }
 
-    /// The policy at an absolute path (`/Channel/Application/Writers`), or at one relative to this group
-    /// (`Application/Writers`).
+    /// Returns the policy at an absolute path (`/Channel/Application/Writers`) or at a path
+    /// relative to this group (`Application/Writers`).
     #[must_use]
     pub fn get(&self, path: &str) -> Option<Policy> {
         Some(Policy {
@@ -156,7 +163,7 @@ impl Policies {
         })
     }
 
-    /// The policies of the group at this path below this one.
+    /// Returns the policies of the sub-group at `path`, relative to this group.
     #[must_use]
     pub fn manager(&self, path: &[&str]) -> Option<Self> {
         let mut manager = &self.manager;
@@ -169,20 +176,20 @@ impl Policies {
         })
     }
 
-    /// The path of the group, without a leading slash.
+    /// Returns the path of this configuration group, without a leading slash.
     #[must_use]
     pub fn path(&self) -> &str {
         &self.manager.path
     }
 
-    /// Who is asked about identities.
+    /// Returns the MSPs that these policies use to resolve identities.
     #[must_use]
     pub fn membership(&self) -> &Arc<Membership> {
         &self.membership
     }
 }
 
-impl Manager {
+impl PolicyManager {
     fn read(path: String, group: &ConfigGroup) -> Result<Self, PolicyError> {
         let mut managers = BTreeMap::new();
         for (name, group) in &group.groups {
@@ -196,19 +203,21 @@ impl Manager {
                 return invalid(format!("policy {name} at path {path} was nil"));
             };
             let node = match PolicyType::try_from(policy.r#type) {
-                Ok(PolicyType::ImplicitMeta) => match Implicit::read(&policy.value, &managers) {
-                    Ok(implicit) => Node::Implicit(implicit),
-                    Err(why) => {
-                        return invalid(format!(
-                            "implicit policy {name} at path {path} did not compile: {why}"
-                        ));
+                Ok(PolicyType::ImplicitMeta) => {
+                    match ImplicitPolicy::read(&policy.value, &managers) {
+                        Ok(implicit) => PolicyNode::ImplicitMeta(implicit),
+                        Err(reason) => {
+                            return invalid(format!(
+                                "implicit policy {name} at path {path} did not compile: {reason}"
+                            ));
+                        }
                     }
-                },
+                }
                 Ok(PolicyType::Signature) => match SignaturePolicy::read(&policy.value) {
-                    Ok(signature) => Node::Signature(signature),
-                    Err(why) => {
+                    Ok(signature) => PolicyNode::Signature(signature),
+                    Err(reason) => {
                         return invalid(format!(
-                            "policy {name} at path {path} did not compile: {why}"
+                            "policy {name} at path {path} did not compile: {reason}"
                         ));
                     }
                 },
@@ -228,26 +237,26 @@ impl Manager {
         })
     }
 
-    fn get(&self, path: &str) -> Option<&Arc<Node>> {
+    fn get(&self, path: &str) -> Option<&Arc<PolicyNode>> {
         let relative = match path.strip_prefix('/') {
             Some(absolute) => absolute
                 .strip_prefix(self.path.as_str())?
                 .strip_prefix('/')?,
             None => path,
         };
-        self.below(relative)
+        self.get_relative(relative)
     }
 
-    fn below(&self, relative: &str) -> Option<&Arc<Node>> {
+    fn get_relative(&self, relative: &str) -> Option<&Arc<PolicyNode>> {
         match relative.split_once('/') {
-            Some((group, rest)) => self.managers.get(group)?.below(rest),
+            Some((group, rest)) => self.managers.get(group)?.get_relative(rest),
             None => self.policies.get(relative),
         }
     }
 }
 
-impl Implicit {
-    fn read(bytes: &[u8], managers: &BTreeMap<String, Arc<Manager>>) -> Result<Self, String> {
+impl ImplicitPolicy {
+    fn read(bytes: &[u8], managers: &BTreeMap<String, Arc<PolicyManager>>) -> Result<Self, String> {
         let definition = ImplicitMetaPolicy::decode(bytes).map_err(|_| {
             format!("Error unmarshalling to ImplicitMetaPolicy: {GO_PROTO_MALFORMED}")
         })?;
@@ -259,12 +268,13 @@ impl Implicit {
             })
             .collect();
         let required = match Rule::try_from(definition.rule) {
-            // Of nobody, nothing can be required.
+            // A group without sub-groups requires no signatures.
             Ok(_) if parts.is_empty() => 0,
             Ok(Rule::Any) => 1,
             Ok(Rule::All) => parts.len(),
             Ok(Rule::Majority) => parts.len() / 2 + 1,
-            // Fabric lets such a policy pass when no part is satisfied. It is there by mistake or malice: it never passes.
+            // Fabric treats an unknown rule as requiring no sub-policies. Such a rule is a mistake
+            // or an attack, so here it is never satisfied.
             Err(_) => parts.len() + 1,
         };
         Ok(Self {
@@ -274,40 +284,40 @@ impl Implicit {
         })
     }
 
-    /// How many parts are satisfied; counting ends when they are enough.
-    fn satisfied(&self, signers: &[Arc<Identity>]) -> usize {
-        let mut satisfied = 0;
+    /// Counts the satisfied sub-policies, stopping once the required number is reached.
+    fn count_satisfied(&self, signers: &[Arc<Identity>]) -> usize {
+        let mut count_satisfied = 0;
         for part in self.parts.iter().filter_map(|(_, part)| part.as_ref()) {
-            if satisfied == self.required {
+            if count_satisfied == self.required {
                 break;
             }
-            satisfied += usize::from(part.is_satisfied(signers));
+            count_satisfied += usize::from(part.is_satisfied(signers));
         }
-        satisfied
+        count_satisfied
     }
 }
 
-impl Node {
+impl PolicyNode {
     fn is_satisfied(&self, signers: &[Arc<Identity>]) -> bool {
         match self {
             Self::Signature(policy) => policy.is_satisfied(signers),
-            Self::Implicit(policy) => policy.satisfied(signers) >= policy.required,
+            Self::ImplicitMeta(policy) => policy.count_satisfied(signers) >= policy.required,
         }
     }
 }
 
 impl Policy {
-    /// Who is asked about identities.
+    /// Returns the MSPs that this policy uses to resolve identities.
     #[must_use]
     pub fn membership(&self) -> &Membership {
         &self.membership
     }
 
-    /// Whether these signatures satisfy the policy. Signatures that are not valid are passed over, and of an identity only
-    /// one counts.
+    /// Checks that the signatures satisfy the policy. Invalid signatures are skipped, and each
+    /// identity counts only once.
     ///
     /// # Errors
-    /// [`PolicyError`] saying what was missing.
+    /// Returns an error if the policy is not satisfied.
     pub fn evaluate(&self, signatures: &[SignedData]) -> Result<(), PolicyError> {
         self.evaluate_identities(&verified_identities(
             &self.membership,
@@ -315,27 +325,28 @@ impl Policy {
         ))
     }
 
-    /// What the policy, whose name is given, asks for, and how much of it these signers give.
+    /// Describes which signatures the policy requires and which of them `signers` provide. `name`
+    /// labels the policy in the result.
     #[must_use]
     pub fn requirement(&self, name: &str, signers: &[Arc<Identity>]) -> Requirement {
         self.node.requirement(name.to_owned(), signers)
     }
 
-    /// Like [`Policy::evaluate`], for signers whose signatures were verified before: when several policies judge the same
-    /// signatures, they need not be verified for each.
+    /// Like [`Policy::evaluate`], for signers whose signatures are already verified. This avoids
+    /// repeated verification when several policies are evaluated against the same signatures.
     ///
     /// # Errors
-    /// [`PolicyError`] saying what was missing.
+    /// Returns an error if the policy is not satisfied.
     pub fn evaluate_identities(&self, signers: &[Arc<Identity>]) -> Result<(), PolicyError> {
         match &*self.node {
-            Node::Signature(policy) if policy.is_satisfied(signers) => Ok(()),
-            Node::Signature(_) => Err(PolicyError::Unsatisfied),
-            Node::Implicit(policy) => {
-                let satisfied = policy.satisfied(signers);
+            PolicyNode::Signature(policy) if policy.is_satisfied(signers) => Ok(()),
+            PolicyNode::Signature(_) => Err(PolicyError::Unsatisfied),
+            PolicyNode::ImplicitMeta(policy) => {
+                let satisfied = policy.count_satisfied(signers);
                 if satisfied >= policy.required {
                     return Ok(());
                 }
-                Err(PolicyError::TooFew {
+                Err(PolicyError::TooFewSatisfied {
                     satisfied,
                     required: policy.required,
                     sub_policy: policy.name.clone(),

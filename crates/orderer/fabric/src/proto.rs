@@ -1,6 +1,7 @@
-//! Protobuf types generated from `proto/`, in Fabric's packages.
+//! Protobuf types generated from `proto/`, grouped by Fabric's package names.
 //!
-//! Unknown fields are lost when such a value is encoded again: hash, sign and forward the bytes that were received.
+//! Decoding and re-encoding these types drops unknown fields. Always hash, sign and forward the
+//! bytes as they were received.
 
 #![allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic)]
 
@@ -9,12 +10,12 @@ pub mod common {
     include!(concat!(env!("OUT_DIR"), "/common.rs"));
 }
 
-/// Organisations' membership definitions.
+/// The MSP definitions and serialised identities of organisations.
 pub mod msp {
     include!(concat!(env!("OUT_DIR"), "/msp.rs"));
 }
 
-/// Broadcast, Deliver and Cluster messages, and the orderer group's values.
+/// Broadcast, Deliver and Cluster messages, and the configuration values of the orderer group.
 pub mod orderer {
     include!(concat!(env!("OUT_DIR"), "/orderer.rs"));
 }
@@ -24,7 +25,7 @@ pub mod etcdraft {
     include!(concat!(env!("OUT_DIR"), "/etcdraft.rs"));
 }
 
-/// The application group's values.
+/// The configuration values of the application group.
 pub mod protos {
     include!(concat!(env!("OUT_DIR"), "/protos.rs"));
 }

@@ -1,9 +1,10 @@
-//! Raft's messages between orderers: etcd's encoding on one side, the types of the crate `raft` on the other.
+//! Converts Raft messages between etcd's wire encoding and the types of the `raft` crate.
 //!
-//! The two agree in field numbers but not in all meanings, and the parser that comes with the crate `raft` must not
-//! see bytes from the network. So this codec is written by hand: it writes what etcd's library writes, byte for
-//! byte, and [`decode_message`] refuses what no orderer sends and what the crate `raft` would stumble over. What it
-//! cannot refuse, because only the group's state shows that it is wrong, is left to the crate `consensus`.
+//! The two libraries use the same field numbers, but not always with the same meaning, and the
+//! `raft` crate's own parser must not see untrusted bytes. This codec is therefore hand-written.
+//! Its output is byte-identical to etcd's, and [`decode_message`] rejects messages that no orderer
+//! sends or that the `raft` crate would mishandle. Checks that need the state of the Raft group are
+//! left to the `consensus` crate.
 
 use bytes::Bytes;
 use raft::eraftpb::{
@@ -11,65 +12,70 @@ use raft::eraftpb::{
     SnapshotMetadata,
 };
 
-use crate::wire::{self, Fields, Malformed, Value};
+use crate::wire::{self, FieldReader, Malformed, Value};
 
-/// Terms and indexes that are accepted. None grows so large honestly, and above it the crate `raft` could overflow.
-const MAX_NUMBER: u64 = 1 << 62;
+/// The largest accepted Raft term or index. Legitimate values never grow this large, and larger
+/// ones could overflow in the `raft` crate.
+const MAX_TERM_OR_INDEX: u64 = 1 << 62;
 
-/// Why bytes are no raft message, or none that may come from another orderer.
+/// The reason why bytes from another orderer are rejected as a Raft message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RaftpbError {
-    /// The bytes are cut off, or a field is of the wrong kind.
+    /// The bytes are truncated, or a field has the wrong wire type.
     #[error("malformed raftpb.{message}")]
     Malformed {
-        /// Which message.
+        /// The name of the malformed protobuf message type.
         message: &'static str,
     },
-    /// The bytes are a message, but no orderer sends such a one.
+    /// The message is well formed, but no correct orderer would send it.
     #[error("unacceptable raftpb.{message}: {reason}")]
     Unacceptable {
-        /// Which message.
+        /// The name of the rejected protobuf message type.
         message: &'static str,
-        /// What is wrong with it.
+        /// The reason why the message was rejected.
         reason: String,
     },
 }
 
-/// Reads a message from another orderer. The data of entries and snapshot share the given bytes.
+/// Decodes and validates a Raft message from another orderer. Entry and snapshot data share the
+/// input buffer and are not copied.
 ///
 /// # Errors
-/// [`RaftpbError`] when the bytes are no message, or none that an orderer sends to another.
+/// Returns an error if the message is malformed, or if no correct orderer would send it.
 pub fn decode_message(encoded: &Bytes) -> Result<Message, RaftpbError> {
     let message = read_message(encoded)?;
     check_message(&message)?;
     Ok(message)
 }
 
-/// Whether bytes from another orderer are a message at all, if perhaps none that an orderer sends.
+/// Checks only that bytes from another orderer are a well-formed Raft message, not that its content
+/// is acceptable.
 ///
 /// # Errors
-/// [`RaftpbError::Malformed`] if they are not.
-pub fn check_form(encoded: &Bytes) -> Result<(), RaftpbError> {
+/// Returns [`RaftpbError::Malformed`] if the bytes cannot be decoded.
+pub fn check_well_formed(encoded: &Bytes) -> Result<(), RaftpbError> {
     match read_message(encoded) {
         Err(malformed @ RaftpbError::Malformed { .. }) => Err(malformed),
         Ok(_) | Err(RaftpbError::Unacceptable { .. }) => Ok(()),
     }
 }
 
-/// The bytes that etcd's library writes for the message.
+/// Encodes a Raft message exactly as etcd's library does.
 ///
-/// Fields that etcd does not know (`commit_term`, `request_snapshot`, the priorities) are left out.
+/// Fields that etcd does not have (`commit_term`, `request_snapshot` and the priorities) are
+/// omitted.
 #[must_use]
 pub fn encode_message(message: &Message) -> Vec<u8> {
-    message_pieces(message).concat()
+    encode_message_chunks(message).concat()
 }
 
-/// [`encode_message`] in pieces, among which the data of entries are not copied. The first begins with the message's type.
+/// Like [`encode_message`], but returns the encoding in chunks, so that entry data is not copied.
+/// The first chunk starts with the message type.
 #[must_use]
-pub fn message_pieces(message: &Message) -> Vec<Bytes> {
-    let mut pieces = Vec::with_capacity(2 * message.entries.len() + 1);
+pub fn encode_message_chunks(message: &Message) -> Vec<Bytes> {
+    let mut chunks = Vec::with_capacity(2 * message.entries.len() + 1);
     let snapshot = message.snapshot.as_ref().map(encode_snapshot);
-    // A dozen numbers, most of them small.
+    // Enough for about a dozen varints, most of them small.
     let mut out = Vec::with_capacity(96);
     wire::put_varint(&mut out, 1, message.msg_type as u64);
     wire::put_varint(&mut out, 2, message.to);
@@ -79,25 +85,27 @@ pub fn message_pieces(message: &Message) -> Vec<Bytes> {
     wire::put_varint(&mut out, 6, message.index);
     for entry in message.entries.iter() {
         wire::put_header(&mut out, 7, entry_len(entry));
-        put_before_data(&mut out, entry);
-        pieces.extend([std::mem::take(&mut out).into(), entry.data.clone()]);
+        put_entry_header(&mut out, entry);
+        chunks.extend([std::mem::take(&mut out).into(), entry.data.clone()]);
     }
     wire::put_varint(&mut out, 8, message.commit);
-    // Present only when there is one: an empty snapshot means something else to older libraries.
+    // The field is omitted if there is no snapshot, because older libraries interpret an empty
+    // snapshot differently.
     if let Some(snapshot) = snapshot {
         wire::put_bytes(&mut out, 9, &snapshot);
     }
     wire::put_varint(&mut out, 10, u64::from(message.reject));
     wire::put_varint(&mut out, 11, message.reject_hint);
     put_optional(&mut out, 12, &message.context);
-    // `vote`, which nobody has used for years and which is written nevertheless.
+    // The `vote` field is unused, but etcd still writes it.
     wire::put_varint(&mut out, 13, 0);
-    pieces.push(out.into());
-    pieces
+    chunks.push(out.into());
+    chunks
 }
 
-/// Whether encoded bytes are a heartbeat or the answer to one, judged by the type, which etcd's library writes first. `false`
-/// may also mean that somebody else has written them.
+/// Returns whether an encoded Raft message is a heartbeat or a heartbeat response. Only the first
+/// field is inspected, where etcd's library writes the type, so the result may be `false` for a
+/// heartbeat from another encoder.
 #[must_use]
 pub fn is_heartbeat(encoded: &[u8]) -> bool {
     const TYPE: u8 = 1 << 3;
@@ -107,7 +115,7 @@ pub fn is_heartbeat(encoded: &[u8]) -> bool {
 
 fn read_message(encoded: &Bytes) -> Result<Message, RaftpbError> {
     let mut message = Message::default();
-    read("Message", encoded, |number, value| {
+    read_fields("Message", encoded, |number, value| {
         match number {
             1 => message.msg_type = message_type(value.number()?)?,
             2 => message.to = value.number()?,
@@ -119,7 +127,7 @@ fn read_message(encoded: &Bytes) -> Result<Message, RaftpbError> {
             8 => message.commit = value.number()?,
             9 => {
                 let snapshot = decode_snapshot(&value.bytes()?)?;
-                // Older libraries put an empty one into every message.
+                // Older libraries put an empty snapshot into every message.
                 if snapshot != empty_snapshot() {
                     message.set_snapshot(snapshot);
                 }
@@ -127,7 +135,7 @@ fn read_message(encoded: &Bytes) -> Result<Message, RaftpbError> {
             10 => message.reject = value.number()? != 0,
             11 => message.reject_hint = value.number()?,
             12 => message.context = value.bytes()?,
-            // `vote`, unused; and whatever a later library may add.
+            // Ignore the unused `vote` field and any fields that newer libraries add.
             _ => {}
         }
         Ok(())
@@ -165,32 +173,39 @@ fn message_type(number: u64) -> Result<MessageType, RaftpbError> {
         16 => MsgReadIndexResp,
         17 => MsgRequestPreVote,
         18 => MsgRequestPreVoteResponse,
-        other => return refuse("Message", format!("unknown type {other}")),
+        other => return reject("Message", format!("unknown type {other}")),
     })
 }
 
-/// Refuses messages that no orderer sends. An orderer that sends one all the same is broken or worse, and the crate
-/// `raft` trusts its peers: it would treat a message of term 0 as its own, or stop the process over a gap.
+/// Rejects Raft messages that only a faulty or malicious orderer would send. The `raft` crate
+/// trusts its peers: it would treat a message with term 0 as a local message, and panic on a gap
+/// between entries.
 fn check_message(message: &Message) -> Result<(), RaftpbError> {
     use MessageType::*;
     let kind = message.msg_type;
-    let refuse = |reason: String| refuse("Message", reason);
+    let reject = |reason: String| reject("Message", reason);
     match kind {
         MsgHup | MsgBeat | MsgUnreachable | MsgSnapStatus | MsgCheckQuorum => {
-            return refuse(format!("{kind:?} never leaves its process"));
+            return reject(format!(
+                "{kind:?} is a local message and must not be sent to another orderer"
+            ));
         }
-        // Envelopes are forwarded to a leader as such, so that it can judge them. Nothing enters the log past it.
-        MsgPropose => return refuse("proposals are not forwarded".to_owned()),
-        // Nobody asks a leader to confirm a read, and the crate `raft` expects an entry in such a request.
+        // Followers forward envelopes, not Raft proposals, so that the leader validates everything
+        // that enters the log.
+        MsgPropose => {
+            return reject("Raft proposals must not be forwarded between orderers".to_owned());
+        }
+        // Orderers do not use ReadIndex, and the `raft` crate assumes that such a request contains
+        // an entry.
         MsgReadIndex | MsgReadIndexResp => {
-            return refuse("reads are not confirmed between orderers".to_owned());
+            return reject("ReadIndex messages are not used between orderers".to_owned());
         }
         MsgTransferLeader => {}
-        _ if message.term == 0 => return refuse(format!("{kind:?} without a term")),
+        _ if message.term == 0 => return reject(format!("{kind:?} without a term")),
         _ => {}
     }
     if message.from == 0 {
-        return refuse(format!("{kind:?} without a sender"));
+        return reject(format!("{kind:?} without a sender"));
     }
     let numbers = [
         message.term,
@@ -199,45 +214,58 @@ fn check_message(message: &Message) -> Result<(), RaftpbError> {
         message.commit,
         message.reject_hint,
     ];
-    if let Some(number) = numbers.into_iter().find(|number| *number > MAX_NUMBER) {
-        return refuse(format!("{kind:?} with the number {number}"));
+    if let Some(number) = numbers
+        .into_iter()
+        .find(|number| *number > MAX_TERM_OR_INDEX)
+    {
+        return reject(format!(
+            "{kind:?} with the out-of-range term or index number {number}"
+        ));
     }
     if kind == MsgAppend {
         check_entries(message)?;
     } else if !message.entries.is_empty() {
-        return refuse(format!("{kind:?} with entries"));
+        return reject(format!("{kind:?} with entries"));
     }
     match message.snapshot.as_ref() {
         Some(snapshot) if kind == MsgSnapshot => check_snapshot(snapshot, message.term),
-        Some(_) => refuse(format!("{kind:?} with a snapshot")),
-        None if kind == MsgSnapshot => refuse("MsgSnapshot without a snapshot".to_owned()),
+        Some(_) => reject(format!("{kind:?} with a snapshot")),
+        None if kind == MsgSnapshot => reject("MsgSnapshot without a snapshot".to_owned()),
         None => Ok(()),
     }
 }
 
-/// Entries follow each other without a gap, in terms that never fall and are not ahead of the message.
+/// Checks that the entries have consecutive indexes, and that their terms never decrease or exceed
+/// the message's term.
 fn check_entries(message: &Message) -> Result<(), RaftpbError> {
     let mut index = message.index;
     let mut term = message.log_term;
     for entry in message.entries.iter() {
         index += 1;
         if entry.index != index {
-            let reason = format!("entry {} where {index} belongs", entry.index);
-            return refuse("Message", reason);
+            let reason = format!("found entry {} but expected entry {index}", entry.index);
+            return reject("Message", reason);
         }
         if entry.term < term || entry.term > message.term {
-            let reason = format!("entry {index} of term {} after {term}", entry.term);
-            return refuse("Message", reason);
+            let reason = format!(
+                "entry {index} has the invalid term {} after term {term}",
+                entry.term
+            );
+            return reject("Message", reason);
         }
         term = entry.term;
         match entry.entry_type {
             EntryType::EntryNormal => {}
-            // Judged on arrival: once it is in the log, every orderer has to apply it.
+            // Validated on arrival, because every orderer must apply the change once it is in the
+            // log.
             EntryType::EntryConfChange => {
                 decode_conf_change(&entry.data)?;
             }
             EntryType::EntryConfChangeV2 => {
-                return refuse("Entry", "joint membership change".to_owned());
+                return reject(
+                    "Entry",
+                    "joint membership changes are not supported".to_owned(),
+                );
             }
         }
     }
@@ -246,38 +274,38 @@ fn check_entries(message: &Message) -> Result<(), RaftpbError> {
 
 fn check_snapshot(snapshot: &Snapshot, message_term: u64) -> Result<(), RaftpbError> {
     let metadata = snapshot.get_metadata();
-    let refuse = |reason: &str| refuse("Snapshot", reason.to_owned());
-    if metadata.index == 0 || metadata.index > MAX_NUMBER {
-        return refuse("impossible index");
+    let reject = |reason: &str| reject("Snapshot", reason.to_owned());
+    if metadata.index == 0 || metadata.index > MAX_TERM_OR_INDEX {
+        return reject("the snapshot index is out of range");
     }
     if metadata.term == 0 || metadata.term > message_term {
-        return refuse("term ahead of the message");
+        return reject("the snapshot term is zero or ahead of the message term");
     }
     let members = metadata.get_conf_state();
     if members.learners.len() + members.voters_outgoing.len() + members.learners_next.len() > 0
         || members.auto_leave
     {
-        return refuse("learners or a joint membership");
+        return reject("learners and joint memberships are not supported");
     }
     let mut voters = members.voters.clone();
     voters.sort_unstable();
     voters.dedup();
     if voters.is_empty() || voters.len() < members.voters.len() || voters[0] == 0 {
-        return refuse("impossible membership");
+        return reject("invalid voter set: it is empty, has duplicates or contains ID 0");
     }
     Ok(())
 }
 
 fn decode_entry(encoded: &Bytes) -> Result<Entry, RaftpbError> {
     let mut entry = Entry::default();
-    read("Entry", encoded, |number, value| {
+    read_fields("Entry", encoded, |number, value| {
         match number {
             1 => {
                 entry.entry_type = match value.number()? {
                     0 => EntryType::EntryNormal,
                     1 => EntryType::EntryConfChange,
                     2 => EntryType::EntryConfChangeV2,
-                    other => return refuse("Entry", format!("unknown type {other}")),
+                    other => return reject("Entry", format!("unknown type {other}")),
                 }
             }
             2 => entry.term = value.number()?,
@@ -290,8 +318,8 @@ fn decode_entry(encoded: &Bytes) -> Result<Entry, RaftpbError> {
     Ok(entry)
 }
 
-/// An entry is this, and then its data.
-fn put_before_data(out: &mut Vec<u8>, entry: &Entry) {
+/// Encodes everything of an entry that precedes its data bytes.
+fn put_entry_header(out: &mut Vec<u8>, entry: &Entry) {
     wire::put_varint(out, 1, entry.entry_type as u64);
     wire::put_varint(out, 2, entry.term);
     wire::put_varint(out, 3, entry.index);
@@ -313,12 +341,12 @@ fn entry_len(entry: &Entry) -> usize {
 
 fn decode_snapshot(encoded: &Bytes) -> Result<Snapshot, RaftpbError> {
     let mut snapshot = Snapshot::default();
-    read("Snapshot", encoded, |number, value| {
+    read_fields("Snapshot", encoded, |number, value| {
         match number {
             1 => snapshot.data = value.bytes()?,
             2 => {
                 let metadata = snapshot.mut_metadata();
-                read("SnapshotMetadata", &value.bytes()?, |number, value| {
+                read_fields("SnapshotMetadata", &value.bytes()?, |number, value| {
                     match number {
                         1 => metadata.set_conf_state(decode_conf_state(&value.bytes()?)?),
                         2 => metadata.index = value.number()?,
@@ -348,10 +376,10 @@ fn encode_snapshot(snapshot: &Snapshot) -> Vec<u8> {
     out
 }
 
-/// Reads the members of a group.
+/// Decodes a `ConfState`, the membership of a Raft group.
 fn decode_conf_state(encoded: &Bytes) -> Result<ConfState, RaftpbError> {
     let mut state = ConfState::default();
-    read("ConfState", encoded, |number, value| {
+    read_fields("ConfState", encoded, |number, value| {
         match number {
             1 => value.numbers(&mut state.voters)?,
             2 => value.numbers(&mut state.learners)?,
@@ -382,18 +410,18 @@ fn encode_conf_state(state: &ConfState) -> Vec<u8> {
     out
 }
 
-/// Reads a membership change. Only adding and removing a voter are accepted: Fabric has no other, and the numbers
-/// above them mean different things in the two libraries.
+/// Decodes a Raft membership change. Only adding and removing a voter are accepted, because Fabric
+/// uses no other type, and the other type numbers differ between etcd and the `raft` crate.
 fn decode_conf_change(encoded: &Bytes) -> Result<ConfChange, RaftpbError> {
     let mut change = ConfChange::default();
-    read("ConfChange", encoded, |number, value| {
+    read_fields("ConfChange", encoded, |number, value| {
         match number {
             1 => change.id = value.number()?,
             2 => {
                 change.change_type = match value.number()? {
                     0 => ConfChangeType::AddNode,
                     1 => ConfChangeType::RemoveNode,
-                    other => return refuse("ConfChange", format!("type {other}")),
+                    other => return reject("ConfChange", format!("type {other} is not supported")),
                 }
             }
             3 => change.node_id = value.number()?,
@@ -403,25 +431,27 @@ fn decode_conf_change(encoded: &Bytes) -> Result<ConfChange, RaftpbError> {
         Ok(())
     })?;
     if change.node_id == 0 {
-        return refuse("ConfChange", "no node".to_owned());
+        return reject("ConfChange", "missing node ID".to_owned());
     }
     Ok(change)
 }
 
-/// Go leaves out bytes that were never set; nobody can tell them from empty ones here, and nobody has to.
+/// Appends a bytes field unless it is empty. Go omits nil byte slices, and the difference between
+/// nil and empty does not matter here.
 fn put_optional(out: &mut Vec<u8>, number: u32, value: &[u8]) {
     if !value.is_empty() {
         wire::put_bytes(out, number, value);
     }
 }
 
-fn refuse<T>(message: &'static str, reason: String) -> Result<T, RaftpbError> {
+fn reject<T>(message: &'static str, reason: String) -> Result<T, RaftpbError> {
     Err(RaftpbError::Unacceptable { message, reason })
 }
 
-/// A field's value on its way into a message: asked for as the kind that the message has there.
+/// The value of a protobuf field being decoded. Its accessors fail if the value has an unexpected
+/// wire type.
 struct FieldValue<'a> {
-    of: &'static str,
+    message_name: &'static str,
     message: &'a Bytes,
     value: Value,
 }
@@ -430,42 +460,50 @@ impl FieldValue<'_> {
     fn number(&self) -> Result<u64, RaftpbError> {
         match self.value {
             Value::Varint(value) => Ok(value),
-            _ => Err(RaftpbError::Malformed { message: self.of }),
+            _ => Err(RaftpbError::Malformed {
+                message: self.message_name,
+            }),
         }
     }
 
     fn bytes(&self) -> Result<Bytes, RaftpbError> {
         match &self.value {
             Value::Bytes(range) => Ok(self.message.slice(range.clone())),
-            _ => Err(RaftpbError::Malformed { message: self.of }),
+            _ => Err(RaftpbError::Malformed {
+                message: self.message_name,
+            }),
         }
     }
 
-    /// One element of a repeated number. etcd writes them one by one; packed ones never occur.
+    /// Appends one element of a repeated integer field. etcd never uses the packed encoding.
     fn numbers(&self, into: &mut Vec<u64>) -> Result<(), RaftpbError> {
         into.push(self.number()?);
         Ok(())
     }
 }
 
-fn read(
-    of: &'static str,
+fn read_fields(
+    message_name: &'static str,
     message: &Bytes,
     mut field: impl FnMut(u32, FieldValue<'_>) -> Result<(), RaftpbError>,
 ) -> Result<(), RaftpbError> {
-    let mut fields = Fields::of(message);
+    let mut fields = FieldReader::new(message);
     loop {
         match fields.next() {
             Ok(Some(next)) => field(
                 next.number,
                 FieldValue {
-                    of,
+                    message_name,
                     message,
                     value: next.value,
                 },
             )?,
             Ok(None) => return Ok(()),
-            Err(Malformed) => return Err(RaftpbError::Malformed { message: of }),
+            Err(Malformed) => {
+                return Err(RaftpbError::Malformed {
+                    message: message_name,
+                });
+            }
         }
     }
 }

@@ -1,60 +1,63 @@
-//! Protobuf's wire format, field by field, without copying and without a message type.
+//! Reads and writes the protobuf wire format field by field, without copying and without a schema.
 //!
-//! Generated types lose unknown fields and copy payloads, and they refuse other things than Fabric's library does.
-//! Where that matters, for envelopes and for raft messages, the fields are walked with this module. Every length is
-//! checked against what is there; nothing is allocated on behalf of the sender.
+//! Generated types drop unknown fields, copy payloads, and do not reject the same inputs as
+//! Fabric's protobuf library. Envelopes and Raft messages, where that matters, use this module
+//! instead. Every length is checked against the remaining input, and no length from the input
+//! causes an allocation.
 
 use std::ops::Range;
 
-/// How deep groups (a relic that must still be skipped) may be nested; Go's library allows as many.
+/// The maximum nesting depth of protobuf groups, the same as in Go's library. Groups are deprecated
+/// but must still be skipped.
 const MAX_GROUP_DEPTH: usize = 10_000;
-/// The largest field number of the format.
+/// The largest field number that protobuf allows.
 const MAX_FIELD_NUMBER: u64 = (1 << 29) - 1;
 
-/// The bytes are cut off, or a tag or length is impossible.
+/// The error returned when protobuf input is truncated or has an invalid tag or length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Malformed;
 
-/// One field as it stands in a message.
+/// One field of an encoded protobuf message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Field {
-    /// The field's number.
+    /// The field number.
     pub(crate) number: u32,
-    /// What it holds.
+    /// The field value.
     pub(crate) value: Value,
-    /// Where the whole field, tag included, stands in the message.
+    /// The byte range of the whole field, including its tag, within the message.
     pub(crate) span: Range<usize>,
 }
 
-/// A field's value, by wire type.
+/// The value of a protobuf field, by wire type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Value {
-    /// An integer, a flag or an enumeration.
+    /// An integer, a boolean or an enum value.
     Varint(u64),
-    /// Bytes, a text or a message: where they stand in the enclosing message.
+    /// The byte range of a bytes, string or message value within the enclosing message.
     Bytes(Range<usize>),
-    /// A fixed-width number or a group, of which no message that we read has any.
+    /// A fixed-width number or a group. None of the messages that this crate reads has such a
+    /// field.
     Other,
 }
 
-/// Walks the fields of one encoded message.
-pub(crate) struct Fields<'a> {
+/// Iterates over the fields of one encoded protobuf message.
+pub(crate) struct FieldReader<'a> {
     message: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
-impl<'a> Fields<'a> {
-    /// The fields of `message`.
-    pub(crate) fn of(message: &'a [u8]) -> Self {
-        Self { message, at: 0 }
+impl<'a> FieldReader<'a> {
+    /// Creates a reader for the fields of `message`.
+    pub(crate) fn new(message: &'a [u8]) -> Self {
+        Self { message, offset: 0 }
     }
 
-    /// The next field; none at the message's end.
+    /// Returns the next field, or `None` at the end of the message.
     pub(crate) fn next(&mut self) -> Result<Option<Field>, Malformed> {
-        if self.at == self.message.len() {
+        if self.offset == self.message.len() {
             return Ok(None);
         }
-        let start = self.at;
+        let start = self.offset;
         let (number, wire_type) = self.tag()?;
         let value = match wire_type {
             0 => Value::Varint(self.varint()?),
@@ -70,7 +73,7 @@ impl<'a> Fields<'a> {
         Ok(Some(Field {
             number,
             value,
-            span: start..self.at,
+            span: start..self.offset,
         }))
     }
 
@@ -80,16 +83,16 @@ impl<'a> Fields<'a> {
         if number == 0 || number > MAX_FIELD_NUMBER {
             return Err(Malformed);
         }
-        // Both fit: the number is below 2^29, the type has three bits.
+        // The casts are lossless: the number is below 2^29, and the wire type has three bits.
         Ok((number as u32, (tag & 7) as u8))
     }
 
     fn varint(&mut self) -> Result<u64, Malformed> {
         let mut value = 0u64;
         for position in 0..10 {
-            let byte = *self.message.get(self.at).ok_or(Malformed)?;
-            self.at += 1;
-            // The tenth byte holds the last of 64 bits.
+            let byte = *self.message.get(self.offset).ok_or(Malformed)?;
+            self.offset += 1;
+            // The tenth byte may only hold the 64th bit.
             if position == 9 && byte > 1 {
                 return Err(Malformed);
             }
@@ -102,17 +105,17 @@ impl<'a> Fields<'a> {
     }
 
     fn skip(&mut self, length: usize) -> Result<Range<usize>, Malformed> {
-        if length > self.message.len() - self.at {
+        if length > self.message.len() - self.offset {
             return Err(Malformed);
         }
-        let start = self.at;
-        self.at += length;
-        Ok(start..self.at)
+        let start = self.offset;
+        self.offset += length;
+        Ok(start..self.offset)
     }
 
-    /// Skips the rest of a fixed-width field or of a group, nested groups included.
+    /// Skips the rest of a fixed-width field or of a group, including nested groups.
     fn skip_other(&mut self, number: u32, wire_type: u8) -> Result<(), Malformed> {
-        let mut open: Vec<u32> = Vec::new();
+        let mut open_groups: Vec<u32> = Vec::new();
         let (mut number, mut wire_type) = (number, wire_type);
         loop {
             match wire_type {
@@ -126,16 +129,16 @@ impl<'a> Fields<'a> {
                     let length = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
                     self.skip(length)?;
                 }
-                3 if open.len() < MAX_GROUP_DEPTH => open.push(number),
-                4 if open.last() == Some(&number) => {
-                    open.pop();
+                3 if open_groups.len() < MAX_GROUP_DEPTH => open_groups.push(number),
+                4 if open_groups.last() == Some(&number) => {
+                    open_groups.pop();
                 }
                 5 => {
                     self.skip(4)?;
                 }
                 _ => return Err(Malformed),
             }
-            if open.is_empty() {
+            if open_groups.is_empty() {
                 return Ok(());
             }
             (number, wire_type) = self.tag()?;
@@ -143,30 +146,32 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Appends an integer field, zero or not.
+/// Appends a varint field, even if its value is zero.
 pub(crate) fn put_varint(out: &mut Vec<u8>, number: u32, value: u64) {
     put_raw_varint(out, u64::from(number) << 3);
     put_raw_varint(out, value);
 }
 
-/// Appends a field of bytes, empty or not.
+/// Appends a length-delimited field, even if it is empty.
 pub(crate) fn put_bytes(out: &mut Vec<u8>, number: u32, value: &[u8]) {
     put_header(out, number, value.len());
     out.extend_from_slice(value);
 }
 
-/// Appends the tag and length of a field whose `length` bytes are appended next.
+/// Appends the tag and length of a length-delimited field. The caller appends the `length` content
+/// bytes next.
 pub(crate) fn put_header(out: &mut Vec<u8>, number: u32, length: usize) {
     put_raw_varint(out, u64::from(number) << 3 | 2);
     put_raw_varint(out, length as u64);
 }
 
-/// The length of an integer field with a number below 16.
+/// Returns the encoded length of a varint field whose field number is below 16.
 pub(crate) fn varint_field_len(value: u64) -> usize {
     1 + varint_len(value)
 }
 
-/// The length of a field of `length` bytes with a number below 16.
+/// Returns the encoded length of a field with `length` content bytes whose field number is below
+/// 16.
 pub(crate) fn bytes_field_len(length: usize) -> usize {
     1 + varint_len(length as u64) + length
 }
@@ -180,7 +185,7 @@ fn put_raw_varint(out: &mut Vec<u8>, mut value: u64) {
 }
 
 fn varint_len(value: u64) -> usize {
-    // Seven bits a byte, and at least one byte.
+    // A varint has seven bits per byte and at least one byte.
     (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
 }
 
@@ -191,8 +196,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn all(message: &[u8]) -> Result<Vec<Field>, Malformed> {
-        let mut fields = Fields::of(message);
+    fn read_all(message: &[u8]) -> Result<Vec<Field>, Malformed> {
+        let mut fields = FieldReader::new(message);
         let mut out = Vec::new();
         while let Some(field) = fields.next()? {
             out.push(field);
@@ -201,15 +206,16 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_field_is_walked() {
+    fn all_wire_types_are_read() {
         let message = [
             0x08, 0x96, 0x01, // 1: varint 150
             0x12, 0x02, 0xaa, 0xbb, // 2: two bytes
             0x19, 1, 2, 3, 4, 5, 6, 7, 8, // 3: fixed64
             0x25, 1, 2, 3, 4, // 4: fixed32
-            0x2b, 0x08, 0x01, 0x33, 0x34, 0x2c, // 5: a group with a varint and a group in it
+            0x2b, 0x08, 0x01, 0x33, 0x34,
+            0x2c, // 5: a group that contains a varint and a group
         ];
-        let fields = all(&message).unwrap();
+        let fields = read_all(&message).unwrap();
         assert_eq!(
             fields.iter().map(|f| f.number).collect::<Vec<_>>(),
             [1, 2, 3, 4, 5]
@@ -220,12 +226,12 @@ mod tests {
     }
 
     #[test]
-    fn impossible_bytes_are_refused() {
+    fn malformed_input_is_rejected() {
         for bad in [
-            &[0xff, 0xff, 0xff][..], // cut off tag
+            &[0xff, 0xff, 0xff][..], // truncated tag
             &[0x00, 0x01],           // field number 0
-            &[0x08],                 // no value
-            &[0x12, 0x02, 0x01],     // too short
+            &[0x08],                 // missing value
+            &[0x12, 0x02, 0x01],     // truncated value
             &[
                 0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01,
             ], // length 2^64-1
@@ -233,19 +239,19 @@ mod tests {
                 0x08, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02,
             ], // 65 bits
             &[0x0e],                 // wire type 6
-            &[0x0c],                 // end of no group
-            &[0x0b, 0x14],           // end of another group
-            &[0x0b],                 // group without end
+            &[0x0c],                 // group end without a start
+            &[0x0b, 0x14],           // mismatched group end
+            &[0x0b],                 // unterminated group
         ] {
-            assert_eq!(all(bad), Err(Malformed), "{bad:x?}");
+            assert_eq!(read_all(bad), Err(Malformed), "{bad:x?}");
         }
-        assert_eq!(all(&vec![0x0b; MAX_GROUP_DEPTH + 1]), Err(Malformed));
+        assert_eq!(read_all(&vec![0x0b; MAX_GROUP_DEPTH + 1]), Err(Malformed));
     }
 
     proptest! {
         #[test]
         fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
-            let _ = all(&bytes);
+            let _ = read_all(&bytes);
         }
 
         #[test]
@@ -255,7 +261,7 @@ mod tests {
             prop_assert_eq!(out.len(), varint_field_len(value));
             put_bytes(&mut out, number, &bytes);
             prop_assert_eq!(out.len(), varint_field_len(value) + bytes_field_len(bytes.len()));
-            let fields = all(&out).unwrap();
+            let fields = read_all(&out).unwrap();
             prop_assert_eq!(&fields[0].value, &Value::Varint(value));
             let Value::Bytes(range) = fields[1].value.clone() else { return Err(TestCaseError::fail("bytes")) };
             prop_assert_eq!(&out[range], &bytes[..]);

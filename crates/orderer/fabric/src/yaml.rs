@@ -1,12 +1,13 @@
-//! Reads YAML files, with anchors and merge keys, into the types that describe them.
+//! Deserialises YAML files, with support for anchors and merge keys.
 
 use serde::de::{DeserializeOwned, Error as _};
 
-/// The value that a file describes, or why it does not describe one: in a line that names line and column.
+/// Deserialises YAML text into `T`. The error is a single line that includes the line and column.
 pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     let mut options = serde_saphyr::Options::default();
     options.with_snippet = false;
-    // The reader behind a virtual table is compiled once, and not for every type that is read: it was a quarter of this crate.
+    // Type erasure compiles the deserialiser once instead of once per target type, which used to
+    // make up a quarter of this crate.
     serde_saphyr::with_deserializer_from_str_with_options(text, options, |yaml| {
         erased_serde::deserialize(&mut <dyn erased_serde::Deserializer>::erase(yaml))
             .map_err(serde_saphyr::Error::custom)

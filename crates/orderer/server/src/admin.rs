@@ -1,7 +1,8 @@
-//! The channel participation REST API, `/participation/v1/channels`: what `osnadmin` talks to.
+//! The channel participation REST API (`/participation/v1/channels`), which `osnadmin` uses.
 //!
-//! [`router`] turns requests into calls of [`Participation`] and its answers into Fabric's statuses, headers and bodies.
-//! It knows HTTP and nothing of channels; whether a block may be joined is decided behind the trait, by the registrar.
+//! [`router`] translates HTTP requests into calls to [`Participation`], and the results into the
+//! status codes, headers and bodies that Fabric returns. This module handles only HTTP. The
+//! registrar, which implements the trait, decides whether a join block is acceptable.
 
 mod form;
 
@@ -19,77 +20,82 @@ use quorate_fabric::envelope::ChannelId;
 use quorate_runtime::Entropy;
 use serde::Serialize;
 
-use crate::https::{REQUEST_ID, go_json, json_answer, json_error, not_found, request_id};
+use crate::https::{
+    REQUEST_ID_HEADER, go_json, json_error, json_response, new_request_id, not_found,
+};
 use crate::options::ChannelParticipation;
 use crate::replication::Progress;
-use crate::store::Pruned;
+use crate::store::PruneSummary;
 
-/// What the API needs to know and do about channels.
+/// The channel operations behind the channel participation API.
 pub trait Participation: Send + Sync + 'static {
-    /// The channels of this orderer.
+    /// Lists the channels of this orderer.
     fn list(&self) -> ChannelList;
 
-    /// One channel, or `None` when it does not exist.
+    /// Returns the state of a channel, or `None` if the channel does not exist.
     fn info(&self, channel: &str) -> Option<ChannelInfo>;
 
-    /// How far the channel is in fetching blocks, while it is behind.
+    /// Returns the channel's block replication progress, or `None` if the channel is not catching
+    /// up.
     fn progress<'a>(&'a self, channel: &'a str) -> BoxFuture<'a, Option<Progress>> {
         let _ = channel;
         Box::pin(ready(None))
     }
 
-    /// Joins the channel of `block`, which is the encoded config block as it was sent. It has not been looked at.
+    /// Joins the channel described by `block`, an encoded config block exactly as the client sent
+    /// it. The implementation must validate the block.
     fn join(&self, block: Bytes) -> BoxFuture<'_, Result<ChannelInfo, JoinError>>;
 
-    /// Removes old blocks of a channel: whole block files that hold nothing but blocks below `below`. Not one of Fabric's
-    /// operations.
+    /// Deletes the channel's block files that contain only blocks numbered lower than `below`.
+    /// Fabric has no such operation.
     fn prune<'a>(
         &'a self,
         channel: &'a str,
         below: u64,
-    ) -> BoxFuture<'a, Result<Pruned, PruneError>>;
+    ) -> BoxFuture<'a, Result<PruneSummary, PruneError>>;
 
-    /// Removes a channel and its data. The name has the form of a channel's name.
+    /// Removes a channel and its data. The caller has already checked that `channel` is a valid
+    /// channel ID.
     fn remove<'a>(&'a self, channel: &'a str) -> BoxFuture<'a, Result<(), RemoveError>>;
 }
 
-/// The names of all channels.
+/// The names of an orderer's channels.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ChannelList {
-    /// The legacy system channel.
+    /// The name of the legacy system channel, if there is one.
     pub system_channel: Option<String>,
-    /// The application channels, in the order in which they are shown.
+    /// The names of the application channels, in the order in which the API lists them.
     pub channels: Vec<String>,
 }
 
-/// What is shown about a channel.
+/// The state of one channel on this orderer, as the participation API reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChannelInfo {
-    /// The channel's name.
+    /// The channel name.
     pub name: String,
-    /// What this orderer is to the channel.
+    /// This orderer's role in the channel.
     pub consensus_relation: ConsensusRelation,
-    /// What it is doing there.
+    /// This orderer's status in the channel.
     pub status: ChannelStatus,
-    /// How many blocks it has.
+    /// The height of this orderer's ledger for the channel, in blocks.
     pub height: u64,
 }
 
-/// What an orderer is to a channel.
+/// An orderer's role in a channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConsensusRelation {
-    /// A member of its cluster.
+    /// The orderer is a member of the channel's Raft cluster.
     Consenter,
-    /// It replicates the channel.
+    /// The orderer replicates the channel's blocks but is not a consenter.
     Follower,
-    /// It follows the configuration only; with a system channel.
+    /// The orderer tracks only the channel's configuration. Used only with a system channel.
     ConfigTracker,
-    /// Fabric's word for consensus types that have no members.
+    /// Fabric's value for consensus types that have no cluster membership.
     Other,
 }
 
 impl ConsensusRelation {
-    /// Fabric's word.
+    /// Returns the name that Fabric's API uses for this role.
     pub fn as_str(self) -> &'static str {
         match self {
             ConsensusRelation::Consenter => "consenter",
@@ -99,8 +105,8 @@ impl ConsensusRelation {
         }
     }
 
-    /// The value of the metric `participation_consensus_relation`.
-    pub fn gauge(self) -> i64 {
+    /// Returns the value of the `participation_consensus_relation` metric for this role.
+    pub fn metric_value(self) -> i64 {
         match self {
             ConsensusRelation::Other => 0,
             ConsensusRelation::Consenter => 1,
@@ -116,21 +122,21 @@ impl fmt::Display for ConsensusRelation {
     }
 }
 
-/// What an orderer is doing in a channel.
+/// An orderer's status in a channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChannelStatus {
-    /// It serves.
+    /// The orderer is running normally in the channel.
     Active,
-    /// It catches up to the block with which it joined.
+    /// The orderer is fetching blocks to catch up to its join block.
     Onboarding,
-    /// It does nothing there.
+    /// The orderer is not serving the channel.
     Inactive,
-    /// It has stopped because something broke.
+    /// The channel has stopped on this orderer because of an error.
     Failed,
 }
 
 impl ChannelStatus {
-    /// Fabric's word.
+    /// Returns the name that Fabric's API uses for this status.
     pub fn as_str(self) -> &'static str {
         match self {
             ChannelStatus::Active => "active",
@@ -140,8 +146,8 @@ impl ChannelStatus {
         }
     }
 
-    /// The value of the metric `participation_status`.
-    pub fn gauge(self) -> i64 {
+    /// Returns the value of the `participation_status` metric for this status.
+    pub fn metric_value(self) -> i64 {
         match self {
             ChannelStatus::Inactive => 0,
             ChannelStatus::Active => 1,
@@ -157,130 +163,132 @@ impl fmt::Display for ChannelStatus {
     }
 }
 
-/// Why a channel was not joined. The texts are those of the API's answers.
+/// An error from joining a channel. The API returns these messages to the client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// The bytes are not a block; the text says why.
+    /// The uploaded bytes cannot be decoded as a block. Contains the decoding error.
     #[error("cannot unmarshal file part config-block into a block: {0}")]
     NotABlock(String),
-    /// The block is not one to join with.
+    /// The block is not a valid join block. Contains the reason.
     #[error("invalid join block: {0}")]
     InvalidBlock(String),
-    /// The channel exists.
+    /// This orderer already has the channel.
     #[error("cannot join: channel already exists")]
     ChannelExists,
-    /// There is a system channel.
+    /// Channels cannot be joined through the API while a system channel exists.
     #[error("cannot join: system channel exists")]
     SystemChannelExists,
-    /// It is a system channel's block, and there are application channels.
+    /// A system channel cannot be joined while application channels exist.
     #[error("cannot join: application channels already exist")]
     ApplicationChannelsExist,
-    /// The channel is being removed.
+    /// The channel is still being removed.
     #[error("cannot join: channel pending removal")]
     PendingRemoval,
-    /// It could not be removed, and nothing but a restart helps.
+    /// An earlier removal of the channel failed. The orderer must be restarted before the channel
+    /// can be joined.
     #[error("cannot join: channel removal failure")]
     RemovalFailed,
-    /// Anything else that went wrong.
+    /// The join failed for another reason.
     #[error("cannot join: {0}")]
     Failed(String),
 }
 
-/// Why a channel was not removed. The texts are those of the API's answers.
+/// An error from removing a channel. The API returns these messages to the client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RemoveError {
-    /// There is no such channel.
+    /// This orderer has no channel with that name.
     #[error("cannot remove: channel does not exist")]
     ChannelNotExist,
-    /// There is a system channel, and it is not the one to be removed.
+    /// An application channel cannot be removed while a system channel exists.
     #[error("cannot remove: system channel exists")]
     SystemChannelExists,
-    /// It is being removed already.
+    /// The channel is already being removed.
     #[error("cannot remove: channel pending removal")]
     PendingRemoval,
-    /// A former removal has failed halfway.
+    /// An earlier removal of the channel failed partway through.
     #[error("cannot remove: channel removal failure")]
     RemovalFailed,
-    /// Something else went wrong.
+    /// The removal failed for another reason.
     #[error("cannot remove: {0}")]
     Failed(String),
 }
 
-/// Why nothing was pruned.
+/// An error from pruning a channel's old blocks.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PruneError {
-    /// There is no such channel, or it cannot be used now.
+    /// The channel does not exist on this orderer or is currently unusable.
     #[error("cannot prune: channel does not exist, or has failed")]
     ChannelNotExist,
-    /// Something else went wrong.
+    /// Pruning failed for another reason.
     #[error("cannot prune: {0}")]
     Failed(String),
 }
 
-/// With this query the answer about a channel says how far its replication is. Fabric's tools, which compare the whole
-/// answer, never ask so.
-const DETAILED: &str = "detailed";
+/// The query string that adds replication progress to the channel info response. Progress is opt-in
+/// because Fabric's tools compare the whole response.
+const DETAILED_QUERY: &str = "detailed";
 
-/// Where our own operations on channels are: `<OWN><channel>/prune?below=<block>`.
-const OWN: &str = "/quorate/v1/channels/";
+/// The path prefix of Quorate's own channel operations: `<prefix><channel>/prune?below=<block>`.
+const QUORATE_CHANNELS_PATH: &str = "/quorate/v1/channels/";
 
-/// Where the API begins.
-const BASE: &str = "/participation/v1/";
+/// The path prefix of the participation API.
+const BASE_PATH: &str = "/participation/v1/";
 
-/// Where the channels are.
-const CHANNELS: &str = "/participation/v1/channels";
+/// The path of the channel collection.
+const CHANNELS_PATH: &str = "/participation/v1/channels";
 
-/// The API over `participation`, to be served by an [`Endpoint`](crate::https::Endpoint).
+/// Builds the participation API's router on top of `participation`. Serve the router with an
+/// [`Endpoint`](crate::https::Endpoint).
 pub fn router(
     options: &ChannelParticipation,
     participation: Arc<dyn Participation>,
     entropy: Entropy,
 ) -> Router {
-    let api = Arc::new(Api {
+    let api = Arc::new(ParticipationApi {
         enabled: options.enabled,
-        max_body: usize::try_from(options.max_request_body_size).unwrap_or(usize::MAX),
+        max_body_bytes: usize::try_from(options.max_request_body_size).unwrap_or(usize::MAX),
         participation,
         entropy,
     });
     Router::new().fallback(move |request: Request<Body>| {
         let api = api.clone();
-        async move { api.answer(request).await }
+        async move { api.handle(request).await }
     })
 }
 
-struct Api {
+struct ParticipationApi {
     enabled: bool,
-    max_body: usize,
+    max_body_bytes: usize,
     participation: Arc<dyn Participation>,
     entropy: Entropy,
 }
 
 #[derive(Serialize)]
-struct ShownChannel<'a> {
+struct ChannelJson<'a> {
     name: &'a str,
     url: String,
 }
 
-impl<'a> ShownChannel<'a> {
+impl<'a> ChannelJson<'a> {
     fn new(name: &'a str) -> Self {
-        let url = format!("{CHANNELS}/{name}");
+        let url = format!("{CHANNELS_PATH}/{name}");
         Self { name, url }
     }
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ShownList<'a> {
-    system_channel: Option<ShownChannel<'a>>,
-    /// Null rather than empty: Fabric's tools compare the text.
-    channels: Option<Vec<ShownChannel<'a>>>,
+struct ChannelListJson<'a> {
+    system_channel: Option<ChannelJson<'a>>,
+    /// Serialised as `null` instead of an empty list, because Fabric's tools compare the JSON text.
+    channels: Option<Vec<ChannelJson<'a>>>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ShownInfo<'a> {
+struct ChannelInfoJson<'a> {
     #[serde(flatten)]
-    channel: ShownChannel<'a>,
+    channel: ChannelJson<'a>,
     consensus_relation: &'static str,
     status: &'static str,
     height: u64,
@@ -288,53 +296,56 @@ struct ShownInfo<'a> {
     replication: Option<Progress>,
 }
 
-impl Api {
-    async fn answer(&self, request: Request<Body>) -> Response {
+impl ParticipationApi {
+    async fn handle(&self, request: Request<Body>) -> Response {
         let path = request.uri().path().to_owned();
-        if let Some(rest) = path.strip_prefix(OWN) {
+        if let Some(rest) = path.strip_prefix(QUORATE_CHANNELS_PATH) {
             let (head, _) = request.into_parts();
-            return self.own(&head.method, head.uri.query(), rest).await;
+            return self
+                .handle_prune(&head.method, head.uri.query(), rest)
+                .await;
         }
-        let Some(rest) = path.strip_prefix(BASE) else {
-            return if path == BASE.trim_end_matches('/') {
-                redirect(request.method(), StatusCode::TEMPORARY_REDIRECT, BASE)
+        let Some(rest) = path.strip_prefix(BASE_PATH) else {
+            return if path == BASE_PATH.trim_end_matches('/') {
+                redirect(request.method(), StatusCode::TEMPORARY_REDIRECT, BASE_PATH)
             } else {
                 not_found()
             };
         };
-        let id = request.headers().get(REQUEST_ID).cloned();
-        let mut answer = if !self.enabled {
+        let id = request.headers().get(REQUEST_ID_HEADER).cloned();
+        let mut response = if !self.enabled {
             json_error(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "channel participation API is disabled",
             )
         } else if rest.is_empty() {
             if request.method() == Method::GET {
-                redirect(request.method(), StatusCode::FOUND, CHANNELS)
+                redirect(request.method(), StatusCode::FOUND, CHANNELS_PATH)
             } else {
                 StatusCode::METHOD_NOT_ALLOWED.into_response()
             }
         } else if rest == "channels" {
-            self.all(request).await
+            self.handle_channels(request).await
         } else {
             match rest.strip_prefix("channels/") {
                 Some(name) if !name.is_empty() && !name.contains('/') => {
                     let (head, _) = request.into_parts();
-                    let detailed = head.uri.query() == Some(DETAILED);
-                    self.one(&head.method, &head.headers, name, detailed).await
+                    let detailed = head.uri.query() == Some(DETAILED_QUERY);
+                    self.handle_channel(&head.method, &head.headers, name, detailed)
+                        .await
                 }
                 _ => not_found(),
             }
         };
-        let id = id.or_else(|| request_id(&self.entropy).parse().ok());
+        let id = id.or_else(|| new_request_id(&self.entropy).parse().ok());
         if let Some(id) = id {
-            answer.headers_mut().insert(REQUEST_ID, id);
+            response.headers_mut().insert(REQUEST_ID_HEADER, id);
         }
-        answer
+        response
     }
 
-    /// What Fabric's API does not have.
-    async fn own(&self, method: &Method, query: Option<&str>, rest: &str) -> Response {
+    /// Handles a request to prune a channel, which is Quorate's extension to Fabric's API.
+    async fn handle_prune(&self, method: &Method, query: Option<&str>, rest: &str) -> Response {
         let Some(name) = rest.strip_suffix("/prune") else {
             return not_found();
         };
@@ -345,7 +356,7 @@ impl Api {
             );
         }
         if *method != Method::POST {
-            return not_allowed(format_args!("invalid request method: {method}"), "POST");
+            return method_not_allowed(format_args!("invalid request method: {method}"), "POST");
         }
         if let Err(error) = ChannelId::new(name) {
             return json_error(
@@ -354,33 +365,38 @@ impl Api {
             );
         }
         let below = query.and_then(|query| {
-            let wanted = query
+            let value = query
                 .split('&')
                 .find_map(|part| part.strip_prefix("below="));
-            wanted?.parse().ok()
+            value?.parse().ok()
         });
         let Some(below) = below else {
             return json_error(
                 StatusCode::BAD_REQUEST,
-                "below=NUMBER must say which block is to be the first one kept",
+                "missing or invalid query parameter below=NUMBER: specify the first block to \
+                 keep",
             );
         };
         match self.participation.prune(name, below).await {
-            Ok(pruned) => not_stored(json_answer(StatusCode::OK, go_json(&pruned) + "\n")),
+            Ok(pruned) => with_no_store(json_response(StatusCode::OK, go_json(&pruned) + "\n")),
             Err(error @ PruneError::ChannelNotExist) => json_error(StatusCode::NOT_FOUND, error),
             Err(error) => json_error(StatusCode::INTERNAL_SERVER_ERROR, error),
         }
     }
 
-    async fn all(&self, request: Request<Body>) -> Response {
+    async fn handle_channels(&self, request: Request<Body>) -> Response {
         match *request.method() {
-            Method::GET => wants_something_else(request.headers()).unwrap_or_else(|| self.list()),
+            Method::GET => {
+                reject_unless_json_accepted(request.headers()).unwrap_or_else(|| self.list())
+            }
             Method::POST => self.join(request).await,
-            ref other => not_allowed(format_args!("invalid request method: {other}"), "GET, POST"),
+            ref other => {
+                method_not_allowed(format_args!("invalid request method: {other}"), "GET, POST")
+            }
         }
     }
 
-    async fn one(
+    async fn handle_channel(
         &self,
         method: &Method,
         headers: &HeaderMap,
@@ -391,14 +407,14 @@ impl Api {
             Method::GET => false,
             Method::DELETE => true,
             ref other => {
-                return not_allowed(
+                return method_not_allowed(
                     format_args!("invalid request method: {other}"),
                     "GET, DELETE",
                 );
             }
         };
-        if let Some(refused) = wants_something_else(headers) {
-            return refused;
+        if let Some(rejection) = reject_unless_json_accepted(headers) {
+            return rejection;
         }
         if let Err(error) = ChannelId::new(name) {
             return json_error(
@@ -409,7 +425,7 @@ impl Api {
         if remove {
             match self.participation.remove(name).await {
                 Ok(()) => StatusCode::NO_CONTENT.into_response(),
-                Err(error) => remove_refused(&error),
+                Err(error) => remove_error_response(&error),
             }
         } else {
             match self.participation.info(name) {
@@ -419,7 +435,7 @@ impl Api {
                     } else {
                         None
                     };
-                    not_stored(info_answer(StatusCode::OK, &info, progress))
+                    with_no_store(info_response(StatusCode::OK, &info, progress))
                 }
                 None => json_error(StatusCode::NOT_FOUND, "channel does not exist"),
             }
@@ -428,56 +444,60 @@ impl Api {
 
     fn list(&self) -> Response {
         let list = self.participation.list();
-        let channels: Vec<ShownChannel<'_>> = list
+        let channels: Vec<ChannelJson<'_>> = list
             .channels
             .iter()
-            .map(|name| ShownChannel::new(name))
+            .map(|name| ChannelJson::new(name))
             .collect();
-        let shown = ShownList {
-            system_channel: list.system_channel.as_deref().map(ShownChannel::new),
+        let json = ChannelListJson {
+            system_channel: list.system_channel.as_deref().map(ChannelJson::new),
             channels: Some(channels).filter(|channels| !channels.is_empty()),
         };
-        not_stored(json_answer(StatusCode::OK, go_json(&shown) + "\n"))
+        with_no_store(json_response(StatusCode::OK, go_json(&json) + "\n"))
     }
 
     async fn join(&self, request: Request<Body>) -> Response {
-        if let Err(refused) = form::is_form(request.headers()) {
-            return json_error(StatusCode::BAD_REQUEST, refused);
+        if let Err(rejection) = form::check_content_type(request.headers()) {
+            return json_error(StatusCode::BAD_REQUEST, rejection);
         }
-        if let Some(refused) = wants_something_else(request.headers()) {
-            return refused;
+        if let Some(rejection) = reject_unless_json_accepted(request.headers()) {
+            return rejection;
         }
-        let block = match form::config_block(request, self.max_body).await {
+        let block = match form::read_config_block(request, self.max_body_bytes).await {
             Ok(block) => block,
-            Err(refused) => return json_error(StatusCode::BAD_REQUEST, refused),
+            Err(rejection) => return json_error(StatusCode::BAD_REQUEST, rejection),
         };
         match self.participation.join(block).await {
             Ok(info) => {
-                let mut answer = info_answer(StatusCode::CREATED, &info, None);
-                let location = format!("{CHANNELS}/{}", info.name);
-                set(&mut answer, header::LOCATION, &location);
-                answer
+                let mut response = info_response(StatusCode::CREATED, &info, None);
+                let location = format!("{CHANNELS_PATH}/{}", info.name);
+                set_header(&mut response, header::LOCATION, &location);
+                response
             }
-            Err(error) => join_refused(&error),
+            Err(error) => join_error_response(&error),
         }
     }
 }
 
-fn info_answer(status: StatusCode, info: &ChannelInfo, replication: Option<Progress>) -> Response {
-    let shown = ShownInfo {
-        channel: ShownChannel::new(&info.name),
+fn info_response(
+    status: StatusCode,
+    info: &ChannelInfo,
+    replication: Option<Progress>,
+) -> Response {
+    let json = ChannelInfoJson {
+        channel: ChannelJson::new(&info.name),
         consensus_relation: info.consensus_relation.as_str(),
         status: info.status.as_str(),
         height: info.height,
         replication,
     };
-    json_answer(status, go_json(&shown) + "\n")
+    json_response(status, go_json(&json) + "\n")
 }
 
-fn join_refused(error: &JoinError) -> Response {
+fn join_error_response(error: &JoinError) -> Response {
     match error {
-        JoinError::ChannelExists => not_allowed(error, "GET, DELETE"),
-        JoinError::SystemChannelExists => not_allowed(error, "GET"),
+        JoinError::ChannelExists => method_not_allowed(error, "GET, DELETE"),
+        JoinError::SystemChannelExists => method_not_allowed(error, "GET"),
         JoinError::ApplicationChannelsExist => json_error(StatusCode::FORBIDDEN, error),
         JoinError::PendingRemoval => json_error(StatusCode::CONFLICT, error),
         JoinError::RemovalFailed => json_error(StatusCode::INTERNAL_SERVER_ERROR, error),
@@ -487,27 +507,28 @@ fn join_refused(error: &JoinError) -> Response {
     }
 }
 
-fn remove_refused(error: &RemoveError) -> Response {
+fn remove_error_response(error: &RemoveError) -> Response {
     match error {
         RemoveError::ChannelNotExist => json_error(StatusCode::NOT_FOUND, error),
-        RemoveError::SystemChannelExists => not_allowed(error, "GET"),
+        RemoveError::SystemChannelExists => method_not_allowed(error, "GET"),
         RemoveError::PendingRemoval => json_error(StatusCode::CONFLICT, error),
         RemoveError::RemovalFailed => json_error(StatusCode::INTERNAL_SERVER_ERROR, error),
         RemoveError::Failed(_) => json_error(StatusCode::BAD_REQUEST, error),
     }
 }
 
-/// The refusal of a client that does not take JSON, the only thing that we have.
-fn wants_something_else(headers: &HeaderMap) -> Option<Response> {
+/// Returns a 406 response if the client's `Accept` header excludes JSON, the only format that the
+/// API produces.
+fn reject_unless_json_accepted(headers: &HeaderMap) -> Option<Response> {
     let accepted = headers
         .get(header::ACCEPT)
         .map(|accepted| String::from_utf8_lossy(accepted.as_bytes()))
         .unwrap_or_default();
-    let fitting = accepted.is_empty()
+    let accepts_json = accepted.is_empty()
         || ["application/json", "application/*", "*/*"]
             .iter()
-            .any(|kind| accepted.contains(kind));
-    (!fitting).then(|| {
+            .any(|media_type| accepted.contains(media_type));
+    (!accepts_json).then(|| {
         json_error(
             StatusCode::NOT_ACCEPTABLE,
             "response Content-Type is application/json only",
@@ -515,21 +536,21 @@ fn wants_something_else(headers: &HeaderMap) -> Option<Response> {
     })
 }
 
-fn not_allowed(error: impl fmt::Display, allowed: &'static str) -> Response {
-    let mut answer = json_error(StatusCode::METHOD_NOT_ALLOWED, error);
-    set(&mut answer, header::ALLOW, allowed);
-    answer
+fn method_not_allowed(error: impl fmt::Display, allowed: &'static str) -> Response {
+    let mut response = json_error(StatusCode::METHOD_NOT_ALLOWED, error);
+    set_header(&mut response, header::ALLOW, allowed);
+    response
 }
 
-fn not_stored(mut answer: Response) -> Response {
-    set(&mut answer, header::CACHE_CONTROL, "no-store");
-    answer
+fn with_no_store(mut response: Response) -> Response {
+    set_header(&mut response, header::CACHE_CONTROL, "no-store");
+    response
 }
 
-/// A redirection as Go's `http.Redirect` words it.
+/// Builds a redirect response with the same body as Go's `http.Redirect`.
 fn redirect(method: &Method, status: StatusCode, location: &str) -> Response {
     let reason = status.canonical_reason().unwrap_or_default();
-    let mut answer = if method == Method::GET {
+    let mut response = if method == Method::GET {
         (
             status,
             [(header::CONTENT_TYPE, "text/html; charset=utf-8")],
@@ -539,14 +560,15 @@ fn redirect(method: &Method, status: StatusCode, location: &str) -> Response {
     } else {
         status.into_response()
     };
-    set(&mut answer, header::LOCATION, location);
-    answer
+    set_header(&mut response, header::LOCATION, location);
+    response
 }
 
-/// Sets a header, unless the value cannot be one: channel names cannot be the reason.
-fn set(answer: &mut Response, name: HeaderName, value: &str) {
+/// Sets a response header, or does nothing if `value` is not a valid header value. Channel names
+/// are always valid in a header.
+fn set_header(response: &mut Response, name: HeaderName, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
-        answer.headers_mut().insert(name, value);
+        response.headers_mut().insert(name, value);
     }
 }
 

@@ -1,7 +1,9 @@
-//! The client's side of the channel participation API: what `osnadmin` does, for our own commands.
+//! A client for the channel participation API, the equivalent of `osnadmin` for the `quorate`
+//! commands.
 //!
-//! It works against Fabric's orderers as well as ours, and knows HTTP only as far as that API needs it: one request on one
-//! connection, a small JSON answer. What the answers mean to a person is the caller's business. Start at [`AdminClient`].
+//! The client works with both Fabric and Quorate orderers. It opens one connection per request and
+//! expects a small JSON response. Formatting the results for users is left to the caller. Start
+//! reading at [`AdminClient`].
 
 use std::future::Future;
 use std::io;
@@ -25,210 +27,221 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::replication::Progress;
-use crate::status::Overview;
-use crate::store::Pruned;
+use crate::status::OrdererOverview;
+use crate::store::PruneSummary;
 
-/// Where the API lives.
-const CHANNELS: &str = "/participation/v1/channels";
+/// The path of the participation API's channel collection.
+const CHANNELS_PATH: &str = "/participation/v1/channels";
 
-/// Largest answer that is read, in bytes: thousands of channels.
-const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024;
+/// The maximum size of a response body, in bytes. This is enough to list thousands of channels.
+const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Separates the parts of a join request. A block would have to hold this text on a line of its own to be cut short, and the
-/// orderer would then refuse what is left of it.
+/// The multipart boundary of a join request. A block that contained this text on a line of its own
+/// would be truncated, and the orderer would reject it.
 const BOUNDARY: &str = "quorate-participation-boundary-5f1c3a9e7b2d";
 
-/// Why there is no answer, or not the one that was hoped for.
+/// An error from a request to an orderer's admin or operations endpoint.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
-    /// The address is not `host:port`.
-    #[error("`{0}` is not an address of the form host:port")]
-    Address(String),
-    /// Nobody answers there.
-    #[error("the orderer's endpoint {address} cannot be reached")]
+    /// The address is not of the form `host:port`.
+    #[error("invalid address `{0}`: expected host:port")]
+    InvalidAddress(String),
+    /// The TCP connection or the TLS handshake failed.
+    #[error("cannot connect to the orderer endpoint {address}")]
     Unreachable {
-        /// Where.
+        /// The address of the endpoint.
         address: String,
-        /// What the system says.
+        /// The underlying connection error.
         #[source]
         source: io::Error,
     },
-    /// It was too slow.
-    #[error("the orderer's endpoint {address} has not answered within {patience:?}")]
+    /// The request timed out.
+    #[error("the orderer endpoint {address} did not respond within {timeout:?}")]
     Timeout {
-        /// Where.
+        /// The address of the endpoint.
         address: String,
-        /// How long that was.
-        patience: Duration,
+        /// The timeout that expired.
+        timeout: Duration,
     },
-    /// What answers there does not speak HTTP as it should.
-    #[error("the orderer's endpoint {address} broke off: is that the port that is meant?")]
+    /// The server closed the connection or did not send valid HTTP.
+    #[error(
+        "the HTTP request to the orderer endpoint {address} failed; check that the port is \
+         correct"
+    )]
     Http {
-        /// Where.
+        /// The address of the endpoint.
         address: String,
-        /// What went wrong.
+        /// The underlying HTTP error.
         #[source]
         source: hyper::Error,
     },
-    /// The answer is not one of this API.
-    #[error("the orderer's endpoint {address} answered with status {status}: {body}")]
-    Unexpected {
-        /// Where.
+    /// The response does not have the format that the API defines.
+    #[error("unexpected response from the orderer endpoint {address} with status {status}: {body}")]
+    UnexpectedResponse {
+        /// The address of the endpoint.
         address: String,
-        /// The HTTP status.
+        /// The HTTP status code.
         status: u16,
-        /// The beginning of what it said.
+        /// The first 200 characters of the response body, or the reason why the body could not be
+        /// read.
         body: String,
     },
-    /// The orderer refused.
-    #[error("the orderer refused, with status {status}: {reason}")]
-    Refused {
-        /// The HTTP status.
+    /// The orderer rejected the request.
+    #[error("the orderer rejected the request with status {status}: {reason}")]
+    Rejected {
+        /// The HTTP status code.
         status: u16,
-        /// In its own words.
+        /// The error message that the orderer returned.
         reason: String,
     },
 }
 
-/// A channel in a list.
+/// An entry in an orderer's channel list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedChannel {
-    /// Its name.
+    /// The channel name.
     pub name: String,
-    /// Where to ask for more.
+    /// The URL path of the channel's details.
     pub url: String,
 }
 
-/// All channels of an orderer.
+/// The response that lists all channels of an orderer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Listed {
-    /// The legacy system channel.
+pub struct ChannelListResponse {
+    /// The legacy system channel, if there is one.
     pub system_channel: Option<ListedChannel>,
-    /// The others; absent when there are none.
+    /// The application channels, or `None` if there are none.
     pub channels: Option<Vec<ListedChannel>>,
 }
 
-/// What an orderer says of one channel. The words are Fabric's.
+/// The response that describes one channel of an orderer, with Fabric's field names and values.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Described {
-    /// Its name.
+pub struct ChannelInfoResponse {
+    /// The channel name.
     pub name: String,
-    /// Where to ask for it.
+    /// The URL path of the channel's details.
     pub url: String,
-    /// `consenter`, `follower`, `config-tracker` or `other`.
+    /// The orderer's role in the channel: `consenter`, `follower`, `config-tracker` or `other`.
     pub consensus_relation: String,
-    /// `active`, `onboarding`, `inactive` or `failed`.
+    /// The orderer's status in the channel: `active`, `onboarding`, `inactive` or `failed`.
     pub status: String,
-    /// Number of blocks that the orderer has.
+    /// The height of the orderer's ledger for the channel, in blocks.
     pub height: u64,
-    /// How far it is in fetching blocks, while it is behind; Fabric's orderers do not say.
+    /// The block replication progress while the orderer is catching up. Fabric orderers do not
+    /// report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Progress>,
 }
 
 #[derive(Deserialize)]
-struct Complaint {
+struct ErrorBody {
     error: String,
 }
 
-/// Talks to the admin endpoint of one orderer.
+/// A client for the admin endpoint of one orderer.
 #[derive(Clone)]
 pub struct AdminClient {
     address: String,
     host: String,
     tls: Option<ClientTls>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl AdminClient {
-    /// A client of the endpoint at `address` (`host:port`). Each request may take `patience`.
+    /// Creates a client for the endpoint at `address` (`host:port`). `timeout` applies to each
+    /// request.
     ///
     /// # Errors
-    /// [`AdminError::Address`].
+    /// Returns [`AdminError::InvalidAddress`] if `address` is not of the form `host:port`.
     pub fn new(
         address: impl Into<String>,
         tls: Option<ClientTls>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self, AdminError> {
         let address = address.into();
         let host = match address.rsplit_once(':') {
             Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
                 host.trim_matches(['[', ']']).to_owned()
             }
-            _ => return Err(AdminError::Address(address)),
+            _ => return Err(AdminError::InvalidAddress(address)),
         };
         Ok(Self {
             address,
             host,
             tls,
-            patience,
+            timeout,
         })
     }
 
-    /// The channels of the orderer.
+    /// Lists the orderer's channels.
     ///
     /// # Errors
-    /// [`AdminError`].
-    pub async fn list(&self) -> Result<Listed, AdminError> {
-        let answer = self.exchange(Method::GET, CHANNELS, None).await?;
-        self.read(&answer)
+    /// Returns an error if the request fails or the orderer rejects it.
+    pub async fn list(&self) -> Result<ChannelListResponse, AdminError> {
+        let response = self.exchange(Method::GET, CHANNELS_PATH, None).await?;
+        self.parse_json(&response)
     }
 
-    /// One channel.
+    /// Returns the state of one channel on the orderer.
     ///
     /// # Errors
-    /// [`AdminError`]; an unknown channel is refused with status 404.
-    pub async fn info(&self, channel: &str) -> Result<Described, AdminError> {
-        let path = path_of(channel) + "?detailed";
-        let answer = self.exchange(Method::GET, &path, None).await?;
-        self.read(&answer)
+    /// Returns an error if the request fails or the orderer rejects it. An unknown channel is
+    /// rejected with status 404.
+    pub async fn info(&self, channel: &str) -> Result<ChannelInfoResponse, AdminError> {
+        let path = channel_path(channel) + "?detailed";
+        let response = self.exchange(Method::GET, &path, None).await?;
+        self.parse_json(&response)
     }
 
-    /// Makes the orderer join the channel of a configuration block, which is its encoded form.
+    /// Joins the orderer to a channel. `block` is an encoded config block of that channel.
     ///
     /// # Errors
-    /// [`AdminError`].
-    pub async fn join(&self, block: &[u8]) -> Result<Described, AdminError> {
-        let answer = self
-            .exchange(Method::POST, CHANNELS, Some(form(block)))
+    /// Returns an error if the request fails or the orderer rejects it.
+    pub async fn join(&self, block: &[u8]) -> Result<ChannelInfoResponse, AdminError> {
+        let response = self
+            .exchange(Method::POST, CHANNELS_PATH, Some(form(block)))
             .await?;
-        self.read(&answer)
+        self.parse_json(&response)
     }
 
-    /// Makes the orderer leave a channel and delete what it has of it.
+    /// Removes a channel from the orderer and deletes the orderer's data for that channel.
     ///
     /// # Errors
-    /// [`AdminError`].
+    /// Returns an error if the request fails or the orderer rejects it.
     pub async fn remove(&self, channel: &str) -> Result<(), AdminError> {
-        let answer = self
-            .exchange(Method::DELETE, &path_of(channel), None)
+        let response = self
+            .exchange(Method::DELETE, &channel_path(channel), None)
             .await?;
-        self.check(&answer)
+        self.check_status(&response)
     }
 
-    /// What one of our orderers says of itself at its *operations* endpoint.
+    /// Fetches the detailed status of a Quorate orderer. The client must point at the *operations*
+    /// endpoint.
     ///
     /// # Errors
-    /// [`AdminError`]; Fabric's orderers do not know this.
-    pub async fn overview(&self) -> Result<Overview, AdminError> {
-        let answer = self
+    /// Returns an error if the request fails or is rejected. Fabric orderers do not support this
+    /// request.
+    pub async fn overview(&self) -> Result<OrdererOverview, AdminError> {
+        let response = self
             .exchange(Method::GET, "/healthz/detailed", None)
             .await?;
-        self.read(&answer)
+        self.parse_json(&response)
     }
 
-    /// Makes one of our orderers remove the block files of a channel that hold nothing but blocks below `below`.
+    /// Requests that a Quorate orderer delete the channel's block files that contain only blocks
+    /// numbered lower than `below`.
     ///
     /// # Errors
-    /// [`AdminError`]; Fabric's orderers do not know this.
-    pub async fn prune(&self, channel: &str, below: u64) -> Result<Pruned, AdminError> {
-        let channel = escaped(channel);
+    /// Returns an error if the request fails or is rejected. Fabric orderers do not support this
+    /// request.
+    pub async fn prune(&self, channel: &str, below: u64) -> Result<PruneSummary, AdminError> {
+        let channel = percent_encode(channel);
         let path = format!("/quorate/v1/channels/{channel}/prune?below={below}");
-        let answer = self.exchange(Method::POST, &path, None).await?;
-        self.read(&answer)
+        let response = self.exchange(Method::POST, &path, None).await?;
+        self.parse_json(&response)
     }
 
     async fn exchange(
@@ -236,7 +249,7 @@ impl AdminClient {
         method: Method,
         path: &str,
         form: Option<Bytes>,
-    ) -> Result<Answer, AdminError> {
+    ) -> Result<HttpResponse, AdminError> {
         let work = async {
             let unreachable = |source| AdminError::Unreachable {
                 address: self.address.clone(),
@@ -246,17 +259,17 @@ impl AdminClient {
                 .await
                 .map_err(unreachable)?;
             let _ = stream.set_nodelay(true);
-            let request = self.request(method, path, form)?;
+            let request = self.build_request(method, path, form)?;
             match &self.tls {
                 None => self.send(stream, request).await,
                 Some(tls) => {
-                    let (config, refusal) = tls.begin(&[]);
+                    let (config, rejection) = tls.handshake_config(&[]);
                     let name = ServerName::try_from(self.host.clone())
-                        .map_err(|_| AdminError::Address(self.address.clone()))?;
+                        .map_err(|_| AdminError::InvalidAddress(self.address.clone()))?;
                     let stream = TlsConnector::from(Arc::clone(&config))
                         .connect(name, stream)
                         .await
-                        .map_err(|error| match refusal.reason() {
+                        .map_err(|error| match rejection.reason() {
                             Some(reason) => unreachable(io::Error::other(reason)),
                             None => unreachable(error),
                         })?;
@@ -264,15 +277,15 @@ impl AdminClient {
                 }
             }
         };
-        timeout(self.patience, work).await.unwrap_or_else(|_| {
+        timeout(self.timeout, work).await.unwrap_or_else(|_| {
             Err(AdminError::Timeout {
                 address: self.address.clone(),
-                patience: self.patience,
+                timeout: self.timeout,
             })
         })
     }
 
-    fn request(
+    fn build_request(
         &self,
         method: Method,
         path: &str,
@@ -283,82 +296,87 @@ impl AdminClient {
             .uri(path)
             .header(HOST, &self.address);
         if form.is_some() {
-            let kind = format!("multipart/form-data; boundary={BOUNDARY}");
-            request = request.header(CONTENT_TYPE, kind);
+            let content_type = format!("multipart/form-data; boundary={BOUNDARY}");
+            request = request.header(CONTENT_TYPE, content_type);
         }
         request
             .body(Body::from(form.unwrap_or_default()))
-            .map_err(|_| AdminError::Address(self.address.clone()))
+            .map_err(|_| AdminError::InvalidAddress(self.address.clone()))
     }
 
-    async fn send<S>(&self, stream: S, request: Request<Body>) -> Result<Answer, AdminError>
+    async fn send<S>(&self, stream: S, request: Request<Body>) -> Result<HttpResponse, AdminError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let broken = |source| AdminError::Http {
+        let http_error = |source| AdminError::Http {
             address: self.address.clone(),
             source,
         };
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
-            .map_err(broken)?;
+            .map_err(http_error)?;
         let exchange = async move {
             let response = sender.send_request(request).await?;
             let status = response.status();
-            let body = to_bytes(Body::new(response.into_body()), MAX_ANSWER_BYTES).await;
+            let body = to_bytes(Body::new(response.into_body()), MAX_RESPONSE_BYTES).await;
             Ok::<_, hyper::Error>((status, body))
         };
-        let (status, body) = with_connection(pin!(exchange), pin!(connection))
+        let (status, body) = drive_connection(pin!(exchange), pin!(connection))
             .await
-            .map_err(broken)?;
-        let body = body.map_err(|_| AdminError::Unexpected {
+            .map_err(http_error)?;
+        let body = body.map_err(|_| AdminError::UnexpectedResponse {
             address: self.address.clone(),
             status: status.as_u16(),
-            body: format!("more than {MAX_ANSWER_BYTES} bytes, or a broken connection"),
+            body: format!("the body exceeds {MAX_RESPONSE_BYTES} bytes or the connection was lost"),
         })?;
-        Ok(Answer { status, body })
+        Ok(HttpResponse { status, body })
     }
 
-    fn check(&self, answer: &Answer) -> Result<(), AdminError> {
-        if answer.status.is_success() {
+    fn check_status(&self, response: &HttpResponse) -> Result<(), AdminError> {
+        if response.status.is_success() {
             return Ok(());
         }
-        match serde_json::from_slice::<Complaint>(&answer.body) {
-            Ok(complaint) => Err(AdminError::Refused {
-                status: answer.status.as_u16(),
-                reason: complaint.error,
+        match serde_json::from_slice::<ErrorBody>(&response.body) {
+            Ok(error_body) => Err(AdminError::Rejected {
+                status: response.status.as_u16(),
+                reason: error_body.error,
             }),
-            Err(_) => Err(self.unexpected(answer)),
+            Err(_) => Err(self.unexpected_response(response)),
         }
     }
 
-    fn read<T: for<'a> Deserialize<'a>>(&self, answer: &Answer) -> Result<T, AdminError> {
-        self.check(answer)?;
-        serde_json::from_slice(&answer.body).map_err(|_| self.unexpected(answer))
+    fn parse_json<T: for<'a> Deserialize<'a>>(
+        &self,
+        response: &HttpResponse,
+    ) -> Result<T, AdminError> {
+        self.check_status(response)?;
+        serde_json::from_slice(&response.body).map_err(|_| self.unexpected_response(response))
     }
 
-    fn unexpected(&self, answer: &Answer) -> AdminError {
-        let text = String::from_utf8_lossy(&answer.body);
+    fn unexpected_response(&self, response: &HttpResponse) -> AdminError {
+        let text = String::from_utf8_lossy(&response.body);
         let mut body: String = text.trim_end().chars().take(200).collect();
-        // What Go's servers say, and ours.
+        // Go's HTTP servers and Quorate's both send this text in response to plain HTTP on a TLS
+        // port.
         if self.tls.is_none() && body.ends_with("to an HTTPS server.") {
-            body.push_str(" For TLS give --ca-file, --client-cert and --client-key");
+            body.push_str(" To use TLS, pass --ca-file, --client-cert and --client-key");
         }
-        AdminError::Unexpected {
+        AdminError::UnexpectedResponse {
             address: self.address.clone(),
-            status: answer.status.as_u16(),
+            status: response.status.as_u16(),
             body,
         }
     }
 }
 
-struct Answer {
+struct HttpResponse {
     status: StatusCode,
     body: Bytes,
 }
 
-/// Awaits `exchange` while `connection` moves its bytes. The connection may end first, with or without an error.
-async fn with_connection<T>(
+/// Awaits `exchange` while polling `connection`, which performs the I/O. If the connection finishes
+/// first, its result is ignored and `exchange` reports the outcome.
+async fn drive_connection<T>(
     exchange: impl Future<Output = Result<T, hyper::Error>> + Unpin,
     connection: impl Future<Output = Result<(), hyper::Error>> + Unpin,
 ) -> Result<T, hyper::Error> {
@@ -368,13 +386,14 @@ async fn with_connection<T>(
     }
 }
 
-/// The path of one channel.
-fn path_of(channel: &str) -> String {
-    format!("{CHANNELS}/{}", escaped(channel))
+/// Returns the URL path of a channel.
+fn channel_path(channel: &str) -> String {
+    format!("{CHANNELS_PATH}/{}", percent_encode(channel))
 }
 
-/// Names have letters, digits, dots and dashes only; what else somebody types is escaped.
-fn escaped(channel: &str) -> String {
+/// Percent-encodes a channel name for use as a path segment. Valid names are unchanged, but user
+/// input may contain any character.
+fn percent_encode(channel: &str) -> String {
     let mut path = String::new();
     for byte in channel.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
@@ -400,35 +419,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_typed_stays_one_piece_of_the_path() {
-        assert_eq!(path_of("a.b-c"), "/participation/v1/channels/a.b-c");
+    fn channel_name_is_percent_encoded() {
+        assert_eq!(channel_path("a.b-c"), "/participation/v1/channels/a.b-c");
         assert_eq!(
-            path_of("../logspec?x"),
+            channel_path("../logspec?x"),
             "/participation/v1/channels/..%2Flogspec%3Fx"
         );
     }
 
     #[test]
-    fn whoever_forgets_tls_is_told() {
+    fn plain_http_to_tls_port_suggests_tls_flags() {
         let client = AdminClient::new("localhost:7053", None, Duration::from_secs(1)).unwrap();
-        let answer = Answer {
+        let response = HttpResponse {
             status: StatusCode::BAD_REQUEST,
             body: Bytes::from_static(b"Client sent an HTTP request to an HTTPS server.\n"),
         };
-        let error = client.unexpected(&answer).to_string();
+        let error = client.unexpected_response(&response).to_string();
         assert!(
-            error.ends_with("give --ca-file, --client-cert and --client-key"),
+            error.ends_with("pass --ca-file, --client-cert and --client-key"),
             "{error}"
         );
     }
 
     #[test]
-    fn an_address_is_a_host_and_a_port() {
+    fn address_requires_host_and_port() {
         let second = Duration::from_secs(1);
         assert!(AdminClient::new("localhost:7053", None, second).is_ok());
         assert!(AdminClient::new("[::1]:7053", None, second).is_ok());
-        for wrong in ["localhost", ":7053", "localhost:port"] {
-            assert!(AdminClient::new(wrong, None, second).is_err(), "{wrong}");
+        for invalid in ["localhost", ":7053", "localhost:port"] {
+            assert!(
+                AdminClient::new(invalid, None, second).is_err(),
+                "{invalid}"
+            );
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Blocks as the ordering service makes them: the next one from a batch, and what an orderer adds when it is decided.
+//! Builds the next block from a batch, and finalises a block once it is committed.
 //!
-//! A leader proposes header and data, with empty metadata ([`Tip::propose`]). When the proposal is decided, every
-//! orderer finishes its own copy ([`finish`]): last configuration, consenter metadata, its own signature. Header and
-//! data are the same everywhere; the signature is not.
+//! The leader proposes a header and data with empty metadata ([`Tip::propose`]). When the proposal
+//! commits, every orderer finalises its own copy ([`finalise_block`]) by adding the last
+//! configuration index, the consenter metadata and its own signature. Header and data are identical
+//! on all orderers, but the signatures differ.
 
 use bytes::Bytes;
 use quorate_fabric::block;
@@ -12,28 +13,28 @@ use quorate_fabric::proto::etcdraft::BlockMetadata;
 
 use crate::store::{BlockFormatError, StoredBlock};
 
-/// Bytes of a nonce in a signature header, as Fabric's.
+/// The length of the nonce in a signature header, as in Fabric.
 pub const NONCE_BYTES: usize = 24;
 
-/// The end of a chain: what the next block refers to.
+/// The number and hash of a chain's newest block, to which the next block links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tip {
     /// The number of the newest block.
     pub number: u64,
-    /// Its header hash.
+    /// The header hash of the newest block.
     pub hash: [u8; 32],
 }
 
 impl Tip {
-    /// The end of a chain with this newest block.
-    pub fn of(block: &StoredBlock) -> Self {
+    /// Returns the tip of a chain that ends with `block`.
+    pub fn from_block(block: &StoredBlock) -> Self {
         Self {
             number: block.number(),
             hash: *block.header_hash(),
         }
     }
 
-    /// The block that follows with these envelopes, as it is proposed; the tip moves there.
+    /// Builds the next unsigned block from `envelopes`, and advances the tip to that block.
     pub fn propose(&mut self, envelopes: Vec<Bytes>) -> Block {
         let block = block::new_block(self.number + 1, &self.hash, envelopes);
         if let Some(header) = &block.header {
@@ -44,29 +45,32 @@ impl Tip {
     }
 }
 
-/// Why a decided block could not be finished.
+/// The reason why a committed block could not be finalised.
 #[derive(Debug, thiserror::Error)]
 pub enum AssemblyError {
-    /// The bytes that were decided are no block.
-    #[error("the decided bytes are no block")]
+    /// The committed block is malformed.
+    #[error("the committed block is malformed")]
     Format(#[from] BlockFormatError),
-    /// Our own signature could not be made.
-    #[error("block {number} could not be signed")]
+    /// This orderer could not sign the block.
+    #[error("cannot sign block {number}")]
     Signature {
-        /// The block.
+        /// The block number.
         number: u64,
-        /// Why.
+        /// The signer's error.
         #[source]
         source: SignError,
     },
 }
 
-/// Finishes our copy of a decided block: `last_config` is the number of the configuration block in force (its own, if
-/// it is one), `consenters` what the consensus wants to remember, `nonce` a number used once.
+/// Adds the metadata and this orderer's signature to a committed block.
+///
+/// `last_config` is the number of the current configuration block, which is the block's own number
+/// if it is a configuration block. `consenters` is the Raft metadata to store, and `nonce` goes
+/// into the signature header.
 ///
 /// # Errors
-/// [`AssemblyError`]; a channel cannot go on then.
-pub fn finish(
+/// Returns an error if the block is malformed or cannot be signed. The channel must then halt.
+pub fn finalise_block(
     mut block: Block,
     last_config: u64,
     consenters: &BlockMetadata,

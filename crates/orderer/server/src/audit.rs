@@ -1,74 +1,75 @@
-//! Verifying a chain on disk, without an orderer: is every block what the channel's orderers made?
+//! Offline verification of a channel's block files.
 //!
-//! Each record is held against its own hashes, the block before it, the signatures that the configuration in force at that
-//! height demands, what its metadata say of that configuration, and the index. Ledgers that Fabric's orderer wrote are
-//! looked at in the same way; they have no index of ours. Nothing is changed, and nothing found stops the walk as long as
-//! the records can be told from each other.
+//! Each block is checked against its own data hash, the previous block's hash, the signature policy
+//! of the configuration in effect at that height, its last-config metadata, and the block index.
+//! Ledgers written by a Fabric orderer are verified in the same way, except that they have no
+//! Quorate index. Verification modifies nothing, and continues after a finding as long as the
+//! record boundaries are intact.
 //!
-//! Start reading at [`chain`].
+//! Start reading at [`verify_chain`].
 
 use std::path::{Path, PathBuf};
 
 use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::common::{Block, HeaderType};
-use quorate_runtime::tasks::chain as causes;
+use quorate_runtime::tasks::error_chain as causes;
 use serde::Serialize;
 
-use crate::replication::signed;
-use crate::store::{Agreement, Step, StoreError, Walk, Walked};
+use crate::replication::verify_block_signatures;
+use crate::store::{BlockRecord, ChainReader, IndexCheck, ScanItem, StoreError};
 
-/// Findings that are reported of one chain; further ones are counted.
+/// The maximum number of findings listed for one chain. Further damage is only counted.
 pub const MAX_FINDINGS: usize = 100;
 
-/// How much a finding matters.
+/// The severity of a verification finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// The chain is not what it was, or not what the channel's orderers made.
+    /// The chain is corrupt, or differs from what the channel's orderers produced.
     Damage,
-    /// Nothing has to be done.
+    /// The finding is informational and requires no action.
     Note,
 }
 
-/// Something that was found.
+/// A problem or observation found while verifying a chain.
 #[derive(Debug, Clone, Serialize)]
 pub struct Finding {
-    /// How much it matters.
+    /// Whether the finding is damage or only informational.
     pub severity: Severity,
-    /// The block that is or should be there.
+    /// The number of the block expected at this position.
     pub block: u64,
-    /// The file.
+    /// The path of the affected block file.
     pub path: PathBuf,
-    /// Where its record begins, in bytes.
+    /// The byte offset of the block's record in the file.
     pub offset: u64,
-    /// What was found.
-    pub what: String,
+    /// A description of the finding.
+    pub message: String,
 }
 
-/// What was found of one chain.
+/// The result of verifying one channel's chain.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
-    /// The channel.
+    /// The channel name.
     pub channel: String,
-    /// The first block that is there; older ones were pruned.
+    /// The number of the first block in the block files. Older blocks were pruned.
     pub first: u64,
-    /// Number of blocks, those that were pruned included.
+    /// The height of the chain, including pruned blocks.
     pub height: u64,
-    /// Configuration blocks that were looked at.
+    /// The number of config blocks verified.
     pub configurations: u64,
-    /// Bytes of block files that were read.
+    /// The number of bytes read from the block files.
     pub bytes: u64,
-    /// The newest block's header hash, in hexadecimal digits.
+    /// The header hash of the newest block, in hexadecimal.
     pub head: Option<String>,
-    /// What was found, in the order of the chain.
+    /// The findings, in block order.
     pub findings: Vec<Finding>,
-    /// Findings beyond [`MAX_FINDINGS`].
+    /// The number of damage findings omitted because [`MAX_FINDINGS`] was reached.
     pub unreported: u64,
 }
 
 impl Report {
-    /// Whether nothing is damaged.
+    /// Returns `true` if verification found no damage.
     #[must_use]
     pub fn is_intact(&self) -> bool {
         self.unreported == 0
@@ -79,82 +80,89 @@ impl Report {
     }
 }
 
-/// Verifies the chain in `folder`, which is `<FileLedger.Location>/chains/<channel>` or a copy of such a folder.
-/// `progress` is told the height after every block.
+/// Verifies the chain in `dir`, which is `<FileLedger.Location>/chains/<channel>` or a copy of that
+/// directory. Calls `progress` with the verified height after each block.
 ///
 /// # Errors
-/// The disk's; what cannot be read as a chain at all.
-pub fn chain(
-    folder: &Path,
+/// Returns an error if an I/O operation fails or the directory cannot be read as a chain.
+pub fn verify_chain(
+    dir: &Path,
     channel: &str,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Report, StoreError> {
-    let walk = Walk::begin(folder, channel)?;
-    let mut audit = Audit {
+    let walk = ChainReader::open(dir, channel)?;
+    let mut verifier = ChainVerifier {
         report: Report {
             channel: channel.to_owned(),
-            first: walk.first(),
-            height: walk.first(),
+            first: walk.first_block(),
+            height: walk.first_block(),
             configurations: 0,
             bytes: 0,
             head: None,
             findings: Vec::new(),
             unreported: 0,
         },
-        previous: walk.previous(),
+        previous_hash: walk.previous_hash(),
         config: None,
         last_config: None,
         raft_index: 0,
-        unjudged: false,
+        missing_config_reported: false,
         walk,
     };
-    audit.run(progress)?;
-    Ok(audit.report)
+    verifier.run(progress)?;
+    Ok(verifier.report)
 }
 
-struct Audit {
-    walk: Walk,
+struct ChainVerifier {
+    walk: ChainReader,
     report: Report,
-    /// The hash of the block before; `None` at the beginning, and after a record that is no block.
-    previous: Option<[u8; 32]>,
+    /// The header hash of the previous block. `None` before the genesis block and after a record
+    /// that cannot be decoded.
+    previous_hash: Option<[u8; 32]>,
     config: Option<ChannelConfig>,
-    /// The number of the configuration block in force, if it is known.
+    /// The number of the config block currently in effect, if known.
     last_config: Option<u64>,
     raft_index: u64,
-    /// Whether it was already said that signatures cannot be judged.
-    unjudged: bool,
+    /// Whether a finding already reports that signatures cannot be verified for lack of a
+    /// configuration.
+    missing_config_reported: bool,
 }
 
-impl Audit {
+impl ChainVerifier {
     fn run(&mut self, progress: &mut dyn FnMut(u64)) -> Result<(), StoreError> {
-        self.begin();
+        self.load_retained_config();
         let mut end = None;
-        while let Some(step) = self.walk.step()? {
+        while let Some(step) = self.walk.next_item()? {
             match step {
-                Step::Record(record) => {
-                    self.record(&record)?;
+                ScanItem::Record(record) => {
+                    self.verify_record(&record)?;
                     self.report.height += 1;
                     self.report.bytes += record.end - record.offset;
                     progress(self.report.height);
                     end = Some((record.file, record.end));
                 }
-                Step::CutOff { file, offset, more } => {
-                    self.cut_off(file, offset, more);
+                ScanItem::Truncated {
+                    file,
+                    offset,
+                    has_more_files,
+                } => {
+                    self.report_truncated_record(file, offset, has_more_files);
                     end = Some((file, offset));
                     break;
                 }
             }
         }
         let height = self.report.height;
-        if let (Some(durable), Some((file, offset))) = (self.walk.durable(), end)
+        if let (Some(durable), Some((file, offset))) = (self.walk.durable_height(), end)
             && durable > height
         {
-            self.found(
+            self.add_finding(
                 Severity::Damage,
                 file,
                 offset,
                 format!(
-                    "the chain ends here, and its index says that blocks up to {} were durable",
+                    "the chain ends here, but the index records that blocks up to {} were \
+                     durable",
                     durable - 1
                 ),
             );
@@ -162,36 +170,41 @@ impl Audit {
         Ok(())
     }
 
-    /// What was kept of a pruned chain's beginning.
-    fn begin(&mut self) {
-        let newest = self.walk.kept().iter().max_by_key(|block| block.number());
-        if let Some(kept) = newest
-            && let Ok(config) = ChannelConfig::from_block(&kept.block())
+    /// Loads the configuration that was retained when the chain was pruned, if any.
+    fn load_retained_config(&mut self) {
+        let newest = self
+            .walk
+            .retained_blocks()
+            .iter()
+            .max_by_key(|block| block.number());
+        if let Some(retained) = newest
+            && let Ok(config) = ChannelConfig::from_block(&retained.block())
         {
-            self.last_config = Some(kept.number());
+            self.last_config = Some(retained.number());
             self.config = Some(config);
         }
     }
 
-    fn record(&mut self, record: &Walked) -> Result<(), StoreError> {
+    fn verify_record(&mut self, record: &BlockRecord) -> Result<(), StoreError> {
         let number = self.report.height;
-        let damage = |audit: &mut Self, what: String| {
-            audit.found(Severity::Damage, record.file, record.offset, what);
+        let damage = |verifier: &mut Self, message: String| {
+            verifier.add_finding(Severity::Damage, record.file, record.offset, message);
         };
-        match self.walk.index_agrees(number, record)? {
-            Agreement::Same | Agreement::Silent => {}
-            Agreement::OtherBytes => damage(
+        match self.walk.check_index(number, record)? {
+            IndexCheck::Match | IndexCheck::NotCovered => {}
+            IndexCheck::ChecksumMismatch => damage(
                 self,
-                "its bytes are not those that were written: the index has another checksum"
+                "the block's bytes changed after they were written: the checksum does not \
+                 match the index"
                     .to_owned(),
             ),
-            Agreement::NoEntry | Agreement::ElseWhere => {
+            IndexCheck::MissingEntry | IndexCheck::LocationMismatch => {
                 let index = self.walk.index_path();
                 damage(
                     self,
                     format!(
-                        "the index {} does not say that the block is here; remove the file, and the orderer makes it again \
-                         when it starts",
+                        "the index {} has no entry for the block at this position; delete \
+                         the index file, and the orderer will rebuild it at startup",
                         index.display()
                     ),
                 );
@@ -200,94 +213,112 @@ impl Audit {
         let block = match &record.block {
             Ok(block) => block,
             Err(reason) => {
-                damage(self, format!("the record is no block: {reason}"));
-                self.previous = None;
+                damage(self, format!("the record is not a valid block: {reason}"));
+                self.previous_hash = None;
                 return Ok(());
             }
         };
         let Ok(header) = block::header(block) else {
-            // A record always has one.
+            // A decoded record always has a header.
             return Ok(());
         };
         if header.number != number {
-            damage(self, format!("it says that it is block {}", header.number));
-        }
-        let mut whole = true;
-        if let Err(reason) = block::check_data_hash(block) {
-            whole = false;
-            damage(self, reason.to_string());
-        }
-        if let Some(previous) = self.previous
-            && header.previous_hash != previous[..]
-        {
-            whole = false;
             damage(
                 self,
                 format!(
-                    "it names {} as the hash of the block before it, which is {}",
+                    "unexpected block number {} in the block header",
+                    header.number
+                ),
+            );
+        }
+        let mut hashes_valid = true;
+        if let Err(reason) = block::check_data_hash(block) {
+            hashes_valid = false;
+            damage(self, reason.to_string());
+        }
+        if let Some(previous_hash) = self.previous_hash
+            && header.previous_hash != previous_hash[..]
+        {
+            hashes_valid = false;
+            damage(
+                self,
+                format!(
+                    "the block's previous hash is {}, but the hash of the preceding block is \
+                     {}",
                     hex::encode(&header.previous_hash),
-                    hex::encode(previous)
+                    hex::encode(previous_hash)
                 ),
             );
         }
         let hash = block::header_hash(header);
-        self.previous = Some(hash);
+        self.previous_hash = Some(hash);
         self.report.head = Some(hex::encode(hash));
-        if whole {
-            self.judge(block, record);
+        if hashes_valid {
+            self.verify_signatures_and_metadata(block, record);
         }
         Ok(())
     }
 
-    /// Signatures and metadata of a block whose hashes are right.
-    fn judge(&mut self, block: &Block, record: &Walked) {
+    /// Verifies the signatures and metadata of a block whose hashes have already been verified.
+    fn verify_signatures_and_metadata(&mut self, block: &Block, record: &BlockRecord) {
         let number = self.report.height;
-        let damage = |audit: &mut Self, what: String| {
-            audit.found(Severity::Damage, record.file, record.offset, what);
+        let damage = |verifier: &mut Self, message: String| {
+            verifier.add_finding(Severity::Damage, record.file, record.offset, message);
         };
         match &self.config {
-            // Nobody signs a genesis block.
+            // Genesis blocks are unsigned.
             _ if number == 0 => {}
             Some(config) => {
-                if let Err(reason) = signed(block, config) {
+                if let Err(reason) = verify_block_signatures(block, config) {
                     damage(self, causes(&reason));
                 }
             }
-            None if self.unjudged => {}
+            None if self.missing_config_reported => {}
             None => {
-                self.unjudged = true;
+                self.missing_config_reported = true;
                 damage(
                     self,
-                    "its signatures cannot be judged, nor those that follow: no configuration is known here".to_owned(),
+                    "cannot verify the signatures of this block and the following blocks: no \
+                     channel configuration is known at this height"
+                        .to_owned(),
                 );
             }
         }
-        let is_config = holds_config(block);
+        let is_config = is_config_block(block);
         if is_config {
             self.report.configurations += 1;
             self.last_config = Some(number);
             match ChannelConfig::from_block(block) {
                 Ok(config) if config.channel_id() == self.report.channel => {
                     self.config = Some(config);
-                    self.unjudged = false;
+                    self.missing_config_reported = false;
                 }
                 Ok(config) => damage(
                     self,
-                    format!("it configures channel {}", config.channel_id()),
+                    format!(
+                        "the config block belongs to a different channel, {}",
+                        config.channel_id()
+                    ),
                 ),
                 Err(reason) => {
                     self.config = None;
                     damage(
                         self,
-                        format!("its configuration cannot be used: {}", causes(&reason)),
+                        format!(
+                            "the block's channel configuration is invalid: {}",
+                            causes(&reason)
+                        ),
                     );
                 }
             }
         }
         match (block::last_config(block), self.last_config) {
-            (Ok(said), Some(known)) if said != known => damage(
+            (Ok(claimed), Some(expected)) if claimed != expected => damage(
                 self,
-                format!("it names block {said} as its configuration, and {known} was in force"),
+                format!(
+                    "the block's last config index is {claimed}, but config block {expected} \
+                     was in effect"
+                ),
             ),
             (Err(reason), _) if number > 0 => damage(self, reason.to_string()),
             _ => {}
@@ -296,7 +327,8 @@ impl Audit {
             Ok(Some(metadata)) if metadata.raft_index < self.raft_index => damage(
                 self,
                 format!(
-                    "its Raft index is {}, and the block before it had {}",
+                    "the block's Raft index {} is lower than the preceding block's Raft \
+                     index {}",
                     metadata.raft_index, self.raft_index
                 ),
             ),
@@ -306,29 +338,32 @@ impl Audit {
         }
     }
 
-    fn cut_off(&mut self, file: u32, offset: u64, more: bool) {
-        let durable = self.walk.durable();
-        let torn = !more && durable.is_none_or(|durable| self.report.height >= durable);
-        if torn {
-            self.found(
+    fn report_truncated_record(&mut self, file: u32, offset: u64, has_more_files: bool) {
+        let durable = self.walk.durable_height();
+        let is_torn_tail =
+            !has_more_files && durable.is_none_or(|durable| self.report.height >= durable);
+        if is_torn_tail {
+            self.add_finding(
                 Severity::Note,
                 file,
                 offset,
-                "a record that was not completely written; it is cut off when the orderer starts, and its block comes again"
+                "the last record was only partially written; the orderer will truncate it at \
+                 startup and recover the block"
                     .to_owned(),
             );
         } else {
-            self.found(
+            self.add_finding(
                 Severity::Damage,
                 file,
                 offset,
-                "the record's length is not that of a block; nothing behind it can be looked at"
+                "the record has an invalid length, so the rest of the chain cannot be \
+                 verified"
                     .to_owned(),
             );
         }
     }
 
-    fn found(&mut self, severity: Severity, file: u32, offset: u64, what: String) {
+    fn add_finding(&mut self, severity: Severity, file: u32, offset: u64, message: String) {
         if self.report.findings.len() >= MAX_FINDINGS {
             self.report.unreported += u64::from(severity == Severity::Damage);
             return;
@@ -338,15 +373,16 @@ impl Audit {
             block: self.report.height,
             path: self.walk.path(file),
             offset,
-            what,
+            message,
         });
     }
 }
 
-/// Whether the block holds a new configuration of its own channel. A system channel's blocks may also hold the first
-/// configuration of another one.
-fn holds_config(block: &Block) -> bool {
-    block::only_message(block).is_some_and(|parts| parts.channel_header.is(HeaderType::Config))
+/// Returns `true` if the block updates its own channel's configuration. Returns `false` for a
+/// system channel block that contains the initial configuration of another channel.
+fn is_config_block(block: &Block) -> bool {
+    block::single_message(block)
+        .is_some_and(|parts| parts.channel_header.has_type(HeaderType::Config))
 }
 
 #[cfg(test)]
@@ -368,7 +404,7 @@ mod tests {
         .join(path)
     }
 
-    fn recorded() -> (String, Vec<StoredBlock>) {
+    fn recorded_chain() -> (String, Vec<StoredBlock>) {
         let blocks: Vec<_> = (0..32)
             .map(|number| {
                 let bytes = fs::read(fixture(&format!("chain/{number:02}.block"))).unwrap();
@@ -379,15 +415,15 @@ mod tests {
         (config.channel_id().to_owned(), blocks)
     }
 
-    struct Stored {
+    struct StoredChain {
         location: tempfile::TempDir,
         channel: String,
     }
 
-    impl Stored {
+    impl StoredChain {
         fn new() -> Self {
             let location = tempfile::tempdir().unwrap();
-            let (channel, blocks) = recorded();
+            let (channel, blocks) = recorded_chain();
             let store = Ledgers::open(location.path())
                 .unwrap()
                 .get_or_create(&channel)
@@ -399,59 +435,62 @@ mod tests {
             Self { location, channel }
         }
 
-        fn folder(&self) -> PathBuf {
+        fn chain_dir(&self) -> PathBuf {
             self.location.path().join("chains").join(&self.channel)
         }
 
         fn file(&self) -> PathBuf {
-            self.folder().join("blockfile_000000")
+            self.chain_dir().join("blockfile_000000")
         }
 
         fn report(&self) -> Report {
-            chain(&self.folder(), &self.channel, &mut |_| {}).unwrap()
+            verify_chain(&self.chain_dir(), &self.channel, &mut |_| {}).unwrap()
         }
     }
 
     #[test]
-    fn a_chain_that_fabric_made_is_intact_with_and_without_our_index() {
-        let stored = Stored::new();
+    fn fabric_chain_is_intact_with_and_without_index() {
+        let stored = StoredChain::new();
         for _ in 0..2 {
             let report = stored.report();
             assert!(report.is_intact(), "{:?}", report.findings);
             assert_eq!((report.first, report.height), (0, 32));
             assert!(report.configurations > 1);
-            let (_, blocks) = recorded();
+            let (_, blocks) = recorded_chain();
             assert_eq!(report.head.unwrap(), hex::encode(blocks[31].header_hash()));
-            let _ = fs::remove_file(stored.folder().join("index.quorate"));
+            let _ = fs::remove_file(stored.chain_dir().join("index.quorate"));
         }
     }
 
     #[test]
-    fn every_flipped_byte_is_found_and_placed() {
-        let stored = Stored::new();
-        let whole = fs::read(stored.file()).unwrap();
-        // A prime stride visits every kind of field over the whole file.
-        for at in (0..whole.len()).step_by(tier::scale(7_919, 997)) {
-            let mut flipped = whole.clone();
-            flipped[at] ^= 0x04;
+    fn flipped_byte_is_detected_and_located() {
+        let stored = StoredChain::new();
+        let original = fs::read(stored.file()).unwrap();
+        // A prime stride hits every kind of field across the file.
+        for position in (0..original.len()).step_by(tier::scale(7_919, 997)) {
+            let mut flipped = original.clone();
+            flipped[position] ^= 0x04;
             fs::write(stored.file(), &flipped).unwrap();
             let report = stored.report();
-            assert!(!report.is_intact(), "byte {at}");
+            assert!(!report.is_intact(), "byte {position}");
             let first = report
                 .findings
                 .iter()
                 .find(|finding| finding.severity == Severity::Damage)
                 .unwrap();
-            assert!(first.offset <= at as u64, "byte {at}: {first:?}");
+            assert!(
+                first.offset <= position as u64,
+                "byte {position}: {first:?}"
+            );
             assert_eq!(first.path, stored.file());
         }
     }
 
     #[test]
-    fn a_signature_that_does_not_count_is_found_without_an_index() {
-        let stored = Stored::new();
-        let (_, blocks) = recorded();
-        fs::remove_dir_all(stored.folder()).unwrap();
+    fn invalid_signature_is_detected() {
+        let stored = StoredChain::new();
+        let (_, blocks) = recorded_chain();
+        fs::remove_dir_all(stored.chain_dir()).unwrap();
         let store = Ledgers::open(stored.location.path())
             .unwrap()
             .get_or_create(&stored.channel)
@@ -469,25 +508,27 @@ mod tests {
         assert_eq!(report.findings.len(), 1, "{:?}", report.findings);
         assert_eq!(report.findings[0].block, 9);
         assert!(
-            report.findings[0].what.contains("not signed"),
+            report.findings[0]
+                .message
+                .contains("do not satisfy the channel's block validation policy"),
             "{:?}",
             report.findings
         );
     }
 
     #[test]
-    fn a_torn_tail_is_no_damage_but_a_missing_one_is() {
-        let stored = Stored::new();
-        let whole = fs::read(stored.file()).unwrap();
-        let mut torn = whole.clone();
+    fn torn_tail_is_tolerated_but_lost_durable_block_is_not() {
+        let stored = StoredChain::new();
+        let original = fs::read(stored.file()).unwrap();
+        let mut torn = original.clone();
         torn.extend_from_slice(&[0xff, 0x7f, 1, 2, 3]);
         fs::write(stored.file(), &torn).unwrap();
         let report = stored.report();
         assert!(report.is_intact());
         assert_eq!(report.findings.len(), 1);
-        assert_eq!(report.findings[0].offset, whole.len() as u64);
+        assert_eq!(report.findings[0].offset, original.len() as u64);
 
-        fs::write(stored.file(), &whole[..whole.len() - 10]).unwrap();
+        fs::write(stored.file(), &original[..original.len() - 10]).unwrap();
         assert!(!stored.report().is_intact());
     }
 }

@@ -1,12 +1,13 @@
-//! Ledgers into a backup and back, and the refusal of forks.
+//! Ledger backup and restore, with fork detection.
 //!
-//! A backup is a folder like `FileLedger.Location` with nothing but `chains`, and so is an archive of pruned blocks: what
-//! verifies the one verifies the other. The consensus log is never in it: what an orderer has promised is of use only
-//! together with everything that it promised later. Who restores a ledger has therefore forgotten, and [`restore`] leaves
-//! the mark by which the orderer knows, unless it finds that the orderer still has its own.
+//! A backup has the layout of `FileLedger.RecordLocation` but contains only `chains`. An archive of
+//! pruned blocks has the same layout, so the same tools verify both. A backup never includes the
+//! WAL, because an outdated WAL lacks the votes and acknowledgements that the orderer sent later.
+//! An orderer with a restored ledger has therefore lost its Raft state. [`restore`] writes a marker
+//! file that records this, unless the orderer's own Raft state still exists.
 //!
-//! Before something is restored it is held against the orderers that run ([`against_orderers`]) and against other
-//! backups ([`against_chain`]): a chain that is not theirs must not come into the world again.
+//! To avoid restoring a forked chain, compare the backup first with the running orderers
+//! ([`compare_with_orderers`]) and with other backups ([`compare_with_chain`]).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,79 +19,85 @@ use quorate_fabric::config::{ChannelConfig, OrdererEndpoint};
 use quorate_runtime::Entropy;
 
 use crate::registrar::{IncarnationError, Incarnations};
-use crate::replication::{PullFailure, Puller, PullerContext};
+use crate::replication::{PullError, Puller, PullerContext};
 use crate::store::{
-    Copied, CopyError, Extent, Ledgers, Step, StoreError, Walk, copy, header_hashes,
+    ChainReader, CopyError, CopyExtent, CopySummary, Ledgers, ScanItem, StoreError, copy,
+    header_hashes,
 };
 
-/// Attempts to have a block of an orderer that is asked for comparison.
-const ATTEMPTS: u32 = 2;
+/// The number of attempts to fetch a block from an orderer for comparison.
+const MAX_PULL_ATTEMPTS: u32 = 2;
 
-/// Why a chain was not restored, or cannot be compared.
+/// An error from restoring a chain or comparing it with another chain.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The files.
+    /// Copying the block files failed.
     #[error(transparent)]
     Copy(#[from] CopyError),
-    /// The ledgers.
+    /// The ledgers could not be opened or read.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The name of the channel's Raft group.
+    /// The incarnation file, which identifies the channel's Raft group, could not be read or
+    /// written.
     #[error(transparent)]
     Incarnation(#[from] IncarnationError),
-    /// Two chains of one channel.
+    /// The two compared chains of the channel have diverged.
     #[error(transparent)]
-    Fork(Box<Fork>),
-    /// There is no configuration to be found.
+    Fork(Box<ForkError>),
+    /// The backup contains no valid config block.
     #[error(
-        "the backup of channel {channel} holds no configuration that can be used, so nobody can be asked about it"
+        "the backup of channel {channel} contains no valid configuration, so it cannot be \
+         compared with the channel's orderers"
     )]
     NoConfiguration {
-        /// The channel.
+        /// The channel name.
         channel: String,
     },
-    /// A folder without chains.
-    #[error("there are no ledgers in {}: it has no folder `chains`", .path.display())]
+    /// The directory has no `chains` subdirectory.
+    #[error("no ledgers found in {}: the `chains` subdirectory is missing", .path.display())]
     NoChains {
-        /// The folder.
+        /// The directory that was searched.
         path: PathBuf,
     },
 }
 
-/// Two chains of one channel.
+/// Two chains of the same channel have different blocks at the same height.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "channel {channel}: block {number} has the hash {ours} in {} and {theirs} at {other}: these are two forks, and nothing \
-     was restored. Find out which of them the channel's clients have seen, and restore a backup of that one",
+    "fork detected in channel {channel}: block {number} has hash {ours} in {} but hash \
+     {theirs} at {other}; nothing was restored. Determine which fork the channel's clients \
+     have seen and restore a backup of that fork",
     .from.display()
 )]
-pub struct Fork {
-    /// The channel.
+pub struct ForkError {
+    /// The channel name.
     pub channel: String,
-    /// The block.
+    /// The number of the block whose hashes differ.
     pub number: u64,
-    /// The backup.
+    /// The directory of the backup chain.
     pub from: PathBuf,
-    /// The block's hash there, in hexadecimal digits.
+    /// The block's hash in the backup, in hexadecimal.
     pub ours: String,
-    /// The other orderer, or folder.
+    /// The address of the orderer, or the directory, that holds the other chain.
     pub other: String,
-    /// The block's hash there.
+    /// The block's hash in the other chain, in hexadecimal.
     pub theirs: String,
 }
 
-/// The folder of one channel's chain in a `FileLedger.Location` or a backup.
+/// Returns the directory of a channel's chain within `location`, which is a
+/// `FileLedger.RecordLocation` or a backup.
 #[must_use]
-pub fn chain_folder(location: &Path, channel: &str) -> PathBuf {
+pub fn chain_dir(location: &Path, channel: &str) -> PathBuf {
     location.join("chains").join(channel)
 }
 
-/// The channels that have a folder in a `FileLedger.Location` or a backup, in order.
+/// Returns the sorted names of the channels in `location`, which is a `FileLedger.RecordLocation`
+/// or a backup.
 ///
 /// # Errors
-/// The disk's; no folder `chains`.
-pub fn channels(location: &Path) -> Result<Vec<String>, BackupError> {
+/// Returns an error if an I/O operation fails or `location` has no `chains` subdirectory.
+pub fn list_channels(location: &Path) -> Result<Vec<String>, BackupError> {
     let chains = location.join("chains");
     let io = |source| StoreError::Io {
         operation: "read",
@@ -106,114 +113,120 @@ pub fn channels(location: &Path) -> Result<Vec<String>, BackupError> {
         }
         Err(error) => return Err(io(error).into()),
     };
-    let mut found = Vec::new();
+    let mut names = Vec::new();
     for entry in entries {
         let entry = entry.map_err(io)?;
         if entry.file_type().map_err(io)?.is_dir()
             && let Ok(name) = entry.file_name().into_string()
         {
-            found.push(name);
+            names.push(name);
         }
     }
-    found.sort();
-    Ok(found)
+    names.sort();
+    Ok(names)
 }
 
-/// Brings the backup of a channel up to date. The orderer may run.
+/// Creates or incrementally updates the backup of a channel's ledger. The orderer may be running.
 ///
 /// # Errors
-/// [`CopyError`].
-pub fn backup(location: &Path, to: &Path, channel: &str) -> Result<Copied, CopyError> {
+/// Returns an error if an I/O operation fails, the ledger is corrupt, or the existing backup does
+/// not match the ledger.
+pub fn backup(location: &Path, to: &Path, channel: &str) -> Result<CopySummary, CopyError> {
     copy(
-        &chain_folder(location, channel),
-        &chain_folder(to, channel),
+        &chain_dir(location, channel),
+        &chain_dir(to, channel),
         channel,
-        Extent::All,
+        CopyExtent::All,
     )
 }
 
-/// What was restored.
+/// The result of restoring a channel's ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Restored {
-    /// The chain.
-    pub copied: Copied,
-    /// Whether the orderer has forgotten what it promised in the channel's Raft group, and will not vote before a leader
-    /// has given that back.
-    pub forgotten: bool,
+pub struct RestoreOutcome {
+    /// A summary of the restored blocks.
+    pub copied: CopySummary,
+    /// Whether the orderer has lost its state in the channel's Raft group. If so, it does not vote
+    /// until a leader has brought its WAL up to date.
+    pub recovering: bool,
 }
 
-/// Lets the channel go on from the end of its ledger, which has this many blocks, on an orderer that has lost its log, as
-/// all others have: they begin a new Raft group together. The orderer must not run.
+/// Marks the channel to continue in a new Raft group from the end of its ledger, which has `height`
+/// blocks. Use this on each consenter when all of them have lost their WALs. The orderer must be
+/// stopped.
 ///
 /// # Errors
-/// [`BackupError`].
-pub fn begin_anew(
+/// Returns an error if the ledger directory is in use or the incarnation file cannot be written.
+pub fn reset_raft_group(
     location: &Path,
     channel: &str,
     height: u64,
     entropy: &Entropy,
 ) -> Result<(), BackupError> {
-    let _locked = Ledgers::open(location)?;
+    let _lock = Ledgers::open(location)?;
     if let Some(newest) = height.checked_sub(1) {
         Incarnations::open(location)?.mark_continued(channel, newest, entropy)?;
     }
     Ok(())
 }
 
-/// Brings a channel's ledger back from a backup, or up to it. The orderer must not run: its folder is locked meanwhile.
-/// What is there already has to be the beginning of what comes. Interrupted, it can be done again; an orderer that is
-/// started in between fetches the rest from the others.
+/// Restores a channel's ledger from a backup, or extends the ledger to the end of the backup.
+///
+/// The orderer must be stopped, because the restore locks the ledger directory. An existing ledger
+/// must be a prefix of the backup. An interrupted restore can be repeated. If the orderer is
+/// started instead, it fetches the missing blocks from the other orderers.
 ///
 /// # Errors
-/// [`BackupError`]; a ledger that holds more than the backup is not touched.
+/// Returns an error if an I/O operation fails or the existing ledger is not a prefix of the backup.
+/// A ledger that is longer than the backup is left unchanged.
 pub fn restore(
     from: &Path,
     location: &Path,
     channel: &str,
     entropy: &Entropy,
-) -> Result<Restored, BackupError> {
+) -> Result<RestoreOutcome, BackupError> {
     let ledgers = Ledgers::open(location)?;
-    // Before the first block is there: an orderer that finds a short chain without it would take it for a new one.
-    let forgotten = Incarnations::open(location)?.mark_lost(channel, entropy)?;
+    // Write the marker before any block. Without the marker, the orderer would mistake a short
+    // chain for a new channel.
+    let recovering = Incarnations::open(location)?.mark_lost(channel, entropy)?;
     let copied = copy(
-        &chain_folder(from, channel),
-        &chain_folder(location, channel),
+        &chain_dir(from, channel),
+        &chain_dir(location, channel),
         channel,
-        Extent::All,
+        CopyExtent::All,
     )?;
-    // Makes the index, and finds out whether all of it can be opened.
+    // Opening the chain builds the index and checks that all block files are readable.
     drop(ledgers.get(channel)?);
-    Ok(Restored { copied, forgotten })
+    Ok(RestoreOutcome { copied, recovering })
 }
 
-/// A chain that is to be compared.
+/// A chain on disk that is to be checked for forks.
 #[derive(Debug, Clone)]
-pub struct Candidate {
-    /// The channel.
+pub struct ChainOnDisk {
+    /// The channel name.
     pub channel: String,
-    /// Where its block files are.
-    pub folder: PathBuf,
-    /// Its first block.
+    /// The directory that contains the chain's block files.
+    pub dir: PathBuf,
+    /// The number of the first block in the block files.
     pub first: u64,
-    /// How many blocks it has.
+    /// The height of the chain, in blocks.
     pub height: u64,
 }
 
-impl Candidate {
-    /// The configuration in force at its end.
+impl ChainOnDisk {
+    /// Returns the channel configuration in effect at the end of the chain.
     ///
     /// # Errors
-    /// The disk's; none that can be used.
-    pub fn configuration(&self) -> Result<ChannelConfig, BackupError> {
-        let mut walk = Walk::begin(&self.folder, &self.channel)?;
+    /// Returns an error if an I/O operation fails or the chain contains no valid configuration.
+    pub fn latest_config(&self) -> Result<ChannelConfig, BackupError> {
+        let mut walk = ChainReader::open(&self.dir, &self.channel)?;
         let mut newest = None;
-        for kept in walk.kept() {
-            newest = ChannelConfig::from_block(&kept.block()).ok().or(newest);
+        for retained in walk.retained_blocks() {
+            newest = ChannelConfig::from_block(&retained.block()).ok().or(newest);
         }
-        while let Some(Step::Record(record)) = walk.step()? {
-            if let Ok(one) = record.block
-                && block::is_config(&one)
-                && let Ok(config) = ChannelConfig::from_block(&one)
+        while let Some(ScanItem::Record(record)) = walk.next_item()? {
+            if let Ok(decoded) = record.block
+                && block::is_config(&decoded)
+                && let Ok(config) = ChannelConfig::from_block(&decoded)
                 && config.channel_id() == self.channel
             {
                 newest = Some(config);
@@ -224,11 +237,11 @@ impl Candidate {
         })
     }
 
-    fn fork(&self, number: u64, ours: &[u8], other: String, theirs: &[u8]) -> BackupError {
-        BackupError::Fork(Box::new(Fork {
+    fn fork_error(&self, number: u64, ours: &[u8], other: String, theirs: &[u8]) -> BackupError {
+        BackupError::Fork(Box::new(ForkError {
             channel: self.channel.clone(),
             number,
-            from: self.folder.clone(),
+            from: self.dir.clone(),
             ours: hex::encode(ours),
             other,
             theirs: hex::encode(theirs),
@@ -236,42 +249,48 @@ impl Candidate {
     }
 }
 
-/// Holds a chain against another one on disk, which may be longer or shorter; the number of blocks that both have. The
-/// hash of the last of these speaks for all before it.
+/// Checks that two chains on disk have not forked, and returns the smaller of their heights. Only
+/// the last common block is compared, because its hash covers all earlier blocks.
 ///
 /// # Errors
-/// [`BackupError::Fork`]; the disk's.
-pub fn against_chain(ours: &Candidate, theirs: &Candidate) -> Result<u64, BackupError> {
+/// Returns [`BackupError::Fork`] if the hashes differ, or another error if an I/O operation fails.
+pub fn compare_with_chain(ours: &ChainOnDisk, theirs: &ChainOnDisk) -> Result<u64, BackupError> {
     let common = ours.height.min(theirs.height);
     let Some(last) = common.checked_sub(1) else {
         return Ok(0);
     };
-    let wanted = BTreeSet::from([last]);
-    let hashes = |one: &Candidate| header_hashes(&one.folder, &one.channel, &wanted);
+    let numbers = BTreeSet::from([last]);
+    let hashes = |chain: &ChainOnDisk| header_hashes(&chain.dir, &chain.channel, &numbers);
     let (mine, other) = (hashes(ours)?, hashes(theirs)?);
     match (mine.get(&last), other.get(&last)) {
         (Some(mine), Some(other)) if mine != other => {
-            Err(ours.fork(last, mine, theirs.folder.display().to_string(), other))
+            Err(ours.fork_error(last, mine, theirs.dir.display().to_string(), other))
         }
-        // Where one was pruned beyond the other's end there is nothing to compare.
+        // If one chain was pruned beyond the end of the other, there is no block to compare.
         _ => Ok(common),
     }
 }
 
-/// What an orderer said when it was asked for comparison.
+/// The result of comparing a chain with one running orderer.
 #[derive(Debug)]
-pub struct Asked {
-    /// Its address.
+pub struct OrdererComparison {
+    /// The orderer's address.
     pub endpoint: String,
-    /// How many blocks it has, and how many of them both have; or why nothing is known.
-    pub answer: Result<(u64, u64), PullFailure>,
+    /// The orderer's height and the number of blocks that both chains share, or the reason why the
+    /// orderer could not be queried.
+    pub result: Result<(u64, u64), PullError>,
 }
 
-/// The hash of block `last` at an orderer of that height, which may only have the block after it, that names it.
-async fn hash_there(puller: &mut Puller, last: u64, height: u64) -> Result<Vec<u8>, PullFailure> {
+/// Fetches the header hash of block `last` from an orderer whose ledger height is `height`. If the
+/// orderer has pruned that block, uses the previous hash of the next block.
+async fn fetch_header_hash(
+    puller: &mut Puller,
+    last: u64,
+    height: u64,
+) -> Result<Vec<u8>, PullError> {
     match puller.pull(last).await {
         Ok(block) => Ok(block.header_hash().to_vec()),
-        Err(PullFailure::Pruned { .. }) if height > last + 1 => {
+        Err(PullError::Pruned { .. }) if height > last + 1 => {
             let next = puller.pull(last + 1).await?;
             Ok(next.header().previous_hash.to_vec())
         }
@@ -279,17 +298,19 @@ async fn hash_there(puller: &mut Puller, last: u64, height: u64) -> Result<Vec<u
     }
 }
 
-/// Holds a chain against those of the orderers that run. Those that do not answer are reported as such.
+/// Checks that a chain has not forked from the chains of the running orderers. An unreachable
+/// orderer is reported in its entry of the result and does not fail the call.
 ///
 /// # Errors
-/// [`BackupError::Fork`]; the disk's.
-pub async fn against_orderers(
-    ours: &Candidate,
+/// Returns [`BackupError::Fork`] if an orderer has a different block, or another error if an I/O
+/// operation fails.
+pub async fn compare_with_orderers(
+    ours: &ChainOnDisk,
     sources: Vec<OrdererEndpoint>,
     context: &PullerContext,
-) -> Result<Vec<Asked>, BackupError> {
+) -> Result<Vec<OrdererComparison>, BackupError> {
     let mut context = context.clone();
-    context.options.max_retries = ATTEMPTS;
+    context.options.max_retries = MAX_PULL_ATTEMPTS;
     let mut heights = Vec::new();
     for source in sources {
         let endpoint = source.address.clone();
@@ -301,31 +322,31 @@ pub async fn against_orderers(
         heights.push((endpoint, puller, height));
     }
     let common = |height: u64| height.min(ours.height);
-    let wanted = heights
+    let numbers = heights
         .iter()
         .filter_map(|(_, _, height)| common(*height.as_ref().ok()?).checked_sub(1))
         .collect();
-    let hashes = header_hashes(&ours.folder, &ours.channel, &wanted)?;
-    let mut asked = Vec::new();
+    let hashes = header_hashes(&ours.dir, &ours.channel, &numbers)?;
+    let mut comparisons = Vec::new();
     for (endpoint, mut puller, height) in heights {
-        let answer = match height {
+        let result = match height {
             Err(failure) => Err(failure),
             Ok(height) => match common(height).checked_sub(1) {
                 None => Ok((height, 0)),
-                Some(last) => match hash_there(&mut puller, last, height).await {
+                Some(last) => match fetch_header_hash(&mut puller, last, height).await {
                     Err(failure) => Err(failure),
                     Ok(theirs) => {
                         if let Some(mine) = hashes.get(&last)
                             && mine[..] != theirs[..]
                         {
-                            return Err(ours.fork(last, mine, endpoint, &theirs));
+                            return Err(ours.fork_error(last, mine, endpoint, &theirs));
                         }
                         Ok((height, last + 1))
                     }
                 },
             },
         };
-        asked.push(Asked { endpoint, answer });
+        comparisons.push(OrdererComparison { endpoint, result });
     }
-    Ok(asked)
+    Ok(comparisons)
 }

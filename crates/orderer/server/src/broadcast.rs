@@ -1,17 +1,18 @@
-//! The Broadcast stream: envelopes in, one answer each, in their order.
+//! The Broadcast service, which receives envelopes and returns one response for each, in order.
 //!
-//! The stream ends, with gRPC's OK, after the first answer that is not `SUCCESS`, as Fabric's does. What is answered is
-//! decided by [`crate::checks`] (is it allowed?) and by the channel (is there a leader?).
+//! As in Fabric, the stream ends with gRPC status OK after the first response that is not
+//! `SUCCESS`. [`crate::checks`] decides whether a message is valid, and the channel decides whether
+//! it can be ordered.
 //!
-//! A client may send many envelopes before it reads an answer. They are checked in groups on a few threads beside the
-//! asynchronous ones, because a signature takes longer to verify than everything else together; they are queued one
-//! after the other, and an envelope behind a refused one is never queued. Between queueing and the answer several may
-//! be under way, so an envelope behind one that found no leader may have been ordered although its answer is never
-//! seen: to its sender that is the same as a connection that broke.
+//! A client may pipeline many envelopes. They are validated in batches on a few blocking threads,
+//! because signature verification costs more than all other steps together. They are queued in
+//! order, and an envelope that follows an invalid one is never queued. Several queued envelopes can
+//! be in flight, so an envelope that follows one that found no leader may be ordered although its
+//! response is never sent. For the client this is the same as a broken connection.
 //!
-//! A signature is verified once, by the orderer that orders: on a follower whose leader verifies what is forwarded to it
-//! and says so, the message goes there unverified, and the leader's answer is the client's. What other orderers forward
-//! ([`Checker::forwarded`]) goes through the same stages.
+//! A signature is verified once, by the leader. If the leader has confirmed that it validates
+//! forwarded messages, a follower forwards them unverified and returns the leader's response.
+//! Messages from other orderers ([`MessageValidator::forwarded`]) pass through the same pipeline.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -28,90 +29,94 @@ use quorate_runtime::{Clock, Entropy};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{debug, warn};
 
-use crate::channel::{Ack, ChannelHandle, Pending, Submission, SubmitError, View};
-use crate::checks::{self, Class, Kind, Refusal, Rules, UpdateContext};
+use crate::channel::{Ack, ChannelHandle, PendingSubmission, Submission, SubmitError, View};
+use crate::checks::{self, MessageKind, Rejection, RequestClass, UpdateContext, ValidationRules};
 use crate::grpc::{Caller, Requests, Responses};
 use crate::metrics::Broadcast as BroadcastMetrics;
 
-/// The name under which operators know these log lines.
+/// The log target, which is the name of Fabric's logger for the same messages.
 const LOG: &str = "orderer.common.broadcast";
 
-/// Envelopes of one stream that wait for their answer.
-pub const MAX_UNDER_WAY: usize = 512;
+/// Maximum number of envelopes per stream that are waiting for their response.
+pub const MAX_IN_FLIGHT: usize = 512;
 
-/// Bytes of envelopes of one stream that wait for their answer. A single longer one is taken when it is alone.
-pub const MAX_BYTES_UNDER_WAY: u32 = 16 << 20;
+/// Maximum total size in bytes of the envelopes per stream that are waiting for their response. A
+/// larger envelope is accepted when no other is in flight.
+pub const MAX_BYTES_IN_FLIGHT: u32 = 16 << 20;
 
-/// Envelopes checked by one thread in one go.
-const MAX_CHECKED_AT_ONCE: usize = 32;
+/// Maximum number of envelopes that one thread validates in one batch.
+const MAX_VALIDATION_BATCH: usize = 32;
 
-/// What metrics say of what cannot be told, and of names that anybody could make up.
+/// The metric label for values that cannot be determined or that a client could invent, which
+/// limits label cardinality.
 const UNKNOWN: &str = "unknown";
 
-/// What is told to clients of a channel that is not served, where there is no system channel.
+/// Fabric's error text for an unknown channel on an orderer without a system channel.
 const NO_SYSTEM_CHANNEL: &str =
     "channel creation request not allowed because the orderer system channel is not defined";
 
-/// What an orderer knows of a channel by its name.
+/// The result of looking up a channel by name.
 #[derive(Debug, Clone)]
-pub enum Found {
-    /// It is a consenter of it.
+pub enum ChannelLookup {
+    /// This orderer is a consenter of the channel.
     Served(ChannelHandle),
-    /// It has the channel and leaves it to others: it is to order there and cannot now, or there is a system channel
-    /// and it is no consenter.
+    /// This orderer has the channel but does not order it. Either it should be a consenter and
+    /// cannot order now, or there is a system channel and it is not a consenter.
     Unserved(Unserved),
-    /// There is a system channel, and this one is not among the channels.
-    Unknown(System),
-    /// There is no system channel, and this orderer is not to order for that name, whether it follows it or not.
+    /// The channel does not exist, but there is a system channel that could create it.
+    Unknown(SystemChannel),
+    /// There is no system channel and this orderer is not a consenter of the channel, although it
+    /// may follow it.
     NotServed,
 }
 
-/// A channel that nobody orders for here.
+/// A channel that this orderer has but does not order.
 #[derive(Debug, Clone)]
 pub struct Unserved {
-    /// By what messages are judged before their senders are told; none if it cannot be used.
+    /// The configuration against which messages are validated before they are rejected, or `None`
+    /// if it is unavailable.
     pub config: Option<Arc<ChannelConfig>>,
-    /// What they are told.
+    /// The error text for valid messages.
     pub reason: String,
 }
 
-/// The system channel, which creates the others.
+/// This orderer's access to the system channel, which creates the other channels.
 #[derive(Debug, Clone)]
-pub enum System {
-    /// This orderer is a consenter of it.
+pub enum SystemChannel {
+    /// This orderer is a consenter of the system channel.
     Served {
-        /// The system channel.
+        /// The handle of the system channel.
         channel: ChannelHandle,
-        /// How many channels there are, itself included.
+        /// The number of channels, including the system channel.
         channels: u64,
     },
-    /// It is none, or cannot serve it now.
+    /// This orderer is not a consenter of the system channel, or cannot serve it now.
     Unserved(Unserved),
 }
 
-/// The channels of an orderer.
+/// Looks up channels for the Broadcast service.
 pub trait Channels: Send + Sync + 'static {
-    /// What is known under this name, which may be none.
-    fn find(&self, channel: &str) -> Found;
+    /// Returns this orderer's relation to the named channel, which need not exist.
+    fn find(&self, channel: &str) -> ChannelLookup;
 }
 
-/// Threads that check messages, beside the asynchronous ones. Shared by all streams and by what other orderers
-/// forward; cheap to clone.
+/// Validates messages on a limited number of blocking threads. All Broadcast streams and forwarded
+/// transactions share one validator. Cheap to clone.
 #[derive(Clone)]
-pub struct Checker {
+pub struct MessageValidator {
     threads: Arc<Semaphore>,
     count: usize,
-    rules: Rules,
+    rules: ValidationRules,
     signer: Arc<dyn Signer>,
     entropy: Entropy,
     clock: Clock,
 }
 
-impl Checker {
-    /// A checker with that many threads.
+impl MessageValidator {
+    /// Creates a validator that uses up to `threads` threads, at least one.
     pub fn new(
         threads: usize,
-        rules: Rules,
+        rules: ValidationRules,
         signer: Arc<dyn Signer>,
         entropy: Entropy,
         clock: Clock,
@@ -127,15 +132,15 @@ impl Checker {
         }
     }
 
-    /// Runs `work` on one of the threads when one is free.
+    /// Runs `work` on a blocking thread once a permit is available.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Option<T> {
         let permit = self.threads.clone().acquire_owned().await.ok()?;
-        let checker = self.clone();
-        quorate_runtime::tasks::blocking("message checks", move || {
-            let result = work(&checker);
+        let validator = self.clone();
+        quorate_runtime::tasks::blocking("validate messages", move || {
+            let result = work(&validator);
             drop(permit);
             result
         })
@@ -143,44 +148,55 @@ impl Checker {
         .ok()
     }
 
-    /// Judges a message of a client under what is known of its channel; says what is to be ordered.
-    fn judge(
+    /// Validates a client's message against the channel's state, and returns the envelope to order
+    /// and its kind.
+    fn validate(
         &self,
         view: &View,
-        class: Class,
+        class: RequestClass,
         envelope: &RawEnvelope,
-    ) -> Result<(RawEnvelope, Kind), Refusal> {
+    ) -> Result<(RawEnvelope, MessageKind), Rejection> {
         let now = UnixTime(self.clock.now_seconds());
         match class {
-            Class::Normal => checks::normal(&view.config, envelope, &self.rules, now)
-                .map(|()| (envelope.clone(), Kind::Normal)),
-            Class::ConfigUpdate => checks::update(&self.context(view), envelope, &self.rules, now)
-                .map(|envelope| (envelope, Kind::Config)),
+            RequestClass::Normal => {
+                checks::validate_normal(&view.config, envelope, &self.rules, now)
+                    .map(|()| (envelope.clone(), MessageKind::Normal))
+            }
+            RequestClass::ConfigUpdate => {
+                checks::validate_update(&self.context(view), envelope, &self.rules, now)
+                    .map(|envelope| (envelope, MessageKind::Config))
+            }
         }
     }
 
-    /// Judges a request for a new channel under what is known of the system channel; says what is to be ordered there.
-    fn judge_creation(
+    /// Validates a channel creation request against the system channel's state, and returns the
+    /// envelope to order there and its kind.
+    fn validate_creation(
         &self,
         system: &View,
         channels: u64,
         envelope: &RawEnvelope,
-    ) -> Result<(RawEnvelope, Kind), Refusal> {
+    ) -> Result<(RawEnvelope, MessageKind), Rejection> {
         let now = UnixTime(self.clock.now_seconds());
         let context = self.context(system);
-        checks::creation(&context, envelope, channels, &self.rules, now)
-            .map(|envelope| (envelope, Kind::Config))
+        checks::validate_creation(&context, envelope, channels, &self.rules, now)
+            .map(|envelope| (envelope, MessageKind::Config))
     }
 
-    /// Why a message is not ordered that is for a channel which is not served here.
-    fn judge_unserved(&self, channel: &Unserved, class: Class, envelope: &RawEnvelope) -> Refusal {
+    /// Returns the rejection for a message to a channel that this orderer does not serve.
+    fn reject_unserved(
+        &self,
+        channel: &Unserved,
+        class: RequestClass,
+        envelope: &RawEnvelope,
+    ) -> Rejection {
         let now = UnixTime(self.clock.now_seconds());
-        let judged = channel.config.as_ref().map_or(Ok(()), |config| {
-            checks::unserved(config, class, envelope, &self.rules, now)
+        let validated = channel.config.as_ref().map_or(Ok(()), |config| {
+            checks::validate_unserved(config, class, envelope, &self.rules, now)
         });
-        judged
+        validated
             .err()
-            .unwrap_or_else(|| Refusal::new(Status::ServiceUnavailable, &*channel.reason))
+            .unwrap_or_else(|| Rejection::new(Status::ServiceUnavailable, &*channel.reason))
     }
 
     fn context<'a>(&'a self, view: &'a View) -> UpdateContext<'a> {
@@ -193,17 +209,18 @@ impl Checker {
         }
     }
 
-    /// Envelopes of one stream: checked in groups beside one another, queued one after the other, answered in their order.
+    /// Runs a stream's envelopes through three stages: concurrent validation in batches, sequential
+    /// queueing, and responses in order.
     ///
-    /// Each stage is given nothing more by the one before once that has failed, or `goes_on` says no; what is in it is
-    /// still answered.
-    fn stages<R, J, Q, A, Queue, Answer>(
+    /// The pipeline takes no more input after a stream error or once `should_continue` returns
+    /// `false`. Envelopes that are already queued still get their responses.
+    fn pipeline<R, J, Q, A, Queue, Answer>(
         &self,
         received: impl Stream<Item = Result<R, tonic::Status>> + Send + 'static,
-        judge: impl Fn(R) -> J + Clone + Send + Sync + 'static,
-        goes_on: impl Fn(&J) -> bool + Copy + Send + 'static,
+        validate: impl Fn(R) -> J + Clone + Send + Sync + 'static,
+        should_continue: impl Fn(&J) -> bool + Copy + Send + 'static,
         queue: impl Fn(J) -> Queue + Send + 'static,
-        answer: impl Fn(Q) -> Answer + Send + 'static,
+        respond: impl Fn(Q) -> Answer + Send + 'static,
     ) -> impl Stream<Item = Result<A, tonic::Status>> + Send + 'static
     where
         R: Send + 'static,
@@ -213,118 +230,122 @@ impl Checker {
         Queue: Future<Output = Q> + Send + 'static,
         Answer: Future<Output = A> + Send + 'static,
     {
-        let checker = self.clone();
-        let judged = received
-            .ready_chunks(MAX_CHECKED_AT_ONCE)
-            .map(move |group| {
-                let (checker, judge) = (checker.clone(), judge.clone());
-                async move { checker.judge_group(group, judge).await }
+        let validator = self.clone();
+        let validated = received
+            .ready_chunks(MAX_VALIDATION_BATCH)
+            .map(move |batch| {
+                let (validator, validate) = (validator.clone(), validate.clone());
+                async move { validator.validate_batch(batch, validate).await }
             })
             .buffered(self.count)
             .flat_map(stream::iter);
-        let judged = until(judged, move |judged: &Result<J, tonic::Status>| {
-            !judged.as_ref().is_ok_and(goes_on)
-        });
-        let queued = judged.then(move |judged| {
-            let queuing = judged.map(&queue);
+        let validated =
+            take_until_inclusive(validated, move |validated: &Result<J, tonic::Status>| {
+                !validated.as_ref().is_ok_and(should_continue)
+            });
+        let queued = validated.then(move |validated| {
+            let queuing = validated.map(&queue);
             async move { Ok(queuing?.await) }
         });
         queued
             .map(move |queued: Result<Q, tonic::Status>| {
-                let answering = queued.map(&answer);
-                async move { Ok(answering?.await) }
+                let responding = queued.map(&respond);
+                async move { Ok(responding?.await) }
             })
-            .buffered(MAX_UNDER_WAY)
+            .buffered(MAX_IN_FLIGHT)
     }
 
-    /// Checks a group of envelopes on one thread.
-    async fn judge_group<R: Send + 'static, J: Send + 'static>(
+    /// Validates a batch of envelopes on one thread.
+    async fn validate_batch<R: Send + 'static, J: Send + 'static>(
         &self,
-        group: Vec<Result<R, tonic::Status>>,
-        judge: impl Fn(R) -> J + Send + 'static,
+        batch: Vec<Result<R, tonic::Status>>,
+        validate: impl Fn(R) -> J + Send + 'static,
     ) -> Vec<Result<J, tonic::Status>> {
-        let judged = self
+        let validated = self
             .run(move |_| {
-                let judged = group.into_iter().map(|received| received.map(&judge));
-                judged.collect()
+                let validated = batch.into_iter().map(|received| received.map(&validate));
+                validated.collect()
             })
             .await;
-        judged.unwrap_or_else(|| {
+        validated.unwrap_or_else(|| {
             vec![Err(tonic::Status::internal(
-                "the check of the messages was interrupted",
+                "message validation was interrupted",
             ))]
         })
     }
 
-    /// Judges and submits what another orderer forwards over one stream, and gives an outcome for each, in their order. An
-    /// envelope is checked like a client's message, whatever the other orderer says about having checked it: one bad
-    /// orderer must not decide what a channel holds.
+    /// Validates and submits the transactions that another orderer forwards on one stream, and
+    /// returns their outcomes in order.
     ///
-    /// Unless `insistent`, the stream ends with the first that is refused. Outcomes are [`SubmitError`]s, and those that
-    /// came instead of a channel.
+    /// Each envelope is validated like a client's message, even if the sender claims to have
+    /// validated it. One faulty orderer must not be able to put invalid messages into a channel.
+    ///
+    /// The stream ends after the first failed transaction unless `continue_on_rejection` is set. An
+    /// input whose channel lookup failed yields that [`SubmitError`] as its outcome.
     pub fn forwarded<S>(
         &self,
         envelopes: S,
-        insistent: bool,
+        continue_on_rejection: bool,
     ) -> impl Stream<Item = Result<Result<(), SubmitError>, tonic::Status>> + Send + 'static
     where
-        S: Stream<Item = Result<Arrival, tonic::Status>> + Send + 'static,
+        S: Stream<Item = Result<ForwardedEnvelope, tonic::Status>> + Send + 'static,
     {
-        let room = Arc::new(Semaphore::new(MAX_BYTES_UNDER_WAY as usize));
+        let budget = Arc::new(Semaphore::new(MAX_BYTES_IN_FLIGHT as usize));
         let received = envelopes.then(move |received| {
-            let room = room.clone();
+            let budget = budget.clone();
             async move {
                 let (channel, term, envelope) = received?;
-                let permit = reserve(room, &envelope).await?;
+                let permit = reserve(budget, &envelope).await?;
                 Ok(((channel, term, envelope), permit))
             }
         });
-        let checker = self.clone();
-        let judge = move |(arrival, permit)| (checker.judge_forwarded(arrival), permit);
+        let validator = self.clone();
+        let validate = move |(forwarded, permit)| (validator.validate_forwarded(forwarded), permit);
         type Checked = Result<(ChannelHandle, Submission), SubmitError>;
         let queue = |(checked, permit): (Checked, OwnedSemaphorePermit)| async move {
             let queued = match checked {
                 Ok((channel, submission)) => {
-                    // The other orderer is not told more than that we have it. So configuration updates, which are
-                    // answered by their block, are not waited for.
-                    let waits = submission.kind == Kind::Normal;
+                    // The forwarding orderer only needs to know that the message was accepted. A
+                    // configuration update completes only when its block commits, so do not wait
+                    // for it.
+                    let awaits_result = submission.kind == MessageKind::Normal;
                     let pending = channel.enqueue(submission).await;
-                    pending.map(|pending| waits.then_some(pending))
+                    pending.map(|pending| awaits_result.then_some(pending))
                 }
-                Err(refusal) => Err(refusal),
+                Err(rejection) => Err(rejection),
             };
             (queued, permit)
         };
-        type Queued = Result<Option<Pending>, SubmitError>;
-        let answer = |(queued, permit): (Queued, OwnedSemaphorePermit)| async move {
+        type Queued = Result<Option<PendingSubmission>, SubmitError>;
+        let respond = |(queued, permit): (Queued, OwnedSemaphorePermit)| async move {
             let outcome = match queued {
-                Ok(Some(pending)) => pending.answer().await,
+                Ok(Some(pending)) => pending.wait().await,
                 Ok(None) => Ok(()),
-                Err(refusal) => Err(refusal),
+                Err(rejection) => Err(rejection),
             };
             drop(permit);
             outcome
         };
-        let outcomes = self.stages(
+        let outcomes = self.pipeline(
             received,
-            judge,
-            move |(checked, _)| insistent || checked.is_ok(),
+            validate,
+            move |(checked, _)| continue_on_rejection || checked.is_ok(),
             queue,
-            answer,
+            respond,
         );
-        until(outcomes, move |outcome| match outcome {
-            Ok(outcome) => outcome.is_err() && !insistent,
+        take_until_inclusive(outcomes, move |outcome| match outcome {
+            Ok(outcome) => outcome.is_err() && !continue_on_rejection,
             Err(_) => true,
         })
     }
 
-    fn judge_forwarded(
+    fn validate_forwarded(
         &self,
-        (channel, term, envelope): Arrival,
+        (channel, term, envelope): ForwardedEnvelope,
     ) -> Result<(ChannelHandle, Submission), SubmitError> {
         let channel = channel?;
         let view = channel.view().borrow().clone();
-        let (envelope, kind) = self.judge_again(&view, envelope)?;
+        let (envelope, kind) = self.revalidate(&view, envelope)?;
         let submission = Submission {
             envelope,
             kind,
@@ -335,14 +356,14 @@ impl Checker {
         Ok((channel, submission))
     }
 
-    fn judge_again(
+    fn revalidate(
         &self,
         view: &View,
         envelope: RawEnvelope,
-    ) -> Result<(RawEnvelope, Kind), Refusal> {
+    ) -> Result<(RawEnvelope, MessageKind), Rejection> {
         let header = checks::channel_header(&envelope)?;
         if header.channel_id != view.config.channel_id() {
-            return Err(Refusal::new(
+            return Err(Rejection::new(
                 Status::BadRequest,
                 format!(
                     "the message is for channel '{}' but was forwarded for channel '{}'",
@@ -351,77 +372,80 @@ impl Checker {
                 ),
             ));
         }
-        if !header.is(HeaderType::Config) && !header.is(HeaderType::OrdererTransaction) {
-            return self.judge(view, checks::classify(&header)?, &envelope);
+        if !header.has_type(HeaderType::Config) && !header.has_type(HeaderType::OrdererTransaction)
+        {
+            return self.validate(view, checks::classify(&header)?, &envelope);
         }
         let now = UnixTime(self.clock.now_seconds());
-        checks::config_again(&self.context(view), &envelope, &self.rules, now)
-            .map(|envelope| (envelope, Kind::Config))
+        checks::revalidate_config(&self.context(view), &envelope, &self.rules, now)
+            .map(|envelope| (envelope, MessageKind::Config))
     }
 }
 
-/// What another orderer forwards: the channel, or why it cannot be had; the term in which alone it may be ordered, if there is
-/// one; the envelope.
-pub type Arrival = (Result<ChannelHandle, SubmitError>, Option<u64>, RawEnvelope);
+/// A transaction forwarded by another orderer: the channel or the lookup error, the Raft term to
+/// which the transaction is restricted (if any), and the envelope.
+pub type ForwardedEnvelope = (Result<ChannelHandle, SubmitError>, Option<u64>, RawEnvelope);
 
-/// Room for an envelope among the bytes under way.
+/// Waits until the envelope fits into the stream's budget of in-flight bytes.
 async fn reserve(
-    room: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
     envelope: &RawEnvelope,
 ) -> Result<OwnedSemaphorePermit, tonic::Status> {
     let bytes = u32::try_from(envelope.encoded().len()).unwrap_or(u32::MAX);
-    room.acquire_many_owned(bytes.min(MAX_BYTES_UNDER_WAY))
+    budget
+        .acquire_many_owned(bytes.min(MAX_BYTES_IN_FLIGHT))
         .await
         .map_err(|_| tonic::Status::internal("the stream is closed"))
 }
 
-/// Answers Broadcast streams; cheap to clone.
+/// The Broadcast service. Cheap to clone.
 #[derive(Clone)]
 pub struct Broadcast {
     channels: Arc<dyn Channels>,
-    checker: Checker,
+    validator: MessageValidator,
     ack: Ack,
     metrics: BroadcastMetrics,
 }
 
-/// What the metrics of one envelope are told apart by.
+/// The metric labels of one envelope.
 #[derive(Debug, Clone)]
 struct Labels {
     channel: String,
     kind: String,
 }
 
-/// An envelope on its way through a stream.
+/// An envelope that has been received and routed, but not yet validated.
 struct Received {
     envelope: RawEnvelope,
-    found: Result<(Labels, Route), (Labels, Refusal)>,
+    found: Result<(Labels, Route), (Labels, Rejection)>,
     started: Duration,
     permit: OwnedSemaphorePermit,
 }
 
-/// Who has to do with an envelope.
+/// The destination of an envelope.
 enum Route {
-    /// Its channel orders it.
-    Channel(Class, ChannelHandle),
-    /// The system channel creates the channel, the others being so many.
+    /// The envelope's own channel orders it.
+    Channel(RequestClass, ChannelHandle),
+    /// The system channel orders it as a creation request. The second field is the number of
+    /// existing channels.
     Creation(ChannelHandle, u64),
-    /// Nobody here orders it.
-    Nobody(Class, Unserved),
+    /// This orderer has the channel but does not order it.
+    NotOrderedHere(RequestClass, Unserved),
 }
 
-/// An envelope that was checked.
-struct Judged {
+/// An envelope with its validation result.
+struct Validated {
     labels: Labels,
-    outcome: Result<(ChannelHandle, Submission), Refusal>,
+    outcome: Result<(ChannelHandle, Submission), Rejection>,
     permit: OwnedSemaphorePermit,
 }
 
-/// An envelope that is waiting for its answer.
+/// An envelope that is waiting for its response.
 struct Queued {
     labels: Labels,
-    /// When it was queued.
+    /// The monotonic time at which the envelope was queued.
     since: Duration,
-    outcome: Result<Pending, Refusal>,
+    outcome: Result<PendingSubmission, Rejection>,
     enqueued: bool,
     permit: OwnedSemaphorePermit,
 }
@@ -432,55 +456,57 @@ impl crate::grpc::Broadcast for Broadcast {
     }
 }
 
-type Answers = Pin<Box<dyn Stream<Item = Result<BroadcastResponse, tonic::Status>> + Send>>;
+type ResponseStream = Pin<Box<dyn Stream<Item = Result<BroadcastResponse, tonic::Status>> + Send>>;
 
 impl Broadcast {
-    /// Answers for these channels; `ack` says when a message counts as taken.
+    /// Creates the service for the given channels. `ack` selects when a message is acknowledged.
     pub fn new(
         channels: Arc<dyn Channels>,
-        checker: Checker,
+        validator: MessageValidator,
         ack: Ack,
         metrics: &BroadcastMetrics,
     ) -> Self {
         Self {
             channels,
-            checker,
+            validator,
             ack,
             metrics: metrics.clone(),
         }
     }
 
-    /// The answers to a stream of envelopes from `peer` (for the log).
+    /// Returns the responses to a stream of envelopes. `peer` identifies the client in log
+    /// messages.
     ///
-    /// Dropping the answers drops what is not queued yet; what is queued may be ordered.
-    pub fn serve<S>(&self, peer: String, requests: S) -> Answers
+    /// Dropping the response stream discards the envelopes that are not yet queued. Queued
+    /// envelopes may still be ordered.
+    pub fn serve<S>(&self, peer: String, requests: S) -> ResponseStream
     where
         S: Stream<Item = Result<RawEnvelope, tonic::Status>> + Send + 'static,
     {
         let peer: Arc<str> = peer.into();
-        let room = Arc::new(Semaphore::new(MAX_BYTES_UNDER_WAY as usize));
+        let budget = Arc::new(Semaphore::new(MAX_BYTES_IN_FLIGHT as usize));
         let (this, reader) = (self.clone(), peer.clone());
         let received = requests.then(move |request| {
-            let (this, room, peer) = (this.clone(), room.clone(), reader.clone());
-            async move { this.receive(&peer, request?, room).await }
+            let (this, budget, peer) = (this.clone(), budget.clone(), reader.clone());
+            async move { this.receive(&peer, request?, budget).await }
         });
-        let (judging, queuing, answering) = (self.clone(), self.clone(), self.clone());
-        let answers = self.checker.stages(
+        let (validating, queuing, responder) = (self.clone(), self.clone(), self.clone());
+        let responses = self.validator.pipeline(
             received,
-            move |received| judging.judge_one(received),
-            |judged| judged.outcome.is_ok(),
-            move |judged| {
+            move |received| validating.validate_received(received),
+            |validated| validated.outcome.is_ok(),
+            move |validated| {
                 let this = queuing.clone();
-                async move { this.queue(judged).await }
+                async move { this.queue(validated).await }
             },
             move |queued| {
-                let (this, peer) = (answering.clone(), peer.clone());
-                async move { this.answer(&peer, queued).await }
+                let (this, peer) = (responder.clone(), peer.clone());
+                async move { this.respond(&peer, queued).await }
             },
         );
-        Box::pin(until(
-            answers,
-            |answer: &Result<BroadcastResponse, tonic::Status>| !matches!(answer, Ok(answer) if answer.status() == Status::Success),
+        Box::pin(take_until_inclusive(
+            responses,
+            |response: &Result<BroadcastResponse, tonic::Status>| !matches!(response, Ok(response) if response.status() == Status::Success),
         ))
     }
 
@@ -488,10 +514,10 @@ impl Broadcast {
         &self,
         peer: &str,
         envelope: RawEnvelope,
-        room: Arc<Semaphore>,
+        budget: Arc<Semaphore>,
     ) -> Result<Received, tonic::Status> {
-        let permit = reserve(room, &envelope).await?;
-        let started = self.checker.clock.monotonic();
+        let permit = reserve(budget, &envelope).await?;
+        let started = self.validator.clock.monotonic();
         let found = self.find(peer, &envelope);
         Ok(Received {
             envelope,
@@ -501,80 +527,87 @@ impl Broadcast {
         })
     }
 
-    /// The channel that the envelope is for, and what it asks of it.
+    /// Determines the envelope's metric labels and its route.
     fn find(
         &self,
         peer: &str,
         envelope: &RawEnvelope,
-    ) -> Result<(Labels, Route), (Labels, Refusal)> {
-        let header = checks::channel_header(envelope).map_err(|refusal| {
+    ) -> Result<(Labels, Route), (Labels, Rejection)> {
+        let header = checks::channel_header(envelope).map_err(|rejection| {
             let labels = Labels {
                 channel: UNKNOWN.to_owned(),
                 kind: UNKNOWN.to_owned(),
             };
-            (labels, refusal)
+            (labels, rejection)
         });
         let found = header.and_then(|header| {
             let mut labels = labels(&header);
-            match self.serving(&header) {
+            match self.resolve_route(&header) {
                 Ok(route) => {
                     if !matches!(route, Route::Channel(..)) {
                         labels.channel = UNKNOWN.to_owned();
                     }
                     Ok((labels, route))
                 }
-                Err(refusal) => {
-                    if self.is_strange(&header) {
+                Err(rejection) => {
+                    if self.is_unserved(&header) {
                         labels.channel = UNKNOWN.to_owned();
                     }
-                    Err((labels, refusal))
+                    Err((labels, rejection))
                 }
             }
         });
-        if let Err((labels, refusal)) = &found {
-            // Fabric's v3 says the one, v2.5 the other; scripts look for either.
-            let missing = if refusal.info == NO_SYSTEM_CHANNEL {
+        if let Err((labels, rejection)) = &found {
+            // Fabric v3 and v2.5 log different texts, and scripts match either, so include both.
+            let missing = if rejection.info == NO_SYSTEM_CHANNEL {
                 "channel does not exist: "
             } else {
                 ""
             };
-            warn!(target: LOG, "[channel: {}] Could not get message processor for serving {peer}: {missing}{refusal}",
+            warn!(target: LOG, "[channel: {}] Could not get message processor for serving {peer}: {missing}{rejection}",
                 labels.channel);
         }
         found
     }
 
-    /// Whether the metrics should not take over the channel's name: anybody can make one up.
-    fn is_strange(&self, header: &ChannelHeader) -> bool {
-        !matches!(self.channels.find(&header.channel_id), Found::Served(_))
+    /// Returns whether this orderer does not serve the channel. Such a name must not become a
+    /// metric label, because a client can invent it.
+    fn is_unserved(&self, header: &ChannelHeader) -> bool {
+        !matches!(
+            self.channels.find(&header.channel_id),
+            ChannelLookup::Served(_)
+        )
     }
 
-    fn serving(&self, header: &ChannelHeader) -> Result<Route, Refusal> {
+    fn resolve_route(&self, header: &ChannelHeader) -> Result<Route, Rejection> {
         let system = match self.channels.find(&header.channel_id) {
-            Found::Served(channel) => {
+            ChannelLookup::Served(channel) => {
                 return Ok(Route::Channel(checks::classify(header)?, channel));
             }
-            Found::Unserved(channel) => {
-                return Ok(Route::Nobody(checks::classify(header)?, channel));
+            ChannelLookup::Unserved(channel) => {
+                return Ok(Route::NotOrderedHere(checks::classify(header)?, channel));
             }
-            Found::NotServed => {
-                return Err(Refusal::new(Status::BadRequest, NO_SYSTEM_CHANNEL));
+            ChannelLookup::NotServed => {
+                return Err(Rejection::new(Status::BadRequest, NO_SYSTEM_CHANNEL));
             }
-            Found::Unknown(system) => system,
+            ChannelLookup::Unknown(system) => system,
         };
         match (checks::classify(header)?, system) {
-            (Class::Normal, _) => Err(Refusal::new(Status::NotFound, "channel does not exist")),
-            (Class::ConfigUpdate, System::Served { channel, channels }) => {
+            (RequestClass::Normal, _) => {
+                Err(Rejection::new(Status::NotFound, "channel does not exist"))
+            }
+            (RequestClass::ConfigUpdate, SystemChannel::Served { channel, channels }) => {
                 Ok(Route::Creation(channel, channels))
             }
-            // Its configuration has nothing to say about who may create channels.
-            (Class::ConfigUpdate, System::Unserved(Unserved { reason, .. })) => {
-                Err(Refusal::new(Status::ServiceUnavailable, reason))
+            // Skip validation, because the system channel's writers policy does not govern who may
+            // create channels.
+            (RequestClass::ConfigUpdate, SystemChannel::Unserved(Unserved { reason, .. })) => {
+                Err(Rejection::new(Status::ServiceUnavailable, reason))
             }
         }
     }
 
-    fn judge_one(&self, received: Received) -> Judged {
+    fn validate_received(&self, received: Received) -> Validated {
         let Received {
             envelope,
             found,
@@ -582,38 +615,38 @@ impl Broadcast {
             permit,
         } = received;
         let (labels, outcome) = match found {
-            Err((labels, refusal)) => (labels, Err(refusal)),
-            Ok((labels, route)) => (labels, self.judge_route(route, envelope)),
+            Err((labels, rejection)) => (labels, Err(rejection)),
+            Ok((labels, route)) => (labels, self.validate_routed(route, envelope)),
         };
         let status = outcome
             .as_ref()
-            .map_or_else(|refusal| refusal.status, |_| Status::Success);
-        let spent = self.checker.clock.monotonic().saturating_sub(started);
+            .map_or_else(|rejection| rejection.status, |_| Status::Success);
+        let elapsed = self.validator.clock.monotonic().saturating_sub(started);
         self.metrics
             .validate_duration
             .with(labels.with(status))
-            .observe(spent);
-        Judged {
+            .observe(elapsed);
+        Validated {
             labels,
             outcome,
             permit,
         }
     }
 
-    fn judge_route(
+    fn validate_routed(
         &self,
         route: Route,
         envelope: RawEnvelope,
-    ) -> Result<(ChannelHandle, Submission), Refusal> {
-        let checker = &self.checker;
-        let (channel, view, judged) = match route {
-            Route::Channel(Class::Normal, channel) if channel.leader_checks() => {
+    ) -> Result<(ChannelHandle, Submission), Rejection> {
+        let validator = &self.validator;
+        let (channel, view, validated) = match route {
+            Route::Channel(RequestClass::Normal, channel) if channel.leader_validates() => {
                 let view = channel.view().borrow().clone();
-                let now = UnixTime(checker.clock.now_seconds());
-                checks::before_signature(&view.config, &envelope, &checker.rules, now)?;
+                let now = UnixTime(validator.clock.now_seconds());
+                checks::validate_without_signature(&view.config, &envelope, &validator.rules, now)?;
                 let submission = Submission {
                     envelope,
-                    kind: Kind::Normal,
+                    kind: MessageKind::Normal,
                     validated_at: None,
                     term: None,
                     ack: self.ack,
@@ -622,19 +655,19 @@ impl Broadcast {
             }
             Route::Channel(class, channel) => {
                 let view = channel.view().borrow().clone();
-                let judged = checker.judge(&view, class, &envelope);
-                (channel, view, judged)
+                let validated = validator.validate(&view, class, &envelope);
+                (channel, view, validated)
             }
             Route::Creation(system, channels) => {
                 let view = system.view().borrow().clone();
-                let judged = checker.judge_creation(&view, channels, &envelope);
-                (system, view, judged)
+                let validated = validator.validate_creation(&view, channels, &envelope);
+                (system, view, validated)
             }
-            Route::Nobody(class, channel) => {
-                return Err(checker.judge_unserved(&channel, class, &envelope));
+            Route::NotOrderedHere(class, channel) => {
+                return Err(validator.reject_unserved(&channel, class, &envelope));
             }
         };
-        let (envelope, kind) = judged?;
+        let (envelope, kind) = validated?;
         let submission = Submission {
             envelope,
             kind,
@@ -645,37 +678,38 @@ impl Broadcast {
         Ok((channel, submission))
     }
 
-    async fn queue(&self, judged: Judged) -> Queued {
-        let since = self.checker.clock.monotonic();
-        let (enqueued, outcome) = match judged.outcome {
-            Err(refusal) => (false, Err(refusal)),
+    async fn queue(&self, validated: Validated) -> Queued {
+        let since = self.validator.clock.monotonic();
+        let (enqueued, outcome) = match validated.outcome {
+            Err(rejection) => (false, Err(rejection)),
             Ok((channel, submission)) => {
-                // What comes behind a configuration update is judged by what the update makes of the channel, if it
-                // waits for it; nothing here can.
-                let queued = channel.enqueue(submission).await.map_err(refused);
+                // Envelopes that follow a configuration update are validated against the new
+                // configuration only if the client waits for the update's response. The pipeline
+                // cannot wait for it here.
+                let queued = channel.enqueue(submission).await.map_err(to_rejection);
                 (true, queued)
             }
         };
         Queued {
-            labels: judged.labels,
+            labels: validated.labels,
             since,
             outcome,
             enqueued,
-            permit: judged.permit,
+            permit: validated.permit,
         }
     }
 
-    async fn answer(&self, peer: &str, queued: Queued) -> BroadcastResponse {
+    async fn respond(&self, peer: &str, queued: Queued) -> BroadcastResponse {
         let outcome = match queued.outcome {
-            Ok(pending) => pending.answer().await.map_err(refused),
-            Err(refusal) => Err(refusal),
+            Ok(pending) => pending.wait().await.map_err(to_rejection),
+            Err(rejection) => Err(rejection),
         };
         let (status, info) = match outcome {
             Ok(()) => (Status::Success, String::new()),
-            Err(refusal) => (refusal.status, refusal.info),
+            Err(rejection) => (rejection.status, rejection.info),
         };
         let Labels { channel, kind } = &queued.labels;
-        let what = if kind == HeaderType::ConfigUpdate.as_str_name() {
+        let message_class = if kind == HeaderType::ConfigUpdate.as_str_name() {
             "config"
         } else {
             "normal"
@@ -686,12 +720,16 @@ impl Broadcast {
             Status::ServiceUnavailable if queued.enqueued => warn!(target: LOG,
                 "[channel: {channel}] Rejecting broadcast of message from {peer} with SERVICE_UNAVAILABLE: rejected by Consenter: {info}"),
             _ => warn!(target: LOG,
-                "[channel: {channel}] Rejecting broadcast of {what} message from {peer} because of error: {info}"),
+                "[channel: {channel}] Rejecting broadcast of {message_class} message from {peer} because of error: {info}"),
         }
         let labels = queued.labels.with(status);
         if queued.enqueued {
-            let spent = self.checker.clock.monotonic().saturating_sub(queued.since);
-            self.metrics.enqueue_duration.with(labels).observe(spent);
+            let elapsed = self
+                .validator
+                .clock
+                .monotonic()
+                .saturating_sub(queued.since);
+            self.metrics.enqueue_duration.with(labels).observe(elapsed);
         }
         self.metrics.processed_count.with(labels).inc();
         drop(queued.permit);
@@ -711,7 +749,7 @@ impl Labels {
 fn labels(header: &ChannelHeader) -> Labels {
     let kind = match HeaderType::try_from(header.header_type) {
         Ok(known) => known.as_str_name().to_owned(),
-        // Anybody can make one up; metrics are kept for a few.
+        // A client can send any type number, so keep labels for a small range only.
         Err(_) if (-1..=99).contains(&header.header_type) => header.header_type.to_string(),
         Err(_) => UNKNOWN.to_owned(),
     };
@@ -721,18 +759,19 @@ fn labels(header: &ChannelHeader) -> Labels {
     }
 }
 
-fn refused(error: SubmitError) -> Refusal {
+fn to_rejection(error: SubmitError) -> Rejection {
     match error {
-        SubmitError::Unavailable(reason) => Refusal::new(Status::ServiceUnavailable, reason),
-        SubmitError::Refused(refusal) => refusal,
+        SubmitError::Unavailable(reason) => Rejection::new(Status::ServiceUnavailable, reason),
+        SubmitError::Rejected(rejection) => rejection,
     }
 }
 
-/// A stream up to and with its first item that is `last`. It ends there without asking for another one, for which a
-/// client that waits for the end would not be sending anything.
-fn until<S>(
+/// Yields items up to and including the first one for which `is_last` returns `true`. The stream
+/// then ends without polling for another item, which a client that waits for the end would never
+/// send.
+fn take_until_inclusive<S>(
     items: S,
-    last: impl Fn(&S::Item) -> bool + Send + Copy,
+    is_last: impl Fn(&S::Item) -> bool + Send + Copy,
 ) -> impl Stream<Item = S::Item> + Send
 where
     S: Stream + Send,
@@ -741,7 +780,7 @@ where
     stream::unfold(Some(Box::pin(items)), move |items| async move {
         let mut items = items?;
         let item = items.next().await?;
-        let rest = (!last(&item)).then_some(items);
+        let rest = (!is_last(&item)).then_some(items);
         Some((item, rest))
     })
 }

@@ -1,21 +1,22 @@
-//! One channel of the ordering service: from checked envelopes to blocks that all orderers agree on.
+//! One channel of the ordering service, which turns validated envelopes into blocks that all
+//! orderers agree on.
 //!
-//! The protocol is a value, [`core::Channel`](core): events in, actions out, no clock and no I/O, so that whole
-//! clusters can be run in one thread with the faults of a seed. [`start`] puts it into a task that performs the
-//! actions; [`ChannelHandle`] is what others hold: it submits, passes on what other orderers send, and answers
-//! questions.
+//! The protocol is the state machine [`core::Channel`](core). It has no clock and no I/O, so a
+//! seeded simulation can run whole clusters with injected faults on one thread. [`start`] runs the
+//! state machine in a task that performs its actions. Other components use a [`ChannelHandle`] to
+//! submit messages, deliver consensus messages and query the status.
 //!
-//! What a message must be to come here is the business of [`crate::checks`]; blocks are finished by
-//! [`crate::assembly`]; how other orderers are reached is behind [`Peers`] and [`Replication`].
+//! [`crate::checks`] validates messages and [`crate::assembly`] finalises blocks. The traits
+//! [`Peers`] and [`BlockFetcher`] connect the channel to other orderers.
 
 pub mod activity;
 mod applying;
 pub mod consenters;
 pub mod core;
+mod failover;
 mod metrics;
 mod ordering;
-mod standing;
-mod succession;
+mod raft_status;
 mod task;
 
 use std::sync::Arc;
@@ -29,141 +30,155 @@ use tokio::sync::watch;
 pub use self::core::{Halt, View};
 pub use self::metrics::ChannelMetrics;
 pub use self::ordering::{
-    AFTER_ELECTION, AFTER_LOSS, MAX_CONFIG_UPDATES, MAX_FORWARDS, MAX_WAITING, NO_LEADER, PATIENCE,
+    ELECTION_GRACE_PERIOD, FORWARD_FAILURE_GRACE_PERIOD, MAX_CONFIG_UPDATES, MAX_FORWARDS,
+    MAX_WAITING, NO_LEADER, ORDERING_TIMEOUT,
 };
-pub use self::standing::Standing;
+pub use self::raft_status::RaftStatus;
 pub use self::task::{
-    Belonging, Creation, MAX_QUEUED_MESSAGE_BYTES, MAX_QUEUED_MESSAGES, MAX_QUEUED_SUBMISSIONS,
-    Peers, Pending, Replication, Start, start,
+    BlockFetcher, ChannelCreator, ChannelStart, MAX_QUEUED_MESSAGE_BYTES, MAX_QUEUED_MESSAGES,
+    MAX_QUEUED_SUBMISSIONS, MembershipStatus, Peers, PendingSubmission, start,
 };
 
-use crate::checks::{Kind, Refusal};
+use crate::checks::{MessageKind, Rejection};
 use crate::store::BlockStore;
 
-/// When a submission is answered.
+/// The point at which a submission is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Ack {
-    /// When a leader has taken it over: Fabric's meaning. Configuration updates wait for their block all the same.
+    /// Acknowledge when a leader has accepted the message, as Fabric does. Configuration updates
+    /// are still acknowledged only when committed.
     #[default]
     Enqueued,
-    /// When a block that holds it is committed and applied here.
+    /// Acknowledge when a block that contains the message is committed and applied on this orderer.
     Committed,
 }
 
-/// A checked message that asks for a place in the chain.
+/// A validated message that is submitted for ordering.
 #[derive(Debug, Clone)]
 pub struct Submission {
-    /// What will stand in the block. For a configuration update: the `CONFIG` envelope made of it.
+    /// The envelope to put in the block. For a configuration update, this is the `CONFIG` envelope
+    /// built from the update.
     pub envelope: RawEnvelope,
-    /// What it is.
-    pub kind: Kind,
-    /// The configuration sequence under which it was checked; checked again when another is current by then. None: it
-    /// was not checked completely, because the leader does so ([`ChannelHandle::leader_checks`]).
+    /// Whether the message is a normal or a configuration message.
+    pub kind: MessageKind,
+    /// The configuration sequence at which the message was validated. The message is revalidated if
+    /// the sequence has advanced when it is ordered. `None` means that full validation is left to
+    /// the leader ([`ChannelHandle::leader_validates`]).
     pub validated_at: Option<u64>,
-    /// It may be ordered by us as leader of this term only ([`crate::cluster::Transaction::term`]).
+    /// If set, this orderer may order the message only as the leader of this term
+    /// ([`crate::cluster::Transaction::term`]).
     pub term: Option<u64>,
-    /// When to answer.
+    /// The point at which the submission is acknowledged.
     pub ack: Ack,
 }
 
-/// Why a submission has no place in the chain.
+/// The reason why a submission failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SubmitError {
-    /// Nobody orders at the moment, or the channel is stopping. Whether the message will still appear is unknown if
-    /// it had been taken over already; the text says so.
+    /// The channel has no leader or is stopping. If the message had already been accepted, it may
+    /// still be ordered, and the text says that the outcome is unknown.
     #[error("{0}")]
     Unavailable(String),
-    /// The configuration has changed meanwhile and forbids the message.
+    /// The message is invalid under the current configuration, which may have changed since
+    /// submission.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] Rejection),
 }
 
-/// A channel that this orderer is a consenter of. Cheap to clone.
+/// A handle to a channel of which this orderer is a consenter. Cheap to clone.
 #[derive(Clone)]
 pub struct ChannelHandle {
-    shared: Arc<task::Shared>,
+    shared: Arc<task::ChannelShared>,
 }
 
 impl ChannelHandle {
-    /// The channel's name.
+    /// Returns the channel's name.
     pub fn id(&self) -> &str {
         &self.shared.name
     }
 
-    /// The configuration that is current now.
+    /// Returns the current channel configuration.
     pub fn config(&self) -> Arc<ChannelConfig> {
         self.shared.view.borrow().config.clone()
     }
 
-    /// What the checks of a message need: configuration, consenters, who of them is heard of.
+    /// Subscribes to the state that message validation needs: the configuration, the consenters and
+    /// the active consenters.
     pub fn view(&self) -> watch::Receiver<View> {
         self.shared.view.clone()
     }
 
-    /// The channel's blocks.
+    /// Returns the channel's block store.
     pub fn store(&self) -> &BlockStore {
         &self.shared.store
     }
 
-    /// The Raft id of the leader, 0 while there is none.
+    /// Subscribes to the leader's Raft ID, which is 0 while there is no leader.
     pub fn leader(&self) -> watch::Receiver<u64> {
         self.shared.leader.clone()
     }
 
-    /// Whether this orderer's consensus log of the channel is lost, and no leader has given it back yet: the channel cannot
-    /// count on this orderer until then.
-    pub fn has_forgotten(&self) -> bool {
-        self.shared.has_forgotten.load(Ordering::Acquire)
+    /// Returns whether this orderer lost the channel's WAL and no leader has restored the entries
+    /// yet. Until then, the channel cannot rely on this orderer for a quorum.
+    pub fn is_recovering(&self) -> bool {
+        self.shared.is_recovering.load(Ordering::Acquire)
     }
 
-    /// Whether another orderer leads, and checks what is forwarded to it before it answers: whoever submits here need not
-    /// verify the signature of a normal message. Should the message be ordered by somebody else after all, it is checked
-    /// then.
-    pub fn leader_checks(&self) -> bool {
-        self.shared.leader_checks()
+    /// Returns whether another orderer leads and validates forwarded messages before responding.
+    ///
+    /// If so, the caller need not verify the signature of a normal message. If a different leader
+    /// ends up ordering the message, it is validated at that point.
+    pub fn leader_validates(&self) -> bool {
+        self.shared.leader_validates()
     }
 
-    /// Where the channel's Raft group stands, as far as this orderer knows; `None` when the channel has stopped.
-    pub async fn standing(&self) -> Option<Standing> {
-        self.shared.standing().await
+    /// Returns the status of the channel's Raft group as this orderer sees it, or `None` if the
+    /// channel has stopped.
+    pub async fn raft_status(&self) -> Option<RaftStatus> {
+        self.shared.raft_status().await
     }
 
-    /// Prepares for the end of this process: has another consenter lead where this one does, and takes nothing new. Resolves
-    /// when nobody will miss this orderer, which may be never.
-    pub async fn resign(&self) {
-        self.shared.resign().await;
+    /// Prepares the channel for process exit: transfers leadership if this orderer leads, and stops
+    /// accepting submissions.
+    ///
+    /// Resolves when the orderer can exit without disrupting the channel. That may never happen, so
+    /// apply a timeout.
+    pub async fn prepare_shutdown(&self) {
+        self.shared.prepare_shutdown().await;
     }
 
-    /// Why the channel has stopped, once it has.
+    /// Subscribes to the reason why the channel stopped, which is `None` while it runs.
     pub fn halted(&self) -> watch::Receiver<Option<Halt>> {
         self.shared.halted.clone()
     }
 
-    /// Writes that the channel has stopped. That is left to whoever shows others what has become of it: scripts wait for the
-    /// line, and ask at once.
-    pub(crate) fn log_end(&self) {
-        self.shared.log_end();
+    /// Logs that the channel has stopped. Call this only after publishing the channel's new status,
+    /// because scripts wait for the line and then query the status at once.
+    pub(crate) fn log_stopped(&self) {
+        self.shared.log_stopped();
     }
 
-    /// Asks for a place in the chain, and waits until the answer that [`Submission::ack`] names. Dropping the future
-    /// does not take the submission back once it is queued.
+    /// Submits a message for ordering and waits for the acknowledgement that [`Submission::ack`]
+    /// selects. Dropping the future does not cancel a submission that is already queued.
     ///
     /// # Errors
-    /// [`SubmitError`].
+    /// Returns an error if the message was rejected, or if the channel could not order it or has
+    /// stopped.
     pub async fn submit(&self, submission: Submission) -> Result<(), SubmitError> {
-        self.enqueue(submission).await?.answer().await
+        self.enqueue(submission).await?.wait().await
     }
 
-    /// Queues a submission, and gives the answer as something to wait for, so that several can be under way in the
-    /// order in which they were queued. Waits while the channel cannot take more.
+    /// Queues a submission and returns a handle to await its result, so that a caller can pipeline
+    /// submissions in order. Waits while the queue is full.
     ///
     /// # Errors
-    /// The channel has stopped.
-    pub async fn enqueue(&self, submission: Submission) -> Result<Pending, SubmitError> {
+    /// Returns an error if the channel has stopped.
+    pub async fn enqueue(&self, submission: Submission) -> Result<PendingSubmission, SubmitError> {
         self.shared.enqueue(submission).await
     }
 
-    /// A consensus message of consenter `from`. Never blocks; what does not fit is dropped, as a network might.
+    /// Delivers a consensus message from consenter `from`. Never blocks, and drops the message if
+    /// the queue is full.
     pub fn step(&self, from: u64, payload: Bytes, metadata: Bytes) {
         self.shared.step(from, payload, metadata);
     }

@@ -1,11 +1,12 @@
-//! What a message must be to be ordered, in Fabric's order and with Fabric's words.
+//! Validates Broadcast messages, with the same order of checks and the same error texts as Fabric.
 //!
-//! Everything here is pure and may be run on any thread: the configuration, the message and the time come in, a
-//! verdict comes out. Whether a leader is there to order the message is asked later, by the channel.
+//! These functions are pure and can run on any thread. They take the configuration, the message and
+//! the time. Whether there is a leader is checked later, by the channel.
 //!
-//! [`classify`] tells what a client wants; [`normal`] judges an ordinary message; [`update`] judges a configuration
-//! update and makes the `CONFIG` message of it that will stand in the block; [`creation`] does so with a request for a
-//! new channel, and makes the `ORDERER_TRANSACTION` of the system channel.
+//! [`classify`] determines the kind of request. [`validate_normal`] validates a normal message.
+//! [`validate_update`] validates a configuration update and builds the `CONFIG` message for the
+//! block. [`validate_creation`] validates a channel creation request and builds the system
+//! channel's `ORDERER_TRANSACTION`.
 
 use std::collections::BTreeSet;
 
@@ -30,18 +31,18 @@ use crate::assembly::NONCE_BYTES;
 const WRITERS: &str = "/Channel/Writers";
 const ORDERER_WRITERS: &str = "/Channel/Orderer/Writers";
 
-/// Why a message is not ordered: what Broadcast answers.
+/// The rejection of a message, as returned in a Broadcast response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{info}")]
-pub struct Refusal {
-    /// The status.
+pub struct Rejection {
+    /// The status code of the response.
     pub status: Status,
-    /// The text next to it.
+    /// The explanation in the response's `info` field.
     pub info: String,
 }
 
-impl Refusal {
-    /// A refusal with this status and text.
+impl Rejection {
+    /// Creates a rejection with the given status and explanation.
     pub fn new(status: Status, info: impl Into<String>) -> Self {
         Self {
             status,
@@ -53,98 +54,104 @@ impl Refusal {
         Self::new(Status::BadRequest, info)
     }
 
-    fn within(mut self, context: &str) -> Self {
+    fn with_context(mut self, context: &str) -> Self {
         self.info = format!("{context}: {}", self.info);
         self
     }
 }
 
-/// What kind of message a channel orders.
+/// The kind of message that a channel orders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Kind {
-    /// Anything that the ordering service does not look into.
+pub enum MessageKind {
+    /// A message whose content the ordering service does not interpret.
     Normal,
-    /// A change of the channel's configuration, as the `CONFIG` envelope that the block will hold; in a system channel
-    /// also a new channel, as an `ORDERER_TRANSACTION`. Such a message has a block of its own.
+    /// A `CONFIG` envelope that changes the channel's configuration or, in a system channel, an
+    /// `ORDERER_TRANSACTION` that creates a channel. Such a message gets a block of its own.
     Config,
 }
 
-/// What a client wants.
+/// The kind of request that a Broadcast client makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Class {
-    /// That an ordinary message is ordered.
+pub enum RequestClass {
+    /// A request to order a normal message.
     Normal,
-    /// That the configuration is changed; of a channel that does not exist: that a system channel creates it.
+    /// A configuration update. If the channel does not exist, this asks the system channel to
+    /// create it.
     ConfigUpdate,
 }
 
-/// How strictly messages are checked.
+/// The settings that control message validation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Rules {
-    /// `General.Authentication.NoExpirationChecks`: senders may be expired.
+pub struct ValidationRules {
+    /// `General.Authentication.NoExpirationChecks`: whether senders with expired certificates are
+    /// accepted.
     pub no_expiration_checks: bool,
 }
 
-/// The channel that an envelope is for, and what it is.
+/// Returns the envelope's channel header, which holds the channel name and the message type.
 ///
 /// # Errors
-/// It cannot be told.
-pub fn channel_header(envelope: &RawEnvelope) -> Result<ChannelHeader, Refusal> {
+/// Returns `BAD_REQUEST` if the header cannot be decoded.
+pub fn channel_header(envelope: &RawEnvelope) -> Result<ChannelHeader, Rejection> {
     match EnvelopeParts::parse(envelope) {
         Ok(parts) => Ok(parts.channel_header),
-        Err(error) => Err(Refusal::bad_request(format!(
+        Err(error) => Err(Rejection::bad_request(format!(
             "could not determine channel ID: {error}"
         ))),
     }
 }
 
-/// What the sender of a message with this header wants. Types without a name are ordinary messages.
+/// Classifies a client's message by its header type. Unknown types are normal messages.
 ///
 /// # Errors
-/// Only orderers make messages of this type.
-pub fn classify(header: &ChannelHeader) -> Result<Class, Refusal> {
-    if header.is(HeaderType::ConfigUpdate) {
-        Ok(Class::ConfigUpdate)
-    } else if header.is(HeaderType::Config) || header.is(HeaderType::OrdererTransaction) {
-        Err(Refusal::bad_request(
+/// Returns `BAD_REQUEST` for `CONFIG` and `ORDERER_TRANSACTION`, which only orderers may create.
+pub fn classify(header: &ChannelHeader) -> Result<RequestClass, Rejection> {
+    if header.has_type(HeaderType::ConfigUpdate) {
+        Ok(RequestClass::ConfigUpdate)
+    } else if header.has_type(HeaderType::Config) || header.has_type(HeaderType::OrdererTransaction)
+    {
+        Err(Rejection::bad_request(
             "message is of type that cannot be processed directly",
         ))
     } else {
-        Ok(Class::Normal)
+        Ok(RequestClass::Normal)
     }
 }
 
-/// Judges an ordinary message under a configuration.
+/// Validates a normal message against the channel configuration.
 ///
 /// # Errors
-/// Why it is not ordered.
-pub fn normal(
+/// Returns a rejection if the channel is in maintenance mode, the message is empty or too large, or
+/// the sender is expired or not authorised to write.
+pub fn validate_normal(
     config: &ChannelConfig,
     envelope: &RawEnvelope,
-    rules: &Rules,
+    rules: &ValidationRules,
     now: UnixTime,
-) -> Result<(), Refusal> {
-    refuse_in_maintenance(config)?;
-    message(config, envelope, rules, now)
+) -> Result<(), Rejection> {
+    reject_in_maintenance(config)?;
+    validate_envelope(config, envelope, rules, now)
 }
 
-/// The part of [`normal`] that comes before the signature and the policy, for an orderer that leaves those to another.
+/// Runs the checks of [`validate_normal`] except for the signature and the policy, which a follower
+/// leaves to the leader.
 ///
 /// # Errors
-/// Why the message is not ordered.
-pub fn before_signature(
+/// Returns a rejection if the channel is in maintenance mode, the message is empty or too large, or
+/// the sender's certificate has expired.
+pub fn validate_without_signature(
     config: &ChannelConfig,
     envelope: &RawEnvelope,
-    rules: &Rules,
+    rules: &ValidationRules,
     now: UnixTime,
-) -> Result<(), Refusal> {
-    refuse_in_maintenance(config)?;
-    sender(config, envelope, rules, now).map(|_| ())
+) -> Result<(), Rejection> {
+    reject_in_maintenance(config)?;
+    validate_size_and_expiry(config, envelope, rules, now).map(|_| ())
 }
 
-fn refuse_in_maintenance(config: &ChannelConfig) -> Result<(), Refusal> {
+fn reject_in_maintenance(config: &ChannelConfig) -> Result<(), Rejection> {
     if in_maintenance(config) {
-        return Err(Refusal::new(
+        return Err(Rejection::new(
             Status::ServiceUnavailable,
             "normal transactions are rejected: maintenance mode",
         ));
@@ -157,22 +164,22 @@ fn in_maintenance(config: &ChannelConfig) -> bool {
         && config.state() != ConsensusState::Normal
 }
 
-/// The checks that every message has to pass, in their order: not empty, not too long, by somebody who is not expired
-/// and may write.
-fn message(
+/// Runs the checks that every message must pass, in this order: non-empty payload, size limit,
+/// sender expiry, and the writers policy.
+fn validate_envelope(
     config: &ChannelConfig,
     envelope: &RawEnvelope,
-    rules: &Rules,
+    rules: &ValidationRules,
     now: UnixTime,
-) -> Result<(), Refusal> {
-    let creator = sender(config, envelope, rules, now)?;
+) -> Result<(), Rejection> {
+    let creator = validate_size_and_expiry(config, envelope, rules, now)?;
     let path = if in_maintenance(config) {
         ORDERER_WRITERS
     } else {
         WRITERS
     };
     let Some(policy) = config.policies().get(path) else {
-        return Err(Refusal::bad_request(format!(
+        return Err(Rejection::bad_request(format!(
             "could not find policy {path}"
         )));
     };
@@ -183,78 +190,81 @@ fn message(
     };
     policy
         .evaluate(&[signed])
-        .map_err(|error| Refusal::new(Status::Forbidden, format!("{error}: permission denied")))
+        .map_err(|error| Rejection::new(Status::Forbidden, format!("{error}: permission denied")))
 }
 
-/// Who says to have sent the message, if it is not empty, not too long, and by somebody who is not expired.
-fn sender(
+/// Checks that the message is neither empty nor too large and that its sender has not expired.
+/// Returns the claimed sender identity.
+fn validate_size_and_expiry(
     config: &ChannelConfig,
     envelope: &RawEnvelope,
-    rules: &Rules,
+    rules: &ValidationRules,
     now: UnixTime,
-) -> Result<Bytes, Refusal> {
+) -> Result<Bytes, Rejection> {
     if envelope.payload().is_empty() {
-        return Err(Refusal::bad_request("message payload is empty"));
+        return Err(Rejection::bad_request("message payload is empty"));
     }
-    let longest = usize::try_from(config.batch_size().absolute_max_bytes).unwrap_or(usize::MAX);
+    let max_size = usize::try_from(config.batch_size().absolute_max_bytes).unwrap_or(usize::MAX);
     let size = envelope.size();
-    if size > longest {
-        return Err(Refusal::bad_request(format!(
-            "message payload is {size} bytes and exceeds maximum allowed {longest} bytes"
+    if size > max_size {
+        return Err(Rejection::bad_request(format!(
+            "message payload is {size} bytes and exceeds maximum allowed {max_size} bytes"
         )));
     }
     let creator = EnvelopeParts::parse(envelope)
         .and_then(|parts| parts.signature_header())
         .map(|header| header.creator)
         .map_err(|error| {
-            Refusal::bad_request(format!("could not convert message to signedData: {error}"))
+            Rejection::bad_request(format!("could not convert message to signedData: {error}"))
         })?;
     if !rules.no_expiration_checks {
-        // Also of those whom the channel does not know. Without a readable certificate the policy has the last word.
+        // This also applies to identities that the channel does not know. If the certificate cannot
+        // be parsed, the policy check decides.
         if let Some(expires_at) = config.membership().expires_at(&creator)
             && expires_at < now
         {
-            return Err(Refusal::bad_request("broadcast client identity expired"));
+            return Err(Rejection::bad_request("broadcast client identity expired"));
         }
     }
     Ok(creator)
 }
 
-/// Under what a configuration update is judged.
+/// The channel state and the signer that are needed to validate a configuration update.
 pub struct UpdateContext<'a> {
-    /// The configuration that it is to change.
+    /// The current configuration, to which the update applies.
     pub config: &'a ChannelConfig,
-    /// The consenters' Raft ids, in the configuration's order.
+    /// The consenters' Raft IDs, in configuration order.
     pub consenters: &'a [u64],
-    /// The Raft ids of the consenters heard of.
+    /// The Raft IDs of the active consenters.
     pub active: &'a [u64],
-    /// Signs the `CONFIG` message.
+    /// Signs the resulting `CONFIG` message.
     pub signer: &'a dyn Signer,
-    /// For its nonce.
+    /// The source of the `CONFIG` message's nonce.
     pub entropy: &'a Entropy,
 }
 
-/// Judges a configuration update, and makes the `CONFIG` message of it that is to be ordered.
+/// Validates a configuration update and returns the `CONFIG` message to order.
 ///
 /// # Errors
-/// Why it is not ordered.
-pub fn update(
+/// Returns a rejection if the sender is not authorised or the update is invalid for the current
+/// configuration.
+pub fn validate_update(
     context: &UpdateContext<'_>,
     envelope: &RawEnvelope,
-    rules: &Rules,
+    rules: &ValidationRules,
     now: UnixTime,
-) -> Result<RawEnvelope, Refusal> {
+) -> Result<RawEnvelope, Rejection> {
     let UpdateContext { config, .. } = *context;
-    message(config, envelope, rules, now).map_err(|refusal| {
-        refusal.within("config update for existing channel did not pass initial checks")
+    validate_envelope(config, envelope, rules, now).map_err(|rejection| {
+        rejection.with_context("config update for existing channel did not pass initial checks")
     })?;
     let channel = config.channel_id();
-    let applying = |error: quorate_fabric::config::ConfigError| {
-        Refusal::bad_request(format!(
+    let apply_error = |error: quorate_fabric::config::ConfigError| {
+        Rejection::bad_request(format!(
             "error applying config update to existing channel '{channel}': {error}"
         ))
     };
-    let proposed = config.propose_update(envelope).map_err(applying)?;
+    let proposed = config.propose_update(envelope).map_err(apply_error)?;
     raft_config::check_change(
         config,
         &proposed.next,
@@ -262,101 +272,103 @@ pub fn update(
         context.active,
         now,
     )
-    .map_err(applying)?;
-    let made = own_message(
+    .map_err(apply_error)?;
+    let config_message = signed_envelope(
         context,
         now,
         HeaderType::Config,
         channel,
         proposed.envelope.encode_to_vec(),
     )?;
-    message(config, &made, rules, now).map_err(|refusal| {
-        refusal.within("config update for existing channel did not pass final checks")
+    validate_envelope(config, &config_message, rules, now).map_err(|rejection| {
+        rejection.with_context("config update for existing channel did not pass final checks")
     })?;
     config.check_maintenance(&proposed).map_err(|error| {
-        Refusal::bad_request(format!(
+        Rejection::bad_request(format!(
             "config update for existing channel did not pass maintenance checks: {error}"
         ))
     })?;
-    Ok(made)
+    Ok(config_message)
 }
 
-/// Judges a request for a new channel under the configuration of the system channel, while `channels` channels exist
-/// (0: that is not known here), and makes the `ORDERER_TRANSACTION` of it that is to be ordered.
+/// Validates a channel creation request against the system channel's configuration, and returns the
+/// `ORDERER_TRANSACTION` to order. `channels` is the number of existing channels, or 0 if unknown.
 ///
-/// Who sent the request is not looked at: the signatures within it count.
+/// The request is authorised by the signatures inside it, not by its sender.
 ///
 /// # Errors
-/// Why there will be no such channel.
-pub fn creation(
+/// Returns a rejection if the request is invalid or the system channel does not allow the new
+/// channel.
+pub fn validate_creation(
     context: &UpdateContext<'_>,
     envelope: &RawEnvelope,
     channels: u64,
-    rules: &Rules,
+    rules: &ValidationRules,
     now: UnixTime,
-) -> Result<RawEnvelope, Refusal> {
+) -> Result<RawEnvelope, Rejection> {
     let system = context.config;
     let proposed = system
         .propose_channel(envelope)
-        .map_err(|error| Refusal::bad_request(error.to_string()))?;
-    let config = own_message(
+        .map_err(|error| Rejection::bad_request(error.to_string()))?;
+    let config = signed_envelope(
         context,
         now,
         HeaderType::Config,
         proposed.next.channel_id(),
         proposed.envelope.encode_to_vec(),
     )?;
-    let made = own_message(
+    let config_message = signed_envelope(
         context,
         now,
         HeaderType::OrdererTransaction,
         system.channel_id(),
         config.encoded().to_vec(),
     )?;
-    message(system, &made, rules, now)?;
+    validate_envelope(system, &config_message, rules, now)?;
     system
         .check_creation(&proposed, channels, now)
         .map_err(|error| {
-            // Another time it may be possible.
+            // The request may succeed once maintenance mode ends.
             let status = if in_maintenance(system) {
                 Status::ServiceUnavailable
             } else {
                 Status::BadRequest
             };
-            Refusal::new(status, error.to_string())
+            Rejection::new(status, error.to_string())
         })?;
-    Ok(made)
+    Ok(config_message)
 }
 
-/// Judges a message for a channel that this orderer is no consenter of: its senders learn what is wrong with it before
-/// they learn that nobody orders it here.
+/// Validates a message for a channel of which this orderer is not a consenter. The sender of an
+/// invalid message gets the validation error rather than `SERVICE_UNAVAILABLE`.
 ///
 /// # Errors
-/// What is wrong with it.
-pub fn unserved(
+/// Returns a rejection if the message is invalid.
+pub fn validate_unserved(
     config: &ChannelConfig,
-    class: Class,
+    class: RequestClass,
     envelope: &RawEnvelope,
-    rules: &Rules,
+    rules: &ValidationRules,
     now: UnixTime,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     match class {
-        Class::Normal => normal(config, envelope, rules, now),
-        Class::ConfigUpdate => message(config, envelope, rules, now),
+        RequestClass::Normal => validate_normal(config, envelope, rules, now),
+        RequestClass::ConfigUpdate => validate_envelope(config, envelope, rules, now),
     }
 }
 
-/// Judges a `CONFIG` message or an `ORDERER_TRANSACTION` again that was made under an earlier configuration, or by
-/// another orderer, and makes it anew.
+/// Revalidates and rebuilds a `CONFIG` message or an `ORDERER_TRANSACTION` that was built under an
+/// earlier configuration or by another orderer.
 ///
 /// # Errors
-/// Why it is no longer ordered.
-pub fn config_again(
+/// Returns a rejection if the message is malformed or its update is invalid under the current
+/// configuration.
+pub fn revalidate_config(
     context: &UpdateContext<'_>,
     envelope: &RawEnvelope,
-    rules: &Rules,
+    rules: &ValidationRules,
     now: UnixTime,
-) -> Result<RawEnvelope, Refusal> {
+) -> Result<RawEnvelope, Rejection> {
     let created = created_channel(envelope)?;
     let creates = created.is_some();
     let config = match created {
@@ -364,61 +376,67 @@ pub fn config_again(
         None => config_envelope(envelope)?,
     };
     let Some(last) = config.last_update else {
-        return Err(Refusal::bad_request("config message has no last update"));
+        return Err(Rejection::bad_request("config message has no last update"));
     };
-    let wanted = RawEnvelope::new(&last.payload, &last.signature);
+    let original = RawEnvelope::new(&last.payload, &last.signature);
     if creates {
-        creation(context, &wanted, 0, rules, now)
+        validate_creation(context, &original, 0, rules, now)
     } else {
-        update(context, &wanted, rules, now)
+        validate_update(context, &original, rules, now)
     }
 }
 
-/// Why a request for a new channel is not ordered if another one was served since it was judged. `channels` are those that
-/// exist.
-pub fn created_again(envelope: &RawEnvelope, channels: &BTreeSet<String>) -> Option<Refusal> {
+/// Returns a rejection if the envelope requests a channel that is among the existing `channels`.
+/// This happens if another request created the channel after this one was validated.
+pub fn duplicate_creation_rejection(
+    envelope: &RawEnvelope,
+    channels: &BTreeSet<String>,
+) -> Option<Rejection> {
     let created = CreatedChannel::from_envelope(envelope).ok()??;
     let channel = created.channel_id;
-    // What a client reads that comes later still: its request is an update of a channel then.
+    // Use the error prefix that a later request would get, which is treated as an update of the
+    // existing channel.
     channels.contains(&channel).then(|| {
-        Refusal::bad_request(format!(
+        Rejection::bad_request(format!(
             "error applying config update to existing channel '{channel}': another request has created it"
         ))
     })
 }
 
-fn created_channel(envelope: &RawEnvelope) -> Result<Option<CreatedChannel>, Refusal> {
+fn created_channel(envelope: &RawEnvelope) -> Result<Option<CreatedChannel>, Rejection> {
     CreatedChannel::from_envelope(envelope)
-        .map_err(|error: ConfigError| Refusal::bad_request(error.to_string()))
+        .map_err(|error: ConfigError| Rejection::bad_request(error.to_string()))
 }
 
-/// The configuration in a message of kind [`Kind::Config`]: the channel's next one, or that of a new channel.
+/// Returns the configuration in a [`MessageKind::Config`] message: the channel's next
+/// configuration, or that of a new channel.
 ///
 /// # Errors
-/// It holds none.
-pub fn config_within(envelope: &RawEnvelope) -> Result<ConfigEnvelope, Refusal> {
+/// Returns `BAD_REQUEST` if the message contains no configuration.
+pub fn extract_config(envelope: &RawEnvelope) -> Result<ConfigEnvelope, Rejection> {
     match created_channel(envelope)? {
         Some(created) => Ok(created.config),
         None => config_envelope(envelope),
     }
 }
 
-/// What a `CONFIG` message holds.
+/// Decodes the `ConfigEnvelope` of a `CONFIG` message.
 ///
 /// # Errors
-/// It is none.
-pub fn config_envelope(envelope: &RawEnvelope) -> Result<ConfigEnvelope, Refusal> {
-    let parts =
-        EnvelopeParts::parse(envelope).map_err(|error| Refusal::bad_request(error.to_string()))?;
-    if !parts.channel_header.is(HeaderType::Config) {
-        return Err(Refusal::bad_request("message is not of type CONFIG"));
+/// Returns `BAD_REQUEST` if the envelope is not a well-formed `CONFIG` message.
+pub fn config_envelope(envelope: &RawEnvelope) -> Result<ConfigEnvelope, Rejection> {
+    let parts = EnvelopeParts::parse(envelope)
+        .map_err(|error| Rejection::bad_request(error.to_string()))?;
+    if !parts.channel_header.has_type(HeaderType::Config) {
+        return Err(Rejection::bad_request("message is not of type CONFIG"));
     }
     ConfigEnvelope::decode(parts.data).map_err(|error| {
-        Refusal::bad_request(format!("error unmarshalling ConfigEnvelope: {error}"))
+        Rejection::bad_request(format!("error unmarshalling ConfigEnvelope: {error}"))
     })
 }
 
-/// The consenters and options that a configuration names.
+/// Returns the Raft consenters and options in a configuration, or `None` if they are missing or
+/// malformed.
 pub fn consensus_metadata(config: &ConfigEnvelope) -> Option<ConfigMetadata> {
     let value = config
         .config
@@ -433,14 +451,15 @@ pub fn consensus_metadata(config: &ConfigEnvelope) -> Option<ConfigMetadata> {
     ConfigMetadata::decode(consensus.metadata.as_slice()).ok()
 }
 
-/// A message in our name. When it was made says how long the former certificates of a rotated consenter count.
-fn own_message(
+/// Builds an envelope signed by this orderer. Its timestamp determines how long a rotated
+/// consenter's previous certificates are accepted.
+fn signed_envelope(
     context: &UpdateContext<'_>,
     now: UnixTime,
     header_type: HeaderType,
     channel: &str,
     data: Vec<u8>,
-) -> Result<RawEnvelope, Refusal> {
+) -> Result<RawEnvelope, Rejection> {
     let nonce: [u8; NONCE_BYTES] = context.entropy.bytes();
     let header = ChannelHeaderMessage {
         r#type: header_type as i32,
@@ -452,5 +471,5 @@ fn own_message(
         ..ChannelHeaderMessage::default()
     };
     envelope::sign(&header, data, &nonce, context.signer)
-        .map_err(|error| Refusal::new(Status::InternalServerError, error.to_string()))
+        .map_err(|error| Rejection::new(Status::InternalServerError, error.to_string()))
 }

@@ -1,18 +1,20 @@
-//! How orderers talk to each other: `Cluster.Step` on both sides.
+//! Communication between orderers: the client and the server of `Cluster.Step`.
 //!
-//! A [`Transport`] knows, for every channel, who its consenters are. Outwards it carries consensus messages and forwarded
-//! transactions; inwards ([`Transport::service`]) it recognises callers by the public key of their TLS certificate and
-//! hands what they send to a [`Dispatch`]. What the bytes of a consensus message mean is the business of the channel;
-//! which channels exist that of the registrar; accepting connections that of [`crate::listener`].
+//! A [`Transport`] knows the consenters of every channel. It sends consensus messages and forwards
+//! transactions. Its server ([`Transport::service`]) authenticates callers by the public key of
+//! their TLS certificate and passes their messages to a [`Dispatch`]. The channel interprets
+//! consensus messages, the registrar tracks which channels exist, and [`crate::listener`] accepts
+//! connections.
 //!
-//! Fabric's protocol has no answer to a forwarded transaction: its orderers verify before they forward, and the leader
-//! believes them. Ours verifies as leader, and answers those who ask for it in the headers of the stream ([`ANSWERS`]), so
-//! that a follower need not verify as well and its client hears what the leader says. Towards Fabric's orderers both sides
-//! behave as Fabric's do.
+//! Fabric's protocol has no response to a forwarded transaction: a Fabric follower validates before
+//! forwarding, and the leader trusts it. A Quorate leader validates the transaction itself and
+//! responds if the stream's headers request it ([`EXTENSION_HEADER`]). The follower can then skip
+//! validation and return the leader's response to its client. With a Fabric peer, both client and
+//! server behave as Fabric does.
 //!
-//! A connection leads to an address with a public key and serves all channels; on it, each channel has a stream for
-//! consensus messages and one for transactions, opened when first needed. Between orderers of ours the heartbeats of all
-//! channels share one stream, so that a thousand idle channels cost a thousand entries in a table.
+//! All channels share one connection per address and public key. On it, each channel opens one
+//! stream for consensus messages and one for transactions, on first use. Between Quorate orderers
+//! the heartbeats of all channels share one stream, so an idle channel costs only a table entry.
 
 mod connection;
 mod expiry;
@@ -38,134 +40,143 @@ use quorate_identity::mutual_tls::{ClientTls, public_key};
 use quorate_runtime::{Clock, Entropy, Tasks};
 use tokio::time::Instant;
 
-pub(crate) use connection::{Destination, Unconnected, dial};
+pub(crate) use connection::{ConnectError, Destination, dial};
 pub use connection::{Link, RECONNECT_MAX, RECONNECT_MIN};
 pub use expiry::track_expiry;
-pub use service::{STRANGERS_MESSAGE_BYTES, StepService};
+pub use service::{MAX_NON_MEMBER_MESSAGE_BYTES, StepService};
 
 use crate::channel::SubmitError;
-use crate::checks::Refusal;
+use crate::checks::Rejection;
 use crate::grpc::StreamMetrics;
 use crate::listener::go_duration;
 use crate::metrics::{self, OrdererMetrics};
 use crate::options;
 use connection::{Connection, Dialler, LOG};
-use stream::{Kind, Lane, SendError};
+use stream::{SendError, SendQueue, StreamKind};
 
-/// The header by which the opener of a stream asks for an answer to each transaction, and by which it is promised.
-pub const ANSWERS: &str = "quorate-answers";
+/// The header with which a client requests a protocol extension for a stream, such as a response to
+/// each transaction. The server confirms by returning the same header.
+pub const EXTENSION_HEADER: &str = "quorate-answers";
 
-/// The header's value for that.
+/// The header value that requests a response to each forwarded transaction.
 const TRANSACTIONS: &str = "transactions";
 
-/// The header's value by which the opener of a stream asks that heartbeats of all channels be taken from it, and that none of
-/// them end it.
+/// The header value that requests a stream for the heartbeats of all channels, which a rejected
+/// heartbeat does not end.
 const HEARTBEATS: &str = "heartbeats";
 
-/// How long a consenter whose certificates were exchanged may go on with the former ones. Enough to update many channels
-/// before it is started again; a key that somebody else knows should not be good for much longer.
+/// How long a consenter may keep using its previous certificates after a rotation.
+///
+/// This is long enough to update many channels before the consenter restarts, and short enough that
+/// a compromised key soon stops working.
 pub const ROTATION_OVERLAP: Duration = Duration::from_secs(60 * 60);
 
-/// How long the streams to a consenter that was removed stay open: the last messages tell it that its removal is decided.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// How long the streams to a removed consenter stay open, so that the last messages can inform it
+/// that its removal is committed.
+const REMOVAL_DRAIN_PERIOD: Duration = Duration::from_secs(2);
 
-/// How an orderer refuses whoever is no consenter of the channel, as far as it knows.
-const STRANGER: &str = "certificate extracted from TLS connection isn't authorized";
+/// Fabric's error text for a caller that is not a consenter of the channel.
+const NOT_AUTHORIZED: &str = "certificate extracted from TLS connection isn't authorized";
 
-/// One consenter of a channel, as its configuration has it.
+/// A consenter as listed in the channel configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its Raft id.
+    /// The consenter's Raft ID.
     pub id: u64,
-    /// Where its cluster service listens.
+    /// The host of the consenter's cluster service.
     pub host: String,
-    /// The port there.
+    /// The port of the consenter's cluster service.
     pub port: u16,
-    /// The certificate that it shows as a client, PEM or DER.
+    /// The consenter's TLS client certificate, in PEM or DER.
     pub client_cert: Bytes,
-    /// The certificate that it shows as a server, PEM or DER.
+    /// The consenter's TLS server certificate, in PEM or DER.
     pub server_cert: Bytes,
 }
 
 impl Member {
-    /// `host:port`.
+    /// Returns the address as `host:port`.
     #[must_use]
     pub fn address(&self) -> String {
         format!("{}:{}", self.host, self.port)
     }
 }
 
-/// Why a request of another orderer was not taken: the text that ends its stream, with gRPC's status 2.
+/// The rejection of another orderer's request. The stream ends with this text and gRPC status 2
+/// (`UNKNOWN`).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct StepRefusal(pub String);
+pub struct StepError(pub String);
 
-/// Who receives what other orderers send.
+/// Receives the messages that other orderers send.
 pub trait Dispatch: Send + Sync + 'static {
-    /// A consensus message of consenter `from`. Must not block.
+    /// Delivers a consensus message from consenter `from`. Must not block.
     ///
     /// # Errors
-    /// What ends the sender's stream.
+    /// Returns an error if the message is rejected, which ends the sender's stream.
     fn consensus(
         &self,
         channel: &str,
         from: u64,
         payload: Bytes,
         metadata: Bytes,
-    ) -> Result<(), StepRefusal>;
+    ) -> Result<(), StepError>;
 
-    /// Transactions that another orderer forwards over one stream, and what becomes of each, in their order.
+    /// Submits the transactions that another orderer forwards on one stream, and returns their
+    /// outcomes in the same order.
     ///
-    /// An error among the former is passed on, and ends the latter. So does the first transaction that is refused, unless
-    /// `insistent`.
-    fn submit(&self, forwarded: ForwardedStream, insistent: bool) -> OutcomeStream;
+    /// An error in the input stream is passed on and ends the output stream. The first rejected
+    /// transaction also ends it, unless `continue_on_rejection` is set.
+    fn submit(&self, forwarded: ForwardedStream, continue_on_rejection: bool) -> OutcomeStream;
 }
 
-/// A transaction on its way to another consenter.
+/// A transaction to forward to another consenter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transaction {
-    /// The configuration sequence under which it was checked; none if the receiver has to.
+    /// The configuration sequence at which the transaction was validated, or `None` if the receiver
+    /// must validate it.
     pub validated_at: Option<u64>,
-    /// It may be ordered by the leader of this term only, and in it: whoever sends it keeps it, and gives it to the next
-    /// leader if it does not appear. None: whoever takes it over sees to it that it is ordered.
+    /// If set, only the leader of this term may order the transaction, and only during that term.
+    /// The sender retains the transaction and forwards it to the next leader if it does not commit.
+    /// If `None`, the receiver is responsible for getting it ordered.
     pub term: Option<u64>,
-    /// The envelope.
+    /// The encoded envelope.
     pub envelope: Bytes,
 }
 
-/// A transaction that a consenter of the channel forwards.
+/// A transaction received from another consenter of the channel.
 #[derive(Debug)]
 pub struct Forwarded {
-    /// The channel.
+    /// The channel's name.
     pub channel: String,
-    /// The consenter.
+    /// The sender's Raft ID.
     pub from: u64,
-    /// The configuration sequence under which it says to have checked the transaction.
+    /// The configuration sequence at which the sender claims to have validated the transaction.
     pub last_validation_seq: u64,
-    /// See [`Transaction::term`].
+    /// The Raft term to which the transaction is restricted, see [`Transaction::term`].
     pub term: Option<u64>,
-    /// The transaction.
+    /// The transaction's envelope.
     pub envelope: RawEnvelope,
 }
 
-/// The transactions of one stream, until it breaks.
+/// The transactions received on one stream. An error means that the stream broke.
 pub type ForwardedStream = BoxStream<'static, Result<Forwarded, tonic::Status>>;
 
-/// What became of the transactions of one stream.
+/// The outcomes of the transactions of one stream, in order.
 pub type OutcomeStream = BoxStream<'static, Result<Result<(), SubmitError>, tonic::Status>>;
 
-/// The settings of `General.Cluster` that concern talking, and the limit on messages.
+/// The transport settings from `General.Cluster`, and the message size limit.
 #[derive(Debug, Clone)]
 pub struct TransportOptions {
-    /// `SendBufferSize`: messages waiting in one stream.
+    /// `SendBufferSize`: the capacity of each stream's send queue, in messages.
     pub send_buffer_size: usize,
-    /// `DialTimeout`: how long connecting may take.
+    /// `DialTimeout`: the timeout for establishing a connection.
     pub dial_timeout: Duration,
-    /// `RPCTimeout`: how long a message may wait in front of a stream.
+    /// `RPCTimeout`: how long a message may wait in a stream's send queue.
     pub rpc_timeout: Duration,
-    /// `CertExpirationWarningThreshold`: how early certificates that will expire are warned of.
+    /// `CertExpirationWarningThreshold`: how long before a peer's certificate expires the warnings
+    /// start.
     pub certificate_warning: Duration,
-    /// The longest message, in bytes, both ways.
+    /// The maximum size of a sent or received message, in bytes.
     pub max_message_size: usize,
 }
 
@@ -182,9 +193,9 @@ impl Default for TransportOptions {
 }
 
 impl TransportOptions {
-    /// Those of a configuration.
+    /// Extracts the transport settings from the `General` section of the orderer configuration.
     #[must_use]
-    pub fn of(general: &options::General) -> Self {
+    pub fn from_config(general: &options::General) -> Self {
         let cluster = &general.cluster;
         Self {
             send_buffer_size: usize::try_from(cluster.send_buffer_size).unwrap_or(usize::MAX),
@@ -196,54 +207,58 @@ impl TransportOptions {
     }
 }
 
-/// Why a transaction could not be forwarded.
+/// The reason why a transaction could not be forwarded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardError {
-    /// The other orderer will not have it, now or ever.
+    /// The other orderer rejected the transaction as invalid. A retry would not help.
     #[error(transparent)]
-    Refused(Refusal),
-    /// The other orderer is not known to do what was asked for: to check what it is given, or to order it in one term or
-    /// not at all. Nothing was sent.
-    #[error("the other orderer is not known to check what is forwarded to it, or to heed terms")]
-    Unable,
-    /// The connection is not there, or ended, or the other orderer does not order at the moment. The transaction may have
-    /// been taken over all the same.
+    Rejected(Rejection),
+    /// The transaction needs validation or a term restriction, and the other orderer is not known
+    /// to support these. Nothing was sent.
+    #[error(
+        "the other orderer is not known to validate forwarded transactions or to enforce \
+         term restrictions"
+    )]
+    Unsupported,
+    /// The connection is down or broke, or the other orderer cannot order at the moment. The
+    /// transaction may have been accepted anyway.
     #[error("{0}")]
     Failed(String),
 }
 
-/// What became of a consensus message.
+/// The outcome of sending a consensus message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sent {
-    /// It waits for the connection, behind those sent before.
+pub enum SendOutcome {
+    /// The message is queued behind the messages sent before it.
     Queued,
-    /// This one or earlier ones to the same consenter are known to be lost: Raft should be told that it is unreachable.
+    /// This message or earlier messages to the same consenter were lost. The consenter should be
+    /// reported to Raft as unreachable.
     Lost,
-    /// Lost, because the other one says that we are no consenter of the channel.
-    Disowned,
+    /// The message was lost because the peer rejects this orderer as a non-member of the channel.
+    RejectedAsNonMember,
 }
 
-/// Talks to the consenters of all channels; cheap to clone.
+/// The cluster transport, which communicates with the consenters of all channels. Cheap to clone.
 #[derive(Clone)]
 pub struct Transport {
-    core: Arc<Core>,
+    core: Arc<TransportState>,
 }
 
-/// What both sides share.
-struct Core {
-    wiring: Arc<Wiring>,
-    channels: RwLock<HashMap<String, Arc<Consenters>>>,
+/// The state that the client side and the server side share.
+struct TransportState {
+    context: Arc<TransportContext>,
+    channels: RwLock<HashMap<String, Arc<ChannelMembers>>>,
     routes: Mutex<BTreeMap<Destination, Weak<Route>>>,
 }
 
-/// What all channels share of the way to one destination.
+/// The connection and the heartbeat stream to one destination, shared by all channels.
 struct Route {
     connection: Arc<Connection>,
-    heartbeats: Lane,
+    heartbeats: SendQueue,
 }
 
-/// What everything that sends or receives needs.
-struct Wiring {
+/// The options, metrics and dialler that all streams use.
+struct TransportContext {
     options: TransportOptions,
     metrics: metrics::Cluster,
     steps: StreamMetrics,
@@ -251,79 +266,88 @@ struct Wiring {
     dialler: Arc<Dialler>,
 }
 
-/// The consenters of one channel.
+/// The consenters of one channel, indexed for sending and for authentication.
 #[derive(Clone, Default)]
-struct Consenters {
-    by_id: BTreeMap<u64, Arc<Remote>>,
+struct ChannelMembers {
+    by_id: BTreeMap<u64, Arc<RemoteConsenter>>,
     by_client_key: HashMap<Vec<u8>, u64>,
-    /// By id, what the configuration says.
-    keys: BTreeMap<u64, Keys>,
-    /// Those whose certificates were exchanged and who have not shown the new ones yet.
-    overlaps: BTreeMap<u64, Overlap>,
+    /// The public keys from the channel configuration, by Raft ID.
+    keys: BTreeMap<u64, ConsenterKeys>,
+    /// The consenters whose certificates were rotated and that have not presented the new ones yet.
+    overlaps: BTreeMap<u64, RotationOverlap>,
 }
 
-/// The public keys of a consenter's certificates.
+/// The public keys of a consenter's client and server certificates.
 #[derive(Clone, PartialEq, Eq)]
-struct Keys {
+struct ConsenterKeys {
     client: Vec<u8>,
     server: Vec<u8>,
 }
 
-/// A consenter is known by its former certificates as well, until it shows the new ones: between the update that exchanges
-/// them and its restart it would be lost to the others otherwise, and with it what they can spare.
+/// The period after a rotation during which a consenter's previous keys are accepted too.
+///
+/// Without it, the consenter would be cut off between the configuration update and its restart,
+/// which would reduce the cluster's fault tolerance.
 #[derive(Clone)]
-struct Overlap {
-    former: Keys,
+struct RotationOverlap {
+    previous: ConsenterKeys,
     until: Instant,
 }
 
-impl Consenters {
-    /// The overlap of a consenter that is about to have these keys, if it is not over. At another address it is another
-    /// machine, and whoever has the former keys is it no longer.
-    fn overlap(&self, member: &Member, keys: &Keys, now: Instant) -> Option<Overlap> {
-        let place = &self.by_id.get(&member.id)?.destination;
-        if (&place.host, place.port) != (&member.host, member.port) {
+impl ChannelMembers {
+    /// Returns the rotation overlap, if any, that applies when `member` is configured with `keys`.
+    /// There is none if the address changes too, because the holder of the previous keys is then a
+    /// different host.
+    fn overlap(
+        &self,
+        member: &Member,
+        keys: &ConsenterKeys,
+        now: Instant,
+    ) -> Option<RotationOverlap> {
+        let destination = &self.by_id.get(&member.id)?.destination;
+        if (&destination.host, destination.port) != (&member.host, member.port) {
             return None;
         }
-        let before = self.keys.get(&member.id)?;
-        if before == keys {
-            let going_on = self.overlaps.get(&member.id)?;
-            return (now < going_on.until).then(|| going_on.clone());
+        let previous_keys = self.keys.get(&member.id)?;
+        if previous_keys == keys {
+            let ongoing = self.overlaps.get(&member.id)?;
+            return (now < ongoing.until).then(|| ongoing.clone());
         }
-        Some(Overlap {
-            former: before.clone(),
+        Some(RotationOverlap {
+            previous: previous_keys.clone(),
             until: now + ROTATION_OVERLAP,
         })
     }
 
-    /// Whether this key of consenter `id` is one that it had before only.
-    fn is_former(&self, id: u64, client_key: &[u8]) -> bool {
+    /// Returns whether `client_key` differs from the configured client key of consenter `id`.
+    fn is_previous_client_key(&self, id: u64, client_key: &[u8]) -> bool {
         self.keys
             .get(&id)
             .is_some_and(|keys| keys.client != client_key)
     }
 
-    /// Whether consenter `id` shows us as a server another key than it has now. Only a connection tells.
-    fn shows_former(&self, id: u64) -> bool {
+    /// Returns whether consenter `id` presents a server key other than its configured one. Returns
+    /// `false` while it is not connected.
+    fn presents_previous_server_key(&self, id: u64) -> bool {
         let remote = self.by_id.get(&id);
-        let shown = remote.and_then(|remote| remote.route.connection.server());
-        shown
+        let presented = remote.and_then(|remote| remote.route.connection.server_certificate());
+        presented
             .zip(self.keys.get(&id))
-            .is_some_and(|(shown, keys)| shown.public_key != keys.server)
+            .is_some_and(|(presented, keys)| presented.public_key != keys.server)
     }
 }
 
-/// One consenter of one channel.
-struct Remote {
+/// The send queues to one consenter of one channel.
+struct RemoteConsenter {
     destination: Destination,
     route: Arc<Route>,
-    consensus: Lane,
-    transactions: Lane,
+    consensus: SendQueue,
+    transactions: SendQueue,
 }
 
 impl Transport {
-    /// A transport without channels. Its tasks belong to `tasks`. Without `tls` it talks plain HTTP/2, and nobody can
-    /// recognise it.
+    /// Creates a transport without channels, whose background tasks belong to `tasks`. Without
+    /// `tls` it uses plain HTTP/2, and other orderers cannot authenticate it.
     #[must_use]
     pub fn new(
         options: TransportOptions,
@@ -343,8 +367,8 @@ impl Transport {
             up: metrics.egress_tls_connection_count.clone(),
         };
         Self {
-            core: Arc::new(Core {
-                wiring: Arc::new(Wiring {
+            core: Arc::new(TransportState {
+                context: Arc::new(TransportContext {
                     options,
                     metrics,
                     steps,
@@ -357,44 +381,47 @@ impl Transport {
         }
     }
 
-    /// The service through which other orderers reach `dispatch`.
+    /// Returns the gRPC service that passes other orderers' messages to `dispatch`.
     #[must_use]
     pub fn service(&self, dispatch: Arc<dyn Dispatch>) -> StepService {
         StepService {
             core: self.core.clone(),
             dispatch,
-            metrics: self.core.wiring.steps.clone(),
+            metrics: self.core.context.steps.clone(),
         }
     }
 
-    /// Replaces the consenters of a channel: `members` are all of them, this orderer included. Streams to those that stay
-    /// as they are stay open; connections that nobody needs any more are closed.
+    /// Replaces the consenters of a channel with `members`, which includes this orderer. Streams to
+    /// unchanged consenters stay open, and unused connections are closed.
     ///
-    /// A consenter that has other certificates than before is known by the former ones too, until it shows the new ones,
-    /// for an hour at most; and not if another consenter has these now, or it has another address.
+    /// After a rotation, a consenter's previous certificates are also accepted until it presents
+    /// the new ones, for at most one hour. This does not apply if its address changed or if another
+    /// consenter now uses those certificates.
     pub fn configure(&self, channel: &str, members: &[Member]) {
         self.configure_at(channel, members, Instant::now());
     }
 
     fn configure_at(&self, channel: &str, members: &[Member], time: Instant) {
         let core = &self.core;
-        let before = core.consenters(channel).unwrap_or_default();
-        let mut now = Consenters::default();
+        let previous_members = core.consenters(channel).unwrap_or_default();
+        let mut updated = ChannelMembers::default();
         for member in members {
             let endpoint = member.address();
             let client = public_key(&member.client_cert);
             match &client {
                 Ok(key) => {
-                    now.by_client_key.insert(key.clone(), member.id);
+                    updated.by_client_key.insert(key.clone(), member.id);
                 }
                 Err(error) => {
-                    tracing::error!(target: LOG, %channel, "the client certificate of consenter {}({endpoint}) cannot be read, so it will not be recognised: {error}", member.id);
+                    tracing::error!(target: LOG, %channel, "Cannot parse the client certificate of consenter {}({endpoint}), so \
+                         its requests will be rejected: {error}", member.id);
                 }
             }
             let server = match public_key(&member.server_cert) {
                 Ok(key) => key,
                 Err(error) => {
-                    tracing::error!(target: LOG, %channel, "the server certificate of consenter {}({endpoint}) cannot be read, so it cannot be reached: {error}", member.id);
+                    tracing::error!(target: LOG, %channel, "Cannot parse the server certificate of consenter {}({endpoint}), so \
+                         no messages can be sent to it: {error}", member.id);
                     continue;
                 }
             };
@@ -404,29 +431,33 @@ impl Transport {
                 public_keys: vec![server.clone()],
             };
             if let Ok(client) = client {
-                let keys = Keys { client, server };
-                // Whoever has the former key as another consenter would get what is not for it.
-                let is_anothers = |key: &[u8]| {
+                let keys = ConsenterKeys { client, server };
+                // If another consenter now uses the previous key, it would receive messages that
+                // are not meant for it.
+                let used_by_other = |key: &[u8]| {
                     members.iter().any(|other| {
                         other.id != member.id
-                            && public_key(&other.server_cert).is_ok_and(|own| own == key)
+                            && public_key(&other.server_cert)
+                                .is_ok_and(|other_key| other_key == key)
                     })
                 };
-                let overlap = before.overlap(member, &keys, time);
+                let overlap = previous_members.overlap(member, &keys, time);
                 if let Some(overlap) =
-                    overlap.filter(|overlap| !is_anothers(&overlap.former.server))
+                    overlap.filter(|overlap| !used_by_other(&overlap.previous.server))
                 {
-                    if overlap.former.server != keys.server {
-                        destination.public_keys.push(overlap.former.server.clone());
+                    if overlap.previous.server != keys.server {
+                        destination
+                            .public_keys
+                            .push(overlap.previous.server.clone());
                     }
-                    now.overlaps.insert(member.id, overlap);
+                    updated.overlaps.insert(member.id, overlap);
                 }
-                now.keys.insert(member.id, keys);
+                updated.keys.insert(member.id, keys);
             }
-            let remote = match before.by_id.get(&member.id) {
+            let remote = match previous_members.by_id.get(&member.id) {
                 Some(same) if same.destination == destination => same.clone(),
-                former => {
-                    match former {
+                existing => {
+                    match existing {
                         None => {
                             tracing::info!(target: LOG, "Allocating a new stub for node {} with endpoint of {endpoint} for channel {channel}", member.id);
                         }
@@ -437,26 +468,27 @@ impl Transport {
                     Arc::new(core.remote(channel, member.id, destination))
                 }
             };
-            now.by_id.insert(member.id, remote);
+            updated.by_id.insert(member.id, remote);
         }
-        for (id, overlap) in &now.overlaps {
-            // Whoever has the key by the configuration comes first.
-            let key = overlap.former.client.clone();
-            now.by_client_key.entry(key).or_insert(*id);
+        for (id, overlap) in &updated.overlaps {
+            // A configured key takes precedence over another consenter's previous key.
+            let key = overlap.previous.client.clone();
+            updated.by_client_key.entry(key).or_insert(*id);
         }
-        for (id, gone) in &before.by_id {
-            if !now.by_id.contains_key(id) {
-                tracing::info!(target: LOG, "Deactivated node {id} who's endpoint is {} as it's removed from membership of channel {channel}", gone.destination);
-                core.bid_farewell(gone.clone());
+        for (id, removed) in &previous_members.by_id {
+            if !updated.by_id.contains_key(id) {
+                tracing::info!(target: LOG, "Deactivated node {id} who's endpoint is {} as it's removed from membership of channel {channel}", removed.destination);
+                core.drain_removed(removed.clone());
             }
         }
         core.channels
             .write()
             .unwrap_or_else(PoisonError::into_inner)
-            .insert(channel.to_owned(), Arc::new(now));
+            .insert(channel.to_owned(), Arc::new(updated));
     }
 
-    /// Forgets a channel: its streams end, and callers are told that it does not exist.
+    /// Removes a channel. Its streams end, and callers get an error that the channel does not
+    /// exist.
     pub fn remove(&self, channel: &str) {
         self.core
             .channels
@@ -465,8 +497,8 @@ impl Transport {
             .remove(channel);
     }
 
-    /// The consenters of a channel whose certificates were exchanged, and who have not called with the new ones yet, or
-    /// still answer with the former ones.
+    /// Returns the Raft IDs of the consenters whose certificates were rotated and that have not yet
+    /// called with the new client certificate, or still present the previous server certificate.
     #[must_use]
     pub fn rotated(&self, channel: &str) -> Vec<u64> {
         let now = Instant::now();
@@ -475,75 +507,82 @@ impl Transport {
         overlaps
             .filter(|(id, overlap)| {
                 now < overlap.until
-                    && (consenters.is_former(**id, &overlap.former.client)
-                        || consenters.shows_former(**id))
+                    && (consenters.is_previous_client_key(**id, &overlap.previous.client)
+                        || consenters.presents_previous_server_key(**id))
             })
             .map(|(id, _)| *id)
             .collect()
     }
 
-    /// Until when the certificate is valid that a consenter shows us; `None` while we are not connected to it. It may
-    /// be another one than the channel has for it, over the same key.
+    /// Returns the expiry time of the server certificate that a consenter presents, or `None` while
+    /// it is not connected. The certificate may differ from the configured one if it has the same
+    /// key.
     #[must_use]
-    pub fn shown_until(&self, channel: &str, id: u64) -> Option<UnixTime> {
+    pub fn peer_certificate_expiry(&self, channel: &str, id: u64) -> Option<UnixTime> {
         let remote = self.core.lookup(channel, id).ok()?;
-        let server = remote.route.connection.server()?;
+        let server = remote.route.connection.server_certificate()?;
         Some(server.not_after)
     }
 
-    /// Sends a consensus message. Never blocks: what does not fit into the buffer is lost, as Raft allows.
-    pub fn send(&self, channel: &str, to: u64, payload: &[Bytes], metadata: &Bytes) -> Sent {
-        let offered = match self.core.lookup(channel, to) {
+    /// Sends a consensus message. Never blocks, and drops the message if the queue is full, which
+    /// Raft tolerates.
+    pub fn send(&self, channel: &str, to: u64, payload: &[Bytes], metadata: &Bytes) -> SendOutcome {
+        let result = match self.core.lookup(channel, to) {
             Ok(remote) => {
-                let request = wire::consensus(channel, payload, metadata);
-                let beats = payload.first().is_some_and(|first| is_heartbeat(first));
-                if beats && remote.route.heartbeats.offer_where_promised(&request) {
-                    return Sent::Queued;
+                let request = wire::encode_consensus(channel, payload, metadata);
+                let is_heartbeat_message = payload.first().is_some_and(|first| is_heartbeat(first));
+                if is_heartbeat_message && remote.route.heartbeats.try_send_if_supported(&request) {
+                    return SendOutcome::Queued;
                 }
-                let offered = remote.consensus.offer(request);
-                offered.map_err(|error| error.to_string())
+                let result = remote.consensus.try_send(request);
+                result.map_err(|error| error.to_string())
             }
             Err(error) => Err(error),
         };
-        match offered {
-            Ok(()) => Sent::Queued,
+        match result {
+            Ok(()) => SendOutcome::Queued,
             Err(error) => {
                 tracing::debug!(target: LOG, %channel, "Failed to send message to {to}: {error}");
-                if error.contains(STRANGER) {
-                    Sent::Disowned
+                if error.contains(NOT_AUTHORIZED) {
+                    SendOutcome::RejectedAsNonMember
                 } else {
-                    Sent::Lost
+                    SendOutcome::Lost
                 }
             }
         }
     }
 
-    /// Keeps a connection to that consenter, and resolves when none could be had for as long as `patience`. Never, if it is
-    /// no consenter; to be asked anew after [`Transport::configure`].
-    pub async fn lost(&self, channel: &str, id: u64, patience: Duration) {
+    /// Keeps a connection to consenter `id`, and resolves when connecting has failed for the whole
+    /// `timeout`.
+    ///
+    /// Never resolves if `id` is not a consenter. Call this again after [`Transport::configure`].
+    pub async fn wait_unreachable(&self, channel: &str, id: u64, timeout: Duration) {
         let found = self.core.lookup(channel, id);
-        // Not the whole of it: its streams end when the consenter is replaced.
+        // Hold only the connection, so that the consenter's streams can end when it is replaced.
         match found.map(|remote| remote.route.connection.clone()) {
-            Ok(connection) => connection.lost(patience).await,
+            Ok(connection) => connection.wait_unreachable(timeout).await,
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// Whether that consenter checks what is forwarded to it and answers, as this program does and Fabric's orderer does
-    /// not. Known while a stream for transactions is open.
+    /// Returns whether consenter `id` validates forwarded transactions and responds to them, which
+    /// Quorate does and Fabric does not. Returns `false` unless a transaction stream is open.
     #[must_use]
-    pub fn checks(&self, channel: &str, id: u64) -> bool {
+    pub fn validates_forwarded(&self, channel: &str, id: u64) -> bool {
         self.core
             .lookup(channel, id)
-            .is_ok_and(|remote| remote.transactions.answers())
+            .is_ok_and(|remote| remote.transactions.supports_responses())
     }
 
-    /// Forwards a transaction; resolves when the other orderer answers that it has taken it over, or, if it is one that
-    /// does not answer, when the connection has taken it. Whether it is ordered shows in the chain only. Dropping the
-    /// future does not take it back.
+    /// Forwards a transaction to consenter `to`. Resolves when that orderer has accepted it or, if
+    /// the orderer sends no responses, when the connection has taken it.
+    ///
+    /// Success does not guarantee that the transaction is ordered. Dropping the future does not
+    /// cancel the transaction.
     ///
     /// # Errors
-    /// [`ForwardError`], also if there is no answer within `rpc_timeout`.
+    /// Returns an error if the transaction is rejected, cannot be sent, or gets no response within
+    /// `rpc_timeout`.
     pub async fn submit(
         &self,
         channel: &str,
@@ -552,32 +591,32 @@ impl Transport {
     ) -> Result<(), ForwardError> {
         let found = self.core.lookup(channel, to);
         let remote = found.map_err(ForwardError::Failed)?;
-        let patience = self.core.wiring.options.rpc_timeout;
-        let request = wire::submit(channel, transaction);
-        // Fabric's orderers check nothing, and know of no terms.
-        let demanding = transaction.validated_at.is_none() || transaction.term.is_some();
+        let timeout = self.core.context.options.rpc_timeout;
+        let request = wire::encode_submit(channel, transaction);
+        // Fabric's orderers neither validate forwarded transactions nor enforce term restrictions.
+        let requires_response = transaction.validated_at.is_none() || transaction.term.is_some();
         let delivered = remote
             .transactions
-            .deliver(request, demanding, Instant::now() + patience)
+            .send_and_wait(request, requires_response, Instant::now() + timeout)
             .await;
         delivered.map_err(|error| match error {
-            SendError::Refused(Refusal {
+            SendError::Rejected(Rejection {
                 status: Status::ServiceUnavailable,
                 info,
             }) => ForwardError::Failed(info),
-            SendError::Refused(refusal) => ForwardError::Refused(refusal),
-            SendError::Unanswered => ForwardError::Unable,
+            SendError::Rejected(rejection) => ForwardError::Rejected(rejection),
+            SendError::ResponsesUnsupported => ForwardError::Unsupported,
             SendError::Timeout => ForwardError::Failed(format!(
                 "timed out ({}) waiting on forwarding to {to}",
-                go_duration(patience)
+                go_duration(timeout)
             )),
             other => ForwardError::Failed(other.to_string()),
         })
     }
 }
 
-impl Core {
-    fn consenters(&self, channel: &str) -> Option<Arc<Consenters>> {
+impl TransportState {
+    fn consenters(&self, channel: &str) -> Option<Arc<ChannelMembers>> {
         self.channels
             .read()
             .unwrap_or_else(PoisonError::into_inner)
@@ -585,8 +624,8 @@ impl Core {
             .cloned()
     }
 
-    /// Whether the key belongs to a consenter of any channel.
-    fn knows(&self, client_key: &[u8]) -> bool {
+    /// Returns whether the key belongs to a consenter of any channel.
+    fn is_known_client(&self, client_key: &[u8]) -> bool {
         self.channels
             .read()
             .unwrap_or_else(PoisonError::into_inner)
@@ -594,59 +633,61 @@ impl Core {
             .any(|consenters| consenters.by_client_key.contains_key(client_key))
     }
 
-    /// The consenter with that key, or the refusal that Fabric gives.
-    fn caller(&self, channel: &str, client_key: Option<&[u8]>) -> Result<u64, StepRefusal> {
-        self.caller_at(channel, client_key, Instant::now())
+    /// Returns the Raft ID of the consenter with `client_key`, or the error that Fabric returns for
+    /// such a caller.
+    fn authenticate(&self, channel: &str, client_key: Option<&[u8]>) -> Result<u64, StepError> {
+        self.authenticate_at(channel, client_key, Instant::now())
     }
 
-    fn caller_at(
+    fn authenticate_at(
         &self,
         channel: &str,
         client_key: Option<&[u8]>,
         now: Instant,
-    ) -> Result<u64, StepRefusal> {
-        let refused = |text: &str| Err(StepRefusal(text.to_owned()));
+    ) -> Result<u64, StepError> {
+        let reject = |text: &str| Err(StepError(text.to_owned()));
         if channel.is_empty() {
-            return refused("badly formatted message, cannot extract channel");
+            return reject("badly formatted message, cannot extract channel");
         }
         let Some(consenters) = self.consenters(channel) else {
-            return Err(StepRefusal(format!("channel {channel} doesn't exist")));
+            return Err(StepError(format!("channel {channel} doesn't exist")));
         };
         let Some(key) = client_key else {
-            return refused("no TLS certificate sent");
+            return reject("no TLS certificate sent");
         };
         let Some(id) = consenters.by_client_key.get(key).copied() else {
-            return refused(STRANGER);
+            return reject(NOT_AUTHORIZED);
         };
         if let Some(overlap) = consenters.overlaps.get(&id) {
-            let shows_new = overlap.former.client != key;
-            let over = now >= overlap.until;
-            if shows_new || over {
+            let presents_new_key = overlap.previous.client != key;
+            let expired = now >= overlap.until;
+            if presents_new_key || expired {
                 self.end_overlap(channel, id);
             }
-            if over && consenters.is_former(id, key) {
-                return refused(STRANGER);
+            if expired && consenters.is_previous_client_key(id, key) {
+                return reject(NOT_AUTHORIZED);
             }
         }
         Ok(id)
     }
 
-    /// From now on a consenter is known by its present certificates only.
+    /// Stops accepting the previous certificates of consenter `id`.
     fn end_overlap(&self, channel: &str, id: u64) {
         let mut channels = self
             .channels
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        let Some(present) = channels.get(channel) else {
+        let Some(current) = channels.get(channel) else {
             return;
         };
-        let mut next = Consenters::clone(present);
-        let Some(Overlap { former, .. }) = next.overlaps.remove(&id) else {
+        let mut next = ChannelMembers::clone(current);
+        let Some(RotationOverlap { previous, .. }) = next.overlaps.remove(&id) else {
             return;
         };
-        if next.is_former(id, &former.client) && next.by_client_key.get(&former.client) == Some(&id)
+        if next.is_previous_client_key(id, &previous.client)
+            && next.by_client_key.get(&previous.client) == Some(&id)
         {
-            next.by_client_key.remove(&former.client);
+            next.by_client_key.remove(&previous.client);
         }
         if let Some(remote) = next.by_id.get(&id)
             && remote.destination.public_keys.len() > 1
@@ -656,11 +697,11 @@ impl Core {
             let remote = self.remote(channel, id, destination);
             next.by_id.insert(id, Arc::new(remote));
         }
-        tracing::info!(target: LOG, %channel, "Node {id} is known by its new TLS certificate only from now on");
+        tracing::info!(target: LOG, %channel, "Only the new TLS certificate of node {id} is accepted from now on");
         channels.insert(channel.to_owned(), Arc::new(next));
     }
 
-    fn lookup(&self, channel: &str, id: u64) -> Result<Arc<Remote>, String> {
+    fn lookup(&self, channel: &str, id: u64) -> Result<Arc<RemoteConsenter>, String> {
         let consenters = self
             .consenters(channel)
             .ok_or_else(|| format!("channel {channel} doesn't exist"))?;
@@ -668,31 +709,32 @@ impl Core {
         remote.ok_or_else(|| format!("node {id} doesn't exist in channel {channel}'s membership"))
     }
 
-    fn remote(&self, channel: &str, id: u64, destination: Destination) -> Remote {
+    fn remote(&self, channel: &str, id: u64, destination: Destination) -> RemoteConsenter {
         let route = self.route(&destination);
-        let lane = |kind| {
+        let send_queue = |kind| {
             let connection = route.connection.clone();
-            Lane::new(self.wiring.clone(), channel, id, kind, connection)
+            SendQueue::new(self.context.clone(), channel, id, kind, connection)
         };
-        Remote {
-            consensus: lane(Kind::Consensus),
-            transactions: lane(Kind::Transaction),
+        RemoteConsenter {
+            consensus: send_queue(StreamKind::Consensus),
+            transactions: send_queue(StreamKind::Transaction),
             route,
             destination,
         }
     }
 
-    /// Lets what waits in the streams to a consenter still be sent.
-    fn bid_farewell(&self, gone: Arc<Remote>) {
-        let tasks = &self.wiring.dialler.tasks;
+    /// Keeps the streams to a removed consenter open for [`REMOVAL_DRAIN_PERIOD`], so that queued
+    /// messages are still sent.
+    fn drain_removed(&self, removed: Arc<RemoteConsenter>) {
+        let tasks = &self.context.dialler.tasks;
         let shutdown = tasks.shutdown().clone();
-        let name = format!("last messages to {}", gone.destination);
+        let name = format!("drain streams to {}", removed.destination);
         tasks.spawn(name, async move {
             tokio::select! {
                 () = shutdown.requested() => {}
-                () = tokio::time::sleep(FAREWELL) => {}
+                () = tokio::time::sleep(REMOVAL_DRAIN_PERIOD) => {}
             }
-            drop(gone);
+            drop(removed);
         });
     }
 
@@ -702,10 +744,10 @@ impl Core {
             return open;
         }
         routes.retain(|_, route| route.strong_count() > 0);
-        let dialler = self.wiring.dialler.clone();
+        let dialler = self.context.dialler.clone();
         let connection = Arc::new(Connection::new(destination.clone(), dialler));
-        let wiring = self.wiring.clone();
-        let heartbeats = Lane::new(wiring, "", 0, Kind::Heartbeats, connection.clone());
+        let context = self.context.clone();
+        let heartbeats = SendQueue::new(context, "", 0, StreamKind::Heartbeats, connection.clone());
         let new = Arc::new(Route {
             connection,
             heartbeats,

@@ -1,79 +1,80 @@
-//! When a block is full: by count, by bytes, or because somebody cuts.
+//! The block cutter, which groups messages into batches by count and size.
 //!
-//! The cutter holds what waits for the next block and knows no time: whoever owns it starts a timer while something
-//! waits and calls [`Cutter::cut`] when it ends. Configuration updates do not pass through here; their owner cuts
-//! first and then gives them a block of their own.
+//! The cutter has no clock. Its owner starts the batch timer while messages are pending and calls
+//! [`BlockCutter::cut`] when the timer expires. Configuration updates bypass the cutter: the owner
+//! cuts the pending batch and then puts the update in a block of its own.
 
 use quorate_fabric::config::BatchSize;
 
-/// Messages that wait for their block.
+/// Collects messages for the next block and cuts a batch when a limit is reached.
 ///
-/// `T` is whatever the owner wants back, an envelope and who asked for it; only its size in bytes matters here.
+/// `T` is the caller's message type, such as an envelope with its submitter. The cutter uses only
+/// the size that the caller passes with it.
 #[derive(Debug)]
-pub struct Cutter<T> {
+pub struct BlockCutter<T> {
     limits: BatchSize,
-    waiting: Vec<T>,
-    waiting_bytes: usize,
+    pending: Vec<T>,
+    pending_bytes: usize,
 }
 
-impl<T> Cutter<T> {
-    /// An empty cutter with these limits.
+impl<T> BlockCutter<T> {
+    /// Creates an empty cutter with the given limits.
     pub fn new(limits: BatchSize) -> Self {
         Self {
             limits,
-            waiting: Vec::new(),
-            waiting_bytes: 0,
+            pending: Vec::new(),
+            pending_bytes: 0,
         }
     }
 
-    /// Other limits, for the messages that come from now on.
+    /// Replaces the limits. They take effect with the next message.
     pub fn set_limits(&mut self, limits: BatchSize) {
         self.limits = limits;
     }
 
-    /// Takes a message of `bytes` bytes (payload and signature) and hands every batch that is full now to `full`, in
-    /// order: none, one, or two. Returns whether a message waits afterwards.
+    /// Adds a message of `bytes` bytes (payload and signature), and passes each completed batch, at
+    /// most two, to `on_batch` in order. Returns whether messages are still pending.
     ///
-    /// A message longer than `preferred_max_bytes` has a batch of its own; one that would make the waiting ones
-    /// longer than that sends them ahead.
-    pub fn ordered(&mut self, message: T, bytes: usize, mut full: impl FnMut(Vec<T>)) -> bool {
+    /// A message larger than `preferred_max_bytes` gets a batch of its own. If a message would take
+    /// the pending batch over that size, the pending batch is cut first.
+    pub fn ordered(&mut self, message: T, bytes: usize, mut on_batch: impl FnMut(Vec<T>)) -> bool {
         let preferred = usize::try_from(self.limits.preferred_max_bytes).unwrap_or(usize::MAX);
         if bytes > preferred {
-            if !self.waiting.is_empty() {
-                full(self.cut());
+            if !self.pending.is_empty() {
+                on_batch(self.cut());
             }
-            full(vec![message]);
+            on_batch(vec![message]);
             return false;
         }
-        if !self.waiting.is_empty() && self.waiting_bytes + bytes > preferred {
-            full(self.cut());
+        if !self.pending.is_empty() && self.pending_bytes + bytes > preferred {
+            on_batch(self.cut());
         }
-        self.waiting.push(message);
-        self.waiting_bytes += bytes;
+        self.pending.push(message);
+        self.pending_bytes += bytes;
         let count = usize::try_from(self.limits.max_message_count).unwrap_or(usize::MAX);
-        if self.waiting.len() >= count {
-            full(self.cut());
+        if self.pending.len() >= count {
+            on_batch(self.cut());
             return false;
         }
         true
     }
 
-    /// Everything that waits, possibly nothing.
+    /// Removes and returns the pending batch, which may be empty.
     pub fn cut(&mut self) -> Vec<T> {
-        self.waiting_bytes = 0;
-        // The next batch is likely to be as long as this one.
-        let next = Vec::with_capacity(self.waiting.len());
-        std::mem::replace(&mut self.waiting, next)
+        self.pending_bytes = 0;
+        // The next batch probably has a similar length.
+        let next = Vec::with_capacity(self.pending.len());
+        std::mem::replace(&mut self.pending, next)
     }
 
-    /// Whether nothing waits.
+    /// Returns whether no messages are pending.
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.pending.is_empty()
     }
 
-    /// How many messages wait.
+    /// Returns the number of pending messages.
     pub fn len(&self) -> usize {
-        self.waiting.len()
+        self.pending.len()
     }
 }
 
@@ -83,19 +84,20 @@ mod tests {
 
     use super::*;
 
-    /// Feeds messages of the given sizes and returns the batches cut, and what waits.
+    /// Feeds messages of the given sizes to a cutter, and returns the cut batches and the pending
+    /// messages.
     fn feed(limits: BatchSize, sizes: &[usize]) -> (Vec<Vec<usize>>, Vec<usize>) {
-        let mut cutter = Cutter::new(limits);
+        let mut cutter = BlockCutter::new(limits);
         let mut batches = Vec::new();
         for size in sizes {
-            let waits = cutter.ordered(*size, *size, |batch| batches.push(batch));
-            assert_eq!(waits, !cutter.is_empty());
+            let has_pending = cutter.ordered(*size, *size, |batch| batches.push(batch));
+            assert_eq!(has_pending, !cutter.is_empty());
         }
         (batches, cutter.cut())
     }
 
     #[test]
-    fn batches_are_cut_by_count_and_by_bytes() {
+    fn batches_are_cut_by_count_and_size() {
         let limits = |count, preferred| BatchSize {
             max_message_count: count,
             absolute_max_bytes: 1000,
@@ -103,35 +105,36 @@ mod tests {
         };
         type Case<'a> = (u32, u32, &'a [usize], &'a [&'a [usize]], &'a [usize]);
         let cases: &[Case<'_>] = &[
-            // count, preferred, messages, batches, waiting
+            // Columns: maximum count, preferred bytes, message sizes, expected batches, expected
+            // pending messages.
             (3, 100, &[], &[], &[]),
             (3, 100, &[10, 10], &[], &[10, 10]),
             (3, 100, &[10, 10, 10], &[&[10, 10, 10]], &[]),
             (3, 100, &[10, 10, 10, 10], &[&[10, 10, 10]], &[10]),
             (1, 100, &[10, 10], &[&[10], &[10]], &[]),
-            // Exactly the preferred size fits; a byte more does not.
+            // A batch of exactly the preferred size fits, but one more byte does not.
             (9, 100, &[60, 40], &[], &[60, 40]),
             (9, 100, &[60, 41], &[&[60]], &[41]),
             (9, 100, &[100, 1], &[&[100]], &[1]),
-            // A long message goes alone, and what waited goes before it.
+            // An oversized message gets its own batch, after the pending messages.
             (9, 100, &[101], &[&[101]], &[]),
             (9, 100, &[5, 6, 101, 7], &[&[5, 6], &[101]], &[7]),
-            // Overflow by bytes and full by count at the same message.
+            // The size limit and the count limit both cut batches.
             (1, 100, &[101, 100], &[&[101], &[100]], &[]),
             (2, 100, &[60, 60, 40], &[&[60], &[60, 40]], &[]),
-            // Messages without bytes count too.
+            // Empty messages count towards the message limit.
             (2, 100, &[0, 0, 0], &[&[0, 0]], &[0]),
         ];
-        for (count, preferred, messages, batches, waiting) in cases {
+        for (count, preferred, messages, batches, pending) in cases {
             let (cut, rest) = feed(limits(*count, *preferred), messages);
             assert_eq!(cut, *batches, "{count} {preferred} {messages:?}");
-            assert_eq!(rest, *waiting, "{count} {preferred} {messages:?}");
+            assert_eq!(rest, *pending, "{count} {preferred} {messages:?}");
         }
     }
 
     #[test]
-    fn new_limits_hold_for_what_comes_next() {
-        let mut cutter = Cutter::new(BatchSize {
+    fn new_limits_apply_to_later_messages() {
+        let mut cutter = BlockCutter::new(BatchSize {
             max_message_count: 10,
             absolute_max_bytes: 1000,
             preferred_max_bytes: 100,

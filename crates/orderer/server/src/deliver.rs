@@ -1,13 +1,13 @@
-//! Deliver: blocks for whoever may read a channel.
+//! The Deliver service, which streams a channel's blocks to authorised clients.
 //!
-//! A client asks for a range of blocks (`seek`) and gets them one by one, the newest as they are made, until the
-//! range ends, the client loses its right to read (`session`), or the channel has no leader any more. What a request
-//! must be before it is looked at is in `request`. The order of all checks is Fabric's, because clients see which one
-//! failed.
+//! A client requests a range of blocks and receives them in order, including new blocks as they are
+//! written. The request ends when the range is complete, the client loses read access, or the
+//! channel loses its leader. The checks run in the same order as in Fabric, because clients can see
+//! which check failed.
 //!
-//! Blocks leave as the ledger's bytes, undecoded. A stream holds one block at most and asks for the next when the
-//! connection has taken it, so a slow client costs its own time only; a client that waits for a block costs its own
-//! request's bytes.
+//! Blocks are sent as the encoded bytes from the ledger. A stream holds at most one block and reads
+//! the next only after the connection has accepted it, so a slow client delays only itself. A
+//! client that waits for a new block uses memory only for its request.
 //!
 //! Start reading at [`DeliverService`].
 
@@ -33,56 +33,62 @@ use tokio::sync::watch;
 use crate::grpc::{Caller, Deliver, DeliverResponse, Requests, Responses};
 use crate::metrics::Deliver as DeliverMetrics;
 use crate::store::{BlockStore, StoreError, StoredBlock};
-use request::Request;
-use seek::{Range, Stop};
-use session::Session;
+use request::DeliverRequest;
+use seek::{SeekCursor, StopBlock};
+use session::AccessSession;
 
-/// Where the log lines belong, by Fabric's names.
-const LOG: &str = "common.deliver";
+/// The log target, named after the corresponding Fabric logger.
+const LOG_TARGET: &str = "common.deliver";
 
-/// What Deliver needs to know of a channel.
+/// The view of a channel that the Deliver service needs.
 pub trait Channel: Send + Sync {
-    /// The configuration that is current now. That of a config block must be current before the block is in the
-    /// store: whoever loses its right to read by it must not be given it.
+    /// Returns the current channel configuration. A new configuration must take effect before its
+    /// config block is appended to the store, so that a client whose access the block revokes never
+    /// receives that block.
     fn config(&self) -> Arc<ChannelConfig>;
 
-    /// The channel's blocks.
+    /// Returns the channel's block store.
     fn store(&self) -> &BlockStore;
 
-    /// Whether the channel cannot say what is newest: there is no leader, in a cluster of more than two. Closed when
-    /// this orderer stops serving the channel, before anybody else writes to its ledger: [`Channel::config`] is not
-    /// current any more then.
+    /// Returns a watch that is `true` while the channel's ledger may be stale, which means that a
+    /// cluster of more than two consenters has no leader.
+    ///
+    /// The watch is closed when this orderer stops serving the channel, before any other task
+    /// writes to the ledger. From then on, [`Channel::config`] is no longer current.
     fn outage(&self) -> watch::Receiver<bool>;
 
-    /// Whether it is there for orderers only: for members of the organisations that have orderers in it, who ask for whatever
-    /// there is, as orderers do that copy a chain. To everybody else there is no such channel here.
-    fn is_for_orderers(&self) -> bool {
+    /// Returns `true` if the channel serves only other orderers that replicate it, that is,
+    /// best-effort requests from members of its orderer organisations. All other requests get
+    /// `NOT_FOUND`.
+    fn is_orderers_only(&self) -> bool {
         false
     }
 }
 
-/// The channels from which blocks are delivered.
+/// Looks up the channels that the Deliver service can serve.
 pub trait Channels: Send + Sync + 'static {
-    /// The channel with this name.
+    /// Returns the channel with the given ID.
     ///
     /// # Errors
-    /// What clients are told: `NOT_FOUND` if this orderer serves none of that name, `SERVICE_UNAVAILABLE` if it should
-    /// and cannot.
+    /// Returns the status to send to the client: `NOT_FOUND` if this orderer does not serve the
+    /// channel, or `SERVICE_UNAVAILABLE` if it should serve the channel but currently cannot.
     fn channel(&self, id: &str) -> Result<Arc<dyn Channel>, Status>;
 }
 
-/// Settings of Deliver.
+/// Settings of the Deliver service.
 #[derive(Debug, Clone)]
 pub struct DeliverOptions {
-    /// `General.Authentication.TimeWindow`: how far a request's timestamp may be from our clock.
+    /// `General.Authentication.TimeWindow`: the maximum difference between a request's timestamp
+    /// and the orderer's clock.
     pub time_window: Duration,
     /// `General.Authentication.NoExpirationChecks`: whether expired identities are accepted.
     pub no_expiration_checks: bool,
-    /// `General.TLS.ClientAuthRequired`: whether a request must name the TLS certificate of its connection.
+    /// `General.TLS.ClientAuthRequired`: whether a request must contain the hash of its
+    /// connection's TLS client certificate.
     pub tls_binding: bool,
 }
 
-/// Serves Deliver. Cheap to clone.
+/// The implementation of the Deliver service. Cheap to clone.
 #[derive(Clone)]
 pub struct DeliverService {
     inner: Arc<Inner>,
@@ -96,7 +102,7 @@ struct Inner {
 }
 
 impl DeliverService {
-    /// A service that delivers from `channels`.
+    /// Creates a Deliver service that serves blocks from `channels`.
     pub fn new(
         channels: Arc<dyn Channels>,
         options: DeliverOptions,
@@ -117,41 +123,42 @@ impl DeliverService {
 impl Deliver for DeliverService {
     fn deliver(&self, caller: Caller, requests: Requests) -> Responses<DeliverResponse> {
         self.inner.metrics.streams_opened.inc();
-        let conversation = Conversation {
+        let stream = DeliverStream {
             service: self.inner.clone(),
             caller,
             requests,
-            serving: None,
-            over: false,
+            active: None,
+            finished: false,
         };
-        futures::stream::unfold(conversation, Conversation::next).boxed()
+        futures::stream::unfold(stream, DeliverStream::next_response).boxed()
     }
 }
 
-/// One call: requests, each answered by blocks and a status.
-struct Conversation {
+/// The state of one Deliver call. Each request on the call yields zero or more blocks followed by a
+/// status.
+struct DeliverStream {
     service: Arc<Inner>,
     caller: Caller,
     requests: Requests,
-    serving: Option<Serving>,
-    over: bool,
+    active: Option<ActiveRequest>,
+    finished: bool,
 }
 
-impl Drop for Conversation {
+impl Drop for DeliverStream {
     fn drop(&mut self) {
         self.service.metrics.streams_closed.inc();
     }
 }
 
-impl Conversation {
-    /// The next response. Dropping the future ends the call.
-    async fn next(mut self) -> Option<(Result<DeliverResponse, tonic::Status>, Self)> {
+impl DeliverStream {
+    /// Produces the next response of the call. Dropping the future terminates the call.
+    async fn next_response(mut self) -> Option<(Result<DeliverResponse, tonic::Status>, Self)> {
         loop {
-            if self.over {
+            if self.finished {
                 return None;
             }
-            let ended = if let Some(serving) = &mut self.serving {
-                match serving.next(&self.service, &self.caller).await {
+            let final_status = if let Some(active) = &mut self.active {
+                match active.next_block(&self.service, &self.caller).await {
                     Ok(block) => {
                         let response = DeliverResponse::Block(block.encoded().clone());
                         return Some((Ok(response), self));
@@ -161,101 +168,122 @@ impl Conversation {
             } else {
                 None
             };
-            let status = if let Some(status) = ended {
-                if let Some(serving) = self.serving.take() {
-                    serving.completed(status == Status::Success);
+            let status = if let Some(status) = final_status {
+                if let Some(active) = self.active.take() {
+                    active.complete(status == Status::Success);
                 }
                 status
             } else {
                 match self.requests.next().await {
                     None => return None,
                     Some(Err(status)) => {
-                        tracing::warn!(target: LOG, "Error reading from {}: {status}", self.caller.address);
-                        self.over = true;
+                        tracing::warn!(target: LOG_TARGET, "Error reading from {}: {status}", self.caller.address);
+                        self.finished = true;
                         return Some((Err(status), self));
                     }
-                    Some(Ok(envelope)) => match self.service.begin(&self.caller, &envelope) {
-                        Ok(serving) => {
-                            self.serving = Some(serving);
+                    Some(Ok(envelope)) => match self.service.start_request(&self.caller, &envelope)
+                    {
+                        Ok(active) => {
+                            self.active = Some(active);
                             continue;
                         }
                         Err(status) => status,
                     },
                 }
             };
-            // As Fabric: after anything but success there is nothing more to talk about.
-            self.over = status != Status::Success;
+            // Like Fabric, close the stream after any status other than `SUCCESS`.
+            self.finished = status != Status::Success;
             return Some((Ok(DeliverResponse::Status(status)), self));
         }
     }
 }
 
 impl Inner {
-    /// Everything that is checked before the first block.
-    fn begin(&self, caller: &Caller, envelope: &RawEnvelope) -> Result<Serving, Status> {
+    /// Runs all checks that precede the first block, and returns the request's streaming state or
+    /// the rejection status.
+    fn start_request(
+        &self,
+        caller: &Caller,
+        envelope: &RawEnvelope,
+    ) -> Result<ActiveRequest, Status> {
         let from = caller.address;
         let now = self.clock.now_micros();
-        let request = Request::parse(envelope).and_then(|request| {
+        let request = DeliverRequest::parse(envelope).and_then(|request| {
             request.check_time(now, self.options.time_window)?;
             if self.options.tls_binding {
-                request.check_binding(caller.certificate.as_deref())?;
+                request.check_tls_binding(caller.certificate.as_deref())?;
             }
             Ok(request)
         });
         let request = request.map_err(|error| {
-            tracing::warn!(target: LOG, "Rejecting deliver for {from} due to envelope validation error: {error}");
+            tracing::warn!(target: LOG_TARGET, "Rejecting deliver for {from} due to envelope validation error: {error}");
             Status::BadRequest
         })?;
         let id = request.channel_id().to_owned();
         let found = self.channels.channel(&id).and_then(|channel| {
-            let is_there = !channel.is_for_orderers() || self.is_orderer(&*channel, &request, now);
-            is_there.then_some(channel).ok_or(Status::NotFound)
+            let is_visible =
+                !channel.is_orderers_only() || self.is_orderer_request(&*channel, &request, now);
+            is_visible.then_some(channel).ok_or(Status::NotFound)
         });
         let channel = found.inspect_err(|status| {
-            // Clients ask again and again while they wait for a channel to be created: not worth a louder line.
-            tracing::debug!(target: LOG, "Rejecting deliver for {from} because channel {id} not found: {}", status.as_str_name());
+            // Log at debug level, because clients retry repeatedly while they wait for a channel to
+            // be created.
+            tracing::debug!(target: LOG_TARGET, "Rejecting deliver for {from} because channel {id} not found: {}", status.as_str_name());
         })?;
-        let counted = Counted::new(&self.metrics, &id);
-        let range = self.admit(caller, &id, &*channel, &request, now);
-        match range {
-            Ok(Admitted {
-                range,
+        let request_metrics = RequestMetrics::new(&self.metrics, &id);
+        let admitted = self.admit(caller, &id, &*channel, &request, now);
+        match admitted {
+            Ok(AdmittedRequest {
+                cursor: admitted,
                 stop,
                 session,
                 outage,
                 best_effort,
-            }) => Ok(Serving {
+            }) => Ok(ActiveRequest {
                 height: channel.store().watch_height(),
                 channel,
                 id,
-                range,
+                cursor: admitted,
                 stop,
                 session,
                 outage,
                 best_effort,
-                counted,
+                request_metrics,
             }),
             Err(status) => {
-                counted.completed(false);
+                request_metrics.completed(false);
                 Err(status)
             }
         }
     }
 
-    /// Whether it is an orderer that asks, see [`Channel::is_for_orderers`].
-    fn is_orderer(&self, channel: &dyn Channel, request: &Request, now: i64) -> bool {
+    /// Returns `true` if the request is a best-effort request from an authorised orderer. See
+    /// [`Channel::is_orderers_only`].
+    fn is_orderer_request(
+        &self,
+        channel: &dyn Channel,
+        request: &DeliverRequest,
+        now: i64,
+    ) -> bool {
         let config = channel.config();
         let mut session = self.session(channel, request, &config);
-        request.seek().is_ok_and(|seek| seek::is_best_effort(&seek))
+        request
+            .seek_info()
+            .is_ok_and(|seek| seek::is_best_effort(&seek))
             && session.evaluate(&config, now).is_ok()
     }
 
-    fn session(&self, channel: &dyn Channel, request: &Request, config: &ChannelConfig) -> Session {
-        Session::new(
+    fn session(
+        &self,
+        channel: &dyn Channel,
+        request: &DeliverRequest,
+        config: &ChannelConfig,
+    ) -> AccessSession {
+        AccessSession::new(
             request.signed_data().clone(),
             config,
             !self.options.no_expiration_checks,
-            channel.is_for_orderers(),
+            channel.is_orderers_only(),
         )
     }
 
@@ -264,41 +292,41 @@ impl Inner {
         caller: &Caller,
         id: &str,
         channel: &dyn Channel,
-        request: &Request,
+        request: &DeliverRequest,
         now: i64,
-    ) -> Result<Admitted, Status> {
+    ) -> Result<AdmittedRequest, Status> {
         let from = caller.address;
-        let seek = request.seek().map_err(|error| {
-            tracing::warn!(target: LOG, "[channel: {id}] Received a signed deliver request from {from} with malformed seekInfo payload: {error}");
+        let seek = request.seek_info().map_err(|error| {
+            tracing::warn!(target: LOG_TARGET, "[channel: {id}] Received a signed deliver request from {from} with malformed seekInfo payload: {error}");
             Status::BadRequest
         })?;
         let (outage, best_effort) = (channel.outage(), seek::is_best_effort(&seek));
-        if !best_effort && is_out(&outage) {
-            tracing::warn!(target: LOG, "[channel: {id}] Rejecting deliver request for {from} because of consenter error");
+        if !best_effort && is_unavailable(&outage) {
+            tracing::warn!(target: LOG_TARGET, "[channel: {id}] Rejecting deliver request for {from} because of consenter error");
             return Err(Status::ServiceUnavailable);
         }
         let config = channel.config();
         let mut session = self.session(channel, request, &config);
         session.evaluate(&config, now).map_err(|error| {
-            tracing::warn!(target: LOG, "[channel: {id}] Client {from} is not authorized: {error}");
+            tracing::warn!(target: LOG_TARGET, "[channel: {id}] Client {from} is not authorized: {error}");
             Status::Forbidden
         })?;
         let (Some(start), Some(stop)) = (&seek.start, &seek.stop) else {
-            tracing::warn!(target: LOG, "[channel: {id}] Received seekInfo message from {from} with missing start or stop");
+            tracing::warn!(target: LOG_TARGET, "[channel: {id}] Received seekInfo message from {from} with missing start or stop");
             return Err(Status::BadRequest);
         };
-        let (range, stop) = seek::resolve(start, stop, channel.store().first(), channel.store().height()).map_err(|error| {
+        let (cursor, stop) = seek::resolve(start, stop, channel.store().first_block(), channel.store().height()).map_err(|error| {
             if error.status != Status::NotFound {
-                tracing::warn!(target: LOG, "[channel: {id}] Received invalid seekInfo message from {from}: {}", error.reason);
+                tracing::warn!(target: LOG_TARGET, "[channel: {id}] Received invalid seekInfo message from {from}: {}", error.reason);
             }
             error.status
         })?;
-        let range = Range {
+        let cursor = SeekCursor {
             fail_if_not_ready: seek::fails_if_not_ready(&seek),
-            ..range
+            ..cursor
         };
-        Ok(Admitted {
-            range,
+        Ok(AdmittedRequest {
+            cursor,
             stop,
             session,
             outage,
@@ -307,126 +335,139 @@ impl Inner {
     }
 }
 
-/// What the checks found out.
-struct Admitted {
-    range: Range,
-    stop: Stop,
-    session: Session,
+/// The block range and authorisation state of a request that has passed all checks.
+struct AdmittedRequest {
+    cursor: SeekCursor,
+    stop: StopBlock,
+    session: AccessSession,
     outage: watch::Receiver<bool>,
     best_effort: bool,
 }
 
-/// A request that is being answered with blocks.
-struct Serving {
+/// A Deliver request whose blocks are being streamed.
+struct ActiveRequest {
     channel: Arc<dyn Channel>,
     id: String,
     height: watch::Receiver<u64>,
-    range: Range,
-    stop: Stop,
-    session: Session,
+    cursor: SeekCursor,
+    stop: StopBlock,
+    session: AccessSession,
     outage: watch::Receiver<bool>,
-    /// The client wants whatever there is, and does not mind an outage.
+    /// Whether the client accepts blocks even while the channel has no leader.
     best_effort: bool,
-    counted: Counted,
+    request_metrics: RequestMetrics,
 }
 
-impl Serving {
-    fn completed(self, success: bool) {
-        self.counted.completed(success);
+impl ActiveRequest {
+    fn complete(self, success: bool) {
+        self.request_metrics.completed(success);
     }
 
-    /// The next block, or how the request ends. Dropping the future loses nothing.
-    async fn next(&mut self, service: &Inner, caller: &Caller) -> Result<Arc<StoredBlock>, Status> {
-        let Some(number) = self.range.next else {
+    /// Returns the next block, or the final status of the request as the error value.
+    /// Cancellation-safe.
+    async fn next_block(
+        &mut self,
+        service: &Inner,
+        caller: &Caller,
+    ) -> Result<Arc<StoredBlock>, Status> {
+        let Some(number) = self.cursor.next else {
             return Err(Status::Success);
         };
-        self.ready(number, caller).await?;
-        let block = self.read(number, caller).await?;
+        self.wait_for_block(number, caller).await?;
+        let block = self.read_block(number, caller).await?;
         let (id, from) = (&self.id, caller.address);
-        // Asked when the block is there: it may be one that our successor has written.
+        // Check after reading the block: if this orderer's role in the channel has changed, the
+        // block may have been written under a configuration that this stream cannot see.
         if self.outage.has_changed().is_err() {
-            return Err(aborted(id, from));
+            return Err(log_abort(id, from));
         }
         self.session
             .evaluate(&self.channel.config(), service.clock.now_micros())
             .map_err(|error| {
-                tracing::warn!(target: LOG, "[channel: {id}] Client authorization revoked for deliver request from {from}: {error}");
+                tracing::warn!(target: LOG_TARGET, "[channel: {id}] Client authorization revoked for deliver request from {from}: {error}");
                 Status::Forbidden
             })?;
-        self.range.next = if self.stop.is_at(number) {
+        self.cursor.next = if self.stop.is_at(number) {
             None
         } else {
             number.checked_add(1)
         };
-        self.counted.sent();
-        tracing::debug!(target: LOG, "[channel: {id}] Delivering block [{number}] for {from}");
+        self.request_metrics.sent();
+        tracing::debug!(target: LOG_TARGET, "[channel: {id}] Delivering block [{number}] for {from}");
         Ok(block)
     }
 
-    /// Waits until the block is there.
-    async fn ready(&mut self, number: u64, caller: &Caller) -> Result<(), Status> {
+    /// Waits until block `number` is in the ledger.
+    async fn wait_for_block(&mut self, number: u64, caller: &Caller) -> Result<(), Status> {
         let from = caller.address;
         let id = &self.id;
-        if self.range.fail_if_not_ready && number >= self.channel.store().height() {
+        if self.cursor.fail_if_not_ready && number >= self.channel.store().height() {
             return Err(Status::NotFound);
         }
         let best_effort = self.best_effort;
         let outage = async {
-            // Also when nobody can say any more: the channel is not served here now.
-            drop(self.outage.wait_for(|out| *out && !best_effort).await);
+            // This also completes when the watch is closed, which means that this orderer no longer
+            // serves the channel.
+            drop(
+                self.outage
+                    .wait_for(|in_outage| *in_outage && !best_effort)
+                    .await,
+            );
         };
         tokio::select! {
             biased;
-            () = outage => Err(aborted(id, from)),
+            () = outage => Err(log_abort(id, from)),
             height = self.height.wait_for(|height| *height > number) => match height {
                 Ok(_) => Ok(()),
                 Err(_) => {
-                    tracing::debug!(target: LOG, "[channel: {id}] Aborting deliver for request from {from}: the channel was removed");
+                    tracing::debug!(target: LOG_TARGET, "[channel: {id}] Aborting deliver for request from {from}: the channel was removed");
                     Err(Status::ServiceUnavailable)
                 }
             },
         }
     }
 
-    async fn read(&self, number: u64, caller: &Caller) -> Result<Arc<StoredBlock>, Status> {
+    async fn read_block(&self, number: u64, caller: &Caller) -> Result<Arc<StoredBlock>, Status> {
         let store = self.channel.store();
         if let Some(block) = store.read_recent(number) {
             return Ok(block);
         }
         let from_disk = store.clone();
-        let read = tasks::blocking("read a block to deliver", move || from_disk.read(number)).await;
-        let reason = match read {
+        let result =
+            tasks::blocking("read a block to deliver", move || from_disk.read(number)).await;
+        let reason = match result {
             Ok(Ok(Some(block))) => return Ok(block),
-            Ok(Ok(None)) => "it is not there".to_owned(),
-            // The client asks for what an operator removed: nothing is wrong here.
+            Ok(Ok(None)) => "the block is missing".to_owned(),
+            // An operator pruned the requested block, so this is not a ledger failure.
             Ok(Err(error @ StoreError::Pruned { .. })) => {
-                tracing::warn!(target: LOG, "[channel: {}] Rejecting deliver for {}: {error}", self.id, caller.address);
+                tracing::warn!(target: LOG_TARGET, "[channel: {}] Rejecting deliver for {}: {error}", self.id, caller.address);
                 return Err(Status::NotFound);
             }
-            Ok(Err(error)) => tasks::chain(&error),
-            Err(failure) => tasks::chain(&failure),
+            Ok(Err(error)) => tasks::error_chain(&error),
+            Err(failure) => tasks::error_chain(&failure),
         };
-        tracing::error!(target: LOG, "[channel: {}] Error reading block {number} from the ledger: {reason}", self.id);
+        tracing::error!(target: LOG_TARGET, "[channel: {}] Error reading block {number} from the ledger: {reason}", self.id);
         Err(Status::ServiceUnavailable)
     }
 }
 
-fn aborted(id: &str, from: SocketAddr) -> Status {
-    tracing::warn!(target: LOG, "[channel: {id}] Aborting deliver for request from {from} because of background error");
+fn log_abort(id: &str, from: SocketAddr) -> Status {
+    tracing::warn!(target: LOG_TARGET, "[channel: {id}] Aborting deliver for request from {from} because of background error");
     Status::ServiceUnavailable
 }
 
-fn is_out(outage: &watch::Receiver<bool>) -> bool {
+fn is_unavailable(outage: &watch::Receiver<bool>) -> bool {
     *outage.borrow() || outage.has_changed().is_err()
 }
 
-/// Counts one request: it completes once, without success if nobody says otherwise.
-struct Counted {
+/// The metrics of one Deliver request. Completion is recorded exactly once, as a failure if the
+/// value is dropped first.
+struct RequestMetrics {
     completed: Option<[IntCounter; 2]>,
     sent: IntCounter,
 }
 
-impl Counted {
+impl RequestMetrics {
     fn new(metrics: &DeliverMetrics, channel: &str) -> Self {
         const DATA_TYPE: &str = "block";
         const FILTERED: &str = "false";
@@ -447,22 +488,22 @@ impl Counted {
     }
 
     fn completed(mut self, success: bool) {
-        self.count(success);
+        self.record_completion(success);
     }
 
-    fn count(&mut self, success: bool) {
-        if let Some([without_success, with_success]) = self.completed.take() {
+    fn record_completion(&mut self, success: bool) {
+        if let Some([failed, succeeded]) = self.completed.take() {
             if success {
-                with_success.inc();
+                succeeded.inc();
             } else {
-                without_success.inc();
+                failed.inc();
             }
         }
     }
 }
 
-impl Drop for Counted {
+impl Drop for RequestMetrics {
     fn drop(&mut self) {
-        self.count(false);
+        self.record_completion(false);
     }
 }

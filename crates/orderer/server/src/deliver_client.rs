@@ -1,8 +1,9 @@
-//! The client's side of Deliver and Broadcast, for commands: one block or one message at a time, with one orderer, ours or
-//! Fabric's.
+//! A Deliver and Broadcast client for command-line tools. It fetches one block or submits one
+//! envelope at a time, and works with both Quorate and Fabric orderers.
 //!
-//! What comes is what that orderer says: nothing is verified but that it is the block that was asked for. Who wants to
-//! follow a chain uses [`replication`](crate::replication). Start at [`DeliverClient::connect`].
+//! The client trusts the orderer and checks only that a returned block has the requested number. To
+//! follow a chain, use [`replication`](crate::replication) instead. Start reading at
+//! [`DeliverClient::connect`].
 
 use std::future::Future;
 use std::sync::Arc;
@@ -17,54 +18,58 @@ use quorate_runtime::{Clock, Entropy, Tasks};
 use tokio::time::timeout;
 
 use crate::cluster::{Destination, Link, dial};
-use crate::grpc::{AtomicBroadcastClient, DeliverResponse, Position, SeekRequest, lasting};
+use crate::grpc::{
+    AtomicBroadcastClient, DeliverResponse, SeekRequest, SeekTarget, single_request_stream,
+};
 use crate::listener::go_duration;
 use crate::store::{BlockFormatError, StoredBlock};
 
-/// Bytes of a nonce in a signature header, as Fabric's.
+/// The length of the nonce in a signature header, in bytes, as in Fabric.
 const NONCE_BYTES: usize = 24;
 
-/// The longest block that is taken, in bytes: what Fabric's own clients take.
+/// The maximum size of a received block, in bytes. Fabric's clients use the same limit.
 pub const MAX_BLOCK_BYTES: usize = 100 * 1024 * 1024;
 
-/// The longest answer to a message that is taken, in bytes.
-const MAX_ANSWER_BYTES: usize = 1024 * 1024;
+/// The maximum size of a Broadcast response, in bytes.
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
-/// Which block.
+/// Selects the block to fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Which {
-    /// The first.
+pub enum BlockSelector {
+    /// The oldest block that the orderer has.
     Oldest,
-    /// The newest at the moment.
+    /// The newest block at the time of the request.
     Newest,
-    /// The one whose configuration is in force.
+    /// The config block currently in effect.
     Config,
-    /// The one of this number.
+    /// The block with this number.
     Number(u64),
 }
 
-/// A status instead of a block. Shown as Fabric writes it.
+/// The status that an orderer returned instead of a block. Displays as Fabric's name for the
+/// status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Refusal {
-    /// The request is malformed, too old, or does not name the TLS certificate with which it comes.
+pub enum RejectionStatus {
+    /// The request is malformed, is too old, or lacks the hash of the connection's TLS client
+    /// certificate.
     #[error("BAD_REQUEST")]
     BadRequest,
-    /// Who asks may not read the channel.
+    /// The client is not authorised to read the channel.
     #[error("FORBIDDEN")]
     Forbidden,
-    /// It has no such channel, or not that block.
+    /// The orderer does not have the channel or the requested block.
     #[error("NOT_FOUND")]
     NotFound,
-    /// It knows no leader, or is starting.
+    /// The orderer has no known leader for the channel, or is still starting.
     #[error("SERVICE_UNAVAILABLE")]
     ServiceUnavailable,
-    /// Another one, by name.
+    /// Any other status, identified by its name.
     #[error("{0}")]
     Other(&'static str),
 }
 
-impl From<Status> for Refusal {
+impl From<Status> for RejectionStatus {
     fn from(status: Status) -> Self {
         match status {
             Status::BadRequest => Self::BadRequest,
@@ -76,85 +81,86 @@ impl From<Status> for Refusal {
     }
 }
 
-/// Why there is no block.
+/// An error from fetching a block from an orderer or submitting an envelope to it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeliverError {
-    /// The address is not `host:port`.
-    #[error("`{0}` is not an address of the form host:port")]
-    Address(String),
-    /// Nobody answers there, or not in the way that was expected.
-    #[error("the orderer {address} cannot be reached: {reason}")]
+    /// The address is not of the form `host:port`.
+    #[error("invalid address `{0}`: expected host:port")]
+    InvalidAddress(String),
+    /// The connection to the orderer could not be established.
+    #[error("cannot connect to the orderer {address}: {reason}")]
     Unreachable {
-        /// Where.
+        /// The orderer's address.
         address: String,
-        /// What the system or the TLS library says.
+        /// The error from the operating system or the TLS library.
         reason: String,
     },
-    /// It was too slow.
-    #[error("the orderer {address} has not answered within {patience}")]
+    /// The orderer did not respond in time.
+    #[error("the orderer {address} did not respond within {timeout}")]
     Timeout {
-        /// Where.
+        /// The orderer's address.
         address: String,
-        /// How long that was, as Go writes it.
-        patience: String,
+        /// The timeout that expired, formatted as a Go duration.
+        timeout: String,
     },
-    /// The connection broke, or the orderer ended the call.
-    #[error("the orderer {address} broke off: {reason}")]
-    Broken {
-        /// Where.
+    /// The connection was lost, or the orderer terminated the call.
+    #[error("the call to the orderer {address} failed: {reason}")]
+    CallFailed {
+        /// The orderer's address.
         address: String,
-        /// The gRPC status.
+        /// The gRPC status code and message.
         reason: String,
     },
-    /// The orderer refused.
-    #[error("the orderer {address} answered {refusal}")]
-    Refused {
-        /// Where.
+    /// The orderer rejected the Deliver request.
+    #[error("the orderer {address} returned {status}")]
+    Rejected {
+        /// The orderer's address.
         address: String,
-        /// Its word for it.
-        refusal: Refusal,
+        /// The status that the orderer returned.
+        status: RejectionStatus,
     },
-    /// The orderer did not take a message.
-    #[error("the orderer {address} does not take the message: {status}: {info}")]
-    NotTaken {
-        /// Where.
+    /// The orderer returned a status other than `SUCCESS` for a submitted envelope.
+    #[error("the orderer {address} rejected the message: {status}: {info}")]
+    BroadcastRejected {
+        /// The orderer's address.
         address: String,
-        /// Its word for it.
+        /// The name of the status that the orderer returned.
         status: &'static str,
-        /// Why.
+        /// The orderer's explanation of the rejection.
         info: String,
     },
-    /// What came is no block, or another one.
-    #[error("the orderer {address} sent something else than the block: {reason}")]
-    BadBlock {
-        /// Where.
+    /// The response is not a valid block, or is not the requested block.
+    #[error("the orderer {address} did not send the requested block: {reason}")]
+    InvalidBlock {
+        /// The orderer's address.
         address: String,
-        /// What is wrong with it.
+        /// What is wrong with the response.
         reason: String,
     },
     /// The request could not be signed.
-    #[error("the request cannot be signed")]
-    Unsigned(#[from] SignError),
+    #[error("cannot sign the request")]
+    Sign(#[from] SignError),
 }
 
-/// What a client needs.
+/// The credentials, settings and runtime services that a [`DeliverClient`] needs.
 pub struct DeliverContext {
-    /// Roots to judge the orderer by, and what we show when it asks; `None`: plain TCP.
+    /// The TLS roots that verify the orderer and the client certificate to present, or `None` for
+    /// plain TCP.
     pub tls: Option<ClientTls>,
-    /// Who asks.
+    /// The identity that signs requests.
     pub signer: Arc<dyn Signer>,
-    /// How long connecting, and each answer, may take.
-    pub patience: Duration,
-    /// Dates the requests.
+    /// The timeout for connecting and for each response.
+    pub timeout: Duration,
+    /// The clock that provides request timestamps.
     pub clock: Clock,
-    /// For nonces.
+    /// The source of randomness for nonces.
     pub entropy: Entropy,
-    /// Who owns the connection.
+    /// The owner of the task that drives the connection.
     pub tasks: Tasks,
 }
 
-/// A connection to one orderer. Blocks are asked for one after the other.
+/// A connection to one orderer, for fetching blocks and submitting envelopes one at a time.
 pub struct DeliverClient {
     address: String,
     link: Link,
@@ -165,26 +171,26 @@ impl DeliverClient {
     /// Connects to the orderer at `address` (`host:port`).
     ///
     /// # Errors
-    /// [`DeliverError`] naming the address.
+    /// Returns an error if the address is invalid, or if the connection fails or times out.
     pub async fn connect(address: &str, context: DeliverContext) -> Result<Self, DeliverError> {
         let destination = Destination::parse(address)
             .filter(|destination| !destination.host.is_empty())
-            .ok_or_else(|| DeliverError::Address(address.to_owned()))?;
-        let dialled = dial(&destination, context.tls.as_ref(), &context.tasks);
-        let (link, driver) =
-            within(address, context.patience, dialled)
-                .await?
-                .map_err(|unconnected| DeliverError::Unreachable {
-                    address: address.to_owned(),
-                    reason: unconnected.to_string(),
-                })?;
+            .ok_or_else(|| DeliverError::InvalidAddress(address.to_owned()))?;
+        let connecting = dial(&destination, context.tls.as_ref(), &context.tasks);
+        let (link, driver) = with_timeout(address, context.timeout, connecting)
+            .await?
+            .map_err(|error| DeliverError::Unreachable {
+                address: address.to_owned(),
+                reason: error.to_string(),
+            })?;
         let shutdown = context.tasks.shutdown().clone();
-        // It ends with the client: nobody else has the link. How, the stream says to whoever reads it.
+        // The driver exits when the client, which holds the only link, is dropped. Its result can
+        // be discarded because connection errors also surface on the streams.
         context.tasks.spawn("deliver", async move {
             tokio::select! {
                 biased;
                 () = shutdown.requested() => {}
-                ended = driver => drop(ended),
+                result = driver => drop(result),
             }
         });
         Ok(Self {
@@ -194,93 +200,99 @@ impl DeliverClient {
         })
     }
 
-    /// The public key (SubjectPublicKeyInfo, DER) of the certificate that the orderer shows: what other orderers recognise it
-    /// by. `None` without TLS.
+    /// Returns the public key (DER-encoded SubjectPublicKeyInfo) of the orderer's TLS certificate,
+    /// by which other orderers identify it. Returns `None` without TLS.
     pub fn server_key(&self) -> Option<&[u8]> {
         let server = self.link.server.as_ref()?;
         Some(&server.public_key)
     }
 
-    /// The calls themselves, for who wants many envelopes or blocks on one stream. They last as long as this client's
-    /// tasks. Answers may have `max_response_bytes` bytes.
-    pub fn calls(&self, max_response_bytes: usize) -> AtomicBroadcastClient<Link> {
+    /// Returns a gRPC client on this connection, for sending many envelopes or receiving many
+    /// blocks on one stream. Responses are limited to `max_response_bytes`. Calls end when this
+    /// client's tasks stop.
+    pub fn grpc_client(&self, max_response_bytes: usize) -> AtomicBroadcastClient<Link> {
         AtomicBroadcastClient::new(self.link.clone(), max_response_bytes)
     }
 
-    /// The block. With `wait` the orderer may take its time until it has it, as long as our patience lasts; it only does
-    /// so for the block after its newest. With `best_effort` it answers even if it knows no leader.
+    /// Fetches one block of `channel`.
+    ///
+    /// With `wait`, the orderer waits for the block to be written, up to the client's timeout. An
+    /// orderer waits only for the block directly after its newest one. With `best_effort`, the
+    /// orderer responds even if the channel has no leader.
     ///
     /// # Errors
-    /// [`DeliverError`]; after one of them connect again.
-    pub async fn block(
+    /// Returns an error if the request fails, times out or is rejected. Reconnect after an error.
+    pub async fn fetch_block(
         &self,
         channel: &str,
-        which: Which,
+        selector: BlockSelector,
         wait: bool,
         best_effort: bool,
     ) -> Result<StoredBlock, DeliverError> {
-        let position = match which {
-            Which::Oldest => Position::Oldest,
-            Which::Newest => Position::Newest,
-            Which::Number(number) => Position::Number(number),
-            Which::Config => {
+        let position = match selector {
+            BlockSelector::Oldest => SeekTarget::Oldest,
+            BlockSelector::Newest => SeekTarget::Newest,
+            BlockSelector::Number(number) => SeekTarget::Number(number),
+            BlockSelector::Config => {
                 let newest = self
-                    .one(channel, Position::Newest, wait, best_effort)
+                    .fetch_at(channel, SeekTarget::Newest, wait, best_effort)
                     .await?;
-                let number = newest
-                    .last_config()
-                    .ok_or_else(|| self.bad("its metadata do not name the last config block"))?;
-                Position::Number(number)
+                let number = newest.last_config().ok_or_else(|| {
+                    self.invalid_block("the newest block's metadata has no last config index")
+                })?;
+                SeekTarget::Number(number)
             }
         };
-        self.one(channel, position, wait, best_effort).await
+        self.fetch_at(channel, position, wait, best_effort).await
     }
 
-    /// Has one envelope ordered. What an orderer's SUCCESS promises is for that orderer to say: Fabric's have taken the
-    /// message then, ours may have it in a block.
+    /// Submits one envelope for ordering. The meaning of `SUCCESS` depends on the orderer: a Fabric
+    /// orderer has enqueued the message, whereas a Quorate orderer may be configured to respond
+    /// only once the message is in a block.
     ///
     /// # Errors
-    /// [`DeliverError::NotTaken`] with `BAD_REQUEST` or `FORBIDDEN` says that it is not ordered by this; after any other it may
-    /// be.
+    /// Returns an error if the request fails or is rejected. After
+    /// [`DeliverError::BroadcastRejected`] with `BAD_REQUEST` or `FORBIDDEN`, this submission is
+    /// certain not to be ordered. After any other error, the envelope may still be ordered.
     pub async fn submit(&self, envelope: RawEnvelope) -> Result<(), DeliverError> {
-        let patience = self.context.patience;
-        let mut client = AtomicBroadcastClient::new(self.link.clone(), MAX_ANSWER_BYTES);
-        let (requests, _lasting) = lasting(envelope);
-        let mut answers = within(&self.address, patience, client.broadcast(requests))
+        let timeout = self.context.timeout;
+        let mut client = AtomicBroadcastClient::new(self.link.clone(), MAX_RESPONSE_BYTES);
+        let (requests, _stream_guard) = single_request_stream(envelope);
+        let mut responses = with_timeout(&self.address, timeout, client.broadcast(requests))
             .await?
-            .map_err(|status| self.broken(&status))?;
-        let answer = within(&self.address, patience, answers.message())
+            .map_err(|status| self.call_failed(&status))?;
+        let response = with_timeout(&self.address, timeout, responses.message())
             .await?
-            .map_err(|status| self.broken(&status))?;
-        match answer {
-            Some(answer) if answer.status() == Status::Success => Ok(()),
-            Some(answer) => Err(DeliverError::NotTaken {
+            .map_err(|status| self.call_failed(&status))?;
+        match response {
+            Some(response) if response.status() == Status::Success => Ok(()),
+            Some(response) => Err(DeliverError::BroadcastRejected {
                 address: self.address.clone(),
-                status: answer.status().as_str_name(),
-                info: answer.info,
+                status: response.status().as_str_name(),
+                info: response.info,
             }),
-            None => Err(self.no_answer()),
+            None => Err(self.no_response()),
         }
     }
 
-    fn broken(&self, status: &tonic::Status) -> DeliverError {
-        DeliverError::Broken {
+    fn call_failed(&self, status: &tonic::Status) -> DeliverError {
+        DeliverError::CallFailed {
             address: self.address.clone(),
             reason: format!("{:?}: {}", status.code(), status.message()),
         }
     }
 
-    fn no_answer(&self) -> DeliverError {
-        DeliverError::Broken {
+    fn no_response(&self) -> DeliverError {
+        DeliverError::CallFailed {
             address: self.address.clone(),
-            reason: "it ended the call without an answer".to_owned(),
+            reason: "the stream was closed without a response".to_owned(),
         }
     }
 
-    async fn one(
+    async fn fetch_at(
         &self,
         channel: &str,
-        at: Position,
+        position: SeekTarget,
         wait: bool,
         best_effort: bool,
     ) -> Result<StoredBlock, DeliverError> {
@@ -292,61 +304,63 @@ impl DeliverClient {
         let request = SeekRequest {
             fail_if_not_ready: !wait,
             best_effort,
-            tls_certificate_hash: credentials
-                .map(|own| *SecureHash::of(own.certificate()).as_bytes()),
-            ..SeekRequest::new(channel, at, at)
+            tls_certificate_hash: credentials.map(|client_credentials| {
+                *SecureHash::sha256(client_credentials.certificate()).as_bytes()
+            }),
+            ..SeekRequest::new(channel, position, position)
         };
         let nonce: [u8; NONCE_BYTES] = self.context.entropy.bytes();
         let now = self.context.clock.now_micros();
         let request = request.sign(&*self.context.signer, &nonce, now)?;
 
-        let broken = |status: tonic::Status| self.broken(&status);
-        let patience = self.context.patience;
+        let call_failed = |status: tonic::Status| self.call_failed(&status);
+        let timeout = self.context.timeout;
         let mut client = AtomicBroadcastClient::new(self.link.clone(), MAX_BLOCK_BYTES);
-        let (requests, _lasting) = lasting(request);
-        let mut answers = within(&self.address, patience, client.deliver(requests))
+        let (requests, _stream_guard) = single_request_stream(request);
+        let mut responses = with_timeout(&self.address, timeout, client.deliver(requests))
             .await?
-            .map_err(broken)?;
-        let answer = within(&self.address, patience, answers.message()).await?;
-        match answer.map_err(broken)? {
+            .map_err(call_failed)?;
+        let response = with_timeout(&self.address, timeout, responses.message()).await?;
+        match response.map_err(call_failed)? {
             Some(DeliverResponse::Block(bytes)) => {
                 let block = StoredBlock::decode(bytes)
-                    .map_err(|error: BlockFormatError| self.bad(&error.to_string()))?;
-                match at {
-                    Position::Number(number) if block.number() != number => {
-                        Err(self.bad(&format!("it is block {}", block.number())))
+                    .map_err(|error: BlockFormatError| self.invalid_block(&error.to_string()))?;
+                match position {
+                    SeekTarget::Number(number) if block.number() != number => {
+                        Err(self
+                            .invalid_block(&format!("received block {} instead", block.number())))
                     }
                     _ => Ok(block),
                 }
             }
             Some(DeliverResponse::Status(Status::Success)) => {
-                Err(self.bad("it says that all was sent, and sent nothing"))
+                Err(self.invalid_block("received status SUCCESS without a block"))
             }
-            Some(DeliverResponse::Status(status)) => Err(DeliverError::Refused {
+            Some(DeliverResponse::Status(status)) => Err(DeliverError::Rejected {
                 address: self.address.clone(),
-                refusal: status.into(),
+                status: status.into(),
             }),
-            None => Err(self.no_answer()),
+            None => Err(self.no_response()),
         }
     }
 
-    fn bad(&self, reason: &str) -> DeliverError {
-        DeliverError::BadBlock {
+    fn invalid_block(&self, reason: &str) -> DeliverError {
+        DeliverError::InvalidBlock {
             address: self.address.clone(),
             reason: reason.to_owned(),
         }
     }
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     address: &str,
-    patience: Duration,
+    time_limit: Duration,
     work: impl Future<Output = T>,
 ) -> Result<T, DeliverError> {
-    timeout(patience, work)
+    timeout(time_limit, work)
         .await
         .map_err(|_| DeliverError::Timeout {
             address: address.to_owned(),
-            patience: go_duration(patience).to_string(),
+            timeout: go_duration(time_limit).to_string(),
         })
 }

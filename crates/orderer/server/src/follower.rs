@@ -1,10 +1,12 @@
-//! What an orderer does for a channel that it is no consenter of: it copies the blocks of the others, verified, and gives
-//! them to other orderers. One that was removed while it was down may know nobody else who could tell it.
+//! Follows a channel of which this orderer is not a consenter: pulls and verifies its blocks, and
+//! serves them to other orderers. An orderer that was removed while it was down may know no other
+//! source for the block that removed it.
 //!
-//! A follower comes from joining a channel (its join block says how far the chain must come before the channel counts as
-//! joined), or from being removed as a consenter. It reads on for ever; when a configuration block names this orderer
-//! as a consenter it says so and ends, and the registrar starts a consenter in its place. Where there is a system channel
-//! nobody follows for ever: such a follower ends when it is where it had to come. Start reading at [`start`].
+//! A follower starts when the orderer joins a channel or is removed from its consenters. After a
+//! join, onboarding lasts until the ledger reaches the join block. The follower then keeps pulling
+//! until a configuration block lists this orderer as a consenter. It then exits, and the registrar
+//! starts a consenter. If there is a system channel, a follower exits as soon as it reaches its
+//! target. Start reading at [`start`].
 
 use std::sync::Arc;
 
@@ -16,115 +18,122 @@ use quorate_runtime::tasks::blocking;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-use crate::channel::Creation;
+use crate::channel::ChannelCreator;
 use crate::deliver;
 use crate::metrics::Replication;
 use crate::replication::{
-    ChainVerifier, Pace, Progress, PullFailure, Puller, PullerContext, RETRY_MIN,
+    ChainVerifier, Progress, PullError, Puller, PullerContext, RETRY_MIN, RateEstimator,
 };
 use crate::store::{BlockStore, Ledgers, StoreError, StoredBlock};
 
 const LOG: &str = "orderer.common.follower";
 
-/// Blocks that are written before the disk is waited for. They can be had again, so a crash costs no more than work.
-const BLOCKS_A_SYNC: u64 = 100;
+/// Number of blocks appended between syncs. Blocks lost in a crash can be pulled again.
+const BLOCKS_PER_SYNC: u64 = 100;
 
-/// How far a follower has to come before it asks whether it is a consenter.
+/// The point that a follower must reach before it checks whether this orderer is a consenter.
 #[derive(Debug, Clone)]
-pub enum Target {
-    /// Not further than it is.
-    Here,
-    /// The same, for one that was a consenter a moment ago and may be so again.
-    Known,
-    /// Up to this block, which somebody showed to us.
+pub enum FollowTarget {
+    /// The current end of the ledger.
+    CurrentHeight,
+    /// The current end of the ledger, for an orderer that has just halted as a consenter and may
+    /// become one again at once.
+    CurrentHeightAfterHalt,
+    /// This block, which is the join block.
     Block(StoredBlock),
-    /// Up to the block of this number, which removed us from the consenters.
+    /// The block with this number, which removed this orderer from the consenters.
     Eviction(u64),
-    /// As far as any other orderer is now.
+    /// The newest block that any other orderer has now.
     Newest,
 }
 
-/// With what a follower begins.
+/// The dependencies and settings that [`start`] needs to run a follower.
 pub struct FollowerStart {
-    /// The channel.
+    /// The channel's name.
     pub name: String,
-    /// Its blocks.
+    /// The channel's block store.
     pub store: BlockStore,
-    /// The folder of all ledgers, where the join block is kept until it has been reached.
+    /// The ledger directory, which keeps the join block until the ledger reaches it.
     pub ledgers: Ledgers,
-    /// The newest configuration that is known: that of the join block until the chain has come so far, then the chain's.
+    /// The newest known configuration. This is the join block's configuration until the ledger
+    /// reaches that block.
     pub config: Arc<ChannelConfig>,
-    /// The configuration at the chain's end, by which the next blocks are judged; `None` while there is no chain.
+    /// The configuration at the end of the ledger, against which the next blocks are verified.
+    /// `None` if the ledger is empty.
     pub chain_config: Option<Arc<ChannelConfig>>,
-    /// How far to come first.
-    pub target: Target,
-    /// How blocks are pulled.
+    /// The point to reach before checking membership.
+    pub target: FollowTarget,
+    /// The settings for pulling blocks.
     pub puller: PullerContext,
-    /// Where operators see how far it is.
+    /// The metrics that report replication progress.
     pub metrics: Replication,
-    /// Whether a configuration names this orderer as a consenter.
+    /// Returns whether a configuration lists this orderer as a consenter.
     pub is_member: Arc<dyn Fn(&ChannelConfig) -> bool + Send + Sync>,
-    /// Whether it reads on where it had to come.
-    pub stays: bool,
-    /// Creates channels, if this is a system channel.
-    pub creation: Option<Arc<dyn Creation>>,
-    /// Called when a verified configuration names this orderer no longer, which it did before.
-    pub removed: Box<dyn Fn() + Send + Sync>,
-    /// Called when the newest configuration names this orderer, or when the follower does not stay; it has ended then.
-    pub ended: Box<dyn FnOnce() + Send + Sync>,
+    /// Whether the follower keeps pulling blocks after it has reached its target.
+    pub keep_following: bool,
+    /// Creates new channels. Set only for a system channel.
+    pub creator: Option<Arc<dyn ChannelCreator>>,
+    /// Called when a verified configuration removes this orderer from the consenters.
+    pub on_removed: Box<dyn Fn() + Send + Sync>,
+    /// Called when the follower exits, either because the newest configuration lists this orderer
+    /// or because it reached its target without `keep_following`.
+    pub on_finished: Box<dyn FnOnce() + Send + Sync>,
 }
 
-/// What others see of a follower.
+/// The observable state of a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Following {
-    /// Whether it has not come as far as it has to.
+pub struct FollowerState {
+    /// Whether the follower has yet to reach its target.
     pub onboarding: bool,
-    /// Whether the newest configuration that it knows of names this orderer as a consenter.
+    /// Whether the newest known configuration lists this orderer as a consenter.
     pub is_member: bool,
-    /// Whether it has stopped because its disk failed.
+    /// Whether the follower has stopped because of a local failure, such as a disk error.
     pub failed: bool,
-    /// How far it is, while it is behind the orderers that it reads from.
+    /// The replication progress, while the follower is behind its sources.
     pub progress: Option<Progress>,
 }
 
-/// A follower, as others see it. Cheap to clone.
+/// A handle to a running follower. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Follower {
     store: BlockStore,
-    state: watch::Receiver<Following>,
+    state: watch::Receiver<FollowerState>,
     config: watch::Receiver<Arc<ChannelConfig>>,
-    /// One without an end, for a follower knows no leader. Closed when the follower ends.
+    /// Always `true`, because a follower has no leader. The sender is dropped when the follower
+    /// exits.
     outage: watch::Receiver<bool>,
-    rotated_at: Option<Arc<str>>,
+    rotated_address: Option<Arc<str>>,
 }
 
 impl Follower {
-    /// The blocks that it has.
+    /// Returns the channel's block store.
     pub fn store(&self) -> &BlockStore {
         &self.store
     }
 
-    /// How it stands.
-    pub fn state(&self) -> Following {
+    /// Returns the follower's current state.
+    pub fn state(&self) -> FollowerState {
         *self.state.borrow()
     }
 
-    /// It follows only because the channel has another TLS certificate for the consenter at this address, which it was.
+    /// Records that this orderer follows only because the channel lists a different TLS certificate
+    /// for its consenter entry at `address`.
     #[must_use]
-    pub fn after_rotation(self, address: Option<String>) -> Self {
+    pub fn with_rotated_address(self, address: Option<String>) -> Self {
         Self {
-            rotated_at: address.map(Into::into),
+            rotated_address: address.map(Into::into),
             ..self
         }
     }
 
-    /// Where it would be a consenter if it showed another TLS certificate.
-    pub fn rotated_at(&self) -> Option<&str> {
-        self.rotated_at.as_deref()
+    /// Returns the address of the consenter that this orderer would be with the right TLS
+    /// certificate, if any.
+    pub fn rotated_address(&self) -> Option<&str> {
+        self.rotated_address.as_deref()
     }
 
-    /// Changes of [`Follower::state`].
-    pub fn watch(&self) -> watch::Receiver<Following> {
+    /// Subscribes to changes of [`Follower::state`].
+    pub fn watch(&self) -> watch::Receiver<FollowerState> {
         self.state.clone()
     }
 }
@@ -142,88 +151,88 @@ impl deliver::Channel for Follower {
         self.outage.clone()
     }
 
-    fn is_for_orderers(&self) -> bool {
+    fn is_orderers_only(&self) -> bool {
         true
     }
 }
 
-/// Starts a follower; its task ends when `tasks` is asked to stop, or when the orderer is named as a consenter. Cutting it
-/// off loses nothing.
+/// Starts a follower. Its task exits when `tasks` is stopped or when this orderer becomes a
+/// consenter. Aborting the task loses no data.
 pub fn start(start: FollowerStart, tasks: &Tasks) -> Follower {
     let onboarding = match &start.target {
-        Target::Here | Target::Known => false,
-        Target::Block(block) => block.number() >= start.store.height(),
-        Target::Eviction(number) => *number >= start.store.height(),
-        Target::Newest => true,
+        FollowTarget::CurrentHeight | FollowTarget::CurrentHeightAfterHalt => false,
+        FollowTarget::Block(block) => block.number() >= start.store.height(),
+        FollowTarget::Eviction(number) => *number >= start.store.height(),
+        FollowTarget::Newest => true,
     };
-    let first = Following {
+    let initial = FollowerState {
         onboarding,
         is_member: (start.is_member)(&start.config),
         failed: false,
         progress: None,
     };
-    let (state, watched) = watch::channel(first);
-    let (config, known) = watch::channel(start.config.clone());
-    let (outage_out, outage) = watch::channel(true);
+    let (state, state_rx) = watch::channel(initial);
+    let (config, config_rx) = watch::channel(start.config.clone());
+    let (outage_tx, outage) = watch::channel(true);
     let store = start.store.clone();
     let shutdown = tasks.shutdown().clone();
     let (metrics, name) = (start.metrics.clone(), start.name.clone());
     tasks.spawn(format!("follower of channel {}", start.name), async move {
-        let failed = state.clone();
-        let task = Task {
+        let state_tx = state.clone();
+        let task = FollowerTask {
             start,
             state,
             config,
-            _outage: outage_out,
+            _outage: outage_tx,
         };
         let outcome = tokio::select! {
             () = shutdown.requested() => Ok(()),
             outcome = task.run() => {
-                failed.send_modify(|state| state.failed = outcome.is_err());
+                state_tx.send_modify(|state| state.failed = outcome.is_err());
                 outcome
             }
         };
-        metrics.show(&name, None);
+        metrics.set_progress(&name, None);
         outcome
     });
     Follower {
         store,
-        state: watched,
-        config: known,
+        state: state_rx,
+        config: config_rx,
         outage,
-        rotated_at: None,
+        rotated_address: None,
     }
 }
 
-struct Task {
+struct FollowerTask {
     start: FollowerStart,
-    state: watch::Sender<Following>,
-    /// [`FollowerStart::config`], for those who read from us.
+    state: watch::Sender<FollowerState>,
+    /// Publishes [`FollowerStart::config`] to Deliver streams.
     config: watch::Sender<Arc<ChannelConfig>>,
     _outage: watch::Sender<bool>,
 }
 
-impl Task {
+impl FollowerTask {
     async fn run(mut self) -> Result<(), StoreError> {
         let name = self.start.name.clone();
         let mut puller = self.puller()?;
-        let mut wanted = match &self.start.target {
-            Target::Here | Target::Known => None,
-            Target::Block(block) => Some(block.number()),
-            Target::Eviction(number) => Some(*number),
-            Target::Newest => self.newest(&puller).await.checked_sub(1),
+        let mut target_block = match &self.start.target {
+            FollowTarget::CurrentHeight | FollowTarget::CurrentHeightAfterHalt => None,
+            FollowTarget::Block(block) => Some(block.number()),
+            FollowTarget::Eviction(number) => Some(*number),
+            FollowTarget::Newest => self.max_height(&puller).await.checked_sub(1),
         };
         info!(target: LOG, channel = %name, height = self.start.store.height(), "Starting to follow the channel");
         let (mut unsynced, mut syncing) = (0, None);
-        let mut pace = Pace::default();
-        // How many blocks there are where we have read last.
-        let mut source = None;
+        let mut estimator = RateEstimator::default();
+        // The ledger height of the most recent source.
+        let mut source_height = None;
         loop {
             let height = self.start.store.height();
-            // Blocks that are at hand already share a sync with those before.
-            let reached = wanted.is_none_or(|number| height > number) && !puller.has_next();
-            if reached && unsynced > 0 || unsynced >= BLOCKS_A_SYNC {
-                if let Some(earlier) = syncing.replace(self.begin_sync()) {
+            // Append buffered blocks first, so that they share one sync with the earlier blocks.
+            let reached = target_block.is_none_or(|number| height > number) && !puller.has_next();
+            if reached && unsynced > 0 || unsynced >= BLOCKS_PER_SYNC {
+                if let Some(earlier) = syncing.replace(self.start_sync()) {
                     earlier.await?;
                 }
                 unsynced = 0;
@@ -232,86 +241,96 @@ impl Task {
                 if let Some(last) = syncing.take() {
                     last.await?;
                 }
-                self.arrived().await?;
+                self.finish_onboarding().await?;
                 let is_member = (self.start.is_member)(&self.start.config);
                 if is_member {
-                    info!(target: LOG, channel = %name, height, "This orderer is a consenter of the channel from now on");
+                    info!(target: LOG, channel = %name, height, "This orderer is now a consenter of the channel");
                 }
-                if is_member || !self.start.stays {
-                    (self.start.ended)();
+                if is_member || !self.start.keep_following {
+                    (self.start.on_finished)();
                     return Ok(());
                 }
             }
             let block = match puller.pull(height).await {
                 Ok(block) => block,
-                // It has been logged. If we only have somebody's word that there are more blocks, we go by those that there are.
+                // The puller has logged the error. A target that was only reported by another
+                // orderer is unverified, so fall back to the blocks that exist.
                 Err(failure) => {
-                    if matches!(self.start.target, Target::Eviction(_) | Target::Newest) {
-                        wanted = None;
+                    if matches!(
+                        self.start.target,
+                        FollowTarget::Eviction(_) | FollowTarget::Newest
+                    ) {
+                        target_block = None;
                     }
-                    if matches!(failure, PullFailure::Behind { .. }) {
-                        source = None;
+                    if matches!(failure, PullError::Behind { .. }) {
+                        source_height = None;
                     }
-                    self.show(&mut pace, wanted, source);
-                    // Where one attempt is all, the puller has not paused.
+                    self.report_progress(&mut estimator, target_block, source_height);
+                    // With `max_retries` set to 1, the puller returns without a backoff.
                     self.start.puller.clock.sleep(RETRY_MIN).await;
                     continue;
                 }
             };
-            if !self.create(&block).await {
+            if !self.create_channel(&block).await {
                 return Ok(());
             }
             let config = self.newer_config(&block);
             if let Some(config) = &config {
-                // Whoever loses its right to read by the block must not be given it.
+                // Publish the configuration first, so that a reader that loses access through this
+                // block does not receive the block.
                 self.config.send_replace(config.clone());
             }
             self.start.store.append(&block)?;
             unsynced += 1;
-            source = puller.source_height().or(source);
-            self.show(&mut pace, wanted, source);
+            source_height = puller.source_height().or(source_height);
+            self.report_progress(&mut estimator, target_block, source_height);
             if let Some(config) = config {
-                self.learn(config, &mut puller);
+                self.adopt_config(config, &mut puller);
             }
         }
     }
 
-    /// Has the channel created that a block of a system channel asks for, before the block is there. `false`: that is not
-    /// possible, and has been told.
-    async fn create(&self, block: &StoredBlock) -> bool {
-        let Some(creation) = &self.start.creation else {
+    /// Creates the channel that a system channel block requests, if any, before the block is
+    /// appended. On failure, logs the error, marks the follower as failed and returns `false`.
+    async fn create_channel(&self, block: &StoredBlock) -> bool {
+        let Some(creator) = &self.start.creator else {
             return true;
         };
         let created = match CreatedChannel::from_block(&block.block()) {
             Ok(None) => return true,
             Ok(Some(created)) => {
                 let name = created.channel_id.clone();
-                let outcome = creation.create(created).await;
-                outcome.map_err(|reason| format!("channel {name} cannot be created: {reason}"))
+                let outcome = creator.create(created).await;
+                outcome.map_err(|reason| format!("cannot create channel {name}: {reason}"))
             }
             Err(reason) => Err(reason.to_string()),
         };
         if let Err(reason) = &created {
-            error!(target: LOG, channel = %self.start.name, "Block [{}] cannot be taken over: {reason}", block.number());
+            error!(target: LOG, channel = %self.start.name, "Cannot apply block [{}]: {reason}", block.number());
             self.state.send_modify(|state| state.failed = true);
         }
         created.is_ok()
     }
 
-    /// Shows how far it is, if it is behind.
-    fn show(&self, pace: &mut Pace, wanted: Option<u64>, source: Option<u64>) {
+    /// Publishes the replication progress while the follower is behind, and logs it periodically.
+    fn report_progress(
+        &self,
+        estimator: &mut RateEstimator,
+        target_block: Option<u64>,
+        source_height: Option<u64>,
+    ) {
         let start = &self.start;
         let height = start.store.height();
-        let wanted = wanted.map_or(0, |number| number.saturating_add(1));
-        let target = wanted.max(source.unwrap_or(0)).max(height);
-        let Some(look) = pace.look(start.puller.clock.monotonic(), height, target) else {
+        let target_block = target_block.map_or(0, |number| number.saturating_add(1));
+        let target = target_block.max(source_height.unwrap_or(0)).max(height);
+        let Some(sample) = estimator.sample(start.puller.clock.monotonic(), height, target) else {
             return;
         };
-        let progress = (height < target).then_some(look.progress);
-        if look.is_due && progress.is_some() {
-            info!(target: LOG, channel = %start.name, "Replicating: {}", look.progress);
+        let progress = (height < target).then_some(sample.progress);
+        if sample.should_log && progress.is_some() {
+            info!(target: LOG, channel = %start.name, "Replicating: {}", sample.progress);
         }
-        start.metrics.show(&start.name, progress.as_ref());
+        start.metrics.set_progress(&start.name, progress.as_ref());
         self.state.send_if_modified(|state| {
             let changed = state.progress != progress;
             state.progress = progress;
@@ -319,13 +338,13 @@ impl Task {
         });
     }
 
-    /// The height of whoever is furthest ahead.
-    async fn newest(&self, puller: &Puller) -> u64 {
+    /// Returns the greatest ledger height among the other orderers, retrying until one responds.
+    async fn max_height(&self, puller: &Puller) -> u64 {
         loop {
             match puller.heights().await {
                 Ok(heights) => return heights.into_values().max().unwrap_or_default(),
                 Err(failure) => {
-                    warn!(target: LOG, channel = %self.start.name, "No other orderer says how far the channel is: {failure}");
+                    warn!(target: LOG, channel = %self.start.name, "Cannot get the channel's height from any other orderer: {failure}");
                     let retry = self.start.puller.options.retry_timeout;
                     self.start.puller.clock.sleep(retry).await;
                 }
@@ -341,8 +360,8 @@ impl Task {
         };
         let newest = newest.map(|newest| newest.header().clone());
         let mut verifier = ChainVerifier::new(&start.name, start.chain_config.clone(), newest)
-            .ahead(start.config.clone());
-        if let Target::Block(block) = &start.target {
+            .newer_config(start.config.clone());
+        if let FollowTarget::Block(block) = &start.target {
             verifier = verifier.expect(block.number(), *block.header_hash());
         }
         let sources = start.config.orderer_endpoints();
@@ -354,7 +373,8 @@ impl Task {
         ))
     }
 
-    /// The configuration in a verified block, unless the one that is known is newer: that of a join block which is ahead.
+    /// Returns the configuration in a verified configuration block, unless a newer one is already
+    /// known from the join block.
     fn newer_config(&self, block: &StoredBlock) -> Option<Arc<ChannelConfig>> {
         if block.last_config() != Some(block.number()) {
             return None;
@@ -364,35 +384,36 @@ impl Task {
                 (config.sequence() >= self.start.config.sequence()).then(|| Arc::new(config))
             }
             Err(reason) => {
-                error!(target: LOG, channel = %self.start.name, "The configuration in block [{}] cannot be used: {reason}", block.number());
+                error!(target: LOG, channel = %self.start.name, "The configuration in block [{}] is invalid: {reason}", block.number());
                 None
             }
         }
     }
 
-    /// The block with this configuration has come.
-    fn learn(&mut self, config: Arc<ChannelConfig>, puller: &mut Puller) {
+    /// Adopts the configuration of a block that was just appended, and updates the sources and the
+    /// membership.
+    fn adopt_config(&mut self, config: Arc<ChannelConfig>, puller: &mut Puller) {
         puller.update_sources(config.orderer_endpoints());
         self.start.config = config;
         let is_member = (self.start.is_member)(&self.start.config);
         let was_member = self.state.borrow().is_member;
         self.state.send_modify(|state| state.is_member = is_member);
         if was_member && !is_member {
-            (self.start.removed)();
+            (self.start.on_removed)();
         }
     }
 
-    async fn arrived(&mut self) -> Result<(), StoreError> {
+    async fn finish_onboarding(&mut self) -> Result<(), StoreError> {
         if !self.state.borrow().onboarding {
             return Ok(());
         }
-        if let Target::Eviction(number) = self.start.target
+        if let FollowTarget::Eviction(number) = self.start.target
             && self.start.store.height() > number
         {
             info!(target: LOG, channel = %self.start.name, "Pulled all blocks up to eviction block.");
         }
         let (ledgers, name) = (self.start.ledgers.clone(), self.start.name.clone());
-        blocking("removal of a join block", move || {
+        blocking("remove join block", move || {
             ledgers.remove_join_block(&name)
         })
         .await
@@ -401,14 +422,14 @@ impl Task {
         Ok(())
     }
 
-    /// Makes what is written durable while more blocks come.
-    fn begin_sync(&self) -> BoxFuture<'static, Result<(), StoreError>> {
+    /// Starts a background sync of the appended blocks, so that pulling can continue meanwhile.
+    fn start_sync(&self) -> BoxFuture<'static, Result<(), StoreError>> {
         let store = self.start.store.clone();
         let mut syncing = Box::pin(async move {
-            let synced = blocking("sync of blocks", move || store.sync()).await;
+            let synced = blocking("sync blocks", move || store.sync()).await;
             synced.unwrap_or(Ok(0)).map(drop)
         });
-        // The work begins when the future is looked at.
+        // Poll the future once, because the sync starts only on the first poll.
         match syncing.as_mut().now_or_never() {
             Some(done) => Box::pin(ready(done)),
             None => syncing,

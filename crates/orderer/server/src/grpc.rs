@@ -1,12 +1,13 @@
-//! The gRPC services of an ordering node, as bytes on the wire.
+//! The wire layer of the orderer's gRPC services.
 //!
-//! `AtomicBroadcast` is written by hand. A generated service would decode an envelope into a message, and unknown
-//! fields that the sender signed would be lost from the block; and it would decode a stored block only to encode it
-//! again. So requests arrive as [`RawEnvelope`]s, and a delivered block leaves as the bytes that the ledger holds.
+//! `AtomicBroadcast` is implemented by hand. A generated service would decode each envelope and
+//! drop unknown fields that the sender signed, so they would be missing from the block. It would
+//! also decode each stored block only to encode it again. Instead, requests arrive as
+//! [`RawEnvelope`]s, and blocks are sent as the bytes that the ledger provides.
 //!
-//! What the services *mean* is decided by a [`Broadcast`] and a [`Deliver`], which turn a stream of requests into a
-//! stream of responses and know nothing of gRPC beyond [`tonic::Status`]. [`AtomicBroadcastClient`] is the other end, for
-//! tools, for replication and for load.
+//! The service logic lives behind the [`Broadcast`] and [`Deliver`] traits, which map a request
+//! stream to a response stream and depend on gRPC only through [`tonic::Status`].
+//! [`AtomicBroadcastClient`] is the client side, used by tools, replication and load generators.
 //!
 //! [`RawEnvelope`]: quorate_fabric::envelope::RawEnvelope
 
@@ -18,16 +19,17 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-pub use calls::{Call, StreamMetrics};
+pub use calls::{CallTracker, StreamMetrics};
 pub use client::AtomicBroadcastClient;
-pub(crate) use client::{Lasting, lasting};
+pub(crate) use client::{RequestStreamGuard, single_request_stream};
 pub use messages::DeliverResponse;
-pub use seek::{Position, SeekRequest};
+pub use seek::{SeekRequest, SeekTarget};
 pub use server::{AtomicBroadcastServer, Broadcast, Caller, Deliver, Requests, Responses};
 
 pub use generated::*;
 
-/// The generated clients and servers, for services that need no care about bytes.
+/// Generated clients and servers, for services that do not need to preserve the exact message
+/// bytes.
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic)]
 mod generated {
     include!(concat!(env!("OUT_DIR"), "/orderer.rs"));

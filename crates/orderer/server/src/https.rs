@@ -1,7 +1,7 @@
-//! The small HTTP/1.1 server behind the operations and the admin endpoint: with TLS or without, its tasks owned. The
-//! bounds on connections and patience are those of [`quorate_runtime::http`].
+//! The HTTP/1.1 server of the operations and admin endpoints, with optional TLS. Connection limits
+//! and timeouts are those of [`quorate_runtime::http`].
 //!
-//! What is served is a router of the caller's. It finds a [`Caller`] among the extensions of every request.
+//! The caller supplies the router. Every request carries a [`ConnectionSecurity`] extension.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use hyper::{StatusCode, header};
 use quorate_identity::mutual_tls::{ServerTls, failure_text};
-use quorate_runtime::http::{BindError, Places, serve_connection};
+use quorate_runtime::http::{BindError, ConnectionLimiter, serve_connection};
 use quorate_runtime::{Entropy, Shutdown, Tasks};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -21,32 +21,33 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-/// How long the first byte may take, and then a handshake.
-pub const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
+/// The timeout for a new connection's first byte, and separately for its TLS handshake.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the body of a request may take.
-pub const BODY_PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for reading a request body.
+pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The pause after an accept has failed, which means that the process is out of descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The delay after a failed `accept`, which usually means that the process has run out of file
+/// descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// What Go's server says to plain HTTP on a TLS port.
-const PLAIN_ON_TLS: &[u8] =
+/// The response that Go's HTTP server sends to a plain HTTP request on a TLS port.
+const PLAIN_HTTP_RESPONSE: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
-/// How a request came.
+/// The transport security of the connection on which an HTTP request arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Caller {
-    /// Without TLS.
+pub enum ConnectionSecurity {
+    /// The connection is plain TCP.
     Plain,
-    /// By TLS.
+    /// The connection uses TLS.
     Tls {
-        /// Whether the client has shown a certificate, which has then been verified.
-        certificate: bool,
+        /// Whether the client presented a certificate. A presented certificate has been verified.
+        has_client_certificate: bool,
     },
 }
 
-/// A port that is open but not yet served.
+/// A bound HTTP port that is not serving requests yet.
 #[derive(Debug)]
 pub struct Endpoint {
     name: &'static str,
@@ -55,13 +56,13 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Opens `address` (`host:port`; port 0 takes a free one, an empty host means all addresses) for what log lines call
-    /// `name`.
+    /// Binds `address` (`host:port`). Port 0 selects a free port, and an empty host binds all
+    /// interfaces. `name` identifies the endpoint in logs and errors.
     ///
     /// # Errors
-    /// The address cannot be resolved or is taken.
+    /// Returns an error if the address cannot be resolved or is already in use.
     pub async fn bind(name: &'static str, address: &str) -> Result<Self, BindError> {
-        let failed = |source| BindError {
+        let bind_error = |source| BindError {
             endpoint: name.to_owned(),
             address: address.to_owned(),
             source,
@@ -69,14 +70,14 @@ impl Endpoint {
         let listener = if address.starts_with(':') {
             match TcpListener::bind(format!("[::]{address}")).await {
                 Ok(listener) => Ok(listener),
-                // A machine without IPv6.
+                // Fall back to IPv4 on hosts without IPv6.
                 Err(_) => TcpListener::bind(format!("0.0.0.0{address}")).await,
             }
         } else {
             TcpListener::bind(address).await
         }
-        .map_err(failed)?;
-        let local = listener.local_addr().map_err(failed)?;
+        .map_err(bind_error)?;
+        let local = listener.local_addr().map_err(bind_error)?;
         Ok(Self {
             name,
             listener,
@@ -84,17 +85,18 @@ impl Endpoint {
         })
     }
 
-    /// The address that was opened, with the real port.
+    /// Returns the bound address, including the port that the operating system assigned.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Serves `router` until `tasks` stop. Requests under way then are finished, within a bound.
+    /// Serves `router` until `tasks` shut down. Requests in progress at shutdown get a limited time
+    /// to finish.
     pub fn serve(self, tasks: &Tasks, tls: Option<ServerTls>, router: Router) {
         let owner = tasks.child(self.name);
         let connections = owner.clone();
         owner.spawn_essential("accept", async move {
-            let mut places = Places::default();
+            let mut slots = ConnectionLimiter::default();
             let shutdown = connections.shutdown().clone();
             let tls = tls.map(Arc::new);
             loop {
@@ -104,21 +106,23 @@ impl Endpoint {
                 };
                 match accepted {
                     Ok((stream, peer)) => {
-                        let served = serve(stream, tls.clone(), router.clone(), shutdown.clone());
-                        let served = places.admit(served);
+                        let connection = serve(stream, tls.clone(), router.clone(), shutdown.clone());
+                        let connection = slots.admit(connection);
                         let owner = connections.clone();
                         connections.spawn(format!("connection from {peer}"), async move {
-                            if let Err(reason) = served.await {
-                                // Probes and vanished clients: their business, not ours.
-                                tracing::debug!(target: "orderer.operations", %peer, reason, "a connection ended early");
+                            if let Err(reason) = connection.await {
+                                // Health probes and clients that disconnect are not server
+                                // problems, so log at debug level.
+                                tracing::debug!(target: "orderer.operations", %peer, reason, "connection closed early");
                             }
-                            // Without an owner it would be cut off as soon as nobody is accepted any more.
+                            // Keep the task owner alive until here. Otherwise this task would be
+                            // aborted as soon as the accept loop exits.
                             drop(owner);
                         });
                     }
                     Err(error) => {
-                        tracing::warn!(target: "orderer.operations", endpoint = self.name, %error, "a connection could not be accepted");
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        tracing::warn!(target: "orderer.operations", endpoint = self.name, %error, "cannot accept a connection");
+                        tokio::time::sleep(ACCEPT_BACKOFF).await;
                     }
                 }
             }
@@ -133,67 +137,78 @@ async fn serve(
     shutdown: Shutdown,
 ) -> Result<(), String> {
     let Some(tls) = tls else {
-        return serve_connection(stream, router.layer(Extension(Caller::Plain)), shutdown).await;
+        return serve_connection(
+            stream,
+            router.layer(Extension(ConnectionSecurity::Plain)),
+            shutdown,
+        )
+        .await;
     };
-    let greeted = tokio::select! {
+    let handshake = tokio::select! {
         () = shutdown.requested() => return Ok(()),
-        greeted = greet(stream, &tls) => greeted?,
+        handshake = accept_tls(stream, &tls) => handshake?,
     };
-    let Some(stream) = greeted else {
+    let Some(stream) = handshake else {
         return Ok(());
     };
-    let certificate = stream
+    let has_client_certificate = stream
         .get_ref()
         .1
         .peer_certificates()
         .is_some_and(|certificates| !certificates.is_empty());
-    let router = router.layer(Extension(Caller::Tls { certificate }));
+    let router = router.layer(Extension(ConnectionSecurity::Tls {
+        has_client_certificate,
+    }));
     serve_connection(stream, router, shutdown).await
 }
 
-/// The handshake; `None` for plain HTTP, which has had its answer then.
-async fn greet(
+/// Performs the TLS handshake. If the client sent plain HTTP, responds with status 400 and returns
+/// `None`.
+async fn accept_tls(
     mut stream: TcpStream,
     tls: &ServerTls,
 ) -> Result<Option<TlsStream<TcpStream>>, String> {
-    let late = |_| "it was silent".to_owned();
-    let mut first = [0];
-    let peeked = timeout(HANDSHAKE_PATIENCE, stream.peek(&mut first)).await;
-    let length = peeked.map_err(late)?.map_err(|error| error.to_string())?;
-    if length > 0 && first[0].is_ascii_uppercase() {
-        return timeout(HANDSHAKE_PATIENCE, refuse_plain(&mut stream))
+    let timed_out = |_| "the TLS handshake timed out".to_owned();
+    let mut first_byte = [0];
+    let peeked = timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await;
+    let length = peeked
+        .map_err(timed_out)?
+        .map_err(|error| error.to_string())?;
+    if length > 0 && first_byte[0].is_ascii_uppercase() {
+        return timeout(HANDSHAKE_TIMEOUT, reject_plain_http(&mut stream))
             .await
-            .map_err(late)?
+            .map_err(timed_out)?
             .map(|()| None)
             .map_err(|error| error.to_string());
     }
-    let (config, refusal) = tls.begin();
+    let (config, rejection) = tls.handshake_config();
     let accepting = TlsAcceptor::from(config).accept(stream);
-    timeout(HANDSHAKE_PATIENCE, accepting)
+    timeout(HANDSHAKE_TIMEOUT, accepting)
         .await
-        .map_err(late)?
+        .map_err(timed_out)?
         .map(Some)
-        .map_err(|error| failure_text(&error, &refusal))
+        .map_err(|error| failure_text(&error, &rejection))
 }
 
-async fn refuse_plain(stream: &mut TcpStream) -> io::Result<()> {
-    stream.write_all(PLAIN_ON_TLS).await?;
+async fn reject_plain_http(stream: &mut TcpStream) -> io::Result<()> {
+    stream.write_all(PLAIN_HTTP_RESPONSE).await?;
     stream.shutdown().await?;
-    // What the client has sent is read, or closing would tell it that the connection was reset before it reads ours.
-    let mut ignored = [0; 4096];
+    // Drain the request. Closing a socket with unread data resets the connection, possibly before
+    // the client has read the response.
+    let mut discard = [0; 4096];
     for _ in 0..16 {
-        if stream.read(&mut ignored).await? == 0 {
+        if stream.read(&mut discard).await? == 0 {
             break;
         }
     }
     Ok(())
 }
 
-/// The header that Fabric gives to every request.
-pub(crate) const REQUEST_ID: &str = "x-request-id";
+/// The request ID header that Fabric assigns to every HTTP request.
+pub(crate) const REQUEST_ID_HEADER: &str = "x-request-id";
 
-/// A fresh value for [`REQUEST_ID`]: a random UUID.
-pub(crate) fn request_id(entropy: &Entropy) -> String {
+/// Generates a random UUID for use as the [`REQUEST_ID_HEADER`] value.
+pub(crate) fn new_request_id(entropy: &Entropy) -> String {
     let mut bytes: [u8; 16] = entropy.bytes();
     bytes[6] = bytes[6] & 0x0f | 0x40;
     bytes[8] = bytes[8] & 0x3f | 0x80;
@@ -208,9 +223,11 @@ pub(crate) fn request_id(entropy: &Entropy) -> String {
     )
 }
 
-/// JSON as Go's encoder writes it: without spaces, and with what HTML would take for its own escaped.
+/// Serialises `value` like Go's JSON encoder: without whitespace, and with HTML-sensitive
+/// characters escaped.
 pub(crate) fn go_json(value: &impl Serialize) -> String {
-    let plain = serde_json::to_string(value).expect("plain data with text keys becomes JSON");
+    let plain = serde_json::to_string(value)
+        .expect("plain data with string keys always serialises to JSON");
     let mut escaped = String::with_capacity(plain.len());
     for character in plain.chars() {
         match character {
@@ -223,22 +240,23 @@ pub(crate) fn go_json(value: &impl Serialize) -> String {
     escaped
 }
 
-/// An answer of JSON.
-pub(crate) fn json_answer(status: StatusCode, body: String) -> Response {
+/// Builds a response with a JSON body.
+pub(crate) fn json_response(status: StatusCode, body: String) -> Response {
     (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// `{"error": …}` with a line end, as most of Fabric's handlers answer.
+/// Builds a response with the body `{"error": …}` and a trailing newline, like most of Fabric's
+/// handlers.
 pub(crate) fn json_error(status: StatusCode, error: impl std::fmt::Display) -> Response {
     #[derive(Serialize)]
     struct Body {
         error: String,
     }
     let error = error.to_string();
-    json_answer(status, go_json(&Body { error }) + "\n")
+    json_response(status, go_json(&Body { error }) + "\n")
 }
 
-/// Go's answer for paths that nobody serves.
+/// Builds the 404 response that Go's HTTP server sends for an unknown path.
 pub(crate) fn not_found() -> Response {
     (
         StatusCode::NOT_FOUND,
@@ -251,34 +269,34 @@ pub(crate) fn not_found() -> Response {
         .into_response()
 }
 
-/// Reads a body of at most `max` bytes, in bounded time.
+/// Reads a request body of at most `max_bytes` within [`BODY_TIMEOUT`].
 pub(crate) async fn read_body(
     body: axum::body::Body,
-    max: usize,
+    max_bytes: usize,
 ) -> Result<bytes::Bytes, BodyError> {
     use futures::StreamExt as _;
     let reading = async {
         let mut stream = body.into_data_stream();
-        let mut read = Vec::new();
+        let mut buffer = Vec::new();
         while let Some(chunk) = stream.next().await {
-            let chunk = chunk.map_err(|_| BodyError::Broken)?;
-            if read.len() + chunk.len() > max {
+            let chunk = chunk.map_err(|_| BodyError::Incomplete)?;
+            if buffer.len() + chunk.len() > max_bytes {
                 return Err(BodyError::TooLarge);
             }
-            read.extend_from_slice(&chunk);
+            buffer.extend_from_slice(&chunk);
         }
-        Ok(read.into())
+        Ok(buffer.into())
     };
-    timeout(BODY_PATIENCE, reading)
+    timeout(BODY_TIMEOUT, reading)
         .await
-        .unwrap_or(Err(BodyError::Broken))
+        .unwrap_or(Err(BodyError::Incomplete))
 }
 
-/// Why there is no body; the texts are Go's.
+/// An error from reading a request body. The messages match Go's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BodyError {
     #[error("http: request body too large")]
     TooLarge,
     #[error("unexpected EOF")]
-    Broken,
+    Incomplete,
 }

@@ -1,4 +1,5 @@
-//! The ordering service: everything between a client's envelope and a block that peers accept.
+//! A Raft ordering service compatible with Hyperledger Fabric. It orders clients' envelopes into
+//! blocks and delivers the blocks to peers.
 
 pub mod admin;
 pub mod admin_client;
@@ -16,6 +17,7 @@ pub mod follower;
 pub mod grpc;
 pub mod https;
 pub mod listener;
+mod maintenance;
 pub mod metrics;
 pub mod operations;
 pub mod options;
@@ -29,4 +31,3 @@ pub mod status;
 pub mod store;
 pub mod throttle;
 pub mod trace;
-mod upkeep;

@@ -1,11 +1,13 @@
-//! Accepts connections for gRPC services: TCP, TLS, the peer's certificate.
+//! Accepts TCP and TLS connections for the gRPC services.
 //!
-//! Strangers reach this code. Until its handshake is done a connection costs a task and a socket; there is a cap on how
-//! many such there are (the oldest gives way) and each has little time. Load balancers connect and leave without a word
-//! every few seconds: that is not worth a line above debug level. Services find who is at the other end as a [`Peer`]
-//! among the request's extensions.
+//! Unauthenticated clients can reach this code. A connection in its handshake costs a task and a
+//! socket, so pending handshakes have a short timeout and their number is limited. At the limit,
+//! the oldest pending handshake is dropped. Load balancer probes, which connect and close without
+//! sending data, are logged only at debug level. Every request carries a [`Peer`] extension that
+//! identifies the client.
 //!
-//! An orderer has one listener for everything, or a second one for the cluster service alone: each is a [`Listener`].
+//! An orderer has one [`Listener`] for all services, and optionally a second one dedicated to the
+//! cluster service.
 
 #[cfg(test)]
 mod tests;
@@ -22,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_fabric::config::duration::GoDuration;
-use quorate_identity::mutual_tls::{CertificateFacts, ServerTls, failure_text};
+use quorate_identity::mutual_tls::{CertificateSummary, ServerTls, failure_text};
 use quorate_runtime::Tasks;
 use quorate_runtime::metrics::IntCounter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -37,49 +39,51 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
 use crate::metrics::Grpc;
-use crate::socket::Ahead;
+use crate::socket::ReadAheadStream;
 
-/// Connections of one listener, at most.
+/// The maximum number of open connections per listener.
 pub const MAX_CONNECTIONS: usize = 16_384;
-/// Connections of one listener whose handshake is not done, at most.
+/// The maximum number of unfinished handshakes per listener.
 pub const MAX_PENDING_HANDSHAKES: usize = 512;
-/// Streams of one connection, at most. Orderers open two for each channel that they share.
+/// The maximum number of HTTP/2 streams per connection. Orderers open two streams for each channel
+/// that they share.
 pub const MAX_STREAMS: u32 = 16_384;
-/// What one stream may send before we have read it, in bytes.
+/// The HTTP/2 flow control window of one stream, in bytes.
 pub const STREAM_WINDOW: u32 = 1024 * 1024;
-/// What all streams of one connection may send before we have read it, in bytes.
+/// The HTTP/2 flow control window shared by all streams of one connection, in bytes.
 pub const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
-/// The longest frame that the other side may send, in bytes. Each costs it a system call; this is about what TLS takes at once.
-pub const MAX_FRAME: u32 = 63 * 1024;
-/// How long open calls may go on after stopping was requested.
-pub const DRAIN: Duration = Duration::from_secs(1);
-/// Accepted connections waiting to be served.
-const ACCEPTED_QUEUE: usize = 64;
-/// Pause after the operating system would not give us a connection: it is out of file descriptors or memory, and asking
-/// again at once would not help.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+/// The maximum HTTP/2 frame size that clients may send, in bytes. Each frame costs the sender a
+/// system call, and the TLS layer accepts about this much in one write.
+pub const MAX_FRAME_BYTES: u32 = 63 * 1024;
+/// How long open calls may continue after shutdown is requested.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of established connections waiting to be picked up by the gRPC server.
+const ACCEPT_QUEUE_CAPACITY: usize = 64;
+/// The delay after `accept` fails for lack of file descriptors or memory, when an immediate retry
+/// would fail too.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Where the log lines about handshakes belong, by Fabric's names.
-const LOG: &str = "core.comm";
+/// The log target for handshakes, named after the corresponding Fabric logger.
+const LOG_TARGET: &str = "core.comm";
 
-/// Settings of one listener.
+/// The settings of one gRPC listener.
 #[derive(Clone)]
 pub struct ListenerOptions {
-    /// How the log calls the server: `Orderer` in Fabric, for both listeners.
+    /// The server name in log lines. Fabric uses `Orderer` for both of its listeners.
     pub server: String,
-    /// TLS; `None`: plain TCP.
+    /// The TLS configuration, or `None` for plain TCP.
     pub tls: Option<ServerTls>,
-    /// How long a handshake may take.
+    /// The timeout for a new connection's handshake.
     pub handshake_timeout: Duration,
-    /// How often an idle client is pinged; `None`: never.
+    /// The interval between keepalive pings to an idle client, or `None` to disable pings.
     pub keepalive_interval: Option<Duration>,
-    /// How long its answer may take.
+    /// How long to wait for the response to a keepalive ping.
     pub keepalive_timeout: Duration,
-    /// See [`MAX_CONNECTIONS`].
+    /// The maximum number of open connections. Defaults to [`MAX_CONNECTIONS`].
     pub max_connections: usize,
-    /// See [`MAX_PENDING_HANDSHAKES`].
+    /// The maximum number of unfinished handshakes. Defaults to [`MAX_PENDING_HANDSHAKES`].
     pub max_pending_handshakes: usize,
-    /// See [`MAX_STREAMS`].
+    /// The maximum number of HTTP/2 streams per connection. Defaults to [`MAX_STREAMS`].
     pub max_streams: u32,
 }
 
@@ -98,46 +102,51 @@ impl Default for ListenerOptions {
     }
 }
 
-/// Who is at the other end of a connection; an extension of every request.
+/// The remote end of a connection. Attached to every gRPC request as an extension.
 #[derive(Debug, Clone)]
 pub struct Peer {
-    /// Its address.
+    /// The client's socket address.
     pub address: SocketAddr,
-    /// The certificate that it showed.
+    /// The TLS certificate that the client presented, if any.
     pub certificate: Option<Arc<PeerCertificate>>,
 }
 
-/// A client's certificate. It owns the key; whether its issuer was verified depends on the listener's TLS.
+/// A client's TLS certificate. The client has proved that it holds the private key. Whether the
+/// issuer was verified depends on the listener's TLS configuration.
 #[derive(Debug)]
 pub struct PeerCertificate {
-    /// The DER form.
+    /// The DER-encoded certificate.
     pub der: Bytes,
-    /// What it says.
-    pub facts: CertificateFacts,
+    /// The fields parsed from the certificate.
+    pub info: CertificateSummary,
 }
 
-/// The listener's address could not be used.
+/// An error from binding a listener's address.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot listen on {address}; is the port taken, or the address not ours?")]
+#[error(
+    "cannot listen on {address}; check that the port is free and that the address belongs to \
+     this host"
+)]
 pub struct ListenError {
-    /// The address.
+    /// The address that could not be bound.
     pub address: String,
-    /// What the operating system said.
+    /// The underlying I/O error.
     #[source]
     pub source: io::Error,
 }
 
-/// A bound socket that does not answer yet.
+/// A bound gRPC port that is not serving requests yet.
 pub struct Listener {
     socket: TcpListener,
     options: ListenerOptions,
 }
 
 impl Listener {
-    /// Binds `host:port`. Connections queue from now on.
+    /// Binds `address` (`host:port`). The operating system queues incoming connections from this
+    /// point on.
     ///
     /// # Errors
-    /// [`ListenError`] if that is not possible.
+    /// Returns an error if the address cannot be bound.
     pub async fn bind(address: &str, options: ListenerOptions) -> Result<Self, ListenError> {
         match TcpListener::bind(address).await {
             Ok(socket) => Ok(Self { socket, options }),
@@ -148,28 +157,30 @@ impl Listener {
         }
     }
 
-    /// Where it is bound; the port is the real one even if 0 was asked for.
+    /// Returns the bound address, including the assigned port if port 0 was requested.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Returns an error if the operating system cannot report the socket's address.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }
 
-    /// Turns everybody away, without an end, for as long as nobody can be served: who calls an orderer that is replicating its
-    /// channels, itself included, is to try another one at once.
-    pub async fn turn_away(&self) -> Infallible {
+    /// Accepts and immediately closes every connection, until the future is dropped.
+    ///
+    /// The orderer uses this while it replicates its channels at startup, so that clients,
+    /// including the orderer itself, try another orderer without waiting for a timeout.
+    pub async fn reject_connections(&self) -> Infallible {
         loop {
             if self.socket.accept().await.is_err() {
-                sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 
-    /// Serves until `tasks` are asked to stop; then open calls have [`DRAIN`] to end.
+    /// Serves `routes` until `tasks` shut down. Open calls then have [`DRAIN_TIMEOUT`] to finish.
     pub fn serve(self, routes: Routes, metrics: &Grpc, tasks: &Tasks) {
-        let (accepted, incoming) = mpsc::channel(ACCEPTED_QUEUE);
-        let cut = CancellationToken::new();
+        let (accepted, incoming) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
+        let force_close = CancellationToken::new();
         let name = self
             .local_address()
             .map_or_else(|_| "listener".to_owned(), |address| address.to_string());
@@ -177,13 +188,13 @@ impl Listener {
             .max_concurrent_streams(self.options.max_streams)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_frame_size(MAX_FRAME)
+            .max_frame_size(MAX_FRAME_BYTES)
             .http2_keepalive_interval(self.options.keepalive_interval)
             .http2_keepalive_timeout(Some(self.options.keepalive_timeout));
-        let door = Arc::new(Door {
+        let acceptor = Arc::new(Acceptor {
             options: self.options,
             accepted,
-            cut: cut.clone(),
+            force_close: force_close.clone(),
             connections: Arc::default(),
             pending: Mutex::default(),
             opened: metrics.conn_opened.clone(),
@@ -191,44 +202,45 @@ impl Listener {
         });
         tasks.spawn(
             format!("accept on {name}"),
-            accept(self.socket, door, tasks.clone()),
+            accept(self.socket, acceptor, tasks.clone()),
         );
         let shutdown = tasks.shutdown().clone();
         tasks.spawn(format!("serve on {name}"), async move {
-            let asked = shutdown.clone();
+            let shutdown_signal = shutdown.clone();
             let serving = server.add_routes(routes).serve_with_incoming_shutdown(
                 ReceiverStream::new(incoming),
                 async move {
-                    asked.requested().await;
+                    shutdown_signal.requested().await;
                 },
             );
-            let patience = async {
+            let drain_deadline = async {
                 shutdown.requested().await;
-                sleep(DRAIN).await;
+                sleep(DRAIN_TIMEOUT).await;
             };
             let outcome = tokio::select! {
                 outcome = serving => outcome,
-                () = patience => Ok(()),
+                () = drain_deadline => Ok(()),
             };
-            // Streams without an end of their own (Deliver, Step) end with their connections.
-            cut.cancel();
+            // Close the connections to terminate streams that never end by themselves (Deliver and
+            // Step).
+            force_close.cancel();
             outcome
         });
     }
 }
 
-/// What accepting shares.
-struct Door {
+/// The state shared by the accept loop and the handshake tasks.
+struct Acceptor {
     options: ListenerOptions,
     accepted: mpsc::Sender<io::Result<Connection>>,
-    cut: CancellationToken,
+    force_close: CancellationToken,
     connections: Arc<AtomicUsize>,
     pending: Mutex<(u64, BTreeMap<u64, CancellationToken>)>,
     opened: IntCounter,
     closed: IntCounter,
 }
 
-async fn accept(socket: TcpListener, door: Arc<Door>, tasks: Tasks) {
+async fn accept(socket: TcpListener, acceptor: Arc<Acceptor>, tasks: Tasks) {
     let shutdown = tasks.shutdown().clone();
     loop {
         let accepted = tokio::select! {
@@ -238,33 +250,34 @@ async fn accept(socket: TcpListener, door: Arc<Door>, tasks: Tasks) {
         };
         match accepted {
             Ok((tcp, from)) => {
-                let (ticket, evicted) = door.admit();
-                let door = door.clone();
+                let (handshake_id, evicted) = acceptor.register_handshake();
+                let acceptor = acceptor.clone();
                 let stopped = shutdown.clone();
                 tasks.spawn(format!("handshake with {from}"), async move {
                     tokio::select! {
                         biased;
                         () = stopped.requested() => {}
                         () = evicted.cancelled() => {
-                            tracing::debug!(target: LOG, remoteaddress = %from, "dropped: it was the oldest of too many unfinished handshakes");
+                            tracing::debug!(target: LOG_TARGET, remoteaddress = %from, "connection dropped: too many pending handshakes, and this \
+                                 one was the oldest");
                         }
-                        () = door.enter(tcp, from) => {}
+                        () = acceptor.establish(tcp, from) => {}
                     }
-                    door.forget(ticket);
+                    acceptor.unregister_handshake(handshake_id);
                 });
             }
-            Err(error) if is_the_peers(&error) => {
-                tracing::debug!(target: LOG, "a connection was gone before it was accepted: {error}");
+            Err(error) if is_connection_error(&error) => {
+                tracing::debug!(target: LOG_TARGET, "connection closed before it was accepted: {error}");
             }
             Err(error) => {
-                tracing::warn!(target: LOG, "cannot accept connections: {error}; is the limit of open files too low?");
-                sleep(ACCEPT_PAUSE).await;
+                tracing::warn!(target: LOG_TARGET, "cannot accept connections: {error}; check the limit on open files");
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
-fn is_the_peers(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(
         error.kind(),
@@ -272,40 +285,43 @@ fn is_the_peers(error: &io::Error) -> bool {
     )
 }
 
-impl Door {
-    /// A place among the pending, taken from the oldest if need be.
-    fn admit(&self) -> (u64, CancellationToken) {
+impl Acceptor {
+    /// Registers a pending handshake, evicting the oldest one if the limit is reached. Returns the
+    /// handshake's ID and a token that is cancelled on eviction.
+    fn register_handshake(&self) -> (u64, CancellationToken) {
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
         if pending.1.len() >= self.options.max_pending_handshakes
             && let Some((_, oldest)) = pending.1.pop_first()
         {
             oldest.cancel();
         }
-        let ticket = pending.0;
+        let handshake_id = pending.0;
         pending.0 += 1;
         let evicted = CancellationToken::new();
-        pending.1.insert(ticket, evicted.clone());
-        (ticket, evicted)
+        pending.1.insert(handshake_id, evicted.clone());
+        (handshake_id, evicted)
     }
 
-    fn forget(&self, ticket: u64) {
+    fn unregister_handshake(&self, handshake_id: u64) {
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
-        pending.1.remove(&ticket);
+        pending.1.remove(&handshake_id);
     }
 
-    /// Handshake, then hand over. Dropping it halfway closes the connection.
-    async fn enter(&self, tcp: TcpStream, from: SocketAddr) {
+    /// Performs the handshake and passes the connection to the gRPC server. Dropping the future
+    /// closes the connection.
+    async fn establish(&self, tcp: TcpStream, from: SocketAddr) {
         let connection = match timeout(self.options.handshake_timeout, self.handshake(tcp, from))
             .await
         {
             Ok(Some(connection)) => connection,
             Ok(None) => return,
             Err(_) => {
-                tracing::debug!(target: LOG, remoteaddress = %from, "a connection has not finished its handshake in time");
+                tracing::debug!(target: LOG_TARGET, remoteaddress = %from, "connection dropped: the handshake timed out");
                 return;
             }
         };
-        // Nobody serves any more when this fails: the connection is closed with it.
+        // Sending fails only after the server has stopped. The connection is then dropped and
+        // closed.
         let _ = self.accepted.send(Ok(connection)).await;
     }
 
@@ -314,53 +330,56 @@ impl Door {
             return None;
         }
         let Some(tls) = &self.options.tls else {
-            return self.connection(Link::Plain(tcp), Peer::plain(address));
+            return self.admit_connection(ServerStream::Plain(tcp), Peer::plain(address));
         };
-        // Probes of load balancers say nothing: they are no failed handshakes.
+        // Load balancer probes send no data, and must not be logged as failed handshakes.
         match tcp.peek(&mut [0]).await {
             Ok(0) | Err(_) => {
-                tracing::debug!(target: LOG, remoteaddress = %address, "a connection ended without a word");
+                tracing::debug!(target: LOG_TARGET, remoteaddress = %address, "connection closed before sending any data");
                 return None;
             }
             Ok(_) => {}
         }
         let started = Instant::now();
-        let (config, refusal) = tls.begin();
-        match TlsAcceptor::from(config).accept(Ahead::new(tcp)).await {
+        let (config, rejection) = tls.handshake_config();
+        match TlsAcceptor::from(config)
+            .accept(ReadAheadStream::new(tcp))
+            .await
+        {
             Ok(stream) => {
-                let peer = Peer::of(address, stream.get_ref().1.peer_certificates());
-                tracing::debug!(target: LOG, server = %self.options.server, remoteaddress = %address, "Server TLS handshake completed in {}", go_duration(started.elapsed()));
-                self.connection(Link::Tls(Box::new(stream)), peer)
+                let peer = Peer::from_certificates(address, stream.get_ref().1.peer_certificates());
+                tracing::debug!(target: LOG_TARGET, server = %self.options.server, remoteaddress = %address, "Server TLS handshake completed in {}", go_duration(started.elapsed()));
+                self.admit_connection(ServerStream::Tls(Box::new(stream)), peer)
             }
             Err(error) => {
                 tracing::error!(
-                    target: LOG,
+                    target: LOG_TARGET,
                     server = %self.options.server,
                     remoteaddress = %address,
                     "Server TLS handshake failed in {} with error {}",
                     go_duration(started.elapsed()),
-                    failure_text(&error, &refusal)
+                    failure_text(&error, &rejection)
                 );
                 None
             }
         }
     }
 
-    fn connection(&self, link: Link, peer: Peer) -> Option<Connection> {
-        let place = Place {
+    fn admit_connection(&self, stream: ServerStream, peer: Peer) -> Option<Connection> {
+        let permit = ConnectionPermit {
             connections: self.connections.clone(),
             closed: self.closed.clone(),
         };
         self.opened.inc();
         if self.connections.fetch_add(1, Ordering::AcqRel) >= self.options.max_connections {
-            tracing::warn!(target: LOG, remoteaddress = %peer.address, "refused a connection: there are {} already", self.options.max_connections);
+            tracing::warn!(target: LOG_TARGET, remoteaddress = %peer.address, "connection rejected: the limit of {} connections is reached", self.options.max_connections);
             return None;
         }
         Some(Connection {
-            link,
+            stream,
             peer,
-            cut: Box::pin(self.cut.clone().cancelled_owned()),
-            _place: place,
+            force_close: Box::pin(self.force_close.clone().cancelled_owned()),
+            _permit: permit,
         })
     }
 }
@@ -373,18 +392,18 @@ impl Peer {
         }
     }
 
-    fn of(
+    fn from_certificates(
         address: SocketAddr,
-        shown: Option<&[rustls_pki_types::CertificateDer<'static>]>,
+        presented: Option<&[rustls_pki_types::CertificateDer<'static>]>,
     ) -> Self {
-        let certificate = shown
+        let certificate = presented
             .and_then(<[_]>::first)
             .and_then(|der| {
-                // The handshake has read it already.
-                let facts = CertificateFacts::read(der).ok()?;
+                // The TLS handshake has already parsed this certificate successfully.
+                let info = CertificateSummary::parse(der).ok()?;
                 Some(PeerCertificate {
                     der: Bytes::copy_from_slice(der),
-                    facts,
+                    info,
                 })
             })
             .map(Arc::new);
@@ -395,30 +414,30 @@ impl Peer {
     }
 }
 
-/// One of the connections that may be open at the same time.
-struct Place {
+/// Counts one open connection against the listener's limit until it is dropped.
+struct ConnectionPermit {
     connections: Arc<AtomicUsize>,
     closed: IntCounter,
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.connections.fetch_sub(1, Ordering::AcqRel);
         self.closed.inc();
     }
 }
 
-enum Link {
+enum ServerStream {
     Plain(TcpStream),
-    Tls(Box<tokio_rustls::server::TlsStream<Ahead>>),
+    Tls(Box<tokio_rustls::server::TlsStream<ReadAheadStream>>),
 }
 
-/// An accepted connection. Reading from it ends when the listener stops.
+/// An accepted connection. Reads return end-of-file once the listener has stopped.
 struct Connection {
-    link: Link,
+    stream: ServerStream,
     peer: Peer,
-    cut: Pin<Box<WaitForCancellationFutureOwned>>,
-    _place: Place,
+    force_close: Pin<Box<WaitForCancellationFutureOwned>>,
+    _permit: ConnectionPermit,
 }
 
 impl Connected for Connection {
@@ -435,12 +454,12 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.cut.as_mut().poll(cx).is_ready() {
+        if self.force_close.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Ok(()));
         }
-        match &mut self.link {
-            Link::Plain(tcp) => Pin::new(tcp).poll_read(cx, buffer),
-            Link::Tls(tls) => Pin::new(tls).poll_read(cx, buffer),
+        match &mut self.stream {
+            ServerStream::Plain(tcp) => Pin::new(tcp).poll_read(cx, buffer),
+            ServerStream::Tls(tls) => Pin::new(tls).poll_read(cx, buffer),
         }
     }
 }
@@ -451,9 +470,9 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.link {
-            Link::Plain(tcp) => Pin::new(tcp).poll_write(cx, bytes),
-            Link::Tls(tls) => Pin::new(tls).poll_write(cx, bytes),
+        match &mut self.stream {
+            ServerStream::Plain(tcp) => Pin::new(tcp).poll_write(cx, bytes),
+            ServerStream::Tls(tls) => Pin::new(tls).poll_write(cx, bytes),
         }
     }
 
@@ -462,33 +481,33 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.link {
-            Link::Plain(tcp) => Pin::new(tcp).poll_write_vectored(cx, slices),
-            Link::Tls(tls) => Pin::new(tls).poll_write_vectored(cx, slices),
+        match &mut self.stream {
+            ServerStream::Plain(tcp) => Pin::new(tcp).poll_write_vectored(cx, slices),
+            ServerStream::Tls(tls) => Pin::new(tls).poll_write_vectored(cx, slices),
         }
     }
 
-    // Otherwise the head of each frame leaves in a packet of its own.
+    // Without vectored writes, each HTTP/2 frame header would be sent in a separate packet.
     fn is_write_vectored(&self) -> bool {
         true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.link {
-            Link::Plain(tcp) => Pin::new(tcp).poll_flush(cx),
-            Link::Tls(tls) => Pin::new(tls).poll_flush(cx),
+        match &mut self.stream {
+            ServerStream::Plain(tcp) => Pin::new(tcp).poll_flush(cx),
+            ServerStream::Tls(tls) => Pin::new(tls).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.link {
-            Link::Plain(tcp) => Pin::new(tcp).poll_shutdown(cx),
-            Link::Tls(tls) => Pin::new(tls).poll_shutdown(cx),
+        match &mut self.stream {
+            ServerStream::Plain(tcp) => Pin::new(tcp).poll_shutdown(cx),
+            ServerStream::Tls(tls) => Pin::new(tls).poll_shutdown(cx),
         }
     }
 }
 
-/// A duration as Go prints it.
+/// Converts a duration to a type that displays in Go's duration format.
 pub(crate) fn go_duration(duration: Duration) -> GoDuration {
     GoDuration(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX))
 }

@@ -1,11 +1,13 @@
-//! Every metric of the orderer, under Fabric's names, types, labels and buckets.
+//! All metrics of the orderer, with Fabric's names, types, labels and buckets.
 //!
-//! [`OrdererMetrics`] is made once; each part keeps the handles that it needs. Handles of families take their labels in
-//! a fixed order, which is the order of Fabric's StatsD names and is given with each of them. The same numbers go to
-//! Prometheus, which reads [`OrdererMetrics::render`] at `/metrics`, or to StatsD (module [`statsd`](crate::statsd)).
+//! [`OrdererMetrics`] is created once, and each component keeps the handles that it needs. A metric
+//! family takes its label values in a fixed order, which is documented on the family and matches
+//! Fabric's StatsD names. The same metrics are exported either to Prometheus, through
+//! [`OrdererMetrics::render`] at `/metrics`, or to StatsD, through the [`statsd`](crate::statsd)
+//! module.
 //!
-//! Dashboards for Fabric also look at metrics of Go's runtime and of etcd's log. Those that have a counterpart here are
-//! served with its value, see `process`; the others exist and stay zero.
+//! Fabric dashboards also use metrics of the Go runtime and of etcd's WAL. Those with an equivalent
+//! in Quorate report its value. The others are exported as zero.
 
 mod disk;
 mod process;
@@ -21,245 +23,253 @@ use quorate_runtime::metrics::{Histogram, IntCounter, IntGauge};
 
 use crate::replication::Progress;
 
-pub use disk::MeasuredDisk;
-pub use process::Process;
+pub use disk::InstrumentedDisk;
+pub use process::ProcessStats;
 #[cfg(test)]
 pub(crate) use timing::MAX_SAMPLES;
-pub(crate) use timing::{Sampled, Samples};
+pub(crate) use timing::{SampleBatch, SampleRegistry};
 pub use timing::{Timing, Timings};
 
-/// Prometheus's default buckets, in seconds, which Fabric uses for most durations.
-pub const SECONDS: &[f64] = &[
+/// The default Prometheus histogram buckets, in seconds, which Fabric uses for most durations.
+pub const DEFAULT_BUCKETS: &[f64] = &[
     0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
 
-/// Fabric's buckets of the ledger, in seconds.
-pub const LEDGER_SECONDS: &[f64] = &[0.005, 0.01, 0.015, 0.05, 0.1, 1.0, 10.0];
+/// The histogram buckets of Fabric's ledger metrics, in seconds.
+pub const LEDGER_BUCKETS: &[f64] = &[0.005, 0.01, 0.015, 0.05, 0.1, 1.0, 10.0];
 
-/// etcd's buckets of its log, in seconds: doubling from one millisecond.
-pub const ETCD_SECONDS: &[f64] = &[
+/// The histogram buckets of etcd's WAL metrics, in seconds. They start at one millisecond and
+/// double.
+pub const ETCD_BUCKETS: &[f64] = &[
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096,
     8.192,
 ];
 
-/// etcd's buckets for saving a database snapshot, in seconds.
-const ETCD_DATABASE_SECONDS: &[f64] = &[0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 51.2];
+/// The histogram buckets that etcd uses for saving a database snapshot, in seconds.
+const ETCD_DATABASE_BUCKETS: &[f64] = &[0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 51.2];
 
-/// Counters told apart by `N` labels.
+/// A family of counters with `N` labels.
 #[derive(Clone)]
 pub struct Counters<const N: usize>(IntCounterVec);
 
 impl<const N: usize> Counters<N> {
-    /// The counter with these labels.
+    /// Returns the counter with these label values.
     pub fn with(&self, labels: [&str; N]) -> IntCounter {
         self.0.with_label_values(&labels)
     }
 }
 
-/// Gauges told apart by `N` labels.
+/// A family of gauges with `N` labels.
 #[derive(Clone)]
 pub struct Gauges<const N: usize>(IntGaugeVec);
 
 impl<const N: usize> Gauges<N> {
-    /// The gauge with these labels.
+    /// Returns the gauge with these label values.
     pub fn with(&self, labels: [&str; N]) -> IntGauge {
         self.0.with_label_values(&labels)
     }
 
-    /// Forgets the gauge with these labels, so that it is no longer shown.
-    pub fn forget(&self, labels: [&str; N]) {
-        // It fails when there is none, which is what is wanted.
+    /// Removes the gauge with these label values, so that it is no longer exported.
+    pub fn remove(&self, labels: [&str; N]) {
+        // The only possible error is that the gauge does not exist, which is the desired state.
         let _ = self.0.remove_label_values(&labels);
     }
 }
 
-/// How a family is called in StatsD.
+/// The StatsD naming scheme of a metric family.
 #[derive(Debug, Clone)]
 pub(crate) struct StatsdName {
-    /// With dots, without prefix and labels.
+    /// The dot-separated metric name, without the prefix and the label values.
     pub(crate) name: &'static str,
-    /// Whose values follow, in this order.
+    /// The labels whose values are appended to the name, in order.
     pub(crate) labels: Vec<&'static str>,
 }
 
-/// All metrics of an orderer; cheap to clone.
+/// All metrics of an orderer. Cheap to clone.
 #[derive(Clone)]
 pub struct OrdererMetrics {
-    /// Of the block cutter.
+    /// Block cutter metrics.
     pub blockcutter: Blockcutter,
-    /// Of the Broadcast service.
+    /// Broadcast service metrics.
     pub broadcast: Broadcast,
-    /// Of the traffic between orderers.
+    /// Metrics of the communication between orderers.
     pub cluster: Cluster,
-    /// Of consensus.
+    /// Raft consensus metrics.
     pub etcdraft: Etcdraft,
-    /// Of the Deliver service.
+    /// Deliver service metrics.
     pub deliver: Deliver,
-    /// Of gRPC connections and calls.
+    /// Metrics of gRPC connections and calls.
     pub grpc: Grpc,
-    /// Of the block stores.
+    /// Block store metrics.
     pub ledger: Ledger,
-    /// Of the channel participation API.
+    /// Metrics of each channel's role and status in the participation API.
     pub participation: Participation,
-    /// Of the fetching of blocks that are missing here; not one of Fabric's.
+    /// Block replication progress metrics, which Fabric does not have.
     pub replication: Replication,
-    /// Of what runs out.
-    pub upkeep: Upkeep,
-    /// Of the durable log, under etcd's names.
+    /// Metrics of certificate expiry and WAL disk usage.
+    pub maintenance: MaintenanceMetrics,
+    /// WAL and snapshot I/O metrics, under etcd's names.
     pub etcd: Etcd,
     registry: Metrics,
     names: Arc<BTreeMap<String, StatsdName>>,
-    samples: Option<Arc<Samples>>,
+    samples: Option<Arc<SampleRegistry>>,
 }
 
-/// Of the block cutter.
+/// Block cutter metrics.
 #[derive(Clone)]
 pub struct Blockcutter {
-    /// From the first message of a block to its cut. Labels: channel.
+    /// The time from a block's first message until the block is cut. Labels: channel.
     pub block_fill_duration: Timings<1>,
 }
 
-/// Of the Broadcast service.
+/// Broadcast service metrics.
 #[derive(Clone)]
 pub struct Broadcast {
-    /// How long ordering a message took to begin. Labels: channel, type, status.
+    /// The time taken to enqueue a message for ordering. Labels: channel, type, status.
     pub enqueue_duration: Timings<3>,
-    /// Messages answered. Labels: channel, type, status.
+    /// The number of messages processed. Labels: channel, type, status.
     pub processed_count: Counters<3>,
-    /// How long its checks took. Labels: channel, type, status.
+    /// The time taken to validate a message. Labels: channel, type, status.
     pub validate_duration: Timings<3>,
 }
 
-/// Of the traffic between orderers.
+/// Metrics of the communication between orderers.
 #[derive(Clone)]
 pub struct Cluster {
-    /// Places in a queue to another orderer. Labels: host, msg_type (`consensus`, `transaction`), channel.
+    /// The capacity of the send queue to another orderer. Labels: host, msg_type (`consensus`,
+    /// `transaction`), channel.
     pub egress_queue_capacity: Gauges<3>,
-    /// Messages in it. Labels: host, msg_type, channel.
+    /// The number of messages in the send queue to another orderer. Labels: host, msg_type,
+    /// channel.
     pub egress_queue_length: Gauges<3>,
-    /// Who serves the queues. Labels: channel.
+    /// The number of workers that drain the send queues. Labels: channel.
     pub egress_queue_workers: Gauges<1>,
-    /// Streams to other orderers. Labels: channel.
+    /// The number of streams to other orderers. Labels: channel.
     pub egress_stream_count: Gauges<1>,
-    /// TLS connections to other orderers.
+    /// The number of TLS connections to other orderers.
     pub egress_tls_connection_count: IntGauge,
-    /// Streams from other orderers.
+    /// The number of streams from other orderers.
     pub ingress_stream_count: IntGauge,
-    /// Messages dropped because a queue was full. Labels: host, channel.
+    /// The number of messages dropped because a send queue was full. Labels: host, channel.
     pub msg_dropped_count: Counters<2>,
-    /// How long sending took. Labels: host, channel.
+    /// The time taken to send a message to another orderer. Labels: host, channel.
     pub msg_send_time: Timings<2>,
 }
 
-/// Of consensus. Labels of all: channel.
+/// Raft consensus metrics, each labelled by channel.
 #[derive(Clone)]
 pub struct Etcdraft {
-    /// Members that take part at present.
+    /// The number of consenters that are currently active.
     pub active_nodes: Gauges<1>,
-    /// Members.
+    /// The number of consenters in the channel.
     pub cluster_size: Gauges<1>,
-    /// Number of the last block written.
+    /// The number of the latest block written to the ledger.
     pub committed_block_number: Gauges<1>,
-    /// Config messages taken.
+    /// The number of config transactions received for ordering.
     pub config_proposals_received: Counters<1>,
-    /// How long making the log durable took.
+    /// The time taken to persist Raft data to the WAL.
     pub data_persist_duration: Timings<1>,
-    /// 1 on the leader, 0 elsewhere.
+    /// 1 if this orderer is the channel's leader, otherwise 0.
     pub is_leader: Gauges<1>,
-    /// How often the leader changed.
+    /// The number of leader changes since the process started.
     pub leader_changes: Counters<1>,
-    /// Ordinary messages taken.
+    /// The number of normal (non-config) transactions received for ordering.
     pub normal_proposals_received: Counters<1>,
-    /// Messages that could not be proposed.
+    /// The number of messages that could not be proposed to Raft.
     pub proposal_failures: Counters<1>,
-    /// Number of the block at the last snapshot.
+    /// The block number of the latest Raft snapshot.
     pub snapshot_block_number: Gauges<1>,
 }
 
-/// Of the Deliver service.
+/// Deliver service metrics.
 #[derive(Clone)]
 pub struct Deliver {
-    /// Blocks sent. Labels: channel, filtered (`false`), data_type (`block`).
+    /// The number of blocks sent. Labels: channel, filtered (`false`), data_type (`block`).
     pub blocks_sent: Counters<3>,
-    /// Requests answered. Labels: channel, filtered, data_type, success (`true`, `false`).
+    /// The number of Deliver requests completed. Labels: channel, filtered, data_type, success
+    /// (`true`, `false`).
     pub requests_completed: Counters<4>,
-    /// Requests received. Labels: channel, filtered, data_type.
+    /// The number of Deliver requests received. Labels: channel, filtered, data_type.
     pub requests_received: Counters<3>,
-    /// Streams that ended.
+    /// The number of Deliver streams closed.
     pub streams_closed: IntCounter,
-    /// Streams that began.
+    /// The number of Deliver streams opened.
     pub streams_opened: IntCounter,
 }
 
-/// Of gRPC connections and calls.
+/// Metrics of gRPC connections and calls.
 #[derive(Clone)]
 pub struct Grpc {
-    /// Connections that ended.
+    /// The number of gRPC connections closed.
     pub conn_closed: IntCounter,
-    /// Connections that began.
+    /// The number of gRPC connections opened.
     pub conn_opened: IntCounter,
-    /// Messages received. Labels: service (`orderer_AtomicBroadcast`), method.
+    /// The number of stream messages received. Labels: service (`orderer_AtomicBroadcast`), method.
     pub stream_messages_received: Counters<2>,
-    /// Messages sent. Labels: service, method.
+    /// The number of stream messages sent. Labels: service, method.
     pub stream_messages_sent: Counters<2>,
-    /// How long a stream lasted. Labels: service, method, code (`OK`, `Canceled`).
+    /// The duration of streaming calls. Labels: service, method, code (`OK`, `Canceled`).
     pub stream_request_duration: Timings<3>,
-    /// Streams that ended. Labels: service, method, code.
+    /// The number of streaming calls completed. Labels: service, method, code.
     pub stream_requests_completed: Counters<3>,
-    /// Streams that began. Labels: service, method.
+    /// The number of streaming calls started. Labels: service, method.
     pub stream_requests_received: Counters<2>,
-    /// How long a call took. Labels: service, method, code.
+    /// The duration of unary calls. Labels: service, method, code.
     pub unary_request_duration: Timings<3>,
-    /// Calls that ended. Labels: service, method, code.
+    /// The number of unary calls completed. Labels: service, method, code.
     pub unary_requests_completed: Counters<3>,
-    /// Calls that began. Labels: service, method.
+    /// The number of unary calls started. Labels: service, method.
     pub unary_requests_received: Counters<2>,
 }
 
-/// Of the block stores. Labels of all: channel.
+/// Block store metrics, each labelled by channel.
 #[derive(Clone)]
 pub struct Ledger {
-    /// Number of blocks.
+    /// The height of the ledger, in blocks.
     pub blockchain_height: Gauges<1>,
-    /// How long writing a block took.
+    /// The time taken to write a block durably.
     pub blockstorage_commit_time: Timings<1>,
 }
 
-/// Of the channel participation API. Labels of all: channel.
+/// Channel participation metrics, each labelled by channel.
 #[derive(Clone)]
 pub struct Participation {
-    /// See [`ConsensusRelation::gauge`](crate::admin::ConsensusRelation::gauge).
+    /// This orderer's role in the channel, encoded by
+    /// [`ConsensusRelation::metric_value`](crate::admin::ConsensusRelation::metric_value).
     pub consensus_relation: Gauges<1>,
-    /// See [`ChannelStatus::gauge`](crate::admin::ChannelStatus::gauge).
+    /// This orderer's status in the channel, encoded by
+    /// [`ChannelStatus::metric_value`](crate::admin::ChannelStatus::metric_value).
     pub status: Gauges<1>,
 }
 
-/// Of the fetching of blocks that are missing here. Labels of all: channel; shown while blocks are missing.
+/// Block replication progress metrics, each labelled by channel. They are exported only while the
+/// channel is catching up.
 #[derive(Clone)]
 pub struct Replication {
-    /// How many blocks are to be here.
+    /// The ledger height that replication must reach.
     pub target_height: Gauges<1>,
-    /// How many came per second lately.
+    /// The recent replication rate, in blocks per second.
     pub blocks_per_second: Gauges<1>,
-    /// In how many seconds the target will be reached at this rate; -1 while nothing comes.
+    /// The estimated seconds until the target height is reached at the current rate, or -1 while no
+    /// blocks arrive.
     pub seconds_left: Gauges<1>,
 }
 
-/// Of what runs out by itself: certificates and disks.
+/// Metrics of certificate expiry and WAL disk usage.
 #[derive(Clone)]
-pub struct Upkeep {
-    /// When a certificate of ours expires, in seconds since 1970. Labels: role (`enrollment`, `server TLS`,
-    /// `client TLS`, `TLS authority`).
+pub struct MaintenanceMetrics {
+    /// The expiry time of each of this orderer's certificates, in seconds since the Unix epoch.
+    /// Labels: role (`enrollment`, `server TLS`, `client TLS`, `TLS CA`).
     pub certificate_expiration: Gauges<1>,
-    /// What the consensus log takes on the disk.
-    pub log_bytes: IntGauge,
-    /// What of it is still needed.
-    pub log_needed_bytes: IntGauge,
+    /// The size of the WAL on disk, in bytes.
+    pub wal_bytes: IntGauge,
+    /// The bytes of the WAL that are still needed because no snapshot covers them yet.
+    pub wal_needed_bytes: IntGauge,
 }
 
 impl Replication {
-    /// Shows how far a channel is, or that nothing is missing.
-    pub(crate) fn show(&self, channel: &str, progress: Option<&Progress>) {
+    /// Updates a channel's replication gauges, or removes them if `progress` is `None`.
+    pub(crate) fn set_progress(&self, channel: &str, progress: Option<&Progress>) {
         let label = [channel];
         let Some(progress) = progress else {
             for family in [
@@ -267,42 +277,44 @@ impl Replication {
                 &self.blocks_per_second,
                 &self.seconds_left,
             ] {
-                family.forget(label);
+                family.remove(label);
             }
             return;
         };
-        let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-        self.target_height.with(label).set(number(progress.target));
+        let to_gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        self.target_height
+            .with(label)
+            .set(to_gauge(progress.target));
         self.blocks_per_second
             .with(label)
-            .set(number(progress.blocks_per_second));
+            .set(to_gauge(progress.blocks_per_second));
         self.seconds_left
             .with(label)
-            .set(progress.seconds_left.map_or(-1, number));
+            .set(progress.seconds_left.map_or(-1, to_gauge));
     }
 }
 
-/// Of the durable log, under etcd's names; not sent to StatsD, as in Fabric.
+/// WAL and snapshot I/O metrics, under etcd's names. As in Fabric, they are not sent to StatsD.
 #[derive(Clone)]
 pub struct Etcd {
-    /// How long an fsync of the log took, in seconds.
+    /// The duration of WAL fsyncs, in seconds.
     pub wal_fsync: Histogram,
-    /// Bytes written to the log.
+    /// The total number of bytes written to the WAL.
     pub wal_write_bytes: IntGauge,
-    /// How long a write to the log took, in seconds.
+    /// The duration of WAL writes, in seconds.
     pub wal_write: Histogram,
-    /// How long saving a snapshot took, in seconds.
+    /// The time taken to save a Raft snapshot, in seconds.
     pub snap_save_total: Histogram,
 }
 
-/// Makes families and notes their StatsD names.
-struct Maker {
+/// Registers metric families and records their StatsD names.
+struct MetricsBuilder {
     registry: Metrics,
     names: BTreeMap<String, StatsdName>,
-    samples: Option<Arc<Samples>>,
+    samples: Option<Arc<SampleRegistry>>,
 }
 
-impl Maker {
+impl MetricsBuilder {
     fn name<const N: usize>(&mut self, name: &'static str, labels: [&'static str; N]) -> String {
         let prometheus = name.replace('.', "_");
         self.names.insert(
@@ -361,98 +373,97 @@ impl Maker {
 }
 
 impl OrdererMetrics {
-    /// All metrics, in `registry`. With `statsd`, single durations are kept for [`statsd`](crate::statsd) until it has
-    /// sent them; whoever asks for that must run it.
+    /// Registers all orderer metrics in `registry`. If `statsd` is `true`, individual durations are
+    /// also buffered, and the caller must run the [`statsd`](crate::statsd) exporter to send them.
     pub fn new(registry: &Metrics, statsd: bool) -> Self {
-        let mut make = Maker {
+        let mut builder = MetricsBuilder {
             registry: registry.clone(),
             names: BTreeMap::new(),
             samples: statsd.then(Arc::default),
         };
         let blockcutter = Blockcutter {
-            block_fill_duration: make.timings(
+            block_fill_duration: builder.timings(
                 "blockcutter.block_fill_duration",
                 "The time from first transaction enqueuing to the block being cut in seconds.",
-                SECONDS,
+                DEFAULT_BUCKETS,
                 ["channel"],
             ),
         };
-        let broadcast = broadcast(&mut make);
-        let cluster = cluster(&mut make);
-        let etcdraft = etcdraft(&mut make);
-        let deliver = deliver(&mut make);
-        let grpc = grpc(&mut make);
+        let broadcast = broadcast(&mut builder);
+        let cluster = cluster(&mut builder);
+        let etcdraft = etcdraft(&mut builder);
+        let deliver = deliver(&mut builder);
+        let grpc = grpc(&mut builder);
         let ledger = Ledger {
-            blockchain_height: make.gauges(
+            blockchain_height: builder.gauges(
                 "ledger.blockchain_height",
                 "Height of the chain in blocks.",
                 ["channel"],
             ),
-            blockstorage_commit_time: make.timings(
+            blockstorage_commit_time: builder.timings(
                 "ledger.blockstorage_commit_time",
                 "Time taken in seconds for committing the block to storage.",
-                LEDGER_SECONDS,
+                LEDGER_BUCKETS,
                 ["channel"],
             ),
         };
         let participation = Participation {
-            consensus_relation: make.gauges(
+            consensus_relation: builder.gauges(
                 "participation.consensus_relation",
                 "The channel participation consensus relation of the node: 0 if other, 1 if consenter, 2 if follower, 3 if config-tracker.",
                 ["channel"],
             ),
-            status: make.gauges(
+            status: builder.gauges(
                 "participation.status",
                 "The channel participation status of the node: 0 if inactive, 1 if active, 2 if onboarding, 3 if failed.",
                 ["channel"],
             ),
         };
         let replication = Replication {
-            target_height: make.gauges(
+            target_height: builder.gauges(
                 "quorate.replication.target_height",
-                "Number of blocks that are to be fetched from other orderers, those that are here included.",
+                "The ledger height in blocks that replication from other orderers must reach.",
                 ["channel"],
             ),
-            blocks_per_second: make.gauges(
+            blocks_per_second: builder.gauges(
                 "quorate.replication.blocks_per_second",
-                "Blocks fetched per second in the last seconds.",
+                "The recent replication rate in blocks per second.",
                 ["channel"],
             ),
-            seconds_left: make.gauges(
+            seconds_left: builder.gauges(
                 "quorate.replication.seconds_left",
-                "Seconds until all blocks are here at this rate; -1 while nothing comes.",
+                "The estimated seconds until replication completes at the current rate, or \
+                 -1 while no blocks arrive.",
                 ["channel"],
             ),
         };
-        let upkeep = Upkeep {
-            certificate_expiration: make.gauges(
+        let maintenance = MaintenanceMetrics {
+            certificate_expiration: builder.gauges(
                 "quorate.certificate.expiration_timestamp",
-                "When a certificate of this orderer expires, in seconds since 1970.",
+                "The expiry time of a certificate of this orderer in seconds since the Unix \
+                 epoch.",
                 ["role"],
             ),
-            log_bytes: make.gauge(
-                "quorate.consensus_log.bytes",
-                "Bytes that the consensus log takes on the disk.",
-            ),
-            log_needed_bytes: make.gauge(
-                "quorate.consensus_log.needed_bytes",
-                "Bytes of the consensus log that are not covered by snapshots yet.",
+            wal_bytes: builder.gauge("quorate.wal.bytes", "The size of the WAL on disk in bytes."),
+            wal_needed_bytes: builder.gauge(
+                "quorate.wal.needed_bytes",
+                "The bytes of the WAL that are not yet covered by snapshots.",
             ),
         };
-        // Counted where log lines are written; here so that StatsD knows their names.
+        // The logging layer owns these counters. Only their StatsD names are registered here.
         for name in ["logging.entries_checked", "logging.entries_written"] {
-            make.name(name, ["level"]);
+            builder.name(name, ["level"]);
         }
         let etcd = etcd(registry);
-        registry.register(Box::new(process::Collected::new()));
-        // Prometheus's handler for Go counts its own answers.
-        let answers = registry.counter_family(
+        registry.register(Box::new(process::ProcessCollector::new()));
+        // The Prometheus handler for Go counts its own responses, so export the same metric.
+        let scrapes = registry.counter_family(
             "promhttp_metric_handler_requests_total",
             "Total number of scrapes by HTTP status code.",
             &["code"],
         );
         for code in ["200", "500", "503"] {
-            answers.with_label_values(&[code]);
+            scrapes.with_label_values(&[code]);
         }
         Self {
             blockcutter,
@@ -464,25 +475,25 @@ impl OrdererMetrics {
             ledger,
             participation,
             replication,
-            upkeep,
+            maintenance,
             etcd,
-            registry: make.registry,
+            registry: builder.registry,
             names: Arc::new({
-                make.names.insert(
+                builder.names.insert(
                     "fabric_version".to_owned(),
                     StatsdName {
                         name: "fabric_version",
                         labels: vec!["version"],
                     },
                 );
-                make.names
+                builder.names
             }),
-            samples: make.samples,
+            samples: builder.samples,
         }
     }
 
-    /// Shows `version` as `fabric_version`.
-    pub fn show_version(&self, version: &str) {
+    /// Exports `version` as the label of the `fabric_version` metric.
+    pub fn set_version(&self, version: &str) {
         self.registry
             .gauge_family(
                 "fabric_version",
@@ -493,7 +504,7 @@ impl OrdererMetrics {
             .set(1);
     }
 
-    /// Counts an answer of `/metrics`.
+    /// Counts one successful scrape of `/metrics`.
     pub(crate) fn count_scrape(&self) {
         self.registry
             .counter_family(
@@ -505,12 +516,12 @@ impl OrdererMetrics {
             .inc();
     }
 
-    /// The registry behind.
+    /// Returns the underlying metrics registry.
     pub fn registry(&self) -> &Metrics {
         &self.registry
     }
 
-    /// Everything in Prometheus's text format.
+    /// Renders all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
         self.registry.render()
     }
@@ -523,7 +534,7 @@ impl OrdererMetrics {
         self.names.get(prometheus)
     }
 
-    pub(crate) fn take_samples(&self) -> Vec<Sampled> {
+    pub(crate) fn take_samples(&self) -> Vec<SampleBatch> {
         self.samples
             .as_ref()
             .map(|samples| samples.take())
@@ -531,124 +542,124 @@ impl OrdererMetrics {
     }
 }
 
-fn broadcast(make: &mut Maker) -> Broadcast {
+fn broadcast(builder: &mut MetricsBuilder) -> Broadcast {
     let labels = ["channel", "type", "status"];
     Broadcast {
-        enqueue_duration: make.timings(
+        enqueue_duration: builder.timings(
             "broadcast.enqueue_duration",
             "The time to enqueue a transaction in seconds.",
-            SECONDS,
+            DEFAULT_BUCKETS,
             labels,
         ),
-        processed_count: make.counters(
+        processed_count: builder.counters(
             "broadcast.processed_count",
             "The number of transactions processed.",
             labels,
         ),
-        validate_duration: make.timings(
+        validate_duration: builder.timings(
             "broadcast.validate_duration",
             "The time to validate a transaction in seconds.",
-            SECONDS,
+            DEFAULT_BUCKETS,
             labels,
         ),
     }
 }
 
-fn cluster(make: &mut Maker) -> Cluster {
+fn cluster(builder: &mut MetricsBuilder) -> Cluster {
     let queue = ["host", "msg_type", "channel"];
     Cluster {
-        egress_queue_capacity: make.gauges(
+        egress_queue_capacity: builder.gauges(
             "cluster.comm.egress_queue_capacity",
             "Capacity of the egress queue.",
             queue,
         ),
-        egress_queue_length: make.gauges(
+        egress_queue_length: builder.gauges(
             "cluster.comm.egress_queue_length",
             "Length of the egress queue.",
             queue,
         ),
-        egress_queue_workers: make.gauges(
+        egress_queue_workers: builder.gauges(
             "cluster.comm.egress_queue_workers",
             "Count of egress queue workers.",
             ["channel"],
         ),
-        egress_stream_count: make.gauges(
+        egress_stream_count: builder.gauges(
             "cluster.comm.egress_stream_count",
             "Count of streams to other nodes.",
             ["channel"],
         ),
-        egress_tls_connection_count: make.gauge(
+        egress_tls_connection_count: builder.gauge(
             "cluster.comm.egress_tls_connection_count",
             "Count of TLS connections to other nodes.",
         ),
-        ingress_stream_count: make.gauge(
+        ingress_stream_count: builder.gauge(
             "cluster.comm.ingress_stream_count",
             "Count of streams from other nodes.",
         ),
-        msg_dropped_count: make.counters(
+        msg_dropped_count: builder.counters(
             "cluster.comm.msg_dropped_count",
             "Count of messages dropped.",
             ["host", "channel"],
         ),
-        msg_send_time: make.timings(
+        msg_send_time: builder.timings(
             "cluster.comm.msg_send_time",
             "The time it takes to send a message in seconds.",
-            SECONDS,
+            DEFAULT_BUCKETS,
             ["host", "channel"],
         ),
     }
 }
 
-fn etcdraft(make: &mut Maker) -> Etcdraft {
+fn etcdraft(builder: &mut MetricsBuilder) -> Etcdraft {
     let channel = ["channel"];
     Etcdraft {
-        active_nodes: make.gauges(
+        active_nodes: builder.gauges(
             "consensus.etcdraft.active_nodes",
             "Number of active nodes in this channel.",
             channel,
         ),
-        cluster_size: make.gauges(
+        cluster_size: builder.gauges(
             "consensus.etcdraft.cluster_size",
             "Number of nodes in this channel.",
             channel,
         ),
-        committed_block_number: make.gauges(
+        committed_block_number: builder.gauges(
             "consensus.etcdraft.committed_block_number",
             "The block number of the latest block committed.",
             channel,
         ),
-        config_proposals_received: make.counters(
+        config_proposals_received: builder.counters(
             "consensus.etcdraft.config_proposals_received",
             "The total number of proposals received for config type transactions.",
             channel,
         ),
-        data_persist_duration: make.timings(
+        data_persist_duration: builder.timings(
             "consensus.etcdraft.data_persist_duration",
             "The time taken for etcd/raft data to be persisted in storage (in seconds).",
-            SECONDS,
+            DEFAULT_BUCKETS,
             channel,
         ),
-        is_leader: make.gauges(
+        is_leader: builder.gauges(
             "consensus.etcdraft.is_leader",
             "The leadership status of the current node: 1 if it is the leader else 0.",
             channel,
         ),
-        leader_changes: make.counters(
+        leader_changes: builder.counters(
             "consensus.etcdraft.leader_changes",
             "The number of leader changes since process start.",
             channel,
         ),
-        normal_proposals_received: make.counters(
+        normal_proposals_received: builder.counters(
             "consensus.etcdraft.normal_proposals_received",
             "The total number of proposals received for normal type transactions.",
             channel,
         ),
-        proposal_failures: make.counters(
+        proposal_failures: builder.counters(
             "consensus.etcdraft.proposal_failures",
             "The number of proposal failures.",
             channel,
         ),
-        snapshot_block_number: make.gauges(
+        snapshot_block_number: builder.gauges(
             "consensus.etcdraft.snapshot_block_number",
             "The block number of the latest snapshot.",
             channel,
@@ -656,110 +667,120 @@ fn etcdraft(make: &mut Maker) -> Etcdraft {
     }
 }
 
-fn deliver(make: &mut Maker) -> Deliver {
+fn deliver(builder: &mut MetricsBuilder) -> Deliver {
     let labels = ["channel", "filtered", "data_type"];
     Deliver {
-        blocks_sent: make.counters(
+        blocks_sent: builder.counters(
             "deliver.blocks_sent",
             "The number of blocks sent by the deliver service.",
             labels,
         ),
-        requests_completed: make.counters(
+        requests_completed: builder.counters(
             "deliver.requests_completed",
             "The number of deliver requests that have been completed.",
             ["channel", "filtered", "data_type", "success"],
         ),
-        requests_received: make.counters(
+        requests_received: builder.counters(
             "deliver.requests_received",
             "The number of deliver requests that have been received.",
             labels,
         ),
-        streams_closed: make.counter(
+        streams_closed: builder.counter(
             "deliver.streams_closed",
             "The number of GRPC streams that have been closed for the deliver service.",
         ),
-        streams_opened: make.counter(
+        streams_opened: builder.counter(
             "deliver.streams_opened",
             "The number of GRPC streams that have been opened for the deliver service.",
         ),
     }
 }
 
-fn grpc(make: &mut Maker) -> Grpc {
-    let called = ["service", "method"];
-    let ended = ["service", "method", "code"];
+fn grpc(builder: &mut MetricsBuilder) -> Grpc {
+    let call_labels = ["service", "method"];
+    let completion_labels = ["service", "method", "code"];
     Grpc {
-        conn_closed: make.counter(
+        conn_closed: builder.counter(
             "grpc.comm.conn_closed",
             "gRPC connections closed. Open minus closed is the active number of connections.",
         ),
-        conn_opened: make.counter(
+        conn_opened: builder.counter(
             "grpc.comm.conn_opened",
             "gRPC connections opened. Open minus closed is the active number of connections.",
         ),
-        stream_messages_received: make.counters(
+        stream_messages_received: builder.counters(
             "grpc.server.stream_messages_received",
             "The number of stream messages received.",
-            called,
+            call_labels,
         ),
-        stream_messages_sent: make.counters(
+        stream_messages_sent: builder.counters(
             "grpc.server.stream_messages_sent",
             "The number of stream messages sent.",
-            called,
+            call_labels,
         ),
-        stream_request_duration: make.timings(
+        stream_request_duration: builder.timings(
             "grpc.server.stream_request_duration",
             "The time to complete a stream request.",
-            SECONDS,
-            ended,
+            DEFAULT_BUCKETS,
+            completion_labels,
         ),
-        stream_requests_completed: make.counters(
+        stream_requests_completed: builder.counters(
             "grpc.server.stream_requests_completed",
             "The number of stream requests completed.",
-            ended,
+            completion_labels,
         ),
-        stream_requests_received: make.counters(
+        stream_requests_received: builder.counters(
             "grpc.server.stream_requests_received",
             "The number of stream requests received.",
-            called,
+            call_labels,
         ),
-        unary_request_duration: make.timings(
+        unary_request_duration: builder.timings(
             "grpc.server.unary_request_duration",
             "The time to complete a unary request.",
-            SECONDS,
-            ended,
+            DEFAULT_BUCKETS,
+            completion_labels,
         ),
-        unary_requests_completed: make.counters(
+        unary_requests_completed: builder.counters(
             "grpc.server.unary_requests_completed",
             "The number of unary requests completed.",
-            ended,
+            completion_labels,
         ),
-        unary_requests_received: make.counters(
+        unary_requests_received: builder.counters(
             "grpc.server.unary_requests_received",
             "The number of unary requests received.",
-            called,
+            call_labels,
         ),
     }
 }
 
 fn etcd(registry: &Metrics) -> Etcd {
-    // What etcd has besides and we do not: its database's snapshots, and the steps of saving another one.
-    let (absent, whole) = (
-        "Stays zero: there are no database snapshots.",
-        "Stays zero: etcd_debugging_snap_save_total_duration_seconds has the whole.",
+    // These etcd metrics have no equivalent in Quorate: database snapshots, and the individual
+    // steps of saving a Raft snapshot.
+    let (no_database_help, see_total_help) = (
+        "Always zero: this orderer has no database snapshots.",
+        "Always zero: see etcd_debugging_snap_save_total_duration_seconds for the total \
+         duration.",
     );
     for (name, help, buckets) in [
-        ("etcd_snap_db_fsync_duration_seconds", absent, ETCD_SECONDS),
+        (
+            "etcd_snap_db_fsync_duration_seconds",
+            no_database_help,
+            ETCD_BUCKETS,
+        ),
         (
             "etcd_snap_db_save_total_duration_seconds",
-            absent,
-            ETCD_DATABASE_SECONDS,
+            no_database_help,
+            ETCD_DATABASE_BUCKETS,
         ),
-        ("etcd_snap_fsync_duration_seconds", whole, ETCD_SECONDS),
+        (
+            "etcd_snap_fsync_duration_seconds",
+            see_total_help,
+            ETCD_BUCKETS,
+        ),
         (
             "etcd_debugging_snap_save_marshalling_duration_seconds",
-            whole,
-            ETCD_SECONDS,
+            see_total_help,
+            ETCD_BUCKETS,
         ),
     ] {
         registry.histogram(name, help, buckets);
@@ -767,22 +788,22 @@ fn etcd(registry: &Metrics) -> Etcd {
     Etcd {
         wal_fsync: registry.histogram(
             "etcd_disk_wal_fsync_duration_seconds",
-            "The latency distributions of fsync called by the log.",
-            ETCD_SECONDS,
+            "The latency distributions of fsync called by the WAL.",
+            ETCD_BUCKETS,
         ),
         wal_write_bytes: registry.gauge(
             "etcd_disk_wal_write_bytes_total",
-            "Total number of bytes written in the log.",
+            "Total number of bytes written to the WAL.",
         ),
         wal_write: registry.histogram(
             "etcd_disk_wal_write_duration_seconds",
-            "The latency distributions of writes to the log.",
-            ETCD_SECONDS,
+            "The latency distributions of writes to the WAL.",
+            ETCD_BUCKETS,
         ),
         snap_save_total: registry.histogram(
             "etcd_debugging_snap_save_total_duration_seconds",
             "The total latency distributions of saving a snapshot.",
-            ETCD_SECONDS,
+            ETCD_BUCKETS,
         ),
     }
 }

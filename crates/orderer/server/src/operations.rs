@@ -1,16 +1,17 @@
-//! The operations endpoint: Fabric's answers to Fabric's tools.
+//! The operations endpoint, compatible with Fabric's.
 //!
-//! | path | method | answer |
+//! | path | method | response |
 //! |---|---|---|
 //! | `/healthz` | GET | 200 `{"status":"OK","time":…}`, or 503 with `failed_checks` |
 //! | `/version` | GET | `{"CommitSHA":…,"Version":…}` |
-//! | `/logspec` | GET, PUT | `{"spec":"orderer.consensus.etcdraft=debug:info"}`; 204 after a change |
-//! | `/metrics` | any | Prometheus text; only when `Metrics.Provider` is `prometheus` |
-//! | `/healthz/detailed` | GET | ours: every check, the certificates and each channel, see [`status`](crate::status) |
-//! | `/readyz` | GET | ours: 200 only where traffic should go, else 503; JSON with the details |
+//! | `/logspec` | GET, PUT | `{"spec":"orderer.consensus.etcdraft=debug:info"}`, or 204 after a change |
+//! | `/metrics` | any | Prometheus text, only if `Metrics.Provider` is `prometheus` |
+//! | `/healthz/detailed` | GET | Quorate only: checks, certificates and channels, see [`status`](crate::status) |
+//! | `/readyz` | GET | Quorate only: 200 if ready for traffic, otherwise 503, with details in JSON |
 //!
-//! With TLS, `/logspec`, `/metrics` and `/healthz/detailed` want a client certificate and answer 401 without one; the others are open to
-//! load balancers. Log specifications are read as Fabric reads them.
+//! With TLS enabled, `/logspec`, `/metrics` and `/healthz/detailed` require a client certificate
+//! and return 401 without one. The other paths need none, so that load balancers can use them. Log
+//! specifications use Fabric's syntax.
 
 use std::sync::Arc;
 
@@ -28,103 +29,110 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::https::{
-    Caller, REQUEST_ID, go_json, json_answer, json_error, not_found, read_body, request_id,
+    ConnectionSecurity, REQUEST_ID_HEADER, go_json, json_error, json_response, new_request_id,
+    not_found, read_body,
 };
 use crate::metrics::OrdererMetrics;
-use crate::status::Overview;
+use crate::status::OrdererOverview;
 
-/// The largest request body accepted (a logging specification).
+/// The maximum size of a request body, in bytes. The only body accepted is a log specification.
 const MAX_BODY_BYTES: usize = 16 * 1024;
 
-/// Asks for an overview of the orderer.
-pub type Overviews = Arc<dyn Fn() -> BoxFuture<'static, Overview> + Send + Sync>;
+/// A function that produces the orderer's current status overview.
+pub type OverviewProvider = Arc<dyn Fn() -> BoxFuture<'static, OrdererOverview> + Send + Sync>;
 
-/// What the endpoint shows and changes.
+/// The state that the operations endpoint reports and modifies.
 #[derive(Clone)]
-pub struct Operations {
-    /// The checks behind `/healthz`.
+pub struct OperationsApi {
+    /// The health checks that `/healthz` runs.
     pub health: Health,
-    /// The report behind `/readyz`.
+    /// The readiness report that `/readyz` returns.
     pub readiness: Readiness,
-    /// What `/healthz/detailed` shows.
-    pub overview: Overviews,
-    /// What `/metrics` shows; `None` when metrics go elsewhere or nowhere.
+    /// Produces the response of `/healthz/detailed`.
+    pub overview: OverviewProvider,
+    /// The metrics that `/metrics` returns, or `None` if the metrics provider is not Prometheus.
     pub metrics: Option<OrdererMetrics>,
-    /// The levels behind `/logspec`.
+    /// The log levels that `/logspec` reads and sets.
     pub logs: LogControl,
-    /// The answer of `/version`.
+    /// The version and commit that `/version` returns.
     pub version: Version,
-    /// For the time in answers.
+    /// The clock that provides the timestamps in responses.
     pub clock: Clock,
-    /// For the names of requests.
+    /// The source of randomness for request IDs.
     pub entropy: Entropy,
 }
 
-impl Operations {
-    /// The endpoint's routes, to be served by an [`Endpoint`](crate::https::Endpoint).
+impl OperationsApi {
+    /// Builds the operations endpoint's router. Serve it with an
+    /// [`Endpoint`](crate::https::Endpoint).
     pub fn router(self) -> Router {
         let operations = Arc::new(self);
         Router::new().fallback(
-            move |Extension(caller): Extension<Caller>, request: Request<Body>| {
+            move |Extension(security): Extension<ConnectionSecurity>, request: Request<Body>| {
                 let operations = operations.clone();
-                async move { operations.answer(caller, request).await }
+                async move { operations.handle(security, request).await }
             },
         )
     }
 
-    async fn answer(&self, caller: Caller, request: Request<Body>) -> Response {
+    async fn handle(&self, security: ConnectionSecurity, request: Request<Body>) -> Response {
         let path = request.uri().path();
-        let secured = matches!(path, "/logspec" | "/metrics" | "/healthz/detailed");
-        if secured && caller == (Caller::Tls { certificate: false }) {
+        let requires_certificate = matches!(path, "/logspec" | "/metrics" | "/healthz/detailed");
+        if requires_certificate
+            && security
+                == (ConnectionSecurity::Tls {
+                    has_client_certificate: false,
+                })
+        {
             return StatusCode::UNAUTHORIZED.into_response();
         }
-        let id = request.headers().get(REQUEST_ID).cloned();
-        let mut answer = match path {
+        let id = request.headers().get(REQUEST_ID_HEADER).cloned();
+        let mut response = match path {
             "/healthz" => self.healthz(request.method()).await,
             "/healthz/detailed" => {
                 let method = request.method().clone();
-                self.detailed(&method).await
+                self.healthz_detailed(&method).await
             }
             "/version" => self.version(request.method()),
             "/logspec" => self.logspec(request).await,
             "/readyz" => self.readyz(request.method()),
             "/metrics" => match &self.metrics {
-                Some(metrics) => show_metrics(metrics),
+                Some(metrics) => metrics_response(metrics),
                 None => return not_found(),
             },
             _ => return not_found(),
         };
-        let id = id.or_else(|| request_id(&self.entropy).parse().ok());
+        let id = id.or_else(|| new_request_id(&self.entropy).parse().ok());
         if let Some(id) = id {
-            answer.headers_mut().insert(REQUEST_ID, id);
+            response.headers_mut().insert(REQUEST_ID_HEADER, id);
         }
-        answer
+        response
     }
 
     async fn healthz(&self, method: &Method) -> Response {
         #[derive(Serialize)]
-        struct Failed {
+        struct FailedCheck {
             component: String,
             reason: String,
         }
         #[derive(Serialize)]
-        struct Status {
+        struct HealthBody {
             status: &'static str,
             time: String,
             #[serde(skip_serializing_if = "Vec::is_empty")]
-            failed_checks: Vec<Failed>,
+            failed_checks: Vec<FailedCheck>,
         }
         if method != Method::GET {
             return StatusCode::METHOD_NOT_ALLOWED.into_response();
         }
-        let failed_checks: Vec<Failed> = self
+        let failed_checks: Vec<FailedCheck> = self
             .health
             .run()
             .await
             .into_iter()
             .filter_map(|(component, outcome)| {
                 let reason = outcome.err()?;
-                Some(Failed { component, reason })
+                Some(FailedCheck { component, reason })
             })
             .collect();
         let (code, status) = if failed_checks.is_empty() {
@@ -137,9 +145,9 @@ impl Operations {
                 .ok()
                 .and_then(|time| time.format(&Rfc3339).ok())
                 .unwrap_or_default();
-        json_answer(
+        json_response(
             code,
-            go_json(&Status {
+            go_json(&HealthBody {
                 status,
                 time,
                 failed_checks,
@@ -147,34 +155,34 @@ impl Operations {
         )
     }
 
-    async fn detailed(&self, method: &Method) -> Response {
+    async fn healthz_detailed(&self, method: &Method) -> Response {
         if *method != Method::GET {
             return StatusCode::METHOD_NOT_ALLOWED.into_response();
         }
-        // As a page to be read, it is no check by itself.
-        json_answer(StatusCode::OK, go_json(&(self.overview)().await) + "\n")
+        // Always return 200, because this path is an informational report and not a health check.
+        json_response(StatusCode::OK, go_json(&(self.overview)().await) + "\n")
     }
 
     fn version(&self, method: &Method) -> Response {
         #[derive(Serialize)]
         #[serde(rename_all = "PascalCase")]
-        struct Shown<'a> {
+        struct ResponseBody<'a> {
             #[serde(rename = "CommitSHA")]
             commit: &'a str,
             version: &'a str,
         }
         #[derive(Serialize)]
         #[serde(rename_all = "PascalCase")]
-        struct Refused {
+        struct ErrorBody {
             error: String,
         }
         if method != Method::GET {
             let error = format!("invalid request method: {method}");
-            return json_answer(StatusCode::BAD_REQUEST, go_json(&Refused { error }));
+            return json_response(StatusCode::BAD_REQUEST, go_json(&ErrorBody { error }));
         }
-        json_answer(
+        json_response(
             StatusCode::OK,
-            go_json(&Shown {
+            go_json(&ResponseBody {
                 commit: &self.version.commit,
                 version: &self.version.version,
             }),
@@ -191,25 +199,25 @@ impl Operations {
         } else {
             StatusCode::SERVICE_UNAVAILABLE
         };
-        json_answer(status, go_json(&report.to_json()))
+        json_response(status, go_json(&report.to_json()))
     }
 
     async fn logspec(&self, request: Request<Body>) -> Response {
         #[derive(Serialize)]
-        struct Shown {
+        struct ResponseBody {
             spec: String,
         }
         match *request.method() {
             Method::GET => {
                 let spec = self.logs.spec().to_string();
-                json_answer(StatusCode::OK, go_json(&Shown { spec }) + "\n")
+                json_response(StatusCode::OK, go_json(&ResponseBody { spec }) + "\n")
             }
             Method::PUT => {
                 let body = match read_body(request.into_body(), MAX_BODY_BYTES).await {
                     Ok(body) => body,
                     Err(error) => return json_error(StatusCode::BAD_REQUEST, error),
                 };
-                let spec = wanted_spec(&body)
+                let spec = parse_log_spec(&body)
                     .and_then(|text| LogSpec::fabric(&text).map_err(|error| error.to_string()));
                 match spec {
                     Ok(spec) => {
@@ -228,7 +236,7 @@ impl Operations {
     }
 }
 
-fn show_metrics(metrics: &OrdererMetrics) -> Response {
+fn metrics_response(metrics: &OrdererMetrics) -> Response {
     metrics.count_scrape();
     (
         [(
@@ -240,10 +248,11 @@ fn show_metrics(metrics: &OrdererMetrics) -> Response {
         .into_response()
 }
 
-/// The specification in a request's body, with the tolerance and the texts of Go's JSON decoder: what follows the first
-/// value does not matter, further members neither, names in any case, null is nothing.
-fn wanted_spec(body: &[u8]) -> Result<String, String> {
-    let kind = |value: &Value| match value {
+/// Extracts the log specification from a JSON request body, with the leniency and error messages of
+/// Go's JSON decoder. Trailing data and unknown fields are ignored, field names are
+/// case-insensitive, and `null` yields an empty string.
+fn parse_log_spec(body: &[u8]) -> Result<String, String> {
+    let go_type_name = |value: &Value| match value {
         Value::Bool(_) => "bool",
         Value::Number(_) => "number",
         Value::String(_) => "string",
@@ -257,7 +266,7 @@ fn wanted_spec(body: &[u8]) -> Result<String, String> {
         None => return Err("EOF".to_owned()),
         Some(Ok(value)) => value,
         Some(Err(error)) if error.is_eof() => return Err("unexpected EOF".to_owned()),
-        Some(Err(error)) => return Err(format!("the body is not JSON: {error}")),
+        Some(Err(error)) => return Err(format!("the request body is not valid JSON: {error}")),
     };
     let members = match value {
         Value::Object(members) => members,
@@ -265,7 +274,7 @@ fn wanted_spec(body: &[u8]) -> Result<String, String> {
         other => {
             return Err(format!(
                 "json: cannot unmarshal {} into Go value of type httpadmin.LogSpec",
-                kind(&other)
+                go_type_name(&other)
             ));
         }
     };
@@ -277,7 +286,7 @@ fn wanted_spec(body: &[u8]) -> Result<String, String> {
         Some((_, Value::String(spec))) => Ok(spec),
         Some((_, other)) => Err(format!(
             "json: cannot unmarshal {} into Go struct field LogSpec.spec of type string",
-            kind(&other)
+            go_type_name(&other)
         )),
     }
 }

@@ -1,17 +1,18 @@
-//! The configuration of an orderer: `orderer.yaml` of Hyperledger Fabric v2.5, `ORDERER_…` variables laid over it, and a
-//! section of our own.
+//! The orderer's configuration: the `orderer.yaml` of Hyperledger Fabric v2.5, `ORDERER_…`
+//! environment overrides, and an additional `Quorate` section.
 //!
-//! [`load`] finds the file as Fabric does and answers [`Loaded`]: the [`Options`], every one of them set, with paths
-//! made absolute, and the remarks that the log should carry once there is one. Nothing is opened here but the file
-//! itself; whether certificates exist and ports are free is found out by those who use them.
+//! [`load`] finds the file in the same way as Fabric and returns a [`LoadedConfig`]. It contains
+//! the [`Options`], with defaults applied and paths made absolute, and the notices to log once
+//! logging is initialised. This module opens only the configuration file. Missing certificates and
+//! ports in use are detected later, by the components that use them.
 //!
-//! What Fabric's reader accepts is accepted: keys in any case, numbers and booleans as text, durations as Go writes them
-//! (`5s`, `1m0s`, `250ms`), sizes such as `1 MB`, lists as `[a, b]` in a variable. Keys that neither know are refused
-//! with Fabric's words and the nearest known key. Sections that v2.5 still reads but no longer uses (`Kafka`) are
-//! accepted with a warning. What only Quorate has lives below `Quorate`, which no file of Fabric's contains.
+//! The parser accepts what Fabric's parser accepts: keys in any letter case, numbers and booleans
+//! as strings, Go durations (`5s`, `1m0s`, `250ms`), sizes such as `1 MB`, and lists written as
+//! `[a, b]` in a variable. An unknown key is rejected with Fabric's message and a suggestion of the
+//! closest known key. Sections that v2.5 still parses but no longer uses (`Kafka`) are accepted
+//! with a warning.
 //!
-//! Start reading at [`Options`]; how a file becomes one is in `schema`, on the tree of `tree` with the values of
-//! `value`.
+//! Start reading at [`Options`].
 
 mod logging;
 mod schema;
@@ -25,420 +26,460 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use logging::{LOGGING_FORMAT_VARIABLE, LOGGING_SPEC_VARIABLE, logging};
-pub use schema::{load, read};
+pub use logging::{LOGGING_FORMAT_VARIABLE, LOGGING_SPEC_VARIABLE, logging_options};
+pub use schema::{load, parse};
 
-/// The variable that names the directory of `orderer.yaml`.
+/// The environment variable that names the directory containing `orderer.yaml`.
 pub const CONFIG_PATH_VARIABLE: &str = "FABRIC_CFG_PATH";
 
-/// Where the file is looked for, in this order, when [`CONFIG_PATH_VARIABLE`] is not set.
+/// The directories searched for `orderer.yaml`, in order, if [`CONFIG_PATH_VARIABLE`] is not set.
 pub const CONFIG_DIRECTORIES: [&str; 2] = [".", "/etc/hyperledger/fabric"];
 
-/// The file's name.
+/// The name of the orderer's configuration file.
 pub const CONFIG_FILE: &str = "orderer.yaml";
 
-/// The largest configuration file read, in bytes.
+/// The maximum size of the configuration file, in bytes.
 pub const MAX_CONFIG_BYTES: u64 = 1024 * 1024;
 
 /// All settings of an orderer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Options {
-    /// What every orderer needs: listener, TLS, cluster, identity.
+    /// The gRPC listener, TLS, cluster and MSP identity settings.
     pub general: General,
-    /// Where blocks are kept.
+    /// The location of the block files.
     pub file_ledger: FileLedger,
-    /// Traces for developers.
+    /// Request tracing for debugging.
     pub debug: Debug,
-    /// Where the consensus log is kept, and its local timing.
+    /// The locations of the WAL and snapshots, and this orderer's Raft timing settings.
     pub consensus: Consensus,
-    /// The operations endpoint.
+    /// The settings of the operations endpoint, which serves health checks and metrics.
     pub operations: Operations,
-    /// Who receives the metrics.
+    /// The metrics provider and its settings.
     pub metrics: Metrics,
-    /// The channel participation API.
+    /// The settings of the channel participation API.
     pub channel_participation: ChannelParticipation,
-    /// The endpoint of the channel participation API.
+    /// The settings of the admin endpoint, which serves the channel participation API.
     pub admin: Admin,
-    /// What Fabric does not have.
+    /// The settings that only Quorate has.
     pub quorate: Quorate,
 }
 
-/// Section `General`.
+/// The `General` section of `orderer.yaml`: the gRPC listener, TLS, cluster and MSP identity
+/// settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct General {
-    /// `ListenAddress`: the address of the gRPC listener. Default 127.0.0.1.
+    /// `ListenAddress`: the address of the gRPC listener. Defaults to 127.0.0.1.
     pub listen_address: String,
-    /// `ListenPort`: its port. Default 7050.
+    /// `ListenPort`: the port of the gRPC listener. Defaults to 7050.
     pub listen_port: u16,
-    /// `TLS` of that listener.
+    /// `TLS`: the TLS settings of the gRPC listener.
     pub tls: Tls,
-    /// `Cluster`: the traffic between orderers.
+    /// `Cluster`: the settings for communication between orderers.
     pub cluster: Cluster,
-    /// `Keepalive` of gRPC connections.
+    /// `Keepalive`: the keepalive settings of gRPC connections.
     pub keepalive: Keepalive,
-    /// `ConnectionTimeout`: patience with a new connection until its handshake is done. Default 5 s.
+    /// `ConnectionTimeout`: the timeout for the handshake of an incoming connection. Defaults to 5
+    /// s.
     pub connection_timeout: Duration,
-    /// `MaxRecvMsgSize`: largest gRPC message received, in bytes. Default 100 MiB.
+    /// `MaxRecvMsgSize`: the maximum size of a received gRPC message, in bytes. Defaults to 100
+    /// MiB.
     pub max_recv_msg_size: u32,
-    /// `MaxSendMsgSize`: largest gRPC message sent to a client, in bytes. Default 100 MiB.
+    /// `MaxSendMsgSize`: the maximum size of a gRPC message sent to a client, in bytes. Defaults to
+    /// 100 MiB.
     pub max_send_msg_size: u32,
-    /// `BootstrapMethod`: where the first channel comes from. Default `file`.
+    /// `BootstrapMethod`: how the orderer obtains its first channel. Defaults to `file`.
     pub bootstrap_method: BootstrapMethod,
-    /// `BootstrapFile`: the system channel's block for [`BootstrapMethod::File`]. Default `genesisblock`.
+    /// `BootstrapFile`: the file with the system channel's block, used with
+    /// [`BootstrapMethod::File`]. Defaults to `genesisblock`.
     pub bootstrap_file: PathBuf,
-    /// `Profile`: Go's profiler. We have none; an enabled one is a warning.
+    /// `Profile`: the settings of Go's profiler. Quorate has no such profiler and logs a warning if
+    /// it is enabled.
     pub profile: Profile,
-    /// `LocalMSPDir`: the folder of our identity. Default `msp`.
+    /// `LocalMSPDir`: the MSP directory with this orderer's signing identity. Defaults to `msp`.
     pub local_msp_dir: PathBuf,
-    /// `LocalMSPID`: the MSP it belongs to. Default `SampleOrg`.
+    /// `LocalMSPID`: the ID of the MSP to which this orderer belongs. Defaults to `SampleOrg`.
     pub local_msp_id: String,
-    /// `BCCSP`: where private keys are.
+    /// `BCCSP`: the location of private keys.
     pub bccsp: Bccsp,
-    /// `Authentication` of clients' messages.
+    /// `Authentication`: the settings for authenticating client messages.
     pub authentication: Authentication,
-    /// `Throttling` of clients' messages, which Fabric has since v3.
+    /// `Throttling`: the rate limit for client messages, introduced in Fabric v3.
     pub throttling: Throttling,
 }
 
-/// `General.BootstrapMethod`.
+/// `General.BootstrapMethod`: how the orderer obtains its first channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BootstrapMethod {
-    /// `file`: a system channel's block is read at the start.
+    /// `file`: the orderer reads the system channel's block from a file at startup.
     File,
-    /// `none`: channels come through the channel participation API.
+    /// `none`: channels are joined through the channel participation API.
     None,
 }
 
-/// A TLS section, of `General`, `Operations` or `Admin`.
+/// The `TLS` subsection of `General`, `Operations` or `Admin`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Tls {
-    /// `Enabled`.
+    /// `Enabled`: whether the listener uses TLS.
     pub enabled: bool,
-    /// `PrivateKey`: PEM file; `None` when not set.
+    /// `PrivateKey`: the PEM file with the server's private key, or `None` if unset.
     pub private_key: Option<PathBuf>,
-    /// `Certificate`: PEM file; `None` when not set.
+    /// `Certificate`: the PEM file with the server's certificate, or `None` if unset.
     pub certificate: Option<PathBuf>,
-    /// `RootCAs`: PEM files that our own outgoing connections trust.
+    /// `RootCAs`: the PEM files of the CAs that outgoing connections trust.
     pub root_cas: Vec<PathBuf>,
-    /// `ClientAuthRequired`: whether a connection without a client certificate is refused.
+    /// `ClientAuthRequired`: whether connections without a client certificate are rejected.
     pub client_auth_required: bool,
-    /// `ClientRootCAs`: PEM files of the CAs of clients' certificates.
+    /// `ClientRootCAs`: the PEM files of the CAs that are trusted to issue client certificates.
     pub client_root_cas: Vec<PathBuf>,
-    /// `TLSHandshakeTimeShift`: how far the clock of certificate validation is set back.
+    /// `TLSHandshakeTimeShift`: how far the clock is shifted back when certificates are validated,
+    /// so that recently expired ones are accepted.
     pub handshake_time_shift: Duration,
 }
 
-/// `General.Cluster`.
+/// `General.Cluster`: the settings for communication between orderers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cluster {
-    /// `ListenAddress` of a separate listener; empty when not set. See [`Options::cluster_listener`].
+    /// `ListenAddress`: the address of the separate cluster listener, or empty if unset. See
+    /// [`Options::cluster_listener`].
     pub listen_address: String,
-    /// `ListenPort` of a separate listener; 0 when not set.
+    /// `ListenPort`: the port of the separate cluster listener, or 0 if unset.
     pub listen_port: u16,
-    /// `ServerCertificate` of a separate listener.
+    /// `ServerCertificate`: the TLS certificate file of the separate cluster listener.
     pub server_certificate: Option<PathBuf>,
-    /// `ServerPrivateKey` of a separate listener.
+    /// `ServerPrivateKey`: the TLS private key file of the separate cluster listener.
     pub server_private_key: Option<PathBuf>,
-    /// `ClientCertificate` for connections to other orderers; `None`: that of `General.TLS`.
+    /// `ClientCertificate`: the TLS certificate file for connections to other orderers. If `None`,
+    /// the certificate of `General.TLS` is used.
     pub client_certificate: Option<PathBuf>,
-    /// `ClientPrivateKey` for connections to other orderers; `None`: that of `General.TLS`.
+    /// `ClientPrivateKey`: the TLS private key file for connections to other orderers. If `None`,
+    /// the key of `General.TLS` is used.
     pub client_private_key: Option<PathBuf>,
-    /// `RootCAs`: PEM files trusted besides the channels' own TLS roots.
+    /// `RootCAs`: the PEM files of CAs to trust in addition to the channels' TLS root CAs.
     pub root_cas: Vec<PathBuf>,
-    /// `DialTimeout`: patience with a new connection. Default 5 s.
+    /// `DialTimeout`: the timeout for connecting to another orderer. Defaults to 5 s.
     pub dial_timeout: Duration,
-    /// `RPCTimeout`: patience with a new stream. Default 7 s.
+    /// `RPCTimeout`: the timeout for opening a stream to another orderer. Defaults to 7 s.
     pub rpc_timeout: Duration,
-    /// `ReplicationBufferSize`: bytes of blocks held in memory while a channel is replicated. Default 20 MiB.
+    /// `ReplicationBufferSize`: the bytes of blocks buffered in memory while a channel is
+    /// replicated. Defaults to 20 MiB.
     pub replication_buffer_size: u64,
-    /// `ReplicationPullTimeout`: patience with the next block. Default 5 s.
+    /// `ReplicationPullTimeout`: the timeout for receiving the next block during replication.
+    /// Defaults to 5 s.
     pub replication_pull_timeout: Duration,
-    /// `ReplicationRetryTimeout`: the longest pause between two attempts. Default 5 s.
+    /// `ReplicationRetryTimeout`: the maximum backoff between two replication attempts. Defaults to
+    /// 5 s.
     pub replication_retry_timeout: Duration,
-    /// `ReplicationBackgroundRefreshInterval`: how often channels that could not be replicated are tried again.
-    /// Default 5 min.
+    /// `ReplicationBackgroundRefreshInterval`: the interval at which channels that could not be
+    /// replicated are retried. Defaults to 5 min.
     pub replication_background_refresh_interval: Duration,
-    /// `ReplicationMaxRetries`: failed attempts in a row, whoever was asked, before pulling a block is given up for now.
-    /// Default 12.
+    /// `ReplicationMaxRetries`: the number of consecutive failed attempts, across all source
+    /// orderers, after which pulling a block is abandoned until a later retry. Defaults to 12.
     pub replication_max_retries: u32,
-    /// `SendBufferSize`: messages waiting for one destination. Default 100.
+    /// `SendBufferSize`: the maximum number of messages queued for one destination orderer.
+    /// Defaults to 100.
     pub send_buffer_size: u32,
-    /// `CertExpirationWarningThreshold`: how early the log warns that a certificate will expire. Default 7 days.
+    /// `CertExpirationWarningThreshold`: how long before a certificate expires the orderer starts
+    /// to log warnings. Defaults to 7 days.
     pub cert_expiration_warning_threshold: Duration,
-    /// `TLSHandshakeTimeShift` of the separate listener and of connections to other orderers.
+    /// `TLSHandshakeTimeShift`: the backward clock shift for certificate validation on the separate
+    /// cluster listener and on connections to other orderers.
     pub tls_handshake_time_shift: Duration,
 }
 
-/// `General.Keepalive`. Zero means that the value of gRPC for Go holds.
+/// `General.Keepalive`: the keepalive settings of gRPC connections. A zero value selects the
+/// default of Go's gRPC library.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Keepalive {
-    /// `ServerMinInterval`: how often a client may ping. Fabric disconnects one that does so more often; we answer it, for a ping
-    /// costs us no more than it costs the client.
+    /// `ServerMinInterval`: the minimum interval between a client's pings. Fabric disconnects
+    /// clients that ping more often. Quorate does not enforce the interval, because a ping costs
+    /// the server no more than it costs the client.
     pub server_min_interval: Duration,
-    /// `ServerInterval`: how often we ping an idle client.
+    /// `ServerInterval`: the interval at which the server pings an idle client.
     pub server_interval: Duration,
-    /// `ServerTimeout`: how long its answer may take.
+    /// `ServerTimeout`: how long the server waits for the response to a ping.
     pub server_timeout: Duration,
 }
 
-/// `General.Profile`.
+/// `General.Profile`: the settings of Go's profiler, which Quorate parses but ignores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Profile {
-    /// `Enabled`.
+    /// `Enabled`: whether profiling is requested. Only causes a warning.
     pub enabled: bool,
-    /// `Address`. Default 0.0.0.0:6060.
+    /// `InvalidAddress`: the profiler's listen address, which is unused. Defaults to 0.0.0.0:6060.
     pub address: String,
 }
 
-/// `General.BCCSP`: Fabric's cryptographic service provider. Only `SW` with SHA-2 of 256 bits exists here.
+/// `General.BCCSP`: the settings of Fabric's cryptographic service provider. Only the `SW` provider
+/// with SHA-256 is supported.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Bccsp {
-    /// `SW.FileKeyStore.KeyStore`: further folder of private keys, besides the MSP's own `keystore`.
+    /// `SW.FileKeyStore.KeyStore`: a directory to search for private keys, in addition to the MSP's
+    /// own `keystore`.
     pub key_store: Option<PathBuf>,
 }
 
-/// `General.Authentication`.
+/// `General.Authentication`: the settings for authenticating client messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authentication {
-    /// `TimeWindow`: how far a Deliver request's time may differ from ours. Default 15 min.
+    /// `TimeWindow`: the maximum difference between a Deliver request's timestamp and the orderer's
+    /// clock. Defaults to 15 min.
     pub time_window: Duration,
     /// `NoExpirationChecks`: whether expired identities are accepted.
     pub no_expiration_checks: bool,
 }
 
-/// `General.Throttling`; see [`crate::throttle`].
+/// `General.Throttling`: the rate limit for client messages. See [`crate::throttle`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Throttling {
-    /// `Rate`: messages a second that all clients with a certificate may send together. Default 0: as many as they like.
+    /// `Rate`: the number of messages per second shared by all clients that present a TLS
+    /// certificate. Defaults to 0, which means unlimited.
     pub rate: u32,
-    /// `InactivityTimeout`: how long a client that sends nothing still counts among those who share the rate. Default 5 s.
+    /// `InactivityTimeout`: how long an idle client keeps its share of the rate limit. Defaults to
+    /// 5 s.
     pub inactivity_timeout: Duration,
 }
 
-/// Section `FileLedger`.
+/// The `FileLedger` section of `orderer.yaml`, which sets where blocks are stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileLedger {
-    /// `Location`. Default `/var/hyperledger/production/orderer`.
+    /// `RecordLocation`: the directory that contains the ledgers of all channels. Defaults to
+    /// `/var/hyperledger/production/orderer`.
     pub location: PathBuf,
 }
 
-/// Section `Debug`.
+/// The `Debug` section of `orderer.yaml`, which enables request tracing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Debug {
-    /// `BroadcastTraceDir`: each Broadcast request is written to a file there.
+    /// `BroadcastTraceDir`: if set, each Broadcast request is written to a file in this directory.
     pub broadcast_trace_dir: Option<PathBuf>,
-    /// `DeliverTraceDir`: each Deliver request is written to a file there.
+    /// `DeliverTraceDir`: if set, each Deliver request is written to a file in this directory.
     pub deliver_trace_dir: Option<PathBuf>,
 }
 
-/// Section `Consensus`.
+/// The `Consensus` section of `orderer.yaml`: this orderer's Raft storage and timing settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Consensus {
-    /// `WALDir`: the consensus log. Default `<FileLedger.Location>/etcdraft/wal`.
+    /// `WALDir`: the directory of the Raft WAL. Defaults to `<FileLedger.Location>/etcdraft/wal`.
     pub wal_dir: PathBuf,
-    /// `SnapDir`: snapshots, one folder a channel. Default `<FileLedger.Location>/etcdraft/snapshot`.
+    /// `SnapDir`: the directory of Raft snapshots, with one subdirectory per channel. Defaults to
+    /// `<FileLedger.Location>/etcdraft/snapshot`.
     pub snap_dir: PathBuf,
-    /// `EvictionSuspicion`: how long without a leader until we suspect to have been removed. Default 10 min.
+    /// `EvictionSuspicion`: how long a channel may be without a leader before this orderer suspects
+    /// that it was removed from the channel. Defaults to 10 min.
     pub eviction_suspicion: Duration,
-    /// `TickIntervalOverride`: replaces the channels' TickInterval.
+    /// `TickIntervalOverride`: if set, replaces the Raft `TickInterval` of every channel on this
+    /// orderer.
     pub tick_interval_override: Option<Duration>,
 }
 
-/// Section `Operations`.
+/// The `Operations` section of `orderer.yaml`, which configures the endpoint for health checks,
+/// metrics and log levels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operations {
-    /// `ListenAddress`, `host:port`. Default 127.0.0.1:0, a free port.
+    /// `ListenAddress`: the `host:port` of the operations endpoint. Defaults to 127.0.0.1:0, which
+    /// selects a free port.
     pub listen_address: String,
-    /// `TLS`.
+    /// `TLS`: the TLS settings of the operations endpoint.
     pub tls: Tls,
 }
 
-/// Section `Metrics`.
+/// The `Metrics` section of `orderer.yaml`, which selects how metrics are exported.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Metrics {
-    /// `Provider`. Default `disabled`.
+    /// `Provider`: how metrics are exported. Defaults to `disabled`.
     pub provider: MetricsProvider,
-    /// `Statsd`, for [`MetricsProvider::Statsd`].
+    /// `Statsd`: the settings used with [`MetricsProvider::Statsd`].
     pub statsd: Statsd,
 }
 
-/// `Metrics.Provider`.
+/// `Metrics.Provider`: how metrics are exported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum MetricsProvider {
-    /// `prometheus`: read at `/metrics` of the operations endpoint.
+    /// `prometheus`: metrics are served at `/metrics` on the operations endpoint.
     Prometheus,
-    /// `statsd`: sent to `Metrics.Statsd.Address`.
+    /// `statsd`: metrics are pushed to `Metrics.Statsd.InvalidAddress`.
     Statsd,
-    /// `disabled`.
+    /// `disabled`: metrics are not exported.
     #[default]
     Disabled,
 }
 
-/// `Metrics.Statsd`.
+/// `Metrics.Statsd`: the settings for pushing metrics to a StatsD server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statsd {
-    /// `Network`. Default `udp`.
+    /// `Network`: the transport protocol to the StatsD server. Defaults to `udp`.
     pub network: StatsdNetwork,
-    /// `Address`, `host:port`. Default 127.0.0.1:8125.
+    /// `InvalidAddress`: the `host:port` of the StatsD server. Defaults to 127.0.0.1:8125.
     pub address: String,
-    /// `WriteInterval`. Default 30 s.
+    /// `WriteInterval`: the interval at which metrics are pushed. Defaults to 30 s.
     pub write_interval: Duration,
-    /// `Prefix`, put before every name with a dot between; may be empty.
+    /// `Prefix`: prepended to every metric name, followed by a dot. May be empty.
     pub prefix: String,
 }
 
-/// `Metrics.Statsd.Network`.
+/// `Metrics.Statsd.Network`: the transport protocol to the StatsD server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StatsdNetwork {
-    /// Datagrams.
+    /// Metrics are sent as UDP datagrams.
     Udp,
-    /// A connection, opened again when it breaks.
+    /// Metrics are sent over a TCP connection, which is reopened after a failure.
     Tcp,
 }
 
-/// Section `ChannelParticipation`.
+/// The `ChannelParticipation` section of `orderer.yaml`, which configures the API for joining and
+/// removing channels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChannelParticipation {
-    /// `Enabled`. Default false: every request is answered 503.
+    /// `Enabled`: whether the channel participation API is available. Defaults to `false`, in which
+    /// case every request gets status 503.
     pub enabled: bool,
-    /// `MaxRequestBodySize` of a join request, in bytes. Default 1 MiB.
+    /// `MaxRequestBodySize`: the maximum size of a join request's body, in bytes. Defaults to 1
+    /// MiB.
     pub max_request_body_size: u32,
 }
 
-/// Section `Admin`.
+/// The `Admin` section of `orderer.yaml`, which configures the endpoint that serves the channel
+/// participation API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admin {
-    /// `ListenAddress`, `host:port`. Default 127.0.0.1:0, a free port.
+    /// `ListenAddress`: the `host:port` of the admin endpoint. Defaults to 127.0.0.1:0, which
+    /// selects a free port.
     pub listen_address: String,
-    /// `TLS`.
+    /// `TLS`: the TLS settings of the admin endpoint.
     pub tls: Tls,
 }
 
-/// Section `Quorate`, which Fabric's files do not have.
+/// The `Quorate` section of `orderer.yaml`, which holds the settings that Fabric does not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quorate {
-    /// `Ack`: when Broadcast answers SUCCESS. Default `enqueued`.
+    /// `Ack`: the point at which Broadcast returns `SUCCESS` for a message. Defaults to `enqueued`.
     pub ack: Ack,
-    /// `Log.Format`: how log lines look. Default `fabric`.
+    /// `Log.Format`: the format of log lines. Defaults to `fabric`.
     pub log_format: LogFormat,
-    /// `ConsensusLogSize`: what the consensus log may take on the disk, in bytes. Default 4 GB.
-    pub consensus_log_size: u64,
+    /// `WALSize`: the disk space that the WAL may use, in bytes. Defaults to 4 GiB.
+    pub max_wal_bytes: u64,
 }
 
-/// `Quorate.Ack`: what SUCCESS says to a client of Broadcast.
+/// `Quorate.Ack`: the guarantee that a `SUCCESS` response gives to a Broadcast client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Ack {
-    /// `enqueued`, Fabric's meaning: the leader has taken the message; it is lost if the leader dies now.
+    /// `enqueued`: as in Fabric, the leader has accepted the message. The message is lost if the
+    /// leader crashes before replicating it.
     #[default]
     Enqueued,
-    /// `committed`: the message is in a block that a majority has made durable.
+    /// `committed`: the message is in a block that a majority of consenters has stored durably.
     Committed,
 }
 
-/// `Quorate.Log.Format`.
+/// `Quorate.Log.Format`: the format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogFormat {
-    /// `fabric`: lines as Fabric writes them.
+    /// `fabric`: text lines in Fabric's format.
     #[default]
     Fabric,
-    /// `json`: one JSON object a line.
+    /// `json`: one JSON object per line.
     Json,
 }
 
-/// The separate listener of the cluster service.
+/// The settings of a separate listener for the cluster service, which other orderers connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterListener {
-    /// The address.
+    /// The address to listen on.
     pub address: String,
-    /// The port.
+    /// The port to listen on.
     pub port: u16,
-    /// PEM file of the server's certificate.
+    /// The PEM file with the listener's TLS certificate.
     pub certificate: PathBuf,
-    /// PEM file of its key.
+    /// The PEM file with the listener's TLS private key.
     pub private_key: PathBuf,
 }
 
-/// A loaded configuration.
+/// The result of loading an orderer's configuration file.
 #[derive(Debug, Clone)]
-pub struct Loaded {
-    /// The settings.
+pub struct LoadedConfig {
+    /// The parsed settings, with defaults applied.
     pub options: Options,
-    /// The file they came from.
+    /// The path of the configuration file.
     pub file: PathBuf,
-    /// What the log should say about them.
-    pub remarks: Vec<Remark>,
+    /// Messages about the configuration, to be logged once logging is initialised.
+    pub notices: Vec<ConfigNotice>,
 }
 
-/// Something about the configuration that the log should say, under the logger `localconfig`.
+/// A message about the configuration, to be logged under the `localconfig` logger.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Remark {
-    /// A default took the place of an empty value.
+pub enum ConfigNotice {
+    /// An unset value was replaced by its default.
     Info(String),
-    /// A setting is accepted but does not do what it says.
+    /// A setting was accepted, but is deprecated, ignored or probably a mistake.
     Warning(String),
 }
 
-/// A configuration that cannot be used.
+/// An error in an orderer's configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum OptionsError {
-    /// There is no `orderer.yaml` where it should be.
+    /// None of the searched directories contains `orderer.yaml`.
     #[error(
-        "there is no {CONFIG_FILE} in {searched}; set {CONFIG_PATH_VARIABLE} to the directory that contains it"
+        "cannot find {CONFIG_FILE} in {searched}; set {CONFIG_PATH_VARIABLE} to the \
+         directory that contains it"
     )]
     NotFound {
-        /// The directories, separated by commas.
+        /// The searched directories, separated by commas.
         searched: String,
     },
-    /// It cannot be read.
-    #[error("the configuration {} cannot be read", path.display())]
+    /// The configuration file cannot be read.
+    #[error("cannot read the configuration file {}", path.display())]
     Unreadable {
-        /// Which file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// Why not.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// It is not YAML.
-    #[error("the configuration {} is not YAML that an orderer can read: {reason}", path.display())]
+    /// The configuration file is too large or is not valid YAML.
+    #[error("cannot parse the configuration file {} as YAML: {reason}", path.display())]
     Yaml {
-        /// Which file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// What is wrong and where.
+        /// The parser's description of the error and its position.
         reason: String,
     },
-    /// Keys are unknown or values cannot be used. Each problem is one line.
+    /// The configuration contains unknown keys or invalid values. The message lists one problem per
+    /// line.
     #[error("Error unmarshaling config into struct: {} error(s) decoding:\n\n* {}", problems.len(), problems.join("\n* "))]
     Invalid {
-        /// All problems found; those about unknown keys use Fabric's words.
+        /// All problems found. Unknown keys are reported with Fabric's message.
         problems: Vec<String>,
     },
-    /// Settings do not fit together.
+    /// Settings contradict each other, or a logging variable has an invalid value.
     #[error("{problem}")]
-    Unusable {
-        /// Which, why, and what to do.
+    Conflict {
+        /// A message that names the settings, explains the problem and suggests a fix.
         problem: String,
     },
 }
 
 impl Options {
-    /// The separate listener of the cluster service, or `None` when it shares the general one.
+    /// Returns the settings of the separate cluster listener, or `None` if the cluster service
+    /// shares the general listener.
     ///
     /// # Errors
-    /// Address, port, certificate and key are not set all together, or a separate one listens on the general port, or
-    /// the shared one has no TLS.
+    /// Returns an error if only some of the listener's address, port, certificate and key are set,
+    /// or if the general listener is shared and has TLS disabled.
     pub fn cluster_listener(&self) -> Result<Option<ClusterListener>, OptionsError> {
         schema::cluster_listener(self)
     }
 
-    /// Certificate and key with which we connect to other orderers: those of `General.Cluster`, else of `General.TLS`.
+    /// Returns the certificate and key files for connecting to other orderers. Uses those of
+    /// `General.Cluster` if set, and otherwise those of `General.TLS`.
     ///
     /// # Errors
-    /// Only one of both is set, or neither is set anywhere.
-    pub fn cluster_client_pair(&self) -> Result<(PathBuf, PathBuf), OptionsError> {
+    /// Returns an error if `General.Cluster` sets only one of the two files, or if neither section
+    /// sets both.
+    pub fn cluster_client_cert_and_key(&self) -> Result<(PathBuf, PathBuf), OptionsError> {
         schema::cluster_client_pair(self)
     }
 
-    /// `ListenAddress:ListenPort` of the general listener.
+    /// Returns the address of the general gRPC listener as `ListenAddress:ListenPort`.
     pub fn general_address(&self) -> String {
         format!(
             "{}:{}",
@@ -575,7 +616,7 @@ impl Default for Quorate {
         Self {
             ack: Ack::default(),
             log_format: LogFormat::default(),
-            consensus_log_size: quorate_consensus::DEFAULT_LOG_BYTES,
+            max_wal_bytes: quorate_consensus::DEFAULT_WAL_BYTES,
         }
     }
 }

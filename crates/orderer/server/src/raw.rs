@@ -1,8 +1,9 @@
-//! gRPC messages as the bytes they are.
+//! Sends and receives gRPC messages as raw bytes.
 //!
-//! Generated message types lose unknown fields and copy what they hold. Where bytes are forwarded, stored or hashed, our
-//! services and clients use [`RawCodec`] and read the bytes themselves. Where the same blocks go to several receivers, `body`
-//! spares the copy for each that a codec has to make.
+//! Generated message types drop unknown fields and copy their contents. Services and clients that
+//! forward, store or hash bytes therefore use [`RawCodec`] and decode the bytes themselves. When
+//! the same blocks go to several receivers, `body` also avoids the copy per receiver that a codec
+//! must make.
 
 use std::collections::VecDeque;
 use std::task::Poll;
@@ -13,7 +14,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// Passes messages through undecoded.
+/// A gRPC codec that passes messages through without encoding or decoding them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RawCodec;
 
@@ -51,10 +52,12 @@ impl Decoder for RawCodec {
     }
 }
 
-/// Bytes that are worth a system call: shorter pieces are put together, as far as they are there.
+/// The smallest piece that is worth its own system call, in bytes. Shorter pieces that are already
+/// available are concatenated.
 const CHUNK_BYTES: usize = 48 * 1024;
 
-/// The body of a gRPC call that sends these messages, each given in pieces. It fails at one of more than `limit` bytes.
+/// Builds the body of a gRPC call from messages that are each given in pieces. The body fails at
+/// the first message larger than `limit` bytes.
 pub(crate) fn body(
     messages: impl Stream<Item = Vec<Bytes>> + Send + Unpin + 'static,
     limit: usize,
@@ -67,7 +70,7 @@ fn chunks(
     limit: usize,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
     let mut messages = messages.fuse();
-    // What is left of one message.
+    // The unsent pieces of the current message.
     let mut pieces = VecDeque::<Bytes>::new();
     stream::poll_fn(move |context| {
         let (mut short, mut length) = (Vec::new(), 0);
@@ -78,7 +81,7 @@ fn chunks(
             } else if pieces.is_empty() {
                 match messages.poll_next_unpin(context) {
                     Poll::Ready(Some(message)) => {
-                        pieces.push_back(prefix(&message, limit)?);
+                        pieces.push_back(frame_header(&message, limit)?);
                         pieces.extend(message);
                     }
                     _ if length > 0 => break,
@@ -95,13 +98,15 @@ fn chunks(
     })
 }
 
-/// What gRPC puts before a message: that it is not compressed, and its length.
-fn prefix(message: &[Bytes], limit: usize) -> Result<Bytes, Status> {
+/// Returns the gRPC frame header of a message: the compression flag (unset) and the length.
+fn frame_header(message: &[Bytes], limit: usize) -> Result<Bytes, Status> {
     let length: usize = message.iter().map(Bytes::len).sum();
     match u32::try_from(length) {
-        Ok(told) if length <= limit => Ok([&[0], &told.to_be_bytes()[..]].concat().into()),
+        Ok(length_u32) if length <= limit => {
+            Ok([&[0], &length_u32.to_be_bytes()[..]].concat().into())
+        }
         _ => Err(Status::out_of_range(format!(
-            "a message of {length} bytes is not sent: the limit is {limit}"
+            "cannot send a message of {length} bytes: the limit is {limit} bytes"
         ))),
     }
 }
@@ -116,7 +121,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_leaves_in_order_without_waiting_for_more_and_long_pieces_are_not_copied(
+        fn chunks_keep_order_and_do_not_copy_long_pieces(
             lengths in vec(vec(prop_oneof![0..3_usize, 20_000..2 * CHUNK_BYTES], 0..4), 0..5)
         ) {
             let piece = |length: &usize| Bytes::from(vec![*length as u8; *length]);
@@ -137,9 +142,9 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_for_all_pieces_together() {
+    fn size_limit_applies_to_whole_message() {
         let message = [Bytes::from("ab"), Bytes::from("c")];
-        assert!(prefix(&message, 3).is_ok());
-        assert!(prefix(&message, 2).is_err());
+        assert!(frame_header(&message, 3).is_ok());
+        assert!(frame_header(&message, 2).is_err());
     }
 }

@@ -1,25 +1,25 @@
-//! Which channels this orderer has, and what it is to each of them.
+//! Tracks the channels of this orderer and its role in each of them.
 //!
-//! One task owns that knowledge (`Desk`): it opens the chains on disk, joins and removes channels for the
-//! participation API, turns a consenter that was removed into a follower and a follower that was added into a consenter.
-//! Everybody else reads a table that it replaces as a whole. What a consenter does is in [`crate::channel`], what a follower
-//! does in [`crate::follower`]; the way from a chain on disk to a running consenter is in `consenter`.
+//! One task (`RegistrarTask`) owns this state. It opens the ledgers on disk, joins and removes
+//! channels for the participation API, turns a removed consenter into a follower, and turns an
+//! added follower into a consenter. All other components read a table that the task replaces
+//! atomically. The roles are implemented in [`crate::channel`] (consenter) and [`crate::follower`].
 //!
-//! A network may have a system channel, whose blocks create the other channels. What is different then is in `system`
-//! (how it begins, creates and ends), in `onboarding` (how an orderer that comes late gets all channels), in `inactive`
-//! (what an orderer has of a channel that others serve) and in `tracker` (how it notices that it is wanted there).
+//! A network may have a system channel, whose blocks create the other channels. Submodules handle
+//! its life cycle, the onboarding of orderers that join later, the inactive channels that only
+//! other orderers serve, and the detection that such a channel has added this orderer.
 //!
 //! Start reading at [`Registrar`].
 
 mod consenter;
-mod desk;
-mod doors;
+mod handlers;
 mod inactive;
 mod incarnation;
 mod join;
 mod onboarding;
 mod overview;
 mod system;
+mod task;
 #[cfg(test)]
 mod tests;
 mod tracker;
@@ -34,25 +34,25 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::future::join_all;
-use quorate_consensus::{GroupId, Log, LogError, Recovered};
+use quorate_consensus::{GroupId, RecoveredGroup, Wal, WalError};
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::msp::Signer;
-use quorate_identity::mutual_tls::{CertificateFacts, public_key};
+use quorate_identity::mutual_tls::{CertificateSummary, public_key};
 use quorate_runtime::{Clock, Entropy, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub use self::consenter::StartError;
-pub(crate) use self::desk::flatten;
-use self::desk::{Desk, Request};
 use self::inactive::Inactive;
 pub use self::incarnation::{IncarnationError, Incarnations};
 pub use self::onboarding::OnboardingError;
 pub use self::system::{BootstrapBlock, BootstrapError};
-pub use self::trust::Trust;
+pub(crate) use self::task::flatten;
+use self::task::{RegistrarRequest, RegistrarTask};
+pub use self::trust::TrustStore;
 use crate::admin::{ChannelInfo, ChannelStatus, ConsensusRelation, JoinError, RemoveError};
-use crate::broadcast::Checker;
+use crate::broadcast::MessageValidator;
 use crate::channel::ChannelHandle;
-use crate::checks::Rules;
+use crate::checks::ValidationRules;
 use crate::cluster::{Member, Transport};
 use crate::deliver::Channel as _;
 use crate::follower::Follower;
@@ -62,284 +62,296 @@ use crate::store::{BlockStore, Ledgers, StoreError};
 
 const LOG: &str = "orderer.commmon.multichannel";
 
-/// How long whoever removes a channel is kept waiting until it is gone.
-const REMOVAL_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a removal request waits for the channel to be deleted before it returns.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Requests that wait for the registrar: operators make them one at a time, and each channel tells of its end once.
+/// Capacity of the registrar's request queue. Operators send requests one at a time, and each
+/// channel reports its halt once.
 const MAX_REQUESTS: usize = 64;
 
-/// What all channels of a process share.
-pub struct Premises {
-    /// The ledgers.
+/// The resources and settings that all channels of an orderer share.
+pub struct RegistrarContext {
+    /// The block stores of all channels.
     pub ledgers: Ledgers,
-    /// The log of all Raft groups.
-    pub log: Log,
-    /// What was found in it, until a channel claims it.
-    pub recovered: Mutex<BTreeMap<GroupId, Recovered>>,
-    /// Which groups the log must have.
+    /// The WAL that all Raft groups share.
+    pub log: Wal,
+    /// The Raft groups recovered from the WAL at startup that no channel has claimed yet.
+    pub recovered: Mutex<BTreeMap<GroupId, RecoveredGroup>>,
+    /// The Raft group ID of each channel, which shows which groups the WAL must contain.
     pub incarnations: Incarnations,
-    /// `Consensus.WALDir`.
-    pub wal: PathBuf,
-    /// `Consensus.SnapDir`.
-    pub snapshots: PathBuf,
-    /// To the other orderers.
+    /// The WAL directory, from `Consensus.WALDir`.
+    pub wal_dir: PathBuf,
+    /// The snapshot directory, from `Consensus.SnapDir`.
+    pub snapshot_dir: PathBuf,
+    /// The transport to the other orderers.
     pub transport: Transport,
-    /// How blocks of other orderers are pulled.
+    /// The settings for pulling blocks from other orderers.
     pub puller: PullerContext,
-    /// Whose TLS certificates count.
-    pub trust: Arc<Trust>,
-    /// Signs blocks.
+    /// The trusted TLS CAs.
+    pub trust: Arc<TrustStore>,
+    /// The identity that signs blocks.
     pub signer: Arc<dyn Signer>,
-    /// Checks what other orderers forward.
-    pub checker: Checker,
-    /// The certificate that our cluster listener shows, if it has TLS: by its key we find ourselves among consenters.
-    pub own_certificate: Option<CertificateFacts>,
-    /// How messages are checked.
-    pub rules: Rules,
-    /// `Consensus.TickIntervalOverride`.
+    /// Validates the transactions that other orderers forward.
+    pub checker: MessageValidator,
+    /// The cluster listener's certificate, if it uses TLS. Its public key identifies this orderer
+    /// among a channel's consenters.
+    pub own_certificate: Option<CertificateSummary>,
+    /// The rules for message validation.
+    pub rules: ValidationRules,
+    /// The value of `Consensus.TickIntervalOverride`, which replaces every channel's tick interval.
     pub tick_override: Option<Duration>,
-    /// `Consensus.EvictionSuspicion`.
+    /// The value of `Consensus.EvictionSuspicion`: how long a channel may be leaderless before this
+    /// orderer checks whether it was evicted.
     pub eviction_suspicion: Duration,
-    /// `General.Cluster.ReplicationBackgroundRefreshInterval`.
+    /// The value of `General.Cluster.ReplicationBackgroundRefreshInterval`: the maximum interval
+    /// between polls of inactive channels.
     pub refresh_interval: Duration,
-    /// The time.
+    /// The source of wall-clock and monotonic time.
     pub clock: Clock,
-    /// Nonces, jitter, names.
+    /// The source of nonces, jitter and Raft group IDs.
     pub entropy: Entropy,
-    /// What operators see of channels, and of our part in them.
+    /// The orderer's metrics.
     pub metrics: OrdererMetrics,
 }
 
-impl Premises {
-    /// Whether a certificate is the one that our cluster listener shows, or another one for the same key.
-    fn is_ours(&self, server_certificate: &[u8]) -> bool {
+impl RegistrarContext {
+    /// Returns whether a certificate has the same public key as the cluster listener's certificate.
+    fn is_own_certificate(&self, server_certificate: &[u8]) -> bool {
         let own = self.own_certificate.as_ref().map(|own| &own.public_key);
         own.is_some() && public_key(server_certificate).ok().as_ref() == own
     }
 
-    /// Whether we show the certificates that a channel has for us, as server and as client, or others for these keys.
-    fn shows_those_of(&self, own: &Member) -> bool {
+    /// Returns whether this orderer's TLS client and server certificates have the keys that the
+    /// channel lists for consenter `own`.
+    fn presents_certificates_of(&self, own: &Member) -> bool {
         let client = self.puller.tls.as_ref();
         let client =
             client.and_then(|tls| public_key(tls.credentials.as_ref()?.certificate()).ok());
         client.is_some()
             && client == public_key(&own.client_cert).ok()
-            && self.is_ours(&own.server_cert)
+            && self.is_own_certificate(&own.server_cert)
     }
 
     fn is_member(&self, config: &ChannelConfig) -> bool {
         let consenters = &config.raft_metadata().consenters;
         consenters
             .iter()
-            .any(|consenter| self.is_ours(&consenter.server_tls_cert))
+            .any(|consenter| self.is_own_certificate(&consenter.server_tls_cert))
     }
 
-    /// What the log has of a group: found in it at the start, or left by an earlier part that we played in the channel.
-    fn claim(&self, id: GroupId) -> Result<Option<Recovered>, LogError> {
+    /// Returns the WAL state of a Raft group, either as recovered at startup or as left by an
+    /// earlier role in the channel.
+    fn claim_group(&self, id: GroupId) -> Result<Option<RecoveredGroup>, WalError> {
         match self.unclaimed().remove(&id) {
             Some(found) => Ok(Some(found)),
             None => self.log.recover(id),
         }
     }
 
-    fn unclaimed(&self) -> std::sync::MutexGuard<'_, BTreeMap<GroupId, Recovered>> {
+    fn unclaimed(&self) -> std::sync::MutexGuard<'_, BTreeMap<GroupId, RecoveredGroup>> {
         self.recovered
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What this orderer is to one channel.
+/// This orderer's role in one channel.
 #[derive(Clone)]
-enum Part {
-    /// It orders, together with others.
+enum ChannelRole {
+    /// The orderer is a consenter and orders the channel.
     Consenter(Arc<Consenter>),
-    /// It copies blocks.
+    /// The orderer pulls the channel's blocks from other orderers.
     Follower(Follower),
-    /// It leaves the channel to others; only where there is a system channel.
+    /// Only other orderers serve the channel. This role exists only if there is a system channel.
     Inactive(Arc<Inactive>),
-    /// It is leaving.
-    Leaving(ChannelInfo),
-    /// It cannot do anything, for a reason that was logged.
+    /// The channel is being removed from this orderer.
+    Removing(ChannelInfo),
+    /// The channel has failed on this orderer. The reason has been logged.
     Failed {
         info: ChannelInfo,
-        /// Whether it failed in leaving: then nothing but a restart helps.
-        leaving: bool,
+        /// Whether the channel failed while being removed, in which case only a restart helps.
+        during_removal: bool,
         reason: String,
     },
 }
 
-/// A channel that this orderer is a consenter of.
+/// A running channel of which this orderer is a consenter.
 struct Consenter {
     handle: ChannelHandle,
     outage: watch::Receiver<bool>,
 }
 
-/// What everybody reads.
+/// An immutable snapshot of the roles in all channels, which the registrar task publishes.
 #[derive(Default)]
-struct Table {
-    /// The system channel's name.
+struct ChannelTable {
+    /// The name of the system channel, if there is one.
     system: Option<String>,
-    parts: BTreeMap<String, Part>,
+    roles: BTreeMap<String, ChannelRole>,
 }
 
-/// The channels of this orderer. Cheap to clone.
+/// A handle to look up, join and remove this orderer's channels. Cheap to clone.
 #[derive(Clone)]
 pub struct Registrar {
-    premises: Arc<Premises>,
-    table: Arc<ArcSwap<Table>>,
-    requests: mpsc::Sender<Request>,
+    context: Arc<RegistrarContext>,
+    table: Arc<ArcSwap<ChannelTable>>,
+    requests: mpsc::Sender<RegistrarRequest>,
 }
 
-/// The channels cannot be opened at all.
+/// An error that prevents the registrar from opening any channel.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistrarError {
-    /// The ledgers.
-    #[error("the ledgers cannot be read")]
+    /// The ledger directory cannot be read.
+    #[error("cannot read the ledgers")]
     Store(#[from] StoreError),
-    /// What is kept about their Raft groups.
-    #[error("the names of the channels' Raft groups cannot be read")]
+    /// The files that store the channels' Raft group IDs cannot be read.
+    #[error("cannot read the Raft group IDs of the channels")]
     Incarnation(#[from] IncarnationError),
-    /// Nobody would know which of them creates channels.
+    /// More than one ledger is a system channel, so it is unclear which one creates channels.
     #[error(
-        "there are several system channels: {}; move the ledgers of all but one away from FileLedger.Location",
+        "found several system channels ({}): move the ledgers of all but one out of \
+         FileLedger.Location",
         .0.join(", ")
     )]
     SystemChannels(Vec<String>),
-    /// The system channel, with which everything else begins.
-    #[error("the system channel {channel} cannot be opened: {reason}")]
+    /// The system channel cannot be opened, and all other channels depend on it.
+    #[error("cannot open the system channel {channel}: {reason}")]
     SystemChannel {
-        /// Its name.
+        /// The system channel's name.
         channel: String,
-        /// Why not.
+        /// A description of the failure.
         reason: String,
     },
-    /// Its blocks, and those of the channels that it has created, are with other orderers.
-    #[error("the channels cannot be replicated")]
+    /// The system channel or the channels it created could not be replicated from other orderers.
+    #[error("cannot replicate the channels")]
     Onboarding(#[from] OnboardingError),
-    /// A part of us panicked.
+    /// A blocking task panicked.
     #[error(transparent)]
     Panicked(#[from] quorate_runtime::tasks::TaskFailure),
 }
 
 impl Registrar {
-    /// Opens every channel on disk and starts serving it. A channel that cannot be opened does not keep the others from
-    /// being served: it is shown as failed, and the log says why. Where a system channel is joined by one of its later
-    /// blocks, this returns when all channels have been replicated.
+    /// Opens and starts every channel on disk.
+    ///
+    /// A channel that cannot be opened is logged and reported as failed, and does not affect the
+    /// others. If a system channel is joined with a block other than its genesis block, this
+    /// returns only after all channels have been replicated.
     ///
     /// # Errors
-    /// [`RegistrarError`].
-    pub async fn start(premises: Premises, tasks: &Tasks) -> Result<Self, RegistrarError> {
-        let premises = Arc::new(premises);
+    /// Returns an error if the ledger directory cannot be read, or if the system channel cannot be
+    /// opened or replicated.
+    pub async fn start(context: RegistrarContext, tasks: &Tasks) -> Result<Self, RegistrarError> {
+        let context = Arc::new(context);
         let table = Arc::new(ArcSwap::default());
         let (requests, incoming) = mpsc::channel(MAX_REQUESTS);
         let registrar = Self {
-            premises: premises.clone(),
+            context: context.clone(),
             table: table.clone(),
             requests: requests.clone(),
         };
-        let mut desk = Desk::new(premises, table, requests, tasks);
-        desk.open().await?;
-        if let Some(tracker) = desk.tracker() {
+        let mut task = RegistrarTask::new(context, table, requests, tasks);
+        task.open().await?;
+        if let Some(tracker) = task.tracker() {
             let shutdown = tasks.shutdown().clone();
-            tasks.spawn("search for channels that want this orderer", async move {
+            tasks.spawn("track inactive channels", async move {
                 tokio::select! {
                     () = shutdown.requested() => {}
                     () = tracker.run() => {}
                 }
             });
         }
-        tasks.spawn_essential("registrar", desk.run(incoming));
+        tasks.spawn_essential("registrar", task.run(incoming));
         Ok(registrar)
     }
 
-    fn part(&self, channel: &str) -> Option<Part> {
-        self.table.load().parts.get(channel).cloned()
+    fn role(&self, channel: &str) -> Option<ChannelRole> {
+        self.table.load().roles.get(channel).cloned()
     }
 
-    /// The names of all channels, the system channel included.
+    /// Returns the names of all channels, including the system channel.
     pub fn channels(&self) -> Vec<String> {
-        self.table.load().parts.keys().cloned().collect()
+        self.table.load().roles.keys().cloned().collect()
     }
 
-    /// The system channel's name, if there is one.
+    /// Returns the name of the system channel, if there is one.
     pub fn system_channel(&self) -> Option<String> {
         self.table.load().system.clone()
     }
 
-    /// What this orderer is to a channel, and how far it is.
+    /// Returns this orderer's consensus relation, status and ledger height in a channel, or `None`
+    /// if the channel does not exist.
     pub fn info(&self, channel: &str) -> Option<ChannelInfo> {
-        self.part(channel).map(|part| describe(channel, &part))
+        self.role(channel).map(|role| channel_info(channel, &role))
     }
 
-    /// The channel, if this orderer is a consenter of it.
+    /// Returns the channel's handle if this orderer is one of its consenters.
     pub fn consenter(&self, channel: &str) -> Option<ChannelHandle> {
-        match self.part(channel)? {
-            Part::Consenter(consenter) => Some(consenter.handle.clone()),
+        match self.role(channel)? {
+            ChannelRole::Consenter(consenter) => Some(consenter.handle.clone()),
             _ => None,
         }
     }
 
-    /// Prepares all channels for the end of this process, see [`ChannelHandle::resign`].
-    pub async fn resign(&self) {
+    /// Prepares all channels for process exit, see [`ChannelHandle::prepare_shutdown`].
+    pub async fn prepare_shutdown(&self) {
         let consenters = self.channels().into_iter();
         let consenters = consenters.filter_map(|name| self.consenter(&name));
-        join_all(consenters.map(|channel| async move { channel.resign().await })).await;
+        join_all(consenters.map(|channel| async move { channel.prepare_shutdown().await })).await;
     }
 
-    /// The blocks of a channel that is in use.
+    /// Returns a channel's block store, unless the channel has failed or is being removed.
     fn store(&self, channel: &str) -> Option<BlockStore> {
-        match self.part(channel)? {
-            Part::Consenter(consenter) => Some(consenter.handle.store().clone()),
-            Part::Follower(follower) => Some(follower.store().clone()),
-            Part::Inactive(inactive) => Some(inactive.store().clone()),
-            Part::Leaving(_) | Part::Failed { .. } => None,
+        match self.role(channel)? {
+            ChannelRole::Consenter(consenter) => Some(consenter.handle.store().clone()),
+            ChannelRole::Follower(follower) => Some(follower.store().clone()),
+            ChannelRole::Inactive(inactive) => Some(inactive.store().clone()),
+            ChannelRole::Removing(_) | ChannelRole::Failed { .. } => None,
         }
     }
 
-    /// Joins the channel of a block.
+    /// Joins the channel to which the encoded configuration block belongs.
     ///
     /// # Errors
-    /// [`JoinError`].
+    /// Returns an error if the block is invalid, the orderer's existing channels do not allow the
+    /// join, or the channel cannot be started.
     pub async fn join(&self, block: Bytes) -> Result<ChannelInfo, JoinError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let stopping = || JoinError::Failed("the orderer is stopping".to_owned());
         self.requests
-            .send(Request::Join(block, reply))
+            .send(RegistrarRequest::Join(block, reply))
             .await
             .map_err(|_| stopping())?;
-        answer.await.unwrap_or_else(|_| Err(stopping()))
+        response.await.unwrap_or_else(|_| Err(stopping()))
     }
 
-    /// Leaves a channel. Returns when it is gone, or when that takes longer than `REMOVAL_PATIENCE`: it ends by itself, after
-    /// a crash too.
+    /// Removes a channel from this orderer. Returns when the channel is deleted, or after
+    /// `REMOVAL_TIMEOUT`. The removal then continues in the background, and resumes after a crash.
     ///
     /// # Errors
-    /// [`RemoveError`].
+    /// Returns an error if the channel does not exist or cannot be removed now.
     pub async fn remove(&self, channel: &str) -> Result<(), RemoveError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let stopping = || RemoveError::Failed("the orderer is stopping".to_owned());
         self.requests
-            .send(Request::Remove(channel.to_owned(), reply))
+            .send(RegistrarRequest::Remove(channel.to_owned(), reply))
             .await
             .map_err(|_| stopping())?;
-        let leaving = answer.await.unwrap_or_else(|_| Err(stopping()))?;
+        let leaving = response.await.unwrap_or_else(|_| Err(stopping()))?;
         tokio::select! {
             _ = leaving => {}
-            () = self.premises.clock.sleep(REMOVAL_PATIENCE) => {}
+            () = self.context.clock.sleep(REMOVAL_TIMEOUT) => {}
         }
         Ok(())
     }
 }
 
-fn describe(channel: &str, part: &Part) -> ChannelInfo {
-    let (consensus_relation, status, height) = match part {
-        Part::Consenter(consenter) => (
+fn channel_info(channel: &str, role: &ChannelRole) -> ChannelInfo {
+    let (consensus_relation, status, height) = match role {
+        ChannelRole::Consenter(consenter) => (
             ConsensusRelation::Consenter,
             ChannelStatus::Active,
             consenter.handle.store().height(),
         ),
-        Part::Follower(follower) => {
+        ChannelRole::Follower(follower) => {
             let state = follower.state();
             let relation = if state.is_member {
                 ConsensusRelation::Consenter
@@ -355,12 +367,12 @@ fn describe(channel: &str, part: &Part) -> ChannelInfo {
             };
             (relation, status, follower.store().height())
         }
-        Part::Inactive(inactive) => (
+        ChannelRole::Inactive(inactive) => (
             inactive.relation(),
             ChannelStatus::Inactive,
             inactive.store().height(),
         ),
-        Part::Leaving(info) | Part::Failed { info, .. } => return info.clone(),
+        ChannelRole::Removing(info) | ChannelRole::Failed { info, .. } => return info.clone(),
     };
     ChannelInfo {
         name: channel.to_owned(),

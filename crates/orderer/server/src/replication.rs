@@ -1,16 +1,17 @@
-//! Pulls a channel's blocks from other orderers, by Deliver, and believes none of them unverified.
+//! Pulls a channel's blocks from other orderers over Deliver, and verifies every block.
 //!
-//! A [`Puller`] asks all known orderers how far they are, takes one that is far enough, looks whether the others have the
-//! same chain, and reads from it until something goes wrong; then it tries the others. Whether a chain may be followed at
-//! all (join block, membership) is the business of whoever holds the puller. Start with [`Puller::pull`]; [`ChainVerifier`]
-//! is the rule by which blocks are believed.
+//! A [`Puller`] probes the height of all known orderers, chooses one that has the next block, and
+//! checks that the others have the same chain. It reads from that orderer until an error occurs and
+//! then tries the others. The caller decides whether the chain should be followed at all, based on
+//! the join block and membership. Start reading at [`Puller::pull`]. [`ChainVerifier`] implements
+//! the verification.
 
+mod fork_check;
 mod probe;
 mod progress;
 #[cfg(test)]
 pub(crate) mod tests;
 mod verify;
-mod witness;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,59 +26,65 @@ use quorate_identity::mutual_tls::ClientTls;
 use quorate_identity::x509::Certificate;
 use quorate_runtime::{Clock, Entropy, Tasks};
 
-pub(crate) use progress::Pace;
 pub use progress::Progress;
-pub(crate) use verify::signed;
+pub(crate) use progress::RateEstimator;
+pub(crate) use verify::verify_block_signatures;
 pub use verify::{ChainVerifier, VerifyError};
 
 use crate::listener::go_duration;
 use crate::options;
 use crate::store::StoredBlock;
-use probe::{Probed, Received, Session};
+use probe::{ProbedOrderer, PullSession, ReceivedBlock};
 
 const LOG: &str = "orderer.common.cluster.puller";
 
-/// The pause after the first failed attempt; it doubles up to [`PullerOptions::retry_timeout`].
+/// The backoff after the first failed attempt. It doubles up to [`PullerOptions::retry_timeout`].
 pub const RETRY_MIN: Duration = Duration::from_millis(100);
 
-/// Bytes of blocks that are verified together, and longer ones alone: the last one's signature speaks for all of them.
-const VERIFIED_TOGETHER: usize = 4 << 20;
+/// A batch of blocks is verified once it reaches this size in bytes. The last block's signature
+/// authenticates the whole batch.
+const MAX_VERIFY_BATCH_BYTES: usize = 4 << 20;
 
-/// So many configurations, at most, are looked at to find out who has signed the newest one.
+/// Maximum number of earlier configurations that are searched for a trusted signer of the newest
+/// one.
 const MAX_CONFIGURATIONS: usize = 100;
 
-/// So many times in a row is nothing taken of two forks until people are told again: only they can mend it, and not within a
-/// few seconds.
-const FORKS_A_LINE: u32 = 20;
+/// A persistent fork is logged once per this many failed attempts. Only an operator can repair it,
+/// which takes longer than a few retries.
+const FORK_FAILURES_PER_LOG: u32 = 20;
 
-/// So long may the blocks take that are verified together. An orderer that takes longer is left if another one may be faster.
-const SLOW: Duration = Duration::from_secs(2);
+/// If receiving one batch takes longer than this, the puller switches to another orderer that may
+/// be faster.
+const SLOW_BATCH_THRESHOLD: Duration = Duration::from_secs(2);
 
-/// So long is one orderer read from; then comes another one if there is one, and its blocks have to follow. So whoever gives
-/// other blocks than it has shown is found out.
-const TURN: Duration = Duration::from_secs(600);
+/// How long the puller reads from one orderer before it switches to another, if there is one. The
+/// next orderer's blocks must continue the chain, which exposes an orderer that delivers different
+/// blocks than it showed in the fork check.
+const SOURCE_ROTATION_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The settings of `General.Cluster` that concern replication.
+/// The replication settings from `General.Cluster`.
 #[derive(Debug, Clone)]
 pub struct PullerOptions {
-    /// `DialTimeout`: how long connecting may take.
+    /// `DialTimeout`: the timeout for establishing a connection.
     pub dial_timeout: Duration,
-    /// `ReplicationPullTimeout`: how long the next block may take.
+    /// `ReplicationPullTimeout`: the timeout for receiving the next block.
     pub pull_timeout: Duration,
-    /// `ReplicationRetryTimeout`: the longest pause between attempts.
+    /// `ReplicationRetryTimeout`: the maximum backoff between attempts.
     pub retry_timeout: Duration,
-    /// `ReplicationMaxRetries`: failed attempts in a row before [`Puller::pull`] gives up; 0: it never does.
+    /// `ReplicationMaxRetries`: the number of consecutive failed attempts after which
+    /// [`Puller::pull`] gives up. 0 means unlimited.
     pub max_retries: u32,
-    /// `ReplicationBufferSize`: bytes of blocks that are read while earlier ones are verified and stored.
+    /// `ReplicationBufferSize`: the bytes of blocks that are prefetched while earlier blocks are
+    /// verified and stored.
     pub buffer_bytes: usize,
-    /// The longest block, in bytes.
+    /// The maximum size of a received block, in bytes.
     pub max_message_size: usize,
 }
 
 impl PullerOptions {
-    /// Those of a configuration.
+    /// Extracts the replication settings from the `General` section of the orderer configuration.
     #[must_use]
-    pub fn of(general: &options::General) -> Self {
+    pub fn from_config(general: &options::General) -> Self {
         let cluster = &general.cluster;
         Self {
             dial_timeout: cluster.dial_timeout,
@@ -90,69 +97,70 @@ impl PullerOptions {
     }
 }
 
-/// Why a block could not be had.
+/// The reason why a block could not be pulled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum PullFailure {
-    /// The orderers refuse to give us the channel.
+pub enum PullError {
+    /// The orderers deny this orderer access to the channel.
     #[error("forbidden pulling the channel")]
     Forbidden,
-    /// The orderers do not serve the channel, or do not have the block.
+    /// The orderers do not serve the channel or do not have the block.
     #[error("not found")]
     NotFound,
-    /// The orderers have no leader, or are starting.
+    /// The orderers have no leader or are still starting.
     #[error("service unavailable")]
     ServiceUnavailable,
-    /// Another status, by its name.
+    /// The orderer returned another Deliver status, given by name.
     #[error("faulty node, received: status:{0}")]
     Status(String),
-    /// No connection, or it broke.
+    /// The connection could not be established or broke.
     #[error("{0}")]
     Connection(String),
-    /// The orderer said nothing for too long.
+    /// The orderer did not respond within the pull timeout.
     #[error("didn't receive a response within {0}")]
-    Silence(String),
+    Timeout(String),
     /// The orderer does not have the block yet.
-    #[error("minimum requested sequence is {wanted} but {endpoint} is at sequence {last}")]
+    #[error("minimum requested sequence is {requested} but {endpoint} is at sequence {last}")]
     Behind {
-        /// The block that was wanted.
-        wanted: u64,
-        /// Who.
+        /// The number of the requested block.
+        requested: u64,
+        /// The orderer's address.
         endpoint: String,
-        /// Its newest block.
+        /// The number of the orderer's newest block.
         last: u64,
     },
-    /// The orderer has later blocks, and not this one any more.
+    /// The orderer has later blocks but has pruned the requested one.
     #[error(
-        "block [{wanted}] was pruned at {endpoint}, which is at block [{last}]; if no other orderer has it, stop this one \
-         and give it the archived blocks with `quorate orderer restore`"
+        "block [{requested}] was pruned at {endpoint}, which is at block [{last}]: if no \
+         other orderer has it, stop this orderer and import the archived blocks with `quorate \
+         orderer restore`"
     )]
     Pruned {
-        /// The block that was wanted.
-        wanted: u64,
-        /// Who.
+        /// The number of the requested block.
+        requested: u64,
+        /// The orderer's address.
         endpoint: String,
-        /// Its newest block.
+        /// The number of the orderer's newest block.
         last: u64,
     },
-    /// What came is not what was asked for.
+    /// The received block is malformed or is not the requested one.
     #[error("{0}")]
     BadBlock(String),
-    /// The blocks are not what the channel's orderers made.
+    /// The received blocks failed hash or signature verification.
     #[error("Failed verifying received blocks: {0}")]
     Unverified(String),
-    /// Other orderers have another chain, and not more than half have that of the one that was to be read from.
+    /// The orderers have different chains, and the chosen source's chain has no majority.
     #[error("{0}")]
     Fork(String),
-    /// The request could not be signed.
+    /// The seek request could not be signed.
     #[error("Failed creating seek envelope: {0}")]
-    Unsigned(String),
-    /// No orderer is known.
-    #[error("no orderer of the channel is known")]
+    Signing(String),
+    /// There are no orderer addresses to pull from.
+    #[error("no orderer endpoints are known for the channel")]
     NoSources,
 }
 
-/// Pulls the blocks of one channel.
+/// Pulls and verifies the blocks of one channel.
 pub struct Puller {
     channel: String,
     options: PullerOptions,
@@ -165,48 +173,52 @@ pub struct Puller {
     tasks: Tasks,
     sources: Vec<OrdererEndpoint>,
     verifier: Option<ChainVerifier>,
-    session: Option<Session>,
-    /// Read and verified, in order.
+    session: Option<PullSession>,
+    /// Verified blocks that have not been returned yet, in order.
     ready: VecDeque<StoredBlock>,
-    /// Handed out last: whoever could not store it asks for it again, and the verifier has gone on.
-    handed_out: Option<StoredBlock>,
-    /// Who was chosen since everybody had been: chosen again when nobody else is left. So those that fail keep us from nobody,
-    /// be they the fastest.
+    /// The block that was returned last. A caller that failed to store it requests it again, but
+    /// the verifier has already advanced.
+    last_returned: Option<StoredBlock>,
+    /// The orderers already chosen in this round. They are chosen again only when all others have
+    /// been tried, so that a fast but failing orderer cannot starve the rest.
     tried: BTreeSet<String>,
-    /// Who was read from last: asked as well if none of the sources has anything. Those that a configuration on the way names
-    /// may be gone by now.
-    former: Option<OrdererEndpoint>,
-    /// Bytes a second that came from orderers that were slow; 0 for those that did not answer, or have pruned what is wanted.
+    /// The orderer that was last read from, probed as a fallback if no source has the block. The
+    /// sources listed in an old configuration may no longer exist.
+    previous_source: Option<OrdererEndpoint>,
+    /// The measured bytes per second of slow orderers. The rate is 0 for an orderer that did not
+    /// respond or has pruned the requested block.
     rates: BTreeMap<String, u64>,
-    /// How often nothing was taken of two forks since the last block came.
-    forks: u32,
+    /// The number of attempts that failed because of a fork since the last block was returned.
+    fork_failures: u32,
 }
 
-/// What a puller needs of the process.
+/// The process-wide resources that a [`Puller`] needs.
 #[derive(Clone)]
 pub struct PullerContext {
-    /// Timeouts and sizes.
+    /// The timeouts and size limits.
     pub options: PullerOptions,
-    /// What we show, and by what time certificates are judged; the roots are each source's. `None`: plain TCP.
+    /// The TLS client credentials and the clock for certificate validation, or `None` for plain
+    /// TCP. The trusted roots come from each source.
     pub tls: Option<ClientTls>,
-    /// Whether orderers that do not speak TLS with clients are asked without: where ours does not either. Blocks prove
-    /// themselves, and others can read what such an orderer gives out in any case.
+    /// Whether to fall back to plain TCP for orderers whose general listener has no TLS. Set if
+    /// this orderer's general listener has none either. This is safe because blocks are verified,
+    /// and such an orderer's traffic is unencrypted anyway.
     pub plaintext: bool,
-    /// `General.Cluster.RootCAs`: trusted besides the sources' own roots.
+    /// `General.Cluster.RootCAs`: CAs that are trusted in addition to each source's own roots.
     pub extra_roots: Vec<Certificate>,
-    /// Who asks.
+    /// The identity that signs Deliver requests.
     pub signer: Arc<dyn Signer>,
-    /// Dates the requests.
+    /// The clock for request timestamps and backoff.
     pub clock: Clock,
-    /// For nonces, and for choosing among orderers.
+    /// The source of nonces and of the random choice among orderers.
     pub entropy: Entropy,
-    /// Who owns the connections.
+    /// The owner of the connection tasks.
     pub tasks: Tasks,
 }
 
 impl Puller {
-    /// A puller that is connected to nobody yet. Without a verifier it believes whatever has the right hashes: for probing
-    /// only.
+    /// Creates a puller that is not connected yet. Without a verifier it checks only hashes, which
+    /// is suitable only for probing.
     #[must_use]
     pub fn new(
         context: PullerContext,
@@ -228,18 +240,18 @@ impl Puller {
             verifier,
             session: None,
             ready: VecDeque::new(),
-            handed_out: None,
+            last_returned: None,
             tried: BTreeSet::new(),
-            former: None,
+            previous_source: None,
             rates: BTreeMap::new(),
-            forks: 0,
+            fork_failures: 0,
         }
     }
 
-    /// The orderers that are asked from now on, see [`ChannelConfig::orderer_endpoints`].
+    /// Replaces the orderers to pull from, see [`ChannelConfig::orderer_endpoints`].
     pub fn update_sources(&mut self, sources: Vec<OrdererEndpoint>) {
         let same = |old: &OrdererEndpoint, new: &OrdererEndpoint| {
-            old.address == new.address && old.authorities == new.authorities
+            old.address == new.address && old.tls_cas == new.tls_cas
         };
         let unchanged = self.sources.len() == sources.len()
             && self
@@ -253,12 +265,13 @@ impl Puller {
         }
     }
 
-    /// How many blocks each orderer that answers has.
+    /// Returns the ledger height of each orderer that responds, by address.
     ///
     /// # Errors
-    /// Nobody answered: [`PullFailure::Forbidden`] if anybody said so, else [`PullFailure::ServiceUnavailable`] or
-    /// [`PullFailure::NotFound`] likewise, else the last failure.
-    pub async fn heights(&self) -> Result<BTreeMap<String, u64>, PullFailure> {
+    /// Returns an error if no orderer reports its height. In order of preference, the error is
+    /// [`PullError::Forbidden`], [`PullError::ServiceUnavailable`] or [`PullError::NotFound`] if
+    /// any orderer returned that status, and otherwise the last failure.
+    pub async fn heights(&self) -> Result<BTreeMap<String, u64>, PullError> {
         let found = self.probe(0).await?;
         Ok(found
             .into_iter()
@@ -266,14 +279,16 @@ impl Puller {
             .collect())
     }
 
-    /// The block of that number, verified. Blocks are pulled one after the other, and the last one as often as it is
-    /// wanted; with a verifier no other order is possible. Dropping the future loses nothing but work.
+    /// Returns the verified block with the given `number`.
+    ///
+    /// With a verifier, blocks must be pulled in order, although the last block may be requested
+    /// repeatedly. This method is cancellation-safe.
     ///
     /// # Errors
-    /// The last failure, when there were `max_retries` in a row; each of them was logged.
-    pub async fn pull(&mut self, number: u64) -> Result<StoredBlock, PullFailure> {
+    /// Returns the last error after `max_retries` consecutive failures. Each failure is logged.
+    pub async fn pull(&mut self, number: u64) -> Result<StoredBlock, PullError> {
         if let Some(same) = self
-            .handed_out
+            .last_returned
             .as_ref()
             .filter(|last| last.number() == number)
         {
@@ -281,61 +296,63 @@ impl Puller {
         }
         let mut failures = 0u32;
         loop {
-            match self.attempt(number).await {
+            match self.try_pull(number).await {
                 Ok(block) => {
-                    self.forks = 0;
-                    self.handed_out = Some(block.clone());
+                    self.fork_failures = 0;
+                    self.last_returned = Some(block.clone());
                     return Ok(block);
                 }
                 Err(failure) => {
                     failures += 1;
-                    if let PullFailure::Pruned { endpoint, .. } = &failure {
+                    if let PullError::Pruned { endpoint, .. } = &failure {
                         self.rates.insert(endpoint.clone(), 0);
                     }
                     self.ready.clear();
                     let channel = &self.channel;
-                    if matches!(failure, PullFailure::Fork(_)) {
-                        if self.forks.is_multiple_of(FORKS_A_LINE) {
+                    if matches!(failure, PullError::Fork(_)) {
+                        if self.fork_failures.is_multiple_of(FORK_FAILURES_PER_LOG) {
                             tracing::error!(target: LOG, %channel, "{failure}");
                         }
-                        self.forks += 1;
+                        self.fork_failures += 1;
                     }
                     if self.options.max_retries > 0 && failures >= self.options.max_retries {
-                        if !matches!(failure, PullFailure::Behind { .. }) {
+                        if !matches!(failure, PullError::Behind { .. }) {
                             tracing::error!(target: LOG, %channel, "Failed pulling block [{number}]: retry count exhausted({failures})");
                         }
                         return Err(failure);
                     }
-                    let pause = self
+                    let backoff = self
                         .options
                         .retry_timeout
                         .min(RETRY_MIN * 2u32.saturating_pow(failures.min(16) - 1));
-                    let pause = self.entropy.jitter(pause);
-                    tracing::debug!(target: LOG, %channel, "Failed pulling block [{number}]: {failure}, going to try again in {}", go_duration(pause));
-                    self.clock.sleep(pause).await;
+                    let backoff = self.entropy.jitter(backoff);
+                    tracing::debug!(target: LOG, %channel, "Failed pulling block [{number}]: {failure}, going to try again in {}", go_duration(backoff));
+                    self.clock.sleep(backoff).await;
                 }
             }
         }
     }
 
-    /// Whether [`Puller::pull`] has the next block at hand and need not wait for it.
+    /// Returns whether the next block is buffered, so that [`Puller::pull`] returns it without
+    /// waiting.
     pub fn has_next(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// How many blocks the orderer has that is read from, as it said when it was connected; `None` between two of them.
+    /// Returns the ledger height that the current source reported when it was probed, or `None` if
+    /// there is no current source.
     pub fn source_height(&self) -> Option<u64> {
         self.session
             .as_ref()
             .map(|session| session.last.saturating_add(1))
     }
 
-    /// Blocks `from`, `from + 1`, … up to but not including `until`; ends after the first failure.
+    /// Returns a stream of the blocks `from..until`. The stream ends after the first error.
     pub fn blocks(
         self,
         from: u64,
         until: u64,
-    ) -> impl Stream<Item = Result<StoredBlock, PullFailure>> + Send {
+    ) -> impl Stream<Item = Result<StoredBlock, PullError>> + Send {
         stream::unfold(Some((self, from)), move |state| async move {
             let (mut puller, number) = state.filter(|(_, number)| *number < until)?;
             let pulled = puller.pull(number).await;
@@ -344,19 +361,22 @@ impl Puller {
         })
     }
 
-    /// The newest configuration block of the channel, as the orderer has it that is furthest ahead and can show one. With
-    /// `trusted`, a configuration of the channel, it is proved: signed by orderers that this one knows, or a configuration that
-    /// followed from it. Without, nothing is proved but that its hashes are right.
+    /// Returns the channel's newest configuration block, from the most up-to-date orderer that can
+    /// deliver one.
+    ///
+    /// If `trusted` is given, the block must be signed by orderers of that configuration, or of a
+    /// later configuration that is verified in the same way. Otherwise only the block's hashes are
+    /// checked.
     ///
     /// # Errors
-    /// [`PullFailure`], as [`Puller::pull`].
+    /// Returns an error if no orderer delivers a valid configuration block.
     pub async fn last_config_block(
         &self,
         trusted: Option<&ChannelConfig>,
-    ) -> Result<StoredBlock, PullFailure> {
+    ) -> Result<StoredBlock, PullError> {
         let mut probed = self.probe(0).await?;
         probed.sort_by_key(|probed| std::cmp::Reverse(probed.last));
-        let mut last = PullFailure::NoSources;
+        let mut last = PullError::NoSources;
         for probed in probed {
             let endpoint = probed.endpoint.clone();
             match self.config_block_of(probed, trusted).await {
@@ -372,134 +392,154 @@ impl Puller {
 
     async fn config_block_of(
         &self,
-        probed: Probed,
+        probed: ProbedOrderer,
         trusted: Option<&ChannelConfig>,
-    ) -> Result<StoredBlock, PullFailure> {
-        let unverified = |error: VerifyError| PullFailure::Unverified(error.to_string());
+    ) -> Result<StoredBlock, PullError> {
+        let unverified = |error: VerifyError| PullError::Unverified(error.to_string());
         let found = self.config_block_at(&probed, probed.last).await?;
         let mut block = found.clone();
         for _ in 0..MAX_CONFIGURATIONS {
-            let judged = verify::config_block(&block.block(), trusted).map_err(unverified);
-            let Err(failure) = judged else {
+            let verified = verify::verify_config_block(&block.block(), trusted).map_err(unverified);
+            let Err(failure) = verified else {
                 return Ok(found);
             };
-            // Whoever has signed it may have come after `trusted`. Then the configuration before it knows him, and is to be
-            // proved in its turn.
-            let Some((known, before)) = trusted.zip(block.number().checked_sub(1)) else {
+            // The signer may have been added after `trusted`. The preceding configuration then
+            // lists the signer, and must be verified in turn.
+            let Some((trusted_config, previous_number)) =
+                trusted.zip(block.number().checked_sub(1))
+            else {
                 return Err(failure);
             };
-            let earlier = self.config_block_at(&probed, before).await?;
-            // Nobody signs a genesis block, so it proves nothing.
-            if earlier.number() == 0 || earlier.number() > before {
+            let earlier = self.config_block_at(&probed, previous_number).await?;
+            // A genesis block is unsigned, so it proves nothing.
+            if earlier.number() == 0 || earlier.number() > previous_number {
                 return Err(failure);
             }
             let config = ChannelConfig::from_block(&earlier.block()).map_err(|source| {
                 let number = earlier.number();
                 unverified(VerifyError::Config { number, source })
             })?;
-            // The same orderers have signed configurations of other channels, and older ones: who is named there may have no
-            // say here.
-            if config.channel_id() != known.channel_id() || config.sequence() <= known.sequence() {
+            // The same orderers have also signed older configurations and those of other channels.
+            // The orderers listed there may not be entitled to sign this block.
+            if config.channel_id() != trusted_config.channel_id()
+                || config.sequence() <= trusted_config.sequence()
+            {
                 return Err(failure);
             }
-            verify::config_block(&block.block(), Some(&config)).map_err(unverified)?;
+            verify::verify_config_block(&block.block(), Some(&config)).map_err(unverified)?;
             block = earlier;
         }
-        Err(PullFailure::Unverified(format!(
-            "none of the last {MAX_CONFIGURATIONS} configurations is signed by an orderer that is known here"
+        Err(PullError::Unverified(format!(
+            "none of the last {MAX_CONFIGURATIONS} configurations is signed by an orderer \
+             that this orderer trusts"
         )))
     }
 
-    /// The configuration block in force at a block, as an orderer has it.
+    /// Fetches from an orderer the configuration block that was in effect at block `number`.
     async fn config_block_at(
         &self,
-        probed: &Probed,
+        probed: &ProbedOrderer,
         number: u64,
-    ) -> Result<StoredBlock, PullFailure> {
-        let block = self.single(probed, number).await?;
+    ) -> Result<StoredBlock, PullError> {
+        let block = self.fetch_block(probed, number).await?;
         match block.last_config() {
             Some(own) if own == number => Ok(block),
-            Some(earlier) => self.single(probed, earlier).await,
-            None => Err(PullFailure::BadBlock(format!(
-                "block [{number}] of {} does not say where the last config block is",
+            Some(earlier) => self.fetch_block(probed, earlier).await,
+            None => Err(PullError::BadBlock(format!(
+                "block [{number}] from {} has no last config index",
                 probed.endpoint
             ))),
         }
     }
 
-    async fn attempt(&mut self, number: u64) -> Result<StoredBlock, PullFailure> {
+    async fn try_pull(&mut self, number: u64) -> Result<StoredBlock, PullError> {
         if self.ready.front().map(StoredBlock::number) == Some(number)
             && let Some(block) = self.ready.pop_front()
         {
             return Ok(block);
         }
         self.ready.clear();
-        let continues = |session: &Session| session.next == number;
+        let continues = |session: &PullSession| session.next == number;
         let mut session = match self.session.take().filter(continues) {
             Some(session) => session,
             None => self.connect(number).await?,
         };
-        if self.fill(&mut session, number).await? {
+        if self.fill_buffer(&mut session, number).await? {
             self.session = Some(session);
         }
         self.ready
             .pop_front()
-            .ok_or_else(|| PullFailure::BadBlock("nothing was received".to_owned()))
+            .ok_or_else(|| PullError::BadBlock("no block was received".to_owned()))
     }
 
-    /// A stream from one of the orderers that have the block, if the others do not contradict it.
-    async fn connect(&mut self, number: u64) -> Result<Session, PullFailure> {
+    /// Chooses an orderer that has block `number`, checks its chain for a fork, and opens a stream
+    /// from it.
+    async fn connect(&mut self, number: u64) -> Result<PullSession, PullError> {
         let found = self.probe(number).await?;
-        if found.iter().all(|one| self.tried.contains(&one.endpoint)) {
+        if found
+            .iter()
+            .all(|candidate| self.tried.contains(&candidate.endpoint))
+        {
             self.tried.clear();
         }
         for source in &self.sources {
-            let answers = found.iter().any(|one| one.endpoint == source.address);
-            let may_have_it = answers && !self.tried.contains(&source.address);
+            let responded = found
+                .iter()
+                .any(|candidate| candidate.endpoint == source.address);
+            let is_eligible = responded && !self.tried.contains(&source.address);
             let rate = self.rates.get(&source.address).copied();
             match rate {
-                Some(0) if may_have_it => drop(self.rates.remove(&source.address)),
-                None if !answers => drop(self.rates.insert(source.address.clone(), 0)),
+                Some(0) if is_eligible => drop(self.rates.remove(&source.address)),
+                None if !responded => drop(self.rates.insert(source.address.clone(), 0)),
                 _ => {}
             }
         }
-        // Who was never found to be slow comes first, and who was tried last.
-        let rate = |one: &Probed| {
-            let rate = self.rates.get(&one.endpoint).copied().unwrap_or(u64::MAX);
-            (!self.tried.contains(&one.endpoint)).then_some(rate)
+        // Prefer orderers that are not known to be slow. Orderers already tried in this round come
+        // last.
+        let rate = |candidate: &ProbedOrderer| {
+            let rate = self
+                .rates
+                .get(&candidate.endpoint)
+                .copied()
+                .unwrap_or(u64::MAX);
+            (!self.tried.contains(&candidate.endpoint)).then_some(rate)
         };
         let highest = found.iter().map(rate).max();
         let (mut best, mut others): (Vec<_>, Vec<_>) = found
             .into_iter()
-            .partition(|one| Some(rate(one)) == highest);
+            .partition(|candidate| Some(rate(candidate)) == highest);
         let choice = self.entropy.below(best.len() as u64);
         let chosen = best.swap_remove(usize::try_from(choice).unwrap_or(0));
         others.append(&mut best);
         self.tried.insert(chosen.endpoint.clone());
-        self.hear(&chosen, others).await?;
+        self.check_for_fork(&chosen, others).await?;
         let mut sources = self.sources.iter();
-        if let Some(source) = sources.find(|one| one.address == chosen.endpoint) {
-            self.former = Some(source.clone());
+        if let Some(source) = sources.find(|candidate| candidate.address == chosen.endpoint) {
+            self.previous_source = Some(source.clone());
         }
         let channel = &self.channel;
         tracing::info!(target: LOG, %channel, "Connected to {} with last block seq of {}", chosen.endpoint, chosen.last);
         self.open(chosen, number).await
     }
 
-    /// Takes as many blocks as are verified together, or as the orderer has, or as it has given in a while. The answer is
-    /// whether to go on with it.
-    async fn fill(&mut self, session: &mut Session, number: u64) -> Result<bool, PullFailure> {
+    /// Receives and verifies one batch, which ends at the size limit, at the orderer's newest
+    /// block, or after [`SLOW_BATCH_THRESHOLD`]. Returns whether to keep reading from this orderer.
+    async fn fill_buffer(
+        &mut self,
+        session: &mut PullSession,
+        number: u64,
+    ) -> Result<bool, PullError> {
         let channel = self.channel.clone();
-        let most = self.options.buffer_bytes.min(VERIFIED_TOGETHER);
-        let began = self.clock.monotonic();
+        let max_bytes = self.options.buffer_bytes.min(MAX_VERIFY_BATCH_BYTES);
+        let started = self.clock.monotonic();
         let (mut received, mut bytes) = (Vec::new(), 0usize);
         let mut next = number;
-        let goes_on = loop {
+        let keep_session = loop {
             let block = match self.receive(session, next).await {
                 Ok(block) => block,
-                // What came before is of use.
+                // Keep the blocks that were already received.
                 Err(failure) if !received.is_empty() => {
-                    tracing::debug!(target: LOG, %channel, "{} is left after block [{}]: {failure}", session.endpoint, next - 1);
+                    tracing::debug!(target: LOG, %channel, "Stopped pulling from {} after block [{}]: {failure}", session.endpoint, next - 1);
                     break false;
                 }
                 Err(failure) => return Err(failure),
@@ -513,28 +553,31 @@ impl Puller {
             if next > session.last {
                 break true;
             }
-            let took = self.clock.monotonic().saturating_sub(began);
-            if took >= SLOW {
-                break !self.may_be_faster_than(&session.endpoint, bytes, took);
+            let elapsed = self.clock.monotonic().saturating_sub(started);
+            if elapsed >= SLOW_BATCH_THRESHOLD {
+                break !self.may_be_faster_than(&session.endpoint, bytes, elapsed);
             }
-            if bytes >= most {
+            if bytes >= max_bytes {
                 break true;
             }
         };
         self.verify(&received).inspect_err(|failure| {
-            tracing::error!(target: LOG, %channel, "{failure}; they came from {}", session.endpoint);
+            tracing::error!(target: LOG, %channel, "{failure} (received from {})", session.endpoint);
         })?;
         for block in received {
-            self.ready.push_back(block.stored()?);
+            self.ready.push_back(block.into_stored()?);
         }
-        let lasted = self.clock.monotonic().saturating_sub(session.began);
-        Ok(goes_on && lasted < TURN)
+        let session_age = self.clock.monotonic().saturating_sub(session.started_at);
+        Ok(keep_session && session_age < SOURCE_ROTATION_INTERVAL)
     }
 
-    /// Whether another orderer is not known to be slow, or not nearly as slow as this one.
-    fn may_be_faster_than(&mut self, endpoint: &str, bytes: usize, took: Duration) -> bool {
+    /// Records the rate of a slow orderer. Returns whether another source has an unknown rate or is
+    /// more than twice as fast.
+    fn may_be_faster_than(&mut self, endpoint: &str, bytes: usize, elapsed: Duration) -> bool {
         let rate = (bytes as u64).saturating_mul(1000)
-            / u64::try_from(took.as_millis()).unwrap_or(u64::MAX).max(1);
+            / u64::try_from(elapsed.as_millis())
+                .unwrap_or(u64::MAX)
+                .max(1);
         self.rates.insert(endpoint.to_owned(), rate.max(1));
         let others = self
             .sources
@@ -545,17 +588,17 @@ impl Puller {
             .any(|other| other.is_none_or(|other| other / 2 > rate));
         if faster {
             tracing::info!(target: LOG, channel = %self.channel,
-                "{endpoint} gives {} KB/s only; another orderer is tried", rate / 1024);
+                "{endpoint} delivers only {} KB/s, trying another orderer", rate / 1024);
         }
         faster
     }
 
-    fn verify(&mut self, received: &[Received]) -> Result<(), PullFailure> {
+    fn verify(&mut self, received: &[ReceivedBlock]) -> Result<(), PullError> {
         let blocks: Vec<&Block> = received.iter().map(|received| &received.block).collect();
         let verified = match &mut self.verifier {
             Some(verifier) => verifier.verify(&blocks),
-            None => verify::hashes(None, &blocks),
+            None => verify::verify_hashes(None, &blocks),
         };
-        verified.map_err(|error| PullFailure::Unverified(error.to_string()))
+        verified.map_err(|error| PullError::Unverified(error.to_string()))
     }
 }

@@ -1,9 +1,12 @@
-//! One ordering node, put together.
+//! Assembles and starts an orderer.
 //!
-//! [`Orderer::start`] goes in stages: everything that the configuration names is read and checked, every port is bound,
-//! every channel on disk is opened; only then are the ports served. All but the operations endpoint: it answers as soon as
-//! it is bound, so that nobody takes a long start for a dead process. [`Orderer`] is what remains to be asked while it runs.
-//! It ends with its tasks; [`Orderer::settle`] comes after them.
+//! [`Orderer::start`] works in stages. It loads and validates the files that the configuration
+//! refers to, binds all ports, opens all channels on disk, and only then starts to serve. The
+//! exception is the operations endpoint, which responds as soon as it is bound so that a slow
+//! startup is not mistaken for a dead process.
+//!
+//! [`Orderer`] is the handle to the running orderer. The orderer stops when its tasks stop. Call
+//! [`Orderer::sync_ledgers`] after that.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,16 +19,16 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use quorate_consensus::disk::Folder;
-use quorate_consensus::{Log, LogError, LogOptions};
-use quorate_fabric::msp::{FolderError, LocalMsp, Signer};
+use quorate_consensus::disk::DirectoryDisk;
+use quorate_consensus::{Wal, WalError, WalOptions};
+use quorate_fabric::msp::{LocalMsp, MspDirError, Signer};
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{
-    CertificateFacts, ClientAuth, ClientTls, Credentials, MutualTlsError, Roots, ServerTls,
+    CertificateSummary, ClientAuth, ClientTls, Credentials, MutualTlsError, Roots, ServerTls,
 };
 use quorate_identity::x509::{self, Certificate, ChainOptions, ExtendedUsage, Pool};
-use quorate_runtime::operations::{Health, Readiness, ReadyReport, Version};
-use quorate_runtime::tasks::{blocking, chain};
+use quorate_runtime::operations::{Health, Readiness, ReadinessReport, Version};
+use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_runtime::telemetry::LogControl;
 use quorate_runtime::{Clock, Entropy, Tasks, in_use};
 use serde_json::json;
@@ -33,195 +36,201 @@ use tonic::service::Routes;
 use tracing::{info, warn};
 
 use crate::admin::ChannelStatus;
-use crate::broadcast::{Broadcast, Checker};
+use crate::broadcast::{Broadcast, MessageValidator};
 use crate::channel::Ack;
-use crate::checks::Rules;
+use crate::checks::ValidationRules;
 use crate::cluster::{Transport, TransportOptions, track_expiry};
 use crate::deliver::{DeliverOptions, DeliverService};
 use crate::grpc::AtomicBroadcastServer;
 use crate::https::Endpoint;
 use crate::listener::{ListenError, Listener, ListenerOptions};
-use crate::metrics::{MeasuredDisk, OrdererMetrics};
-use crate::operations::Operations;
+use crate::metrics::{InstrumentedDisk, OrdererMetrics};
+use crate::operations::OperationsApi;
 use crate::options::{self, BootstrapMethod, MetricsProvider, Options, OptionsError, Tls};
 use crate::registrar::{
-    BootstrapBlock, BootstrapError, Incarnations, Premises, Registrar, RegistrarError, Trust,
-    flatten,
+    BootstrapBlock, BootstrapError, Incarnations, Registrar, RegistrarContext, RegistrarError,
+    TrustStore, flatten,
 };
 use crate::replication::{PullerContext, PullerOptions};
-use crate::status::{CertificateLife, Overview, STARTING};
+use crate::status::{CertificateExpiry, OrdererOverview, STARTING};
 use crate::store::{Ledgers, StoreError};
-use crate::{admin, statsd, throttle, trace, upkeep};
+use crate::{admin, maintenance, statsd, throttle, trace};
 
-const LOG: &str = "orderer.common.server";
+const LOG_TARGET: &str = "orderer.common.server";
 
-/// Who calls while we start waits as long as this, and is turned away afterwards.
-const SHORT_START: Duration = Duration::from_secs(1);
+/// How long incoming connections are left queued during startup. After this period they are closed
+/// until the orderer is ready.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// How long others may take to lead where this orderer did, before it ends all the same.
-const RESIGNATION_PATIENCE: Duration = Duration::from_secs(3);
+/// How long shutdown waits for other consenters to take over the channels that this orderer leads.
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The folder of the shared consensus log in `Consensus.WALDir`. No channel can be called so.
-const LOG_FOLDER: &str = "_log";
+/// The subdirectory of `Consensus.WALDir` that holds the WAL shared by all channels. The name is
+/// not a valid channel name, so it cannot collide with one.
+const WAL_SUBDIR: &str = "_log";
 
-/// The protocol of gRPC, in TLS's terms.
-const HTTP2: &[u8] = b"h2";
+/// The ALPN identifier of HTTP/2, which gRPC uses.
+const ALPN_HTTP2: &[u8] = b"h2";
 
-/// With what an orderer starts.
-pub struct Parts {
-    /// The configuration.
+/// The configuration and runtime services needed to start an orderer.
+pub struct OrdererContext {
+    /// The orderer's configuration.
     pub options: Options,
-    /// Release and revision.
+    /// The release version and commit of this build.
     pub version: Version,
-    /// The levels of the log.
+    /// The handle for reading and changing log levels.
     pub logs: LogControl,
-    /// The metrics.
+    /// The metrics that the orderer updates and exports.
     pub metrics: OrdererMetrics,
-    /// The time.
+    /// The clock for timestamps and timers.
     pub clock: Clock,
-    /// Randomness.
+    /// The source of randomness.
     pub entropy: Entropy,
-    /// Owns everything that runs.
+    /// The owner of all tasks that the orderer spawns.
     pub tasks: Tasks,
 }
 
-/// An orderer cannot start.
+/// An error that prevents an orderer from starting.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OrdererError {
-    /// Settings that do not fit together.
+    /// The configuration is invalid or contradictory.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// A file that the configuration names.
+    /// A file that the configuration refers to cannot be read.
     #[error("{key}: cannot read {}", .path.display())]
-    File {
-        /// The key.
+    ReadFile {
+        /// The configuration key that refers to the file.
         key: &'static str,
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// The system's words.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// A key that TLS needs.
-    #[error("{key} must be set, since TLS is enabled there")]
-    Missing {
-        /// The key.
+    /// TLS is enabled, but the certificate or the private key is not configured.
+    #[error("{key}: Certificate and PrivateKey must be set because TLS is enabled")]
+    MissingTlsFiles {
+        /// The configuration section that lacks the setting.
         key: &'static str,
     },
-    /// TLS material.
-    #[error("{section}: the TLS files cannot be used")]
+    /// A TLS certificate, key or CA file is invalid.
+    #[error("{section}: invalid TLS certificate, key or CA file")]
     Tls {
-        /// Where in the configuration.
+        /// The configuration section that refers to the file.
         section: &'static str,
-        /// Why.
+        /// The reason why the file is invalid.
         #[source]
         source: MutualTlsError,
     },
-    /// The MSP folder.
+    /// The local MSP directory cannot be loaded.
     #[error("General.LocalMSPDir: failed to get local MSP identity")]
-    Msp(#[from] FolderError),
-    /// The signing certificate.
+    Msp(#[from] MspDirError),
+    /// The orderer's signing certificate has expired.
     #[error(
         "the signing identity expired {days} day(s) ago; renew the certificate in General.LocalMSPDir, or set \
          General.Authentication.NoExpirationChecks"
     )]
-    Expired {
-        /// How long ago.
+    IdentityExpired {
+        /// The number of whole days since the certificate expired.
         days: i64,
     },
-    /// A port.
+    /// A gRPC port cannot be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// Another port.
+    /// The port of the operations or admin endpoint cannot be bound.
     #[error(transparent)]
     Bind(#[from] quorate_runtime::http::BindError),
-    /// The ledgers.
-    #[error("FileLedger.Location cannot be used")]
+    /// The ledger directory cannot be opened.
+    #[error("cannot open the ledgers in FileLedger.Location")]
     Ledgers(#[from] StoreError),
-    /// The consensus log.
+    /// The WAL cannot be opened.
     #[error(
-        "Consensus.WALDir: the consensus log cannot be opened. If the disk is well and the log is not, move the folder {} \
-         away, on one orderer at a time: this one then takes part in no election until a leader has given back what it may \
-         have confirmed",
-        .folder.display()
+        "Consensus.WALDir: cannot open the WAL. If the disk is healthy and the WAL is \
+         corrupt, move the directory {} away, on one orderer at a time. The orderer then does \
+         not take part in elections until a leader has restored the entries that it may have \
+         acknowledged",
+        .dir.display()
     )]
-    Log {
-        /// Its folder.
-        folder: PathBuf,
-        /// Why.
+    Wal {
+        /// The WAL directory.
+        dir: PathBuf,
+        /// The reason why the WAL cannot be opened.
         #[source]
-        source: LogError,
+        source: WalError,
     },
-    /// A folder.
-    #[error("{key}: the folder {} cannot be created", .path.display())]
-    Folder {
-        /// The key.
+    /// A data directory cannot be created or opened.
+    #[error("{key}: cannot create or open the directory {}", .path.display())]
+    CreateDir {
+        /// The configuration key that refers to the directory.
         key: &'static str,
-        /// The folder.
+        /// The path of the directory.
         path: PathBuf,
-        /// The system's words.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// The channels.
-    #[error("the channels cannot be opened")]
+    /// The registrar cannot open the channels on disk.
+    #[error("cannot open the channels")]
     Registrar(#[from] RegistrarError),
-    /// The file that a network with a system channel begins with.
+    /// The system channel's bootstrap block is invalid.
     #[error("General.BootstrapFile: failed validating bootstrap block {}", .path.display())]
     Bootstrap {
-        /// The file.
+        /// The path of the bootstrap block file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason why the block is invalid.
         #[source]
         source: BootstrapError,
     },
-    /// There is no such file.
+    /// The system channel's bootstrap block file cannot be read.
     #[error(
-        "General.BootstrapFile: cannot read {}; it holds the system channel's block for General.BootstrapMethod `file`: to \
-         start without a system channel, set General.BootstrapMethod to none",
+        "General.BootstrapFile: cannot read {}, which must contain the system channel's \
+         block when General.BootstrapMethod is `file`; to start without a system channel, set \
+         General.BootstrapMethod to none",
         .path.display()
     )]
     BootstrapFile {
-        /// The file.
+        /// The path of the bootstrap block file.
         path: PathBuf,
-        /// The system's words.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// A part of the start panicked.
+    /// A startup task panicked.
     #[error(transparent)]
     Panicked(#[from] quorate_runtime::tasks::TaskFailure),
 }
 
-/// Where an orderer listens.
+/// The socket addresses on which an orderer listens.
 #[derive(Debug, Clone)]
-pub struct Addresses {
-    /// Clients, and other orderers unless these have a listener of their own.
+pub struct ListenAddresses {
+    /// The gRPC address for clients, and for other orderers unless there is a separate cluster
+    /// listener.
     pub general: SocketAddr,
-    /// Other orderers, if they have a listener of their own.
+    /// The address of the separate cluster listener for other orderers, if configured.
     pub cluster: Option<SocketAddr>,
-    /// Operators.
+    /// The address of the admin endpoint, which serves the channel participation API.
     pub admin: Option<SocketAddr>,
-    /// Health and metrics.
+    /// The address of the operations endpoint, which serves health checks and metrics.
     pub operations: SocketAddr,
 }
 
-/// A running orderer.
+/// The handle to a running orderer.
 pub struct Orderer {
     registrar: Registrar,
     ledgers: Ledgers,
-    addresses: Addresses,
+    addresses: ListenAddresses,
     clock: Clock,
 }
 
 impl Orderer {
-    /// Starts an orderer; when this returns, every port answers.
+    /// Starts an orderer. All ports are serving when this function returns.
     ///
     /// # Errors
-    /// [`OrdererError`]; nothing but the operations endpoint was served by then.
-    pub async fn start(parts: Parts) -> Result<Self, OrdererError> {
-        let Parts {
+    /// Returns an error if the configuration is invalid, a port cannot be bound, or the data on
+    /// disk cannot be opened. At that point only the operations endpoint may have served requests.
+    pub async fn start(context: OrdererContext) -> Result<Self, OrdererError> {
+        let OrdererContext {
             options,
             version,
             logs,
@@ -229,35 +238,37 @@ impl Orderer {
             clock,
             entropy,
             tasks,
-        } = parts;
+        } = context;
         let general = &options.general;
-        let local = identity(general)?;
+        let local = load_identity(general)?;
         check_expiry(&local, &options, &clock)?;
         track_expiry("enrollment", local.expires_at(), &clock, &tasks);
         let mut certificates = vec![("enrollment", local.expires_at())];
         let signer: Arc<dyn Signer> = Arc::new(local);
-        let doors = Doors::read(&options, &clock)?;
-        for (role, not_after) in doors.expiries() {
+        let tls_configs = TlsConfigs::load(&options, &clock)?;
+        for (role, not_after) in tls_configs.certificate_expiries() {
             track_expiry(role, not_after, &clock, &tasks);
             certificates.push((role, not_after));
         }
 
-        // Ports, before anything on disk changes: a second process on one configuration ends here.
+        // Bind the ports before changing anything on disk, so that a second process with the same
+        // configuration fails here.
         let keepalive = &general.keepalive;
-        let usual = ListenerOptions::default();
-        // Zero means gRPC's own value, which is the usual one.
-        let set = |time: Duration| (!time.is_zero()).then_some(time);
+        let defaults = ListenerOptions::default();
+        // Zero selects gRPC's default, which is also the listener's default.
+        let non_zero = |time: Duration| (!time.is_zero()).then_some(time);
         let listener = |tls: Option<ServerTls>| ListenerOptions {
             tls,
             handshake_timeout: general.connection_timeout,
-            keepalive_interval: set(keepalive.server_interval).or(usual.keepalive_interval),
-            keepalive_timeout: set(keepalive.server_timeout).unwrap_or(usual.keepalive_timeout),
+            keepalive_interval: non_zero(keepalive.server_interval).or(defaults.keepalive_interval),
+            keepalive_timeout: non_zero(keepalive.server_timeout)
+                .unwrap_or(defaults.keepalive_timeout),
             ..ListenerOptions::default()
         };
         let address = options.general_address();
-        let bind = || Listener::bind(&address, listener(doors.general.clone()));
+        let bind = || Listener::bind(&address, listener(tls_configs.general.clone()));
         let general_listener = in_use::retry_bind(bind).await?;
-        let cluster_listener = match &doors.cluster {
+        let cluster_listener = match &tls_configs.cluster {
             None => None,
             Some((address, tls)) => {
                 let bind = || Listener::bind(address, listener(Some(tls.clone())));
@@ -268,25 +279,26 @@ impl Orderer {
         let operations_endpoint = in_use::retry_bind(bind).await?;
         let admin_endpoint =
             if options.channel_participation.enabled || !options.admin.listen_address.is_empty() {
-                // Disabled, the API still says so.
+                // Bind the endpoint even if the API is disabled, so that it can respond with 503.
                 let bind = || Endpoint::bind("admin endpoint", &options.admin.listen_address);
                 Some(in_use::retry_bind(bind).await?)
             } else {
                 None
             };
 
-        // From now on whoever looks after the process gets answers: what follows may take long.
+        // Start the operations endpoint now, so that supervisors get responses during the remaining
+        // steps, which may be slow.
         let health = Health::new();
         let readiness = Readiness::new();
-        let known = Arc::new(ArcSwap::from_pointee(Known {
+        let state = Arc::new(ArcSwap::from_pointee(OverviewState {
             registrar: None,
             certificates: certificates.clone(),
         }));
-        metrics.show_version(&version.version);
-        let shown = options.metrics.provider == MetricsProvider::Prometheus;
-        let operations = Operations {
-            overview: overview(
-                known.clone(),
+        metrics.set_version(&version.version);
+        let serve_prometheus = options.metrics.provider == MetricsProvider::Prometheus;
+        let operations = OperationsApi {
+            overview: overview_provider(
+                state.clone(),
                 health.clone(),
                 readiness.clone(),
                 version.version.clone(),
@@ -294,46 +306,46 @@ impl Orderer {
             ),
             health: health.clone(),
             readiness: readiness.clone(),
-            metrics: shown.then(|| metrics.clone()),
+            metrics: serve_prometheus.then(|| metrics.clone()),
             logs,
             version,
             clock: clock.clone(),
             entropy: entropy.clone(),
         };
         let operations_address = operations_endpoint.address();
-        operations_endpoint.serve(&tasks, doors.operations.clone(), operations.router());
+        operations_endpoint.serve(&tasks, tls_configs.operations.clone(), operations.router());
 
-        // What is durable.
+        // Open the ledgers and the WAL.
         let (ledgers, incarnations, log, recovered) = in_use::retry(is_locked, || async {
             let (options, metrics, clock) = (options.clone(), metrics.clone(), clock.clone());
             let salt = entropy.bytes();
-            blocking("opening ledgers and log", move || {
-                open_disk(&options, &metrics, clock, salt)
+            blocking("opening the ledgers and the WAL", move || {
+                open_storage(&options, &metrics, clock, salt)
             })
             .await?
         })
         .await?;
-        upkeep::measure_log(&log, &metrics.upkeep, &clock, &tasks);
-        health.register("consensus log", {
+        maintenance::spawn_wal_metrics(&log, &metrics.maintenance, &clock, &tasks);
+        health.register("WAL", {
             let log = log.clone();
             move || {
-                let failure = log.failure().map(|failure| chain(failure));
+                let failure = log.failure().map(|failure| error_chain(failure));
                 std::future::ready(failure.map_or(Ok(()), Err))
             }
         });
         let transport = Transport::new(
-            TransportOptions::of(general),
-            doors.client.clone(),
+            TransportOptions::from_config(general),
+            tls_configs.client.clone(),
             clock.clone(),
             entropy.clone(),
             &metrics,
             &tasks,
         );
-        let rules = Rules {
+        let rules = ValidationRules {
             no_expiration_checks: general.authentication.no_expiration_checks,
         };
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let checker = Checker::new(
+        let checker = MessageValidator::new(
             threads,
             rules,
             signer.clone(),
@@ -341,28 +353,28 @@ impl Orderer {
             clock.clone(),
         );
         let starting = Registrar::start(
-            Premises {
+            RegistrarContext {
                 ledgers: ledgers.clone(),
                 log: log.clone(),
                 recovered: Mutex::new(recovered),
                 incarnations,
-                wal: options.consensus.wal_dir.clone(),
-                snapshots: options.consensus.snap_dir.clone(),
+                wal_dir: options.consensus.wal_dir.clone(),
+                snapshot_dir: options.consensus.snap_dir.clone(),
                 transport: transport.clone(),
                 puller: PullerContext {
-                    options: PullerOptions::of(general),
-                    tls: doors.client.clone(),
+                    options: PullerOptions::from_config(general),
+                    tls: tls_configs.client.clone(),
                     plaintext: !general.tls.enabled,
-                    extra_roots: doors.cluster_roots.clone(),
+                    extra_roots: tls_configs.cluster_roots.clone(),
                     signer: signer.clone(),
                     clock: clock.clone(),
                     entropy: entropy.clone(),
                     tasks: tasks.clone(),
                 },
-                trust: doors.trust.clone(),
+                trust: tls_configs.trust.clone(),
                 signer,
                 checker: checker.clone(),
-                own_certificate: doors.own_certificate.clone(),
+                own_certificate: tls_configs.own_certificate.clone(),
                 rules,
                 tick_override: options.consensus.tick_interval_override,
                 eviction_suspicion: options.consensus.eviction_suspicion,
@@ -373,19 +385,19 @@ impl Orderer {
             },
             &tasks,
         );
-        // With a system channel this may take long.
+        // With a system channel, starting the registrar may take a long time.
         let registrar = tokio::select! {
             registrar = starting => registrar?,
-            never = turn_away(&general_listener, cluster_listener.as_ref(), &clock) => match never {},
+            never = reject_connections(&general_listener, cluster_listener.as_ref(), &clock) => match never {},
         };
-        // Now also those are known that the channels name.
-        if let Some(end) = doors.authority_expiry(UnixTime(clock.now_seconds())) {
-            track_expiry("TLS authority", end, &clock, &tasks);
-            certificates.push(("TLS authority", end));
+        // The trusted roots now include the TLS CAs from the channel configurations.
+        if let Some(expiry) = tls_configs.earliest_ca_expiry(UnixTime(clock.now_seconds())) {
+            track_expiry("TLS CA", expiry, &clock, &tasks);
+            certificates.push(("TLS CA", expiry));
         }
-        upkeep::show_certificates(&certificates, &metrics.upkeep);
+        maintenance::set_certificate_metrics(&certificates, &metrics.maintenance);
 
-        // The services.
+        // Build the gRPC services.
         let channels = Arc::new(registrar.clone());
         let ack = match options.quorate.ack {
             options::Ack::Enqueued => Ack::Enqueued,
@@ -403,7 +415,7 @@ impl Orderer {
             clock.clone(),
             &metrics.deliver,
         );
-        let clients = AtomicBroadcastServer::new(
+        let client_service = AtomicBroadcastServer::new(
             trace::broadcast(
                 broadcast,
                 options.debug.broadcast_trace_dir.as_deref(),
@@ -420,9 +432,9 @@ impl Orderer {
             &metrics.grpc,
         )
         .max_response_bytes(usize::try_from(general.max_send_msg_size).unwrap_or(usize::MAX));
-        let steps = transport.service(channels.clone());
+        let step_service = transport.service(channels.clone());
 
-        let addresses = Addresses {
+        let addresses = ListenAddresses {
             general: local_address(&general_listener, "General.ListenPort")?,
             cluster: match &cluster_listener {
                 Some(listener) => Some(local_address(listener, "General.Cluster.ListenPort")?),
@@ -431,14 +443,14 @@ impl Orderer {
             admin: admin_endpoint.as_ref().map(Endpoint::address),
             operations: operations_address,
         };
-        let routes = Routes::new(clients);
-        let connections = &metrics.grpc;
+        let routes = Routes::new(client_service);
+        let grpc_metrics = &metrics.grpc;
         match cluster_listener {
             Some(listener) => {
-                listener.serve(Routes::new(steps), connections, &tasks);
-                general_listener.serve(routes, connections, &tasks);
+                listener.serve(Routes::new(step_service), grpc_metrics, &tasks);
+                general_listener.serve(routes, grpc_metrics, &tasks);
             }
-            None => general_listener.serve(routes.add_service(steps), connections, &tasks),
+            None => general_listener.serve(routes.add_service(step_service), grpc_metrics, &tasks),
         }
         if let Some(endpoint) = admin_endpoint {
             let router = admin::router(
@@ -446,18 +458,18 @@ impl Orderer {
                 channels.clone(),
                 entropy.clone(),
             );
-            endpoint.serve(&tasks, doors.admin, router);
+            endpoint.serve(&tasks, tls_configs.admin, router);
         }
         if options.metrics.provider == MetricsProvider::Statsd {
             statsd::start(&tasks, &options.metrics.statsd, metrics.clone());
         }
-        known.store(Arc::new(Known {
+        state.store(Arc::new(OverviewState {
             registrar: Some(registrar.clone()),
             certificates,
         }));
-        let reported = registrar.clone();
-        readiness.report_with(move || report(&reported));
-        info!(target: LOG, "Beginning to serve requests");
+        let readiness_registrar = registrar.clone();
+        readiness.set_reporter(move || readiness_report(&readiness_registrar));
+        info!(target: LOG_TARGET, "Beginning to serve requests");
         Ok(Self {
             registrar,
             ledgers,
@@ -466,64 +478,70 @@ impl Orderer {
         })
     }
 
-    /// Where it listens.
-    pub fn addresses(&self) -> &Addresses {
+    /// Returns the addresses on which the orderer listens.
+    pub fn addresses(&self) -> &ListenAddresses {
         &self.addresses
     }
 
-    /// Its channels.
+    /// Returns the registrar, which manages the orderer's channels.
     pub fn registrar(&self) -> &Registrar {
         &self.registrar
     }
 
-    /// Prepares for the end of the process, which others hardly notice then: they lead where this orderer did, and have what
-    /// it has acknowledged. To be called before its tasks are stopped; takes a moment, and three seconds at most.
-    pub async fn resign(&self) {
+    /// Prepares for a graceful shutdown by handing over the channels that this orderer leads,
+    /// together with the messages that it has acknowledged. Call this before stopping the orderer's
+    /// tasks. Takes at most three seconds.
+    pub async fn transfer_leadership(&self) {
         tokio::select! {
-            () = self.registrar.resign() => {}
-            () = self.clock.sleep(RESIGNATION_PATIENCE) => {
-                warn!(target: LOG, "Not every channel could be handed over within {} s; nothing that is committed is lost",
-                    RESIGNATION_PATIENCE.as_secs());
+            () = self.registrar.prepare_shutdown() => {}
+            () = self.clock.sleep(LEADERSHIP_TRANSFER_TIMEOUT) => {
+                warn!(target: LOG_TARGET, "Could not transfer the leadership of every channel within {} s; no \
+                     committed data is lost",
+                    LEADERSHIP_TRANSFER_TIMEOUT.as_secs());
             }
         }
     }
 
-    /// Makes all blocks durable, when the tasks have stopped. Without it they would come again from the consensus log; with it
-    /// the block files are whole by themselves: for whoever copies them, and for the next start, which takes a block that has
-    /// changed since for damaged, not for half written.
-    pub async fn settle(self) {
+    /// Syncs all block files to disk. Call this after the orderer's tasks have stopped.
+    ///
+    /// Unsynced blocks could be recovered from the WAL, but syncing makes the block files complete
+    /// on their own, so they can be copied safely. It also lets the next startup report a modified
+    /// block as corruption instead of treating it as a torn write.
+    pub async fn sync_ledgers(self) {
         let ledgers = self.ledgers;
-        let settled = blocking("sync of the ledgers", move || ledgers.sync()).await;
-        if let Err(reason) = flatten(settled) {
-            warn!(target: LOG, "Not every ledger could be made durable; the next start looks at its newest blocks again: {reason}");
+        let synced = blocking("syncing the ledgers", move || ledgers.sync()).await;
+        if let Err(reason) = flatten(synced) {
+            warn!(target: LOG_TARGET, "Could not sync every ledger; the next startup will recheck the newest \
+                 blocks: {reason}");
         }
     }
 }
 
-/// How a process that is not this orderer, but has its configuration, reads blocks of the others: for commands.
+/// Builds the context with which a command-line tool pulls blocks from other orderers, using this
+/// orderer's configuration and identity.
 ///
 /// # Errors
-/// [`OrdererError`], of the identity or of the TLS files.
-pub fn reader(
+/// Returns an error if the MSP identity or the TLS files cannot be loaded.
+pub fn puller_context(
     options: &Options,
     clock: &Clock,
     entropy: &Entropy,
     tasks: &Tasks,
 ) -> Result<PullerContext, OrdererError> {
-    let doors = Doors::read(options, clock)?;
+    let tls_configs = TlsConfigs::load(options, clock)?;
     Ok(PullerContext {
-        options: PullerOptions::of(&options.general),
-        tls: doors.client,
+        options: PullerOptions::from_config(&options.general),
+        tls: tls_configs.client,
         plaintext: !options.general.tls.enabled,
-        extra_roots: doors.cluster_roots,
-        signer: Arc::new(identity(&options.general)?),
+        extra_roots: tls_configs.cluster_roots,
+        signer: Arc::new(load_identity(&options.general)?),
         clock: clock.clone(),
         entropy: entropy.clone(),
         tasks: tasks.clone(),
     })
 }
 
-fn identity(general: &options::General) -> Result<LocalMsp, FolderError> {
+fn load_identity(general: &options::General) -> Result<LocalMsp, MspDirError> {
     LocalMsp::load_with_key_store(
         &general.local_msp_dir,
         &general.local_msp_id,
@@ -535,105 +553,115 @@ fn identity(general: &options::General) -> Result<LocalMsp, FolderError> {
     )
 }
 
-/// Turns callers of both listeners away, without an end; after [`SHORT_START`].
-async fn turn_away(general: &Listener, cluster: Option<&Listener>, clock: &Clock) -> Infallible {
-    clock.sleep(SHORT_START).await;
+/// Waits for [`STARTUP_GRACE_PERIOD`], then closes all incoming connections on both listeners until
+/// the future is dropped.
+async fn reject_connections(
+    general: &Listener,
+    cluster: Option<&Listener>,
+    clock: &Clock,
+) -> Infallible {
+    clock.sleep(STARTUP_GRACE_PERIOD).await;
     match cluster {
         Some(cluster) => tokio::select! {
-            never = general.turn_away() => never,
-            never = cluster.turn_away() => never,
+            never = general.reject_connections() => never,
+            never = cluster.reject_connections() => never,
         },
-        None => general.turn_away().await,
+        None => general.reject_connections().await,
     }
 }
 
 fn local_address(listener: &Listener, key: &'static str) -> Result<SocketAddr, OrdererError> {
     listener
         .local_address()
-        .map_err(|source| OrdererError::File {
+        .map_err(|source| OrdererError::ReadFile {
             key,
             path: PathBuf::new(),
             source,
         })
 }
 
-/// Whether traffic should come here: when we order every channel that we are to order, each has a leader, none has failed,
-/// and none waits for a consensus log that we have lost. The last is for whoever replaces orderers one after the other: the
-/// next one must not go before this one counts. And what a person who asks why not would like to know.
-pub(crate) fn report(registrar: &Registrar) -> ReadyReport {
+/// Builds the `/readyz` report, including the state of each channel for troubleshooting.
+///
+/// The orderer is ready if it serves every channel in which it is a consenter, each of these
+/// channels has a leader, no channel has failed, and no channel is recovering from WAL loss. The
+/// last condition protects rolling replacements: the next orderer must not be stopped until this
+/// one counts towards the quorum.
+pub(crate) fn readiness_report(registrar: &Registrar) -> ReadinessReport {
     let mut channels = serde_json::Map::new();
-    let (mut led, mut hindered, mut failed) = (true, false, false);
-    let mut forgotten = Vec::new();
+    let (mut all_have_leader, mut unavailable, mut failed) = (true, false, false);
+    let mut recovering = Vec::new();
     for name in registrar.channels() {
         let Some(info) = registrar.info(&name) else {
             continue;
         };
         let leader = registrar.consenter(&name).map(|channel| {
             let leader = *channel.leader().borrow();
-            led &= leader != 0;
-            if channel.has_forgotten() {
-                forgotten.push(name.clone());
+            all_have_leader &= leader != 0;
+            if channel.is_recovering() {
+                recovering.push(name.clone());
             }
             leader
         });
-        hindered |= registrar.is_hindered(&name);
+        unavailable |= registrar.is_degraded(&name);
         failed |= info.status == ChannelStatus::Failed;
-        let shown = json!({
+        let entry = json!({
             "consensusRelation": info.consensus_relation.as_str(),
             "status": info.status.as_str(),
             "height": info.height,
             "leader": leader,
         });
-        channels.insert(name, shown);
+        channels.insert(name, entry);
     }
-    let status = match (failed, hindered, forgotten.is_empty(), led) {
+    let status = match (failed, unavailable, recovering.is_empty(), all_have_leader) {
         (true, ..) => "failed",
-        (false, true, ..) => "hindered",
-        (false, false, false, _) => "forgetful",
+        (false, true, ..) => "unavailable",
+        (false, false, false, _) => "recovering",
         (false, false, true, false) => "leaderless",
         (false, false, true, true) => "serving",
     };
-    let report = ReadyReport::new(status == "serving", status)
-        .with("channels", serde_json::Value::Object(channels));
-    if forgotten.is_empty() {
-        return report;
+    let ready_report = ReadinessReport::new(status == "serving", status)
+        .with_detail("channels", serde_json::Value::Object(channels));
+    if recovering.is_empty() {
+        return ready_report;
     }
-    report.with(
+    ready_report.with_detail(
         "reason",
         format!(
-            "this orderer has no consensus log of channel {} until a leader gives it one. A Quorate orderer that leads does so \
-             by itself; one of Fabric's only after an election: start it again, provided that more than half of the \
-             consenters have their logs. Replace no other orderer before",
-            forgotten.join(", ")
+            "this orderer has no WAL for channel {} and is waiting for a leader to restore \
+             it. A Quorate leader does so automatically. A Fabric leader does so only after \
+             an election, so restart that leader, provided that a majority of the consenters \
+             still have their WALs. Do not replace another orderer until this one has \
+             recovered",
+            recovering.join(", ")
         ),
     )
 }
 
-/// What there is to tell of besides checks.
-struct Known {
-    /// None before every channel is open.
+/// The state that `/healthz/detailed` reports in addition to the health checks.
+struct OverviewState {
+    /// The registrar, or `None` until all channels are open.
     registrar: Option<Registrar>,
-    /// Until when our certificates are valid.
+    /// The role and expiry time of each of this orderer's certificates.
     certificates: Vec<(&'static str, UnixTime)>,
 }
 
-/// What `/healthz/detailed` answers.
-fn overview(
-    known: Arc<ArcSwap<Known>>,
+/// Returns the function that builds the response of `/healthz/detailed`.
+fn overview_provider(
+    state: Arc<ArcSwap<OverviewState>>,
     health: Health,
     readiness: Readiness,
     version: String,
     clock: Clock,
-) -> crate::operations::Overviews {
+) -> crate::operations::OverviewProvider {
     Arc::new(move || {
-        // First: whoever is ready has opened its channels.
+        // Read the readiness first, so that a ready orderer is never reported without its channels.
         let ready = readiness.report().ready;
-        let (known, health, version) = (known.load_full(), health.clone(), version.clone());
+        let (state, health, version) = (state.load_full(), health.clone(), version.clone());
         let now = clock.now_seconds();
-        let certificates = known
+        let certificates = state
             .certificates
             .iter()
-            .map(|(role, UnixTime(expires))| CertificateLife {
+            .map(|(role, UnixTime(expires))| CertificateExpiry {
                 role: (*role).to_owned(),
                 expires: *expires,
                 seconds_left: expires.saturating_sub(now),
@@ -641,21 +669,21 @@ fn overview(
             .collect();
         Box::pin(async move {
             let mut channels = BTreeMap::new();
-            if let Some(registrar) = &known.registrar {
+            if let Some(registrar) = &state.registrar {
                 for name in registrar.channels() {
-                    if let Some(overview) = registrar.overview(&name).await {
-                        channels.insert(name, overview);
+                    if let Some(channel_overview) = registrar.overview(&name).await {
+                        channels.insert(name, channel_overview);
                     }
                 }
             }
             let checks = health.run().await;
             let healthy = checks.values().all(Result::is_ok);
-            let status = match &known.registrar {
+            let status = match &state.registrar {
                 None => STARTING,
                 Some(_) if healthy => "OK",
                 Some(_) => "Service Unavailable",
             };
-            Overview {
+            OrdererOverview {
                 status: status.to_owned(),
                 ready,
                 version,
@@ -670,21 +698,21 @@ fn overview(
     })
 }
 
-type Disk = (
+type OpenedStorage = (
     Ledgers,
     Incarnations,
-    Log,
-    BTreeMap<quorate_consensus::GroupId, quorate_consensus::Recovered>,
+    Wal,
+    BTreeMap<quorate_consensus::GroupId, quorate_consensus::RecoveredGroup>,
 );
 
-/// Takes over the system channel's block that `General.BootstrapFile` holds, if there is nothing else yet: the registrar
-/// finds it among the join blocks.
+/// Saves the system channel's block from `General.BootstrapFile` as a join block, where the
+/// registrar will find it. Does nothing if the orderer already has channels or join blocks.
 fn bootstrap(general: &options::General, ledgers: &Ledgers) -> Result<(), OrdererError> {
     if general.bootstrap_method != BootstrapMethod::File {
         return Ok(());
     }
     if !ledgers.channels()?.is_empty() || !ledgers.join_blocks()?.is_empty() {
-        info!(target: LOG, "Not bootstrapping the system channel because of existing channels");
+        info!(target: LOG_TARGET, "Not bootstrapping the system channel because of existing channels");
         return Ok(());
     }
     let path = general.bootstrap_file.clone();
@@ -692,53 +720,53 @@ fn bootstrap(general: &options::General, ledgers: &Ledgers) -> Result<(), Ordere
         Ok(bytes) => Bytes::from(bytes),
         Err(source) => return Err(OrdererError::BootstrapFile { path, source }),
     };
-    let block = match BootstrapBlock::judge(&bytes) {
+    let block = match BootstrapBlock::validate(&bytes) {
         Ok(block) => block,
         Err(source) => return Err(OrdererError::Bootstrap { path, source }),
     };
     if block.number == 0 {
-        info!(target: LOG, "Bootstrapping the system channel");
+        info!(target: LOG_TARGET, "Bootstrapping the system channel");
     } else {
-        info!(target: LOG, "Not bootstrapping the system channel because the bootstrap block number is {} (>0), replication is needed", block.number);
+        info!(target: LOG_TARGET, "Not bootstrapping the system channel because the bootstrap block number is {} (>0), replication is needed", block.number);
     }
     ledgers.save_join_block(&block.channel, &bytes)?;
     Ok(())
 }
 
-fn open_disk(
+fn open_storage(
     options: &Options,
     metrics: &OrdererMetrics,
     clock: Clock,
     salt: [u8; 16],
-) -> Result<Disk, OrdererError> {
+) -> Result<OpenedStorage, OrdererError> {
     let wal = &options.consensus.wal_dir;
-    let folders = [
+    let dirs = [
         ("FileLedger.Location", &options.file_ledger.location),
         ("Consensus.WALDir", wal),
         ("Consensus.SnapDir", &options.consensus.snap_dir),
     ];
-    for (key, path) in folders {
-        fs::create_dir_all(path).map_err(|source| OrdererError::Folder {
+    for (key, path) in dirs {
+        fs::create_dir_all(path).map_err(|source| OrdererError::CreateDir {
             key,
             path: path.clone(),
             source,
         })?;
     }
-    let ledgers = Ledgers::open_measured(&options.file_ledger.location, &metrics.ledger)?;
+    let ledgers = Ledgers::open_with_metrics(&options.file_ledger.location, &metrics.ledger)?;
     bootstrap(&options.general, &ledgers)?;
     let incarnations = Incarnations::open(&options.file_ledger.location)?;
-    let folder = wal.join(LOG_FOLDER);
-    let disk = Folder::open(&folder).map_err(|source| OrdererError::Folder {
+    let dir = wal.join(WAL_SUBDIR);
+    let disk = DirectoryDisk::open(&dir).map_err(|source| OrdererError::CreateDir {
         key: "Consensus.WALDir",
-        path: folder,
+        path: dir,
         source,
     })?;
-    let (log, recovered) = Log::open(
-        Arc::new(MeasuredDisk::new(disk, &metrics.etcd, clock)),
-        LogOptions::within(options.quorate.consensus_log_size, salt),
+    let (log, recovered) = Wal::open(
+        Arc::new(InstrumentedDisk::new(disk, &metrics.etcd, clock)),
+        WalOptions::with_size_limit(options.quorate.max_wal_bytes, salt),
     )
-    .map_err(|source| OrdererError::Log {
-        folder: wal.join(LOG_FOLDER),
+    .map_err(|source| OrdererError::Wal {
+        dir: wal.join(WAL_SUBDIR),
         source,
     })?;
     let recovered = recovered
@@ -748,77 +776,81 @@ fn open_disk(
     Ok((ledgers, incarnations, log, recovered))
 }
 
-/// Whether [`open_disk`] failed because another process holds the lock on the ledgers or on the WAL.
+/// Returns `true` if [`open_storage`] failed because another process holds the lock on the ledgers
+/// or on the WAL.
 fn is_locked(error: &OrdererError) -> bool {
     match error {
         OrdererError::Ledgers(StoreError::InUse { .. }) => true,
-        OrdererError::Folder { source, .. } => source.kind() == io::ErrorKind::WouldBlock,
+        OrdererError::CreateDir { source, .. } => source.kind() == io::ErrorKind::WouldBlock,
         _ => false,
     }
 }
 
-/// Nobody believes blocks that an expired orderer signs.
+/// Returns an error if the signing certificate has expired, because blocks signed with it would be
+/// rejected. Only logs a warning if expiry checks are disabled.
 fn check_expiry(local: &LocalMsp, options: &Options, clock: &Clock) -> Result<(), OrdererError> {
     const DAY: i64 = 24 * 60 * 60;
-    let left = local.expires_at().0 - clock.now_seconds();
-    if left >= 0 {
+    let seconds_left = local.expires_at().0 - clock.now_seconds();
+    if seconds_left >= 0 {
         return Ok(());
     }
-    let days = -left / DAY;
+    let days = -seconds_left / DAY;
     if options.general.authentication.no_expiration_checks {
-        warn!(target: LOG, "The signing identity expired {days} day(s) ago");
+        warn!(target: LOG_TARGET, "The signing identity expired {days} day(s) ago");
         return Ok(());
     }
-    Err(OrdererError::Expired { days })
+    Err(OrdererError::IdentityExpired { days })
 }
 
-/// The TLS of every port, and of the connections to other orderers.
-struct Doors {
+/// The TLS configurations of all listeners and of the connections to other orderers.
+struct TlsConfigs {
     general: Option<ServerTls>,
-    /// Address and TLS, if other orderers have a listener of their own.
+    /// The address and TLS configuration of the separate cluster listener, if there is one.
     cluster: Option<(String, ServerTls)>,
     client: Option<ClientTls>,
     admin: Option<ServerTls>,
     operations: Option<ServerTls>,
-    trust: Arc<Trust>,
+    trust: Arc<TrustStore>,
     cluster_roots: Vec<Certificate>,
-    /// Of the certificate that other orderers see.
-    own_certificate: Option<CertificateFacts>,
+    /// The parsed server certificate that this orderer presents to other orderers.
+    own_certificate: Option<CertificateSummary>,
 }
 
-impl Doors {
-    fn read(options: &Options, clock: &Clock) -> Result<Self, OrdererError> {
+impl TlsConfigs {
+    fn load(options: &Options, clock: &Clock) -> Result<Self, OrdererError> {
         let general = &options.general;
-        let client_roots = read_all("General.TLS.ClientRootCAs", &general.tls.client_root_cas)?;
-        let mut cluster_roots = read_all("General.Cluster.RootCAs", &general.cluster.root_cas)?;
-        cluster_roots.extend(read_all("General.TLS.RootCAs", &general.tls.root_cas)?);
-        let trust = Trust::new(client_roots, cluster_roots)
+        let client_roots = read_files("General.TLS.ClientRootCAs", &general.tls.client_root_cas)?;
+        let mut cluster_roots = read_files("General.Cluster.RootCAs", &general.cluster.root_cas)?;
+        cluster_roots.extend(read_files("General.TLS.RootCAs", &general.tls.root_cas)?);
+        let trust = TrustStore::new(client_roots, cluster_roots)
             .map(Arc::new)
             .map_err(tls_error("General.TLS and General.Cluster"))?;
-        // No channel has been learnt yet.
+        // At this point the roots come only from the configuration file, because no channel has
+        // been loaded yet.
         let cluster_roots = trust.cluster().certificates();
-        let separate = options.cluster_listener()?;
+        let cluster_listener = options.cluster_listener()?;
         let cluster_grace = match general.cluster.tls_handshake_time_shift {
             Duration::ZERO => general.tls.handshake_time_shift,
             grace => grace,
         };
 
-        // On a shared port everybody is asked for a certificate, and nobody has to have one: whether it is that of a
-        // consenter is judged by Step, by its key.
-        let client_auth = match (general.tls.client_auth_required, &separate) {
+        // On a port shared with the cluster service, a client certificate is requested but not
+        // required. The Step service checks whether the certificate's public key belongs to a
+        // consenter.
+        let client_auth = match (general.tls.client_auth_required, &cluster_listener) {
             (true, _) => ClientAuth::Required,
             (false, None) => ClientAuth::Requested,
             (false, Some(_)) => ClientAuth::None,
         };
-        let general_tls = server(
+        let general_tls = server_tls(
             "General.TLS",
             &general.tls,
             client_auth,
             trust.clients(),
             clock,
-            &[HTTP2],
+            &[ALPN_HTTP2],
         )?;
-        let cluster = match separate {
+        let cluster = match cluster_listener {
             None => None,
             Some(listener) => {
                 let credentials = credentials(
@@ -830,29 +862,29 @@ impl Doors {
                     credentials,
                     roots: trust.cluster(),
                     client_auth: ClientAuth::Required,
-                    clock: wall(clock),
+                    clock: wall_clock(clock),
                     grace: cluster_grace,
-                    alpn: vec![HTTP2.to_vec()],
+                    alpn: vec![ALPN_HTTP2.to_vec()],
                 };
                 Some((format!("{}:{}", listener.address, listener.port), tls))
             }
         };
-        let shown = cluster
+        let presented = cluster
             .as_ref()
             .map(|(_, tls)| &tls.credentials)
             .or(general_tls.as_ref().map(|tls| &tls.credentials));
-        let own_certificate = shown
-            .map(|credentials| CertificateFacts::read(credentials.certificate()))
+        let own_certificate = presented
+            .map(|credentials| CertificateSummary::parse(credentials.certificate()))
             .transpose()
             .map_err(tls_error("General.TLS"))?;
-        let client = if shown.is_some() {
-            let (certificate, key) = options.cluster_client_pair()?;
+        let client = if presented.is_some() {
+            let (certificate, key) = options.cluster_client_cert_and_key()?;
             Some(ClientTls {
                 credentials: Some(credentials("General.Cluster", &certificate, &key)?),
                 roots: trust.cluster(),
-                clock: wall(clock),
+                clock: wall_clock(clock),
                 grace: cluster_grace,
-                alpn: vec![HTTP2.to_vec()],
+                alpn: vec![ALPN_HTTP2.to_vec()],
             })
         } else {
             None
@@ -861,8 +893,8 @@ impl Doors {
             general: general_tls,
             cluster,
             client,
-            admin: endpoint("Admin.TLS", &options.admin.tls, clock)?,
-            operations: endpoint("Operations.TLS", &options.operations.tls, clock)?,
+            admin: endpoint_tls("Admin.TLS", &options.admin.tls, clock)?,
+            operations: endpoint_tls("Operations.TLS", &options.operations.tls, clock)?,
             trust,
             cluster_roots,
             own_certificate,
@@ -870,11 +902,11 @@ impl Doors {
     }
 }
 
-impl Doors {
-    /// Our own TLS certificates, and what for.
-    fn shown(&self) -> impl Iterator<Item = (&'static str, Certificate)> {
+impl TlsConfigs {
+    /// Returns this orderer's TLS certificates, each with its role.
+    fn own_certificates(&self) -> impl Iterator<Item = (&'static str, Certificate)> {
         let cluster = self.cluster.as_ref().map(|(_, tls)| &tls.credentials);
-        let shown = [
+        let presented = [
             (
                 "server TLS",
                 self.general.as_ref().map(|tls| &tls.credentials),
@@ -887,56 +919,59 @@ impl Doors {
                     .and_then(|tls| tls.credentials.as_ref()),
             ),
         ];
-        shown.into_iter().filter_map(|(role, credentials)| {
+        presented.into_iter().filter_map(|(role, credentials)| {
             let certificate = Certificate::from_der(credentials?.certificate()).ok()?;
             Some((role, certificate))
         })
     }
 
-    /// Until when our own TLS certificates are valid.
-    fn expiries(&self) -> Vec<(&'static str, UnixTime)> {
-        let shown = self.shown();
-        shown.map(|(role, own)| (role, own.not_after())).collect()
+    /// Returns the role and expiry time of each of this orderer's TLS certificates.
+    fn certificate_expiries(&self) -> Vec<(&'static str, UnixTime)> {
+        let certificates = self.own_certificates();
+        certificates
+            .map(|(role, certificate)| (role, certificate.not_after()))
+            .collect()
     }
 
-    /// When the first of the authorities ends that vouch for our TLS certificates: these do not count any more then,
-    /// however long they are valid themselves, and neither do those of our neighbours. `None` if no authority is
-    /// known.
-    fn authority_expiry(&self, now: UnixTime) -> Option<UnixTime> {
-        let known: Pool = self.trust.cluster().certificates().into_iter().collect();
-        let between = Pool::new();
+    /// Returns the earliest expiry time among the CAs that issued this orderer's TLS certificates,
+    /// or `None` if no such CA is known. After that time, certificates from the CA are rejected
+    /// regardless of their own validity, including those of other orderers.
+    fn earliest_ca_expiry(&self, now: UnixTime) -> Option<UnixTime> {
+        let roots: Pool = self.trust.cluster().certificates().into_iter().collect();
+        let intermediates = Pool::new();
         let options = ChainOptions {
-            roots: &known,
-            intermediates: &between,
+            roots: &roots,
+            intermediates: &intermediates,
             at: now,
-            // One that has ended is told of as well.
+            // Include CAs that have already expired, so that they are reported too.
             grace: Duration::MAX,
             usage: ExtendedUsage::Any,
         };
-        let ends = self.shown().filter_map(|(_, own)| {
-            let chains = x509::chains(&own, &options).ok()?;
-            let ends = chains.iter().filter_map(|chain| {
-                let authorities = chain.iter().skip(1);
-                authorities.map(Certificate::not_after).min()
+        let expiries = self.own_certificates().filter_map(|(_, certificate)| {
+            let chains = x509::build_chains(&certificate, &options).ok()?;
+            let expiries = chains.iter().filter_map(|chain| {
+                let ca_certificates = chain.iter().skip(1);
+                ca_certificates.map(Certificate::not_after).min()
             });
-            // One that was renewed may be known in both forms.
-            ends.max()
+            // A renewed CA may be trusted with both its old and its new certificate, so use the
+            // later expiry.
+            expiries.max()
         });
-        ends.min()
+        expiries.min()
     }
 }
 
-fn wall(clock: &Clock) -> quorate_identity::Clock {
+fn wall_clock(clock: &Clock) -> quorate_identity::Clock {
     let clock = clock.clone();
     Arc::new(move || UnixTime(clock.now_seconds()))
 }
 
-fn endpoint(
+fn endpoint_tls(
     section: &'static str,
     tls: &Tls,
     clock: &Clock,
 ) -> Result<Option<ServerTls>, OrdererError> {
-    let pems = read_all(section, &tls.client_root_cas)?;
+    let pems = read_files(section, &tls.client_root_cas)?;
     let roots = Roots::from_pem(pems.iter().map(Vec::as_slice)).map_err(tls_error(section))?;
     let client_auth = if tls.client_auth_required {
         ClientAuth::Required
@@ -945,12 +980,12 @@ fn endpoint(
     } else {
         ClientAuth::Optional
     };
-    // No protocol is negotiated, as at Fabric's REST listeners: rustls would refuse whoever offers others only, such as
-    // a client that speaks HTTP/1.0.
-    server(section, tls, client_auth, roots, clock, &[])
+    // Like Fabric's REST listeners, do not use ALPN. With ALPN, rustls would reject clients that
+    // offer only other protocols, such as HTTP/1.0.
+    server_tls(section, tls, client_auth, roots, clock, &[])
 }
 
-fn server(
+fn server_tls(
     section: &'static str,
     tls: &Tls,
     client_auth: ClientAuth,
@@ -961,14 +996,14 @@ fn server(
     if !tls.enabled {
         return Ok(None);
     }
-    let missing = || OrdererError::Missing { key: section };
+    let missing = || OrdererError::MissingTlsFiles { key: section };
     let certificate = tls.certificate.as_deref().ok_or_else(missing)?;
     let key = tls.private_key.as_deref().ok_or_else(missing)?;
     Ok(Some(ServerTls {
         credentials: credentials(section, certificate, key)?,
         roots,
         client_auth,
-        clock: wall(clock),
+        clock: wall_clock(clock),
         grace: tls.handshake_time_shift,
         alpn: protocols.iter().map(|protocol| protocol.to_vec()).collect(),
     }))
@@ -979,7 +1014,7 @@ fn credentials(
     certificate: &Path,
     key: &Path,
 ) -> Result<Credentials, OrdererError> {
-    Credentials::from_pem(&read(section, certificate)?, &read(section, key)?)
+    Credentials::from_pem(&read_file(section, certificate)?, &read_file(section, key)?)
         .map_err(tls_error(section))
 }
 
@@ -987,12 +1022,12 @@ fn tls_error(section: &'static str) -> impl Fn(MutualTlsError) -> OrdererError {
     move |source| OrdererError::Tls { section, source }
 }
 
-fn read_all(key: &'static str, files: &[PathBuf]) -> Result<Vec<Vec<u8>>, OrdererError> {
-    files.iter().map(|file| read(key, file)).collect()
+fn read_files(key: &'static str, files: &[PathBuf]) -> Result<Vec<Vec<u8>>, OrdererError> {
+    files.iter().map(|file| read_file(key, file)).collect()
 }
 
-fn read(key: &'static str, path: &Path) -> Result<Vec<u8>, OrdererError> {
-    fs::read(path).map_err(|source| OrdererError::File {
+fn read_file(key: &'static str, path: &Path) -> Result<Vec<u8>, OrdererError> {
+    fs::read(path).map_err(|source| OrdererError::ReadFile {
         key,
         path: path.to_owned(),
         source,

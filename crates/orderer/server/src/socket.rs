@@ -1,8 +1,8 @@
-//! A socket below TLS that is read in larger pieces.
+//! A read-ahead buffer between a TCP socket and the TLS layer.
 //!
-//! The TLS library asks for four kilobytes at a time, which makes four system calls of a full record and more of a busy
-//! connection. [`Ahead`] takes what has come, up to [`READ_AHEAD`], and gives it out in the pieces that are asked for. An
-//! idle connection owns no buffer: ten thousand of them cost what ten thousand sockets cost.
+//! The TLS library reads 4 KiB at a time, so a full TLS record takes four system calls.
+//! [`ReadAheadStream`] reads up to [`READ_AHEAD_BYTES`] in one call and serves smaller reads from
+//! its buffer. The buffer is freed whenever it is empty, so idle connections use no extra memory.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -12,55 +12,56 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Bytes read at once: four TLS records.
-const READ_AHEAD: usize = 64 * 1024;
+/// The maximum number of bytes read in one system call, which equals four full TLS records.
+const READ_AHEAD_BYTES: usize = 64 * 1024;
 
-/// A TCP connection that is read ahead.
+/// A TCP stream with a read-ahead buffer.
 #[derive(Debug)]
-pub(crate) struct Ahead {
+pub(crate) struct ReadAheadStream {
     tcp: TcpStream,
-    /// What was read and not asked for yet. Without memory when it is empty.
-    read: BytesMut,
+    /// The bytes read from the socket but not yet consumed. Holds no allocation while empty.
+    buffer: BytesMut,
 }
 
-impl Ahead {
+impl ReadAheadStream {
     pub(crate) fn new(tcp: TcpStream) -> Self {
         Self {
             tcp,
-            read: BytesMut::new(),
+            buffer: BytesMut::new(),
         }
     }
 }
 
-impl AsyncRead for Ahead {
+impl AsyncRead for ReadAheadStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         target: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if this.read.is_empty() {
-            if target.remaining() >= READ_AHEAD {
+        if this.buffer.is_empty() {
+            if target.remaining() >= READ_AHEAD_BYTES {
                 return Pin::new(&mut this.tcp).poll_read(context, target);
             }
-            // Memory is for what is there, not for what may come.
+            // Allocate the buffer only once the socket is readable.
             ready!(this.tcp.poll_read_ready(context))?;
-            let mut read = BytesMut::with_capacity(READ_AHEAD);
-            // Unlike `try_read_buf`, this knows after a short read that asking again is in vain.
-            ready!(pin!(this.tcp.read_buf(&mut read)).poll(context))?;
-            this.read = read;
+            let mut buffer = BytesMut::with_capacity(READ_AHEAD_BYTES);
+            // Unlike `try_read_buf`, `read_buf` clears the readiness flag after a short read, which
+            // saves a system call.
+            ready!(pin!(this.tcp.read_buf(&mut buffer)).poll(context))?;
+            this.buffer = buffer;
         }
-        let count = this.read.len().min(target.remaining());
-        target.put_slice(&this.read[..count]);
-        this.read.advance(count);
-        if this.read.is_empty() {
-            this.read = BytesMut::new();
+        let count = this.buffer.len().min(target.remaining());
+        target.put_slice(&this.buffer[..count]);
+        this.buffer.advance(count);
+        if this.buffer.is_empty() {
+            this.buffer = BytesMut::new();
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Ahead {
+impl AsyncWrite for ReadAheadStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn pieces_of_any_size_are_read_in_order_to_the_end() {
+    async fn reads_of_any_size_return_all_bytes_in_order() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let sent: Vec<u8> = (0..200_000u32).map(|index| (index % 251) as u8).collect();
         let address = listener.local_addr().unwrap();
@@ -109,20 +110,20 @@ mod tests {
             tcp.write_all(&sent).await.unwrap();
         };
         let reading = async {
-            let mut ahead = Ahead::new(listener.accept().await.unwrap().0);
-            let mut read = Vec::new();
+            let mut stream = ReadAheadStream::new(listener.accept().await.unwrap().0);
+            let mut received = Vec::new();
             for size in [1, 4096, 5, 40_000, 16 * 1024 + 5].into_iter().cycle() {
-                let mut piece = vec![0; size];
-                let count = ahead.read(&mut piece).await.unwrap();
+                let mut chunk = vec![0; size];
+                let count = stream.read(&mut chunk).await.unwrap();
                 if count == 0 {
                     break;
                 }
-                read.extend_from_slice(&piece[..count]);
+                received.extend_from_slice(&chunk[..count]);
             }
-            assert_eq!(ahead.read.capacity(), 0);
-            read
+            assert_eq!(stream.buffer.capacity(), 0);
+            received
         };
-        let ((), read) = tokio::join!(sending, reading);
-        assert_eq!(read, sent);
+        let ((), received) = tokio::join!(sending, reading);
+        assert_eq!(received, sent);
     }
 }

@@ -1,13 +1,17 @@
-//! Metrics for StatsD, under Fabric's names.
+//! Exports metrics to StatsD under Fabric's names.
 //!
-//! Every interval the numbers of [`OrdererMetrics`] are written as lines: what a counter has grown by
-//! (`broadcast.processed_count.mychannel.MESSAGE.SUCCESS:12.000000|c`), what a gauge is (`…|g`), and the durations
-//! observed, in seconds although the line says `ms`, as Fabric has it. Labels follow the name, with `_` for what would
-//! end a name. Of durations at most a fixed number is sent in one interval, marked with the share that it is
-//! (`|ms|@0.25`). Where single durations are not kept, because they were put into a histogram and not into a
-//! [`Timing`](crate::metrics::Timing), the buckets speak: one line for all that fell into the same one, with its middle.
+//! At every interval, the values of [`OrdererMetrics`] are sent as StatsD lines:
 //!
-//! A server that cannot be reached costs the numbers of that interval and a line in the log, nothing else.
+//! * Counters send their increase
+//!   (`broadcast.processed_count.mychannel.MESSAGE.SUCCESS:12.000000|c`).
+//! * Gauges send their current value (`…|g`).
+//! * Durations are sent in seconds although the line says `ms`, as in Fabric. The number of
+//!   durations per interval is limited, and sampled lines carry their sample rate (`|ms|@0.25`).
+//! * Histograms that were not recorded through a [`Timing`](crate::metrics::Timing) have no
+//!   individual samples. They send one line per bucket, with the bucket's midpoint as the value.
+//!
+//! Label values are appended to the name, with reserved characters replaced by `_`. If the server
+//! is unreachable, the values of that interval are lost and a warning is logged.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,30 +23,32 @@ use quorate_runtime::Tasks;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 
-use crate::metrics::{OrdererMetrics, Process, Sampled};
+use crate::metrics::{OrdererMetrics, ProcessStats, SampleBatch};
 use crate::options::{Statsd, StatsdNetwork};
 
-/// The most bytes in one datagram: they fit into an Ethernet frame.
-const MAX_DATAGRAM: usize = 1432;
+/// The maximum size of a UDP datagram, in bytes, chosen to fit in one Ethernet frame.
+const MAX_DATAGRAM_BYTES: usize = 1432;
 
-/// How long a connection, and a write, may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The time allowed for connecting to the StatsD server, and again for writing to it.
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Counters, and histograms, whose last value is remembered; of further ones nothing is sent.
-const MAX_REMEMBERED: usize = 16 * 1024;
+/// The maximum number of counter series, and of histogram series, whose previous values are
+/// tracked. Series beyond this limit are not sent.
+const MAX_TRACKED_SERIES: usize = 16 * 1024;
 
-/// The shortest interval between two writes.
+/// The minimum interval between two writes to the StatsD server.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends `metrics` as `options` say until `tasks` stop, and once more then.
+/// Starts a task that periodically sends `metrics` to the StatsD server configured in `options`.
+/// The task sends a final update when `tasks` shut down.
 pub fn start(tasks: &Tasks, options: &Statsd, metrics: OrdererMetrics) {
     let (options, shutdown) = (options.clone(), tasks.shutdown().clone());
     tasks.spawn("statsd", async move {
-        let mut lines = Lines::new(&options.prefix, metrics);
-        let mut output = Output::new(options.network, options.address.clone());
+        let mut lines = LineEncoder::new(&options.prefix, metrics);
+        let mut sender = StatsdSender::new(options.network, options.address.clone());
         let mut ticks = tokio::time::interval(options.write_interval.max(MIN_INTERVAL));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // The first tick comes at once.
+        // The first tick completes immediately.
         ticks.tick().await;
         let mut reachable = true;
         loop {
@@ -50,16 +56,16 @@ pub fn start(tasks: &Tasks, options: &Statsd, metrics: OrdererMetrics) {
                 _ = ticks.tick() => false,
                 () = shutdown.requested() => true,
             };
-            let sent = output.send(&lines.take()).await;
+            let sent = sender.send(&lines.next_lines()).await;
             match sent {
                 Ok(()) => reachable = true,
-                // Said once, not every interval.
+                // Warn once per outage instead of at every interval.
                 Err(error) if reachable => {
                     tracing::warn!(
                         target: "orderer.operations.statsd",
                         address = %options.address,
                         %error,
-                        "metrics could not be sent to the StatsD server; trying again every interval"
+                        "cannot send metrics to the StatsD server; retrying at every interval"
                     );
                     reachable = false;
                 }
@@ -72,16 +78,17 @@ pub fn start(tasks: &Tasks, options: &Statsd, metrics: OrdererMetrics) {
     });
 }
 
-/// Makes the lines of one interval after the other.
-struct Lines {
+/// Encodes the changes in the metrics since the previous interval as StatsD lines.
+struct LineEncoder {
     prefix: String,
     metrics: OrdererMetrics,
-    counted: BTreeMap<String, f64>,
-    /// The sum of each histogram, and how many there were up to each bound and in all.
-    observed: BTreeMap<String, (f64, Vec<u64>)>,
+    previous_counters: BTreeMap<String, f64>,
+    /// For each histogram, the previous sum and the previous cumulative bucket counts, followed by
+    /// the total count.
+    previous_histograms: BTreeMap<String, (f64, Vec<u64>)>,
 }
 
-impl Lines {
+impl LineEncoder {
     fn new(prefix: &str, metrics: OrdererMetrics) -> Self {
         let prefix = if prefix.is_empty() || prefix.ends_with('.') {
             prefix.to_owned()
@@ -91,15 +98,15 @@ impl Lines {
         Self {
             prefix,
             metrics,
-            counted: BTreeMap::new(),
-            observed: BTreeMap::new(),
+            previous_counters: BTreeMap::new(),
+            previous_histograms: BTreeMap::new(),
         }
     }
 
-    /// The lines for what has happened since the last call.
-    fn take(&mut self) -> Vec<String> {
+    /// Returns the StatsD lines for the changes since the previous call.
+    fn next_lines(&mut self) -> Vec<String> {
         let mut lines = Vec::new();
-        let mut sampled: BTreeMap<String, Sampled> = self
+        let mut sampled: BTreeMap<String, SampleBatch> = self
             .metrics
             .take_samples()
             .into_iter()
@@ -124,17 +131,17 @@ impl Lines {
                 match family.get_field_type() {
                     MetricType::COUNTER => {
                         let value = metric.get_counter().get_value();
-                        let room = self.counted.len() < MAX_REMEMBERED;
-                        let before = match self.counted.get_mut(&name) {
-                            Some(before) => std::mem::replace(before, value),
-                            None if room => {
-                                self.counted.insert(name.clone(), value);
+                        let has_capacity = self.previous_counters.len() < MAX_TRACKED_SERIES;
+                        let previous = match self.previous_counters.get_mut(&name) {
+                            Some(previous) => std::mem::replace(previous, value),
+                            None if has_capacity => {
+                                self.previous_counters.insert(name.clone(), value);
                                 0.0
                             }
                             None => continue,
                         };
-                        if value > before {
-                            lines.push(format!("{name}:{:.6}|c\n", value - before));
+                        if value > previous {
+                            lines.push(format!("{name}:{:.6}|c\n", value - previous));
                         }
                     }
                     MetricType::GAUGE => {
@@ -143,26 +150,33 @@ impl Lines {
                     }
                     MetricType::HISTOGRAM => {
                         let histogram = metric.get_histogram();
-                        let single = sampled.remove(&name);
-                        durations(&mut self.observed, &name, histogram, single, &mut lines);
+                        let samples = sampled.remove(&name);
+                        encode_durations(
+                            &mut self.previous_histograms,
+                            &name,
+                            histogram,
+                            samples,
+                            &mut lines,
+                        );
                     }
                     _ => {}
                 }
             }
         }
-        for (name, value) in Process::now().go_gauges() {
+        for (name, value) in ProcessStats::sample().statsd_go_gauges() {
             lines.push(format!("{}{name}:{value:.6}|g\n", self.prefix));
         }
         lines
     }
 }
 
-/// Writes what a histogram has got since the last time: the single durations if they were kept, else by bucket.
-fn durations(
-    observed: &mut BTreeMap<String, (f64, Vec<u64>)>,
+/// Appends the lines for a histogram's new observations: the individual samples if available, and
+/// otherwise one line per bucket.
+fn encode_durations(
+    previous_histograms: &mut BTreeMap<String, (f64, Vec<u64>)>,
     name: &str,
     histogram: &Histogram,
-    single: Option<Sampled>,
+    samples: Option<SampleBatch>,
     lines: &mut Vec<String>,
 ) {
     let sum = histogram.get_sample_sum();
@@ -172,49 +186,50 @@ fn durations(
         .map(|bucket| bucket.cumulative_count())
         .chain([histogram.get_sample_count()])
         .collect();
-    let room = observed.len() < MAX_REMEMBERED;
-    let (sum_before, before) = match observed.get_mut(name) {
-        Some(known) => std::mem::replace(known, (sum, counts.clone())),
-        None if room => {
-            let nothing = (0.0, vec![0; counts.len()]);
-            observed.insert(name.to_owned(), (sum, counts.clone()));
-            nothing
+    let has_capacity = previous_histograms.len() < MAX_TRACKED_SERIES;
+    let (previous_sum, previous) = match previous_histograms.get_mut(name) {
+        Some(entry) => std::mem::replace(entry, (sum, counts.clone())),
+        None if has_capacity => {
+            let zero = (0.0, vec![0; counts.len()]);
+            previous_histograms.insert(name.to_owned(), (sum, counts.clone()));
+            zero
         }
         None => return,
     };
-    let mut write = |value: f64, share: f64| {
-        let share = if share < 1.0 {
-            format!("|@{share:.6}")
+    let mut write = |value: f64, sample_rate: f64| {
+        let sample_rate = if sample_rate < 1.0 {
+            format!("|@{sample_rate:.6}")
         } else {
             String::new()
         };
-        lines.push(format!("{name}:{value:.6}|ms{share}\n"));
+        lines.push(format!("{name}:{value:.6}|ms{sample_rate}\n"));
     };
-    if let Some(single) = single {
-        let share = single.values.len() as f64 / single.seen as f64;
-        for value in single.values {
-            write(value, share);
+    if let Some(samples) = samples {
+        let sample_rate = samples.values.len() as f64 / samples.seen as f64;
+        for value in samples.values {
+            write(value, sample_rate);
         }
         return;
     }
-    let new = |place: usize| counts[place].saturating_sub(before.get(place).copied().unwrap_or(0));
-    if new(counts.len() - 1) == 1 {
-        return write(sum - sum_before, 1.0);
+    let added_up_to =
+        |index: usize| counts[index].saturating_sub(previous.get(index).copied().unwrap_or(0));
+    if added_up_to(counts.len() - 1) == 1 {
+        return write(sum - previous_sum, 1.0);
     }
     let (mut lower, mut below) = (0.0, 0);
-    for place in 0..counts.len() {
-        // The last one has no bound of its own.
+    for index in 0..counts.len() {
+        // The overflow bucket has no upper bound, so use its lower bound.
         let upper = histogram
             .get_bucket()
-            .get(place)
+            .get(index)
             .map(|bucket| bucket.upper_bound())
             .filter(|bound| bound.is_finite())
             .unwrap_or(lower);
-        let within = new(place).saturating_sub(below);
-        if within > 0 {
-            write((lower + upper) / 2.0, 1.0 / within as f64);
+        let bucket_count = added_up_to(index).saturating_sub(below);
+        if bucket_count > 0 {
+            write((lower + upper) / 2.0, 1.0 / bucket_count as f64);
         }
-        (lower, below) = (upper, new(place));
+        (lower, below) = (upper, added_up_to(index));
     }
 }
 
@@ -223,22 +238,22 @@ fn full_name<'a>(prefix: &str, name: &str, labels: impl Iterator<Item = &'a str>
     for label in labels {
         full.push('.');
         for character in label.chars() {
-            let harmful = matches!(character, '.' | '|' | ':') || character.is_whitespace();
+            let is_reserved = matches!(character, '.' | '|' | ':') || character.is_whitespace();
             // Writing to a string cannot fail.
-            let _ = full.write_char(if harmful { '_' } else { character });
+            let _ = full.write_char(if is_reserved { '_' } else { character });
         }
     }
     full
 }
 
-/// The way to the server.
-struct Output {
+/// Sends lines to the StatsD server over UDP or TCP.
+struct StatsdSender {
     network: StatsdNetwork,
     address: String,
     stream: Option<TcpStream>,
 }
 
-impl Output {
+impl StatsdSender {
     fn new(network: StatsdNetwork, address: String) -> Self {
         Self {
             network,
@@ -251,10 +266,10 @@ impl Output {
         match self.network {
             StatsdNetwork::Udp => self.send_datagrams(lines).await,
             StatsdNetwork::Tcp => {
-                let sent = tokio::time::timeout(PATIENCE * 2, self.send_stream(lines)).await;
+                let sent = tokio::time::timeout(IO_TIMEOUT * 2, self.send_stream(lines)).await;
                 let sent = sent.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
                 if sent.is_err() {
-                    // A broken line must not be continued.
+                    // Drop the connection, because it may have stopped in the middle of a line.
                     self.stream = None;
                 }
                 sent
@@ -263,7 +278,7 @@ impl Output {
     }
 
     async fn send_datagrams(&self, lines: &[String]) -> io::Result<()> {
-        // The address is looked up every time: names move.
+        // Resolve the address every time, because its DNS record may change.
         let server = tokio::net::lookup_host(&self.address)
             .await?
             .next()
@@ -277,7 +292,7 @@ impl Output {
         socket.connect(server).await?;
         let mut packet = String::new();
         for line in lines {
-            if !packet.is_empty() && packet.len() + line.len() > MAX_DATAGRAM {
+            if !packet.is_empty() && packet.len() + line.len() > MAX_DATAGRAM_BYTES {
                 socket.send(packet.as_bytes()).await?;
                 packet.clear();
             }
@@ -309,18 +324,18 @@ mod tests {
     use super::*;
     use crate::metrics::MAX_SAMPLES;
 
-    fn lines_of(lines: &mut Lines, part: &str) -> Vec<String> {
+    fn lines_containing(lines: &mut LineEncoder, pattern: &str) -> Vec<String> {
         lines
-            .take()
+            .next_lines()
             .into_iter()
-            .filter(|line| line.contains(part))
+            .filter(|line| line.contains(pattern))
             .collect()
     }
 
     #[test]
-    fn names_and_values_are_those_of_fabric() {
+    fn names_and_values_match_fabric() {
         let metrics = OrdererMetrics::new(&Metrics::new(), true);
-        let mut lines = Lines::new("ordererorg_orderer", metrics.clone());
+        let mut lines = LineEncoder::new("ordererorg_orderer", metrics.clone());
         let processed = metrics
             .broadcast
             .processed_count
@@ -337,8 +352,8 @@ mod tests {
             .with(["orderer_AtomicBroadcast", "Broadcast", "OK"])
             .observe(Duration::from_millis(250));
         metrics.ledger.blockchain_height.with(["c1"]).set(38);
-        metrics.show_version("v2.5.16");
-        let all = lines.take().concat();
+        metrics.set_version("v2.5.16");
+        let all = lines.next_lines().concat();
         for line in [
             "ordererorg_orderer.broadcast.processed_count.c1.MESSAGE.SUCCESS:3.000000|c\n",
             "ordererorg_orderer.cluster.comm.egress_queue_length.127_0_0_1_21050.consensus.c1:2.000000|g\n",
@@ -351,15 +366,16 @@ mod tests {
         }
         assert!(!all.contains("etcd_"), "{all}");
 
-        // Counters are sent as what was added, gauges as they are, durations once.
+        // Counters send their increase, gauges send their current value, and each duration is sent
+        // only once.
         processed.inc();
         assert_eq!(
-            lines_of(&mut lines, "processed_count"),
+            lines_containing(&mut lines, "processed_count"),
             ["ordererorg_orderer.broadcast.processed_count.c1.MESSAGE.SUCCESS:1.000000|c\n"]
         );
-        assert_eq!(lines_of(&mut lines, "processed_count").len(), 0);
-        assert_eq!(lines_of(&mut lines, "blockchain_height").len(), 1);
-        assert_eq!(lines_of(&mut lines, "request_duration").len(), 0);
+        assert_eq!(lines_containing(&mut lines, "processed_count").len(), 0);
+        assert_eq!(lines_containing(&mut lines, "blockchain_height").len(), 1);
+        assert_eq!(lines_containing(&mut lines, "request_duration").len(), 0);
     }
 
     #[test]
@@ -369,8 +385,8 @@ mod tests {
         for _ in 0..4 * MAX_SAMPLES {
             timing.observe(Duration::from_millis(1));
         }
-        let mut lines = Lines::new("", metrics);
-        let sent = lines_of(&mut lines, "commit_time");
+        let mut lines = LineEncoder::new("", metrics);
+        let sent = lines_containing(&mut lines, "commit_time");
         assert_eq!(sent.len(), MAX_SAMPLES);
         assert!(
             sent.iter().all(|line| {
@@ -380,25 +396,25 @@ mod tests {
     }
 
     #[test]
-    fn histograms_that_keep_no_single_durations_are_sent_by_their_buckets() {
+    fn histogram_without_samples_is_sent_by_bucket() {
         let registry = Metrics::new();
         let metrics = OrdererMetrics::new(&registry, true);
         let histogram = registry
             .histogram_family("ledger_blockstorage_commit_time", "", &[], &["channel"])
             .with_label_values(&["c"]);
-        let mut lines = Lines::new("", metrics);
+        let mut lines = LineEncoder::new("", metrics);
         let name = "ledger.blockstorage_commit_time.c";
         histogram.observe(0.0031);
         assert_eq!(
-            lines_of(&mut lines, "commit_time"),
+            lines_containing(&mut lines, "commit_time"),
             [format!("{name}:0.003100|ms\n")]
         );
-        assert_eq!(lines_of(&mut lines, "commit_time").len(), 0);
+        assert_eq!(lines_containing(&mut lines, "commit_time").len(), 0);
         for seconds in [0.012, 0.014, 0.011, 0.013, 0.03, 99.0] {
             histogram.observe(seconds);
         }
         assert_eq!(
-            lines_of(&mut lines, "commit_time"),
+            lines_containing(&mut lines, "commit_time"),
             [
                 format!("{name}:0.012500|ms|@0.250000\n"),
                 format!("{name}:0.032500|ms\n"),
@@ -408,26 +424,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_arrive_by_udp_in_datagrams_of_bounded_size() {
+    async fn udp_datagrams_respect_size_limit() {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = server.local_addr().unwrap().to_string();
-        let mut output = Output::new(StatsdNetwork::Udp, address);
+        let mut sender = StatsdSender::new(StatsdNetwork::Udp, address);
         let lines: Vec<String> = (0..500)
             .map(|n| format!("counter.{n}:1.000000|c\n"))
             .collect();
-        output.send(&lines).await.unwrap();
+        sender.send(&lines).await.unwrap();
         let mut received = String::new();
         while received.len() < lines.concat().len() {
-            let mut packet = [0; 2 * MAX_DATAGRAM];
+            let mut packet = [0; 2 * MAX_DATAGRAM_BYTES];
             let length = server.recv(&mut packet).await.unwrap();
-            assert!(length <= MAX_DATAGRAM);
+            assert!(length <= MAX_DATAGRAM_BYTES);
             received.push_str(std::str::from_utf8(&packet[..length]).unwrap());
         }
         assert_eq!(received, lines.concat());
     }
 
     #[tokio::test]
-    async fn a_tcp_server_that_was_away_is_found_again() {
+    async fn tcp_sender_reconnects() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let options = Statsd {
@@ -447,8 +463,8 @@ mod tests {
                     break;
                 }
             }
-            // And the connection breaks.
+            // Dropping the stream here closes the connection and forces a reconnect.
         }
-        tasks.shutdown().request("the test is over");
+        tasks.shutdown().request("the test has finished");
     }
 }

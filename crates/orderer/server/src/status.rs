@@ -1,6 +1,8 @@
-//! What an orderer tells people about itself: the answer of `/healthz/detailed`, and what `quorate orderer status` shows.
+//! The status report of an orderer, which `/healthz/detailed` returns and `quorate orderer status`
+//! displays.
 //!
-//! Plain data, read and written; who knows it is the registrar (its module `overview`).
+//! This module defines only the serialisable data types. The registrar supplies the data about
+//! channels.
 
 use std::collections::BTreeMap;
 
@@ -8,111 +10,118 @@ use serde::{Deserialize, Serialize};
 
 use crate::replication::Progress;
 
-/// The [`Overview::status`] of an orderer that has not opened its channels yet.
+/// The [`OrdererOverview::status`] of an orderer that has not opened its channels yet.
 pub const STARTING: &str = "Starting";
 
-/// An orderer.
+/// The status of an orderer: its health checks, certificates and channels.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Overview {
-    /// `OK`, or `Service Unavailable` when a check fails; [`STARTING`] until it has opened its channels.
+pub struct OrdererOverview {
+    /// `OK` if all health checks pass, and otherwise `Service Unavailable`. The value is
+    /// [`STARTING`] until the orderer has opened its channels.
     pub status: String,
-    /// Whether clients should come here.
+    /// Whether the orderer is ready for client traffic.
     pub ready: bool,
-    /// The program's version.
+    /// The version of the `quorate` binary.
     pub version: String,
-    /// Every check of `/healthz`: `OK`, or why it fails.
+    /// The result of each `/healthz` check by name: `OK`, or the reason for the failure.
     pub checks: BTreeMap<String, String>,
-    /// The orderer's own certificates.
-    pub certificates: Vec<CertificateLife>,
-    /// Its channels.
+    /// The expiry times of the orderer's own certificates.
+    pub certificates: Vec<CertificateExpiry>,
+    /// The status of each of the orderer's channels, by channel name.
     pub channels: BTreeMap<String, ChannelOverview>,
 }
 
-/// How long a certificate is valid.
+/// The expiry time of one of an orderer's certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct CertificateLife {
-    /// What for: `enrollment`, `server TLS`, `client TLS`; or `TLS authority`, the first to end of those that issued
-    /// the latter.
+pub struct CertificateExpiry {
+    /// The certificate's purpose: `enrollment`, `server TLS`, `client TLS` or `TLS CA`. `TLS CA` is
+    /// the earliest-expiring CA among the issuers of the orderer's TLS certificates.
     pub role: String,
-    /// Its last second, since the epoch.
+    /// The last second in which the certificate is valid, in seconds since the Unix epoch.
     pub expires: i64,
-    /// Seconds until then; negative afterwards.
+    /// The seconds until the certificate expires. Negative once it has expired.
     pub seconds_left: i64,
 }
 
-/// What an orderer is to a channel.
+/// The status of one channel on an orderer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ChannelOverview {
-    /// `consenter`, `follower` and so on, as in the participation API.
+    /// The orderer's role in the channel, as in the participation API, for example `consenter` or
+    /// `follower`.
     pub consensus_relation: String,
-    /// `active`, `onboarding`, `inactive` or `failed`, as there.
+    /// The channel's status, as in the participation API: `active`, `onboarding`, `inactive` or
+    /// `failed`.
     pub status: String,
-    /// Number of blocks.
+    /// The height of the ledger, in blocks.
     pub height: u64,
-    /// The first block that was not pruned.
+    /// The number of the oldest block that has not been pruned.
     pub first_block: u64,
-    /// Why it failed, if it did.
+    /// The reason for the failure, if the channel has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// What somebody has to do about it, although it works, or seems to.
+    /// An action that the operator needs to take even though the channel appears to work.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
-    /// How far it is in fetching blocks, while it is behind.
+    /// The block replication progress, while the orderer is catching up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<Progress>,
-    /// Its Raft group, if this orderer is a consenter.
+    /// The state of the channel's Raft group, if this orderer is a consenter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub raft: Option<RaftOverview>,
 }
 
-/// A Raft group as one of its members sees it.
+/// The state of a Raft group as seen by one of its members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RaftOverview {
-    /// This member.
+    /// The Raft ID of this member.
     pub id: u64,
-    /// The leader; 0: none is known.
+    /// The Raft ID of the leader, or 0 if no leader is known.
     pub leader: u64,
-    /// `leader`, `follower`, `candidate` or `pre-candidate`.
+    /// This member's Raft role: `leader`, `follower`, `candidate` or `pre-candidate`.
     pub role: String,
-    /// The term.
+    /// The current Raft term.
     pub term: u64,
-    /// The last entry known to be committed.
+    /// The index of the last entry known to be committed.
     pub commit: u64,
-    /// The last entry whose effects are here.
+    /// The index of the last entry that this member has applied.
     pub applied: u64,
-    /// The first and the last entry of the log.
+    /// The indexes of the first and last entries in this member's Raft log.
     pub log: (u64, u64),
-    /// The block of the newest snapshot.
+    /// The block number of the latest snapshot.
     pub snapshot_block: u64,
-    /// Whether this member takes part in elections: it does not while it may have forgotten what it promised.
+    /// Whether this member takes part in elections. A member that is recovering from WAL loss does
+    /// not.
     pub votes: bool,
-    /// The members that are heard of, as the leader says.
+    /// The Raft IDs of the members that the leader reports as active.
     pub active: Vec<u64>,
-    /// All members.
+    /// All members of the Raft group.
     pub consenters: Vec<ConsenterOverview>,
 }
 
-/// A member of a Raft group.
+/// The status of one member of a Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ConsenterOverview {
-    /// Its Raft id.
+    /// The member's Raft ID.
     pub id: u64,
-    /// `host:port` of its cluster service.
+    /// The `host:port` of the member's cluster service.
     pub address: String,
-    /// Committed entries that it is not known to have; only a leader knows.
+    /// The number of committed entries that the member is not known to have. Only the leader
+    /// reports this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lag: Option<u64>,
-    /// The last second of the server certificate that it shows, since the epoch. A leader is connected to all that
-    /// live, others to few.
+    /// The expiry time of the server certificate that the member presents, in seconds since the
+    /// Unix epoch. Known only for connected members: a leader is connected to all live members, and
+    /// a follower to only a few.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_expires: Option<i64>,
-    /// Whether the channel has other TLS certificates for it than it was seen with, so that it has to be started again with
-    /// those; only a leader knows.
+    /// Whether the channel configuration has different TLS certificates for the member than those
+    /// it last presented. If so, the member must be restarted with the new certificates. Only the
+    /// leader reports this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rotated: bool,
 }

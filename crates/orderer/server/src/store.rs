@@ -1,14 +1,17 @@
-//! The ledgers of the ordering service: one chain of blocks per channel, in files of Fabric's own format.
+//! The block storage of the ordering service: one chain of blocks per channel, in Fabric's block
+//! file format.
 //!
-//! [`Ledgers`] owns the folder `FileLedger.Location`: which channels exist, how they come and go without ever being
-//! half there, and the join blocks of channels that are still being fetched. [`BlockStore`] is one channel's chain:
-//! append, sync, read, wait for growth, prune. [`StoredBlock`] is a block as it lies there and as it is sent. [`Walk`] reads a
-//! chain's files without believing or changing anything.
+//! * [`Ledgers`] owns the `FileLedger.RecordLocation` directory. It creates and removes channels in
+//!   a crash-safe way, and keeps the join blocks of channels that are still onboarding.
+//! * [`BlockStore`] is one channel's chain, and supports appending, syncing, reading, waiting for
+//!   new blocks and pruning.
+//! * [`StoredBlock`] is a block in the encoded form in which it is sent.
+//! * [`ChainReader`] scans a chain's files read-only, without relying on the index.
 //!
-//! Whether a block is *right* (signatures, policies, consenter metadata) is decided before it comes here; the store
-//! only insists that it is the next one: its number and its previous hash.
+//! Callers must verify a block's signatures, policies and consenter metadata before appending it.
+//! The store checks only the block number and the previous hash.
 //!
-//! Everything here blocks on the disk and knows no async runtime beyond the notification of a new height.
+//! All disk I/O is blocking. The only asynchronous feature is the notification of height changes.
 //!
 //! Start reading at [`Ledgers`].
 
@@ -21,16 +24,16 @@ mod files;
 mod format;
 mod index;
 mod ledgers;
-mod marks;
+mod markers;
 mod recovery;
 #[cfg(test)]
 mod tests;
 mod walk;
 
 pub use block::{BlockFormatError, StoredBlock};
-pub use chain::{BlockStore, MAX_RECENT_BLOCKS, MAX_RECENT_BYTES, Pruned};
-pub use copy::{Copied, CopyError, Extent, copy, header_hashes};
+pub use chain::{BlockStore, MAX_RECENT_BLOCKS, MAX_RECENT_BYTES, PruneSummary};
+pub use copy::{CopyError, CopyExtent, CopySummary, copy, header_hashes};
 pub use error::StoreError;
 pub use ledgers::Ledgers;
-pub(crate) use marks::Marks;
-pub use walk::{Agreement, Step, Walk, Walked};
+pub(crate) use markers::MarkerFiles;
+pub use walk::{BlockRecord, ChainReader, IndexCheck, ScanItem};

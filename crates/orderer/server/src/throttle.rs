@@ -1,11 +1,13 @@
-//! Clients that share a rate of messages: `General.Throttling`.
+//! Rate limiting for Broadcast clients, configured by `General.Throttling`.
 //!
-//! The rate is divided among the clients that have sent something lately, and, counted for itself, among their
-//! organisations: one client cannot use up what is there for all, nor can one organisation with many clients. Who sends
-//! faster is not refused but read later, so that its own connection tells it to wait.
+//! The rate is divided among the recently active clients and, separately, among their
+//! organisations. Neither one client nor one organisation with many clients can use the whole rate
+//! while others are active. A client that sends too fast is not rejected. Its messages are read
+//! later, which applies backpressure through its connection.
 //!
-//! A client is the key of its TLS certificate, an organisation the key that signed it. As with Fabric, who shows no
-//! certificate is not throttled: `General.TLS.ClientAuthRequired` is for those who mean everybody.
+//! A client is identified by the key of its TLS certificate, and an organisation by the issuer's
+//! key. As in Fabric, clients without a certificate are not throttled. Set
+//! `General.TLS.ClientAuthRequired` to throttle all clients.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,13 +21,16 @@ use quorate_runtime::Clock;
 use crate::grpc::{Broadcast, Caller, Requests, Responses};
 use crate::options::Throttling;
 
-/// How far a sharer that was slower may catch up: timers are not exact, and networks deliver in bursts.
-const SLACK: Duration = Duration::from_millis(100);
+/// How much unused time a client may make up in a burst, because timers are inexact and networks
+/// deliver in bursts.
+const BURST_ALLOWANCE: Duration = Duration::from_millis(100);
 
-/// Clients, and organisations, that are told apart. Whoever comes when there are as many shares with the others who came late.
-const MAX_SHARERS: usize = 10_000;
+/// Maximum number of clients, and of organisations, that are tracked individually. Any further ones
+/// share a single slot.
+const MAX_TRACKED_CLIENTS: usize = 10_000;
 
-/// Broadcast whose clients share a rate; as it is, if there is none.
+/// Wraps a Broadcast service with rate limiting. Returns the service unchanged if the configured
+/// rate is 0.
 pub fn broadcast(
     service: Arc<dyn Broadcast>,
     options: &Throttling,
@@ -34,19 +39,19 @@ pub fn broadcast(
     if options.rate == 0 {
         return service;
     }
-    let shares = || Arc::new(Shares::new(options));
+    let limiter = || Arc::new(SharedRateLimiter::new(options));
     Arc::new(Throttled {
         service,
-        clients: shares(),
-        organisations: shares(),
+        clients: limiter(),
+        organisations: limiter(),
         clock: clock.clone(),
     })
 }
 
 struct Throttled {
     service: Arc<dyn Broadcast>,
-    clients: Arc<Shares>,
-    organisations: Arc<Shares>,
+    clients: Arc<SharedRateLimiter>,
+    organisations: Arc<SharedRateLimiter>,
     clock: Clock,
 }
 
@@ -55,7 +60,7 @@ impl Broadcast for Throttled {
         let Some(certificate) = &caller.certificate else {
             return self.service.broadcast(caller, requests);
         };
-        let client: Arc<[u8]> = certificate.facts.public_key.as_slice().into();
+        let client: Arc<[u8]> = certificate.info.public_key.as_slice().into();
         let issuer = Certificate::from_der(&certificate.der).ok();
         let issuer = issuer.as_ref().and_then(Certificate::authority_key_id);
         let organisation: Arc<[u8]> = issuer.unwrap_or_default().into();
@@ -63,13 +68,13 @@ impl Broadcast for Throttled {
         let clock = self.clock.clone();
         let throttled = requests.then(move |request| {
             let now = clock.monotonic();
-            let turn = clients
-                .turn(&client, now)
-                .max(organisations.turn(&organisation, now));
+            let allowed_at = clients
+                .reserve(&client, now)
+                .max(organisations.reserve(&organisation, now));
             let clock = clock.clone();
             async move {
-                if turn > now {
-                    clock.sleep(turn.saturating_sub(now)).await;
+                if allowed_at > now {
+                    clock.sleep(allowed_at.saturating_sub(now)).await;
                 }
                 request
             }
@@ -78,60 +83,70 @@ impl Broadcast for Throttled {
     }
 }
 
-/// A rate and those who share it.
-struct Shares {
+/// A rate limiter that divides one rate equally among its active clients.
+struct SharedRateLimiter {
     rate: u32,
     inactivity_timeout: Duration,
-    sharers: Mutex<Sharers>,
+    clients: Mutex<ClientTable>,
 }
 
 #[derive(Default)]
-struct Sharers {
-    active: HashMap<Arc<[u8]>, Sharer>,
+struct ClientTable {
+    active: HashMap<Arc<[u8]>, ThrottledClient>,
     next_pruning: Duration,
 }
 
 #[derive(Clone, Copy)]
-struct Sharer {
-    /// When its next message may pass.
-    next: Duration,
-    seen: Duration,
+struct ThrottledClient {
+    /// The earliest time at which the client's next message may pass.
+    next_allowed: Duration,
+    last_seen: Duration,
 }
 
-impl Shares {
+impl SharedRateLimiter {
     fn new(options: &Throttling) -> Self {
         Self {
             rate: options.rate,
             inactivity_timeout: options.inactivity_timeout,
-            sharers: Mutex::default(),
+            clients: Mutex::default(),
         }
     }
 
-    /// When the message that this one has sent `now` may pass.
-    fn turn(&self, who: &Arc<[u8]>, now: Duration) -> Duration {
-        let mut sharers = self.sharers.lock().unwrap_or_else(PoisonError::into_inner);
-        if now >= sharers.next_pruning {
-            // Who waits for its turn is not inactive.
-            let goes_on =
-                |sharer: &Sharer| sharer.seen.max(sharer.next) + self.inactivity_timeout > now;
-            sharers.active.retain(|_, sharer| goes_on(sharer));
-            sharers.next_pruning = now + self.inactivity_timeout;
+    /// Reserves a slot for a message that the client sent at `now`, and returns the time at which
+    /// the message may pass.
+    fn reserve(&self, client_key: &Arc<[u8]>, now: Duration) -> Duration {
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        if now >= clients.next_pruning {
+            // A client that is waiting for its slot counts as active.
+            let is_active = |client: &ThrottledClient| {
+                client.last_seen.max(client.next_allowed) + self.inactivity_timeout > now
+            };
+            clients.active.retain(|_, client| is_active(client));
+            clients.next_pruning = now + self.inactivity_timeout;
         }
-        let known = sharers.active.contains_key(who) || sharers.active.len() < MAX_SHARERS;
-        let who = if known { who.clone() } else { Arc::default() };
-        let earliest = now.saturating_sub(SLACK);
-        let sharer = sharers.active.entry(who.clone()).or_insert(Sharer {
-            next: now,
-            seen: now,
-        });
-        let turn = sharer.next.max(earliest);
-        sharer.seen = now;
-        let sharing = u32::try_from(sharers.active.len()).unwrap_or(u32::MAX);
-        let pause = Duration::from_secs(1) * sharing / self.rate;
-        if let Some(sharer) = sharers.active.get_mut(&who) {
-            sharer.next = turn + pause;
+        let is_tracked =
+            clients.active.contains_key(client_key) || clients.active.len() < MAX_TRACKED_CLIENTS;
+        let client_key = if is_tracked {
+            client_key.clone()
+        } else {
+            Arc::default()
+        };
+        let earliest = now.saturating_sub(BURST_ALLOWANCE);
+        let client = clients
+            .active
+            .entry(client_key.clone())
+            .or_insert(ThrottledClient {
+                next_allowed: now,
+                last_seen: now,
+            });
+        let allowed_at = client.next_allowed.max(earliest);
+        client.last_seen = now;
+        let client_count = u32::try_from(clients.active.len()).unwrap_or(u32::MAX);
+        let interval = Duration::from_secs(1) * client_count / self.rate;
+        if let Some(client) = clients.active.get_mut(&client_key) {
+            client.next_allowed = allowed_at + interval;
         }
-        turn
+        allowed_at
     }
 }
 
@@ -143,18 +158,24 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn shares(rate: u32) -> Shares {
-        Shares::new(&Throttling {
+    fn limiter(rate: u32) -> SharedRateLimiter {
+        SharedRateLimiter::new(&Throttling {
             rate,
             inactivity_timeout: 5 * SECOND,
         })
     }
 
-    /// How many messages of somebody who always has one pass from one time to another.
-    fn passed(shares: &Shares, who: &Arc<[u8]>, from: Duration, to: Duration) -> u32 {
+    /// Returns how many messages of a client that sends continuously are allowed between `from` and
+    /// `to`.
+    fn count_allowed(
+        limiter: &SharedRateLimiter,
+        client_key: &Arc<[u8]>,
+        from: Duration,
+        to: Duration,
+    ) -> u32 {
         let (mut now, mut count) = (from, 0);
         loop {
-            now = now.max(shares.turn(who, now));
+            now = now.max(limiter.reserve(client_key, now));
             if now >= to {
                 return count;
             }
@@ -162,43 +183,49 @@ mod tests {
         }
     }
 
-    fn who(number: u32) -> Arc<[u8]> {
+    fn client_key(number: u32) -> Arc<[u8]> {
         number.to_be_bytes().as_slice().into()
     }
 
     #[test]
-    fn one_has_the_whole_rate_and_several_share_it() {
-        let shares = shares(500);
-        assert_eq!(passed(&shares, &who(1), SECOND, 11 * SECOND), 5000);
-        // Another one comes, and both have half.
+    fn rate_is_divided_among_active_clients() {
+        let limiter = limiter(500);
+        assert_eq!(
+            count_allowed(&limiter, &client_key(1), SECOND, 11 * SECOND),
+            5000
+        );
+        // A second client starts, and each gets half of the rate.
         let (mut first, mut second) = (0, 0);
         for step in 110..210 {
             let (from, to) = (SECOND * step / 10, SECOND * (step + 1) / 10);
-            second += passed(&shares, &who(2), from, to);
-            first += passed(&shares, &who(1), from, to);
+            second += count_allowed(&limiter, &client_key(2), from, to);
+            first += count_allowed(&limiter, &client_key(1), from, to);
         }
         assert!((2300..=2600).contains(&first), "{first}");
         assert!((2300..=2600).contains(&second), "{second}");
-        // It goes, and is forgotten when it has been silent for five seconds, or five seconds after that.
-        passed(&shares, &who(1), 21 * SECOND, 32 * SECOND);
-        let alone = passed(&shares, &who(1), 32 * SECOND, 33 * SECOND);
+        // The second client stops. It is pruned after five to ten seconds of inactivity.
+        count_allowed(&limiter, &client_key(1), 21 * SECOND, 32 * SECOND);
+        let alone = count_allowed(&limiter, &client_key(1), 32 * SECOND, 33 * SECOND);
         assert!((499..=500).contains(&alone), "{alone}");
     }
 
     #[test]
-    fn who_was_silent_does_not_come_with_all_that_it_did_not_send() {
-        let shares = shares(100);
-        passed(&shares, &who(1), SECOND, 2 * SECOND);
-        let at_once = (0..100).filter(|_| shares.turn(&who(1), 5 * SECOND) <= 5 * SECOND);
-        assert_eq!(at_once.count(), 11);
+    fn idle_client_burst_is_limited() {
+        let limiter = limiter(100);
+        count_allowed(&limiter, &client_key(1), SECOND, 2 * SECOND);
+        let burst = (0..100).filter(|_| limiter.reserve(&client_key(1), 5 * SECOND) <= 5 * SECOND);
+        assert_eq!(burst.count(), 11);
     }
 
     #[test]
-    fn made_up_clients_take_no_memory_without_end() {
-        let shares = shares(1000);
-        for number in 0..2 * u32::try_from(MAX_SHARERS).unwrap() {
-            shares.turn(&who(number), SECOND);
+    fn client_table_size_is_limited() {
+        let limiter = limiter(1000);
+        for number in 0..2 * u32::try_from(MAX_TRACKED_CLIENTS).unwrap() {
+            limiter.reserve(&client_key(number), SECOND);
         }
-        assert_eq!(shares.sharers.lock().unwrap().active.len(), MAX_SHARERS + 1);
+        assert_eq!(
+            limiter.clients.lock().unwrap().active.len(),
+            MAX_TRACKED_CLIENTS + 1
+        );
     }
 }

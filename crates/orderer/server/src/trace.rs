@@ -1,7 +1,9 @@
-//! Requests as they came, in files: `Debug.BroadcastTraceDir` and `Debug.DeliverTraceDir`.
+//! Writes incoming requests to files for debugging, as configured by `Debug.BroadcastTraceDir` and
+//! `Debug.DeliverTraceDir`.
 //!
-//! Each envelope becomes a file `<nanoseconds>_<number>.<service>`, as with Fabric, whose tools can read it. Tracing never
-//! holds up a request: what the disk does not keep up with is not traced, and the log says so.
+//! As in Fabric, each envelope is written to a file named `<nanoseconds>_<number>.<service>`, which
+//! Fabric's tools can read. Tracing never delays a request. If the disk cannot keep up, traces are
+//! dropped and a warning is logged.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -20,47 +22,50 @@ use tracing::{debug, warn};
 
 use crate::grpc::{Broadcast, Caller, Deliver, DeliverResponse, Requests, Responses};
 
-const LOG: &str = "orderer.common.server";
+const LOG_TARGET: &str = "orderer.common.server";
 
-/// Envelopes that wait for the disk.
-const MAX_WAITING: usize = 256;
+/// The maximum number of envelopes queued for writing.
+const MAX_QUEUED: usize = 256;
 
-/// Their bytes. A longer envelope is traced when it is alone.
-const MAX_WAITING_BYTES: u32 = 16 << 20;
+/// The maximum total size of the envelopes queued for writing, in bytes. A larger envelope is
+/// traced only if the queue is empty.
+const MAX_QUEUED_BYTES: u32 = 16 << 20;
 
 const FILE_MODE: u32 = 0o660;
 
-/// How many envelopes were not traced is told at the first and then at each so many-th.
-const TELL_EVERY: u64 = 1000;
+/// A warning is logged for the first dropped trace, and then once per this many dropped traces.
+const DROP_WARNING_INTERVAL: u64 = 1000;
 
-/// Broadcast whose requests are traced to `folder`; without one, as it is.
+/// Wraps a Broadcast service so that its requests are written to `dir`. Returns the service
+/// unchanged if `dir` is `None`.
 pub fn broadcast(
     service: Arc<dyn Broadcast>,
-    folder: Option<&Path>,
+    dir: Option<&Path>,
     clock: &Clock,
     tasks: &Tasks,
 ) -> Arc<dyn Broadcast> {
-    match folder {
+    match dir {
         None => service,
-        Some(folder) => Arc::new(Traced {
+        Some(dir) => Arc::new(Traced {
             service,
-            tracer: Tracer::start(folder, "Broadcast", clock, tasks),
+            tracer: Tracer::start(dir, "Broadcast", clock, tasks),
         }),
     }
 }
 
-/// Deliver whose requests are traced to `folder`; without one, as it is.
+/// Wraps a Deliver service so that its requests are written to `dir`. Returns the service unchanged
+/// if `dir` is `None`.
 pub fn deliver(
     service: Arc<dyn Deliver>,
-    folder: Option<&Path>,
+    dir: Option<&Path>,
     clock: &Clock,
     tasks: &Tasks,
 ) -> Arc<dyn Deliver> {
-    match folder {
+    match dir {
         None => service,
-        Some(folder) => Arc::new(Traced {
+        Some(dir) => Arc::new(Traced {
             service,
-            tracer: Tracer::start(folder, "Deliver", clock, tasks),
+            tracer: Tracer::start(dir, "Deliver", clock, tasks),
         }),
     }
 }
@@ -72,108 +77,112 @@ struct Traced<S: ?Sized> {
 
 impl Broadcast for Traced<dyn Broadcast> {
     fn broadcast(&self, caller: Caller, requests: Requests) -> Responses<BroadcastResponse> {
-        self.service.broadcast(caller, self.tracer.watch(requests))
+        self.service
+            .broadcast(caller, self.tracer.trace_requests(requests))
     }
 }
 
 impl Deliver for Traced<dyn Deliver> {
     fn deliver(&self, caller: Caller, requests: Requests) -> Responses<DeliverResponse> {
-        self.service.deliver(caller, self.tracer.watch(requests))
+        self.service
+            .deliver(caller, self.tracer.trace_requests(requests))
     }
 }
 
 struct Tracer {
-    folder: PathBuf,
+    dir: PathBuf,
     service: &'static str,
     clock: Clock,
-    number: AtomicU64,
-    missed: AtomicU64,
-    room: Arc<Semaphore>,
-    queue: mpsc::Sender<Entry>,
+    sequence: AtomicU64,
+    dropped: AtomicU64,
+    byte_budget: Arc<Semaphore>,
+    queue: mpsc::Sender<QueuedTrace>,
 }
 
-struct Entry {
+struct QueuedTrace {
     path: PathBuf,
     envelope: Bytes,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Tracer {
-    fn start(folder: &Path, service: &'static str, clock: &Clock, tasks: &Tasks) -> Arc<Self> {
-        let (queue, waiting) = mpsc::channel(MAX_WAITING);
+    fn start(dir: &Path, service: &'static str, clock: &Clock, tasks: &Tasks) -> Arc<Self> {
+        let (queue, receiver) = mpsc::channel(MAX_QUEUED);
         let shutdown = tasks.shutdown().clone();
-        tasks.spawn(format!("traces of {service}"), async move {
+        tasks.spawn(format!("{service} trace writer"), async move {
             tokio::select! {
                 () = shutdown.requested() => {}
-                () = write_all(waiting) => {}
+                () = write_traces(receiver) => {}
             }
         });
         Arc::new(Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             service,
             clock: clock.clone(),
-            number: AtomicU64::new(0),
-            missed: AtomicU64::new(0),
-            room: Arc::new(Semaphore::new(MAX_WAITING_BYTES as usize)),
+            sequence: AtomicU64::new(0),
+            dropped: AtomicU64::new(0),
+            byte_budget: Arc::new(Semaphore::new(MAX_QUEUED_BYTES as usize)),
             queue,
         })
     }
 
-    fn watch(self: &Arc<Self>, requests: Requests) -> Requests {
+    fn trace_requests(self: &Arc<Self>, requests: Requests) -> Requests {
         let tracer = self.clone();
         requests
             .inspect(move |request| {
                 if let Ok(envelope) = request {
-                    tracer.note(envelope.encoded());
+                    tracer.enqueue(envelope.encoded());
                 }
             })
             .boxed()
     }
 
-    fn note(&self, envelope: &Bytes) {
-        // The number tells apart what came in the same microsecond.
-        let number = self.number.fetch_add(1, Ordering::Relaxed);
+    fn enqueue(&self, envelope: &Bytes) {
+        // The sequence number distinguishes requests that arrive in the same microsecond.
+        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         let nanoseconds = i128::from(self.clock.now_micros()) * 1000;
-        let name = format!("{nanoseconds}_{number:#x}.{}", self.service);
+        let name = format!("{nanoseconds}_{sequence:#x}.{}", self.service);
         let bytes = u32::try_from(envelope.len()).unwrap_or(u32::MAX);
-        let room = self
-            .room
+        let byte_budget = self
+            .byte_budget
             .clone()
-            .try_acquire_many_owned(bytes.min(MAX_WAITING_BYTES));
-        let taken = room.is_ok_and(|room| {
-            let entry = Entry {
-                path: self.folder.join(name),
+            .try_acquire_many_owned(bytes.min(MAX_QUEUED_BYTES));
+        let queued = byte_budget.is_ok_and(|byte_budget| {
+            let entry = QueuedTrace {
+                path: self.dir.join(name),
                 envelope: envelope.clone(),
-                _room: room,
+                _permit: byte_budget,
             };
             self.queue.try_send(entry).is_ok()
         });
-        if !taken {
-            let missed = self.missed.fetch_add(1, Ordering::Relaxed);
-            if missed.is_multiple_of(TELL_EVERY) {
-                warn!(target: LOG, "{} {} request(s) were not traced, because they came faster than {} takes them",
-                    missed + 1, self.service, self.folder.display());
+        if !queued {
+            let dropped = self.dropped.fetch_add(1, Ordering::Relaxed);
+            if dropped.is_multiple_of(DROP_WARNING_INTERVAL) {
+                warn!(target: LOG_TARGET, "{} {} request(s) were not traced because they arrived faster than they \
+                     could be written to {}",
+                    dropped + 1, self.service, self.dir.display());
             }
         }
     }
 }
 
-async fn write_all(mut waiting: mpsc::Receiver<Entry>) {
+async fn write_traces(mut receiver: mpsc::Receiver<QueuedTrace>) {
     let mut failing = false;
-    while let Some(entry) = waiting.recv().await {
+    while let Some(entry) = receiver.recv().await {
         let path = entry.path.clone();
-        let written = blocking("trace of a request", move || {
-            write(&entry.path, &entry.envelope)
+        let written = blocking("writing a request trace", move || {
+            write_trace_file(&entry.path, &entry.envelope)
         })
         .await;
         match written {
             Ok(Ok(())) => {
                 failing = false;
-                debug!(target: LOG, "Wrote a request trace to {}", path.display());
+                debug!(target: LOG_TARGET, "Wrote a request trace to {}", path.display());
             }
             Ok(Err(error)) if !failing => {
                 failing = true;
-                warn!(target: LOG, "Error writing trace msg for {}: {error}; does the folder exist, and may we write there?",
+                warn!(target: LOG_TARGET, "Error writing trace msg for {}: {error}; check that the directory \
+                     exists and is writable",
                     path.display());
             }
             Ok(Err(_)) | Err(_) => {}
@@ -181,7 +190,7 @@ async fn write_all(mut waiting: mpsc::Receiver<Entry>) {
     }
 }
 
-fn write(path: &Path, envelope: &[u8]) -> io::Result<()> {
+fn write_trace_file(path: &Path, envelope: &[u8]) -> io::Result<()> {
     OpenOptions::new()
         .write(true)
         .create(true)
@@ -201,10 +210,10 @@ mod tests {
 
     use super::*;
 
-    /// Reads the requests, and answers nothing.
-    struct Silent;
+    /// A Broadcast handler that consumes all requests and sends no responses.
+    struct DiscardingBroadcast;
 
-    impl Broadcast for Silent {
+    impl Broadcast for DiscardingBroadcast {
         fn broadcast(&self, _: Caller, requests: Requests) -> Responses<BroadcastResponse> {
             requests.filter_map(|_| std::future::ready(None)).boxed()
         }
@@ -218,16 +227,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_request_becomes_a_file_with_its_bytes() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn each_request_is_written_to_a_file() {
+        let dir = tempfile::tempdir().unwrap();
         let tasks = Tasks::new("test");
         let (clock, _) = Clock::manual(7);
-        let service = broadcast(Arc::new(Silent), Some(folder.path()), &clock, &tasks);
+        let service = broadcast(
+            Arc::new(DiscardingBroadcast),
+            Some(dir.path()),
+            &clock,
+            &tasks,
+        );
         let envelopes = [b"one", b"two"].map(|payload| RawEnvelope::new(payload, b"signature"));
         let requests = stream::iter(envelopes.clone().map(Ok)).boxed();
         assert_eq!(service.broadcast(caller(), requests).count().await, 0);
         let traced = || {
-            let mut files: Vec<_> = std::fs::read_dir(folder.path())
+            let mut files: Vec<_> = std::fs::read_dir(dir.path())
                 .unwrap()
                 .map(|file| file.unwrap().path())
                 .collect();
@@ -250,25 +264,30 @@ mod tests {
                 envelopes[1].encoded().to_vec(),
             ),
         ];
-        let all = async {
+        let all_written = async {
             while traced() != expected {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), all)
+        tokio::time::timeout(Duration::from_secs(20), all_written)
             .await
-            .unwrap_or_else(|_| panic!("there is only {:?}", traced()));
+            .unwrap_or_else(|_| panic!("expected two trace files, found {:?}", traced()));
     }
 
     #[tokio::test]
-    async fn a_folder_that_is_not_there_holds_up_nobody() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn missing_trace_dir_does_not_block_requests() {
+        let dir = tempfile::tempdir().unwrap();
         let tasks = Tasks::new("test");
-        let missing = folder.path().join("missing");
-        let service = broadcast(Arc::new(Silent), Some(&missing), &Clock::system(), &tasks);
+        let missing = dir.path().join("missing");
+        let service = broadcast(
+            Arc::new(DiscardingBroadcast),
+            Some(&missing),
+            &Clock::system(),
+            &tasks,
+        );
         let request = RawEnvelope::new(b"payload", b"signature");
         let requests = stream::repeat_with(move || Ok(request.clone()))
-            .take(10 * MAX_WAITING)
+            .take(10 * MAX_QUEUED)
             .boxed();
         assert_eq!(service.broadcast(caller(), requests).count().await, 0);
         assert!(!missing.exists());

@@ -1,118 +1,128 @@
-//! What can go wrong with a device.
+//! Errors from a hardware security module (HSM).
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use cryptoki::error::{Error as Pkcs11Error, RvError};
 
-/// Why the device did not do what was asked.
+/// The error returned when an HSM operation fails.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum HsmError {
-    /// The library cannot be loaded.
+    /// The PKCS#11 library cannot be loaded.
     #[error(
-        "the PKCS#11 library {} cannot be loaded ({reason}); install the software of the module's manufacturer and correct `library`",
+        "cannot load the PKCS#11 library {} ({reason}); install the HSM vendor's software \
+         and check the `library` setting",
         .library.display()
     )]
-    Library {
-        /// The file.
+    LibraryLoad {
+        /// The configured path of the PKCS#11 library.
         library: PathBuf,
-        /// What the loader says.
+        /// The error message from the dynamic loader.
         reason: String,
     },
-    /// The device shows no such token.
-    #[error("the hardware security module shows no token {token:?}; it is unplugged or unreachable, or `tokenLabel` is wrong (there is: {})", list(.present))]
+    /// The HSM has no token with the configured label.
+    #[error("the hardware security module has no token {token:?}; the token is unplugged or \
+         unreachable, or `tokenLabel` is wrong (available tokens: {})", format_labels(.available))]
     TokenMissing {
-        /// The label.
+        /// The configured token label.
         token: String,
-        /// The labels that there are.
-        present: Vec<String>,
+        /// The labels of the tokens that the HSM lists.
+        available: Vec<String>,
     },
-    /// The PIN is wrong, or locked.
+    /// The token rejected the PIN as wrong, expired or locked.
     #[error(
-        "the token {token:?} refused the PIN ({reason}); it is not tried again, so that the token does not lock itself: correct `pin` and restart the node"
+        "the token {token:?} rejected the PIN ({reason}); the login is not retried, to avoid \
+         locking the token; correct `pin` and restart the node"
     )]
-    PinRefused {
-        /// The token.
+    PinRejected {
+        /// The label of the token.
         token: String,
-        /// What the device says.
+        /// The reason for the rejection, as reported by the HSM.
         reason: String,
     },
-    /// There is no key of that label.
-    #[error("the token {token:?} holds no key {label:?}; `quorate node hsm generate` makes it")]
+    /// The token has no key with the requested label.
+    #[error(
+        "the token {token:?} holds no key {label:?}; create the key with `quorate node hsm \
+         generate`"
+    )]
     KeyMissing {
-        /// The token.
+        /// The label of the token.
         token: String,
-        /// The label.
+        /// The label of the missing key.
         label: String,
     },
-    /// There is a key of that label already.
+    /// The token already has a key with the requested label.
     #[error("the token {token:?} already holds a key {label:?}; choose another alias")]
     LabelTaken {
-        /// The token.
+        /// The label of the token.
         token: String,
-        /// The label.
+        /// The key label that is already in use.
         label: String,
     },
-    /// Several keys have that label.
+    /// The token has several keys with the requested label.
     #[error("the token {token:?} holds several keys {label:?}; remove or rename all but one")]
-    Ambiguous {
-        /// The token.
+    AmbiguousLabel {
+        /// The label of the token.
         token: String,
-        /// The label.
+        /// The label that several keys share.
         label: String,
     },
-    /// A key that is neither P-256 nor Ed25519.
+    /// The key is neither a P-256 nor an Ed25519 key.
     #[error(
-        "the key {label:?} in the token {token:?} is of a kind that is not supported; use ECDSA over P-256 or Ed25519"
+        "the key {label:?} in the token {token:?} has an unsupported type; use ECDSA over \
+         P-256 or Ed25519"
     )]
-    Kind {
-        /// The token.
+    UnsupportedKeyType {
+        /// The label of the token.
         token: String,
-        /// The label.
+        /// The label of the unsupported key.
         label: String,
     },
-    /// The key is not the one that is certified.
+    /// The key in the token does not match the public key in the certificate.
     #[error(
-        "the key {label:?} in the token {token:?} is {held}, but the certificate is for {wanted}; correct the token or the alias"
+        "the key {label:?} in the token {token:?} is {actual}, but the certificate is for {expected}; correct the token or the alias"
     )]
-    OtherKey {
-        /// The token.
+    KeyMismatch {
+        /// The label of the token.
         token: String,
-        /// The label.
+        /// The label of the key in the token.
         label: String,
-        /// The short form of the certified key.
-        wanted: String,
-        /// The short form of the key in the token.
-        held: String,
+        /// The short form of the public key in the certificate.
+        expected: String,
+        /// The short form of the public key in the token.
+        actual: String,
     },
-    /// No answer in time, or too many that wait for one.
-    #[error("the hardware security module did not answer within {} ms (cryptoServiceTimeout)", .after.as_millis())]
+    /// The request timed out, either in the HSM or while it was queued.
+    #[error("the hardware security module did not respond within {} ms (cryptoServiceTimeout)", .after.as_millis())]
     TimedOut {
-        /// How long it was waited.
+        /// The timeout that expired.
         after: Duration,
     },
-    /// More requests wait than there is room for.
-    #[error("more than {waiting} requests wait for the hardware security module")]
+    /// The queue of HSM requests is full.
+    #[error(
+        "the hardware security module is overloaded: the limit of {limit} queued requests is \
+         reached"
+    )]
     Busy {
-        /// How many may wait.
-        waiting: usize,
+        /// The maximum number of queued requests.
+        limit: usize,
     },
-    /// The device is out of reach or in a bad state.
+    /// The HSM is unreachable or temporarily unusable.
     #[error("the hardware security module is not available: {reason}")]
     Unavailable {
-        /// What the library says.
+        /// The cause, usually as reported by the PKCS#11 library.
         reason: String,
     },
-    /// The device will not.
-    #[error("the hardware security module refused: {reason}")]
-    Refused {
-        /// What the library says.
+    /// The HSM rejected the operation, and retrying will not help.
+    #[error("the hardware security module rejected the operation: {reason}")]
+    Rejected {
+        /// The error message from the PKCS#11 library.
         reason: String,
     },
 }
 
-fn list(labels: &[String]) -> String {
+fn format_labels(labels: &[String]) -> String {
     match labels {
         [] => "none".to_owned(),
         _ => labels.join(", "),
@@ -120,7 +130,7 @@ fn list(labels: &[String]) -> String {
 }
 
 impl HsmError {
-    /// Whether the same may succeed later without anybody changing something here.
+    /// Returns whether a retry may succeed later without any configuration change.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
         matches!(
@@ -132,11 +142,12 @@ impl HsmError {
         )
     }
 
-    /// Whether a new session, or the library started anew, may help.
-    pub(crate) const fn is_of_connection(&self) -> bool {
+    /// Returns whether opening a new session or reinitialising the PKCS#11 library may fix the
+    /// error.
+    pub(crate) const fn is_connection_error(&self) -> bool {
         matches!(
             self,
-            // A library may remember that a token was empty or away.
+            // A library may have cached that a token was empty or absent.
             Self::TokenMissing { .. } | Self::KeyMissing { .. } | Self::Unavailable { .. }
         )
     }
@@ -145,7 +156,7 @@ impl HsmError {
 impl From<Pkcs11Error> for HsmError {
     fn from(error: Pkcs11Error) -> Self {
         let reason = error.to_string();
-        let lasting = match &error {
+        let is_permanent = match &error {
             Pkcs11Error::Pkcs11(code, _) => matches!(
                 code,
                 RvError::MechanismInvalid
@@ -163,8 +174,8 @@ impl From<Pkcs11Error> for HsmError {
             ),
             _ => true,
         };
-        match lasting {
-            true => Self::Refused { reason },
+        match is_permanent {
+            true => Self::Rejected { reason },
             false => Self::Unavailable { reason },
         }
     }

@@ -1,16 +1,17 @@
-//! Hardware security modules: private keys that are made in a device, sign there, and never leave it.
+//! Private keys that are generated and used in a hardware security module (HSM) and never leave it.
 //!
-//! The device is spoken to through the PKCS#11 library of its manufacturer. [`Hsm::open`] logs in; [`Hsm::generate`] makes
-//! a key under a label, [`Hsm::keys`] lists what is there, and [`Hsm::signing_key`] gives a key to the rest of the program
-//! as a [`SigningKey`], behind which this crate disappears.
+//! The HSM is accessed through its vendor's PKCS#11 library. [`Hsm::open`] logs in,
+//! [`Hsm::generate`] creates a labelled key pair, and [`Hsm::keys`] lists the key pairs.
+//! [`Hsm::signing_key`] returns a [`SigningKey`], so that other code need not know about the HSM.
 //!
-//! A device can hang, restart, or be gone for an hour. Calls into the library therefore run on threads of their own, and
-//! whoever asks waits for [`Options::timeout`] and no longer. A call that fails for no lasting reason is tried again with
-//! a new session, then with the library started anew (`library`); if that does not help either, the error is
-//! [transient](HsmError::is_transient), and the next request begins afresh: there is nothing to restart when the device is
-//! back. A PIN that was refused is not tried a second time, because devices lock themselves after a few wrong ones.
+//! An HSM can hang, restart or be unreachable for a long time. Library calls therefore run on
+//! dedicated threads, and callers wait at most [`Options::timeout`]. After a connection error, a
+//! call is retried with a new session, and then with a reinitialised library. If that also fails,
+//! the error is [transient](HsmError::is_transient) and the next request tries again, so no restart
+//! is needed when the HSM returns. A rejected PIN is never retried, because tokens lock after a few
+//! failed logins.
 //!
-//! The PIN is in no message and no `Debug` output.
+//! The PIN never appears in messages or `Debug` output.
 
 mod error;
 mod library;
@@ -25,102 +26,113 @@ use quorate_identity::{PublicKey, RemoteError, RemoteSigner, SignatureScheme, Si
 use quorate_runtime::Secret;
 
 pub use error::HsmError;
-use library::Access;
-use workers::Workers;
+use library::TokenConfig;
+use workers::WorkerPool;
 
-/// How long one request to the device may take if nothing else is configured (`cryptoServiceTimeout`).
-pub const TIMEOUT: Duration = Duration::from_secs(10);
+/// The default timeout for one HSM request (`cryptoServiceTimeout`).
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Requests that are under way in the device at a time, each in a session of its own.
-pub const SESSIONS: usize = 4;
+/// The default number of concurrent HSM requests. Each uses its own PKCS#11 session.
+pub const DEFAULT_SESSIONS: usize = 4;
 
-/// The most sessions that can be configured.
+/// The maximum number of PKCS#11 sessions that can be configured.
 pub const MAX_SESSIONS: usize = 64;
 
-/// Which device, and how to talk to it.
+/// The settings for connecting to an HSM token.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The PKCS#11 library of the manufacturer.
+    /// The path of the vendor's PKCS#11 library.
     pub library: PathBuf,
-    /// The label of the token (often called partition).
+    /// The label of the token, which some vendors call a partition.
     pub token: String,
-    /// The PIN of the token's user.
+    /// The user PIN of the token.
     pub pin: Secret,
-    /// See [`SESSIONS`].
+    /// The number of concurrent PKCS#11 sessions. The default is [`DEFAULT_SESSIONS`].
     pub sessions: usize,
-    /// See [`TIMEOUT`].
+    /// The timeout for one HSM request. The default is [`DEFAULT_TIMEOUT`].
     pub timeout: Duration,
 }
 
-/// A key pair in the device.
+/// A key pair stored in the HSM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredKey {
-    /// Under which label.
+    /// The label of the key pair in the token.
     pub label: String,
-    /// The public half.
+    /// The public key of the pair.
     pub public: PublicKey,
 }
 
-/// A token of a device. Cheap to clone.
+/// A handle to one token of an HSM. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Hsm {
     token: String,
-    workers: Arc<Workers>,
+    workers: Arc<WorkerPool>,
 }
 
 impl Hsm {
-    /// Logs in to the token, so that a wrong library, label or PIN is noticed now. Blocks.
+    /// Connects and logs in to the token, so that a wrong library path, label or PIN is detected
+    /// immediately. Blocks the calling thread.
     ///
     /// # Errors
-    /// [`HsmError`] names what is wrong and the way out.
+    /// Returns an error if the library cannot be loaded, the token is missing, the PIN is rejected
+    /// or the HSM is unavailable.
     pub fn open(options: &Options) -> Result<Self, HsmError> {
-        let access = Access {
+        let access = TokenConfig {
             library: options.library.clone(),
             token: options.token.clone(),
             pin: options.pin.clone(),
         };
         let hsm = Self {
             token: options.token.clone(),
-            workers: Arc::new(Workers::start(access, options.sessions, options.timeout)?),
+            workers: Arc::new(WorkerPool::start(
+                access,
+                options.sessions,
+                options.timeout,
+            )?),
         };
         hsm.workers.run(true, |_| Ok(()))?;
         Ok(hsm)
     }
 
-    /// The label of the token.
+    /// Returns the label of the token.
     #[must_use]
     pub fn token(&self) -> &str {
         &self.token
     }
 
-    /// The keys of our schemes in the token, by label. Blocks.
+    /// Lists the token's P-256 and Ed25519 key pairs, sorted by label. Blocks the calling thread.
     ///
     /// # Errors
-    /// The device does not answer.
+    /// Returns an error if the HSM is unavailable or does not respond in time.
     pub fn keys(&self) -> Result<Vec<StoredKey>, HsmError> {
         self.workers.run(true, |connection| connection.keys())
     }
 
-    /// The public half of the key under a label. Blocks.
+    /// Returns the public key of the key pair with this label, or `None` if there is no such pair.
+    /// Blocks the calling thread.
     ///
     /// # Errors
-    /// The device does not answer, has several keys of this label, or one of another kind than ours.
+    /// Returns an error if the HSM is unavailable, several keys have this label, or the key type is
+    /// unsupported.
     pub fn public_key(&self, label: &str) -> Result<Option<PublicKey>, HsmError> {
         let label = label.to_owned();
         self.workers
             .run(true, move |connection| connection.public_key(&label))
     }
 
-    /// Makes a key pair that can never be read out. Blocks.
+    /// Generates a key pair whose private key cannot be extracted, and returns the public key.
+    /// Blocks the calling thread.
     ///
     /// # Errors
-    /// [`HsmError::LabelTaken`] if there is a key of this label; otherwise what the device says.
+    /// Returns [`HsmError::LabelTaken`] if a key with this label exists, or another error if the
+    /// HSM fails.
     pub fn generate(&self, label: &str, scheme: SignatureScheme) -> Result<PublicKey, HsmError> {
-        let taken = label.to_owned();
-        // This also brings the connection into order, for what follows must not be repeated: it could make two keys.
+        let owned_label = label.to_owned();
+        // This check also repairs a broken session. The generation itself must not be retried,
+        // because that could create two keys.
         let exists = self
             .workers
-            .run(true, move |connection| connection.is_taken(&taken))?;
+            .run(true, move |connection| connection.has_label(&owned_label))?;
         if exists {
             return Err(HsmError::LabelTaken {
                 token: self.token.clone(),
@@ -132,19 +144,21 @@ impl Hsm {
             .run(false, move |connection| connection.generate(&label, scheme))
     }
 
-    /// The key under a label as one that signs, if its public half is `public`. Blocks.
+    /// Returns a signing key backed by the key pair with this label, after checking that its public
+    /// key is `public`. Blocks the calling thread.
     ///
     /// # Errors
-    /// There is no such key, it is another one, or the device does not answer.
+    /// Returns an error if the key is missing or does not match `public`, or if the HSM is
+    /// unavailable.
     pub fn signing_key(&self, label: &str, public: &PublicKey) -> Result<SigningKey, HsmError> {
         match self.public_key(label)? {
-            Some(held) if held == *public => {}
-            Some(held) => {
-                return Err(HsmError::OtherKey {
+            Some(actual) if actual == *public => {}
+            Some(actual) => {
+                return Err(HsmError::KeyMismatch {
                     token: self.token.clone(),
                     label: label.to_owned(),
-                    wanted: public.to_string_short(),
-                    held: held.to_string_short(),
+                    expected: public.to_string_short(),
+                    actual: actual.to_string_short(),
                 });
             }
             None => {
@@ -154,7 +168,7 @@ impl Hsm {
                 });
             }
         }
-        let signer = Key {
+        let signer = HsmSigner {
             hsm: self.clone(),
             label: label.to_owned(),
             scheme: public.scheme(),
@@ -163,15 +177,15 @@ impl Hsm {
     }
 }
 
-/// One key of a token.
+/// Signs with one private key in an HSM token.
 #[derive(Debug)]
-struct Key {
+struct HsmSigner {
     hsm: Hsm,
     label: String,
     scheme: SignatureScheme,
 }
 
-impl RemoteSigner for Key {
+impl RemoteSigner for HsmSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, RemoteError> {
         let (label, scheme, message) = (self.label.clone(), self.scheme, message.to_vec());
         let sign = move || {
@@ -179,7 +193,7 @@ impl RemoteSigner for Key {
                 connection.sign(&label, scheme, &message)
             })
         };
-        without_holding_up_tasks(sign).map_err(RemoteError::from)
+        run_blocking(sign).map_err(RemoteError::from)
     }
 }
 
@@ -187,17 +201,18 @@ impl From<HsmError> for RemoteError {
     fn from(error: HsmError) -> Self {
         Self {
             transient: error.is_transient(),
-            reason: quorate_runtime::tasks::chain(&error),
+            reason: quorate_runtime::tasks::error_chain(&error),
         }
     }
 }
 
-/// TLS handshakes sign on a thread that also carries other tasks; these move elsewhere while it waits.
-fn without_holding_up_tasks<T>(work: impl FnOnce() -> T) -> T {
+/// Runs blocking work without stalling other async tasks. TLS handshakes sign on a Tokio worker
+/// thread, so its other tasks are moved to another thread first.
+fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
-    let carries_tasks = Handle::try_current()
+    let is_multi_thread_runtime = Handle::try_current()
         .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if carries_tasks {
+    if is_multi_thread_runtime {
         tokio::task::block_in_place(work)
     } else {
         work()

@@ -1,10 +1,10 @@
-//! The library and its sessions.
+//! Manages PKCS#11 libraries and their session pools.
 //!
-//! A PKCS#11 library is initialised once in a process, whoever uses it, and ends for all at once. So there is one
-//! [`Library`] for each file, shared by all tokens that are open in the process. It keeps idle sessions, lends them out,
-//! and starts itself anew when a fresh session does not help: some libraries see a device that came back only then. To end
-//! a library while a call is under way in it would be undefined, hence it is condemned first and ended by whoever finds
-//! that nothing is lent out.
+//! A PKCS#11 library is initialised and finalised for the whole process. There is therefore one
+//! [`Pkcs11Library`] per library file, shared by all tokens. It pools idle sessions, and
+//! reinitialises the library if a new session also fails, because some libraries detect a
+//! reconnected HSM only then. Finalising a library during a call is undefined behaviour, so a
+//! restart is first marked as pending and performed once no session is in use.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,175 +19,183 @@ use cryptoki::types::AuthPin;
 use quorate_runtime::Secret;
 
 use crate::HsmError;
-use crate::token::Connection;
+use crate::token::TokenSession;
 
-/// Whose sessions.
+/// The library path, label and PIN needed to open a session with a token.
 #[derive(Debug, Clone)]
-pub(crate) struct Access {
+pub(crate) struct TokenConfig {
     pub(crate) library: PathBuf,
     pub(crate) token: String,
     pub(crate) pin: Secret,
 }
 
-/// The libraries in use, by file: the state is the process's anyway.
-static LIBRARIES: Mutex<BTreeMap<PathBuf, Arc<Library>>> = Mutex::new(BTreeMap::new());
+/// The loaded libraries by path. This is global because PKCS#11 state is process-wide.
+static LIBRARIES: Mutex<BTreeMap<PathBuf, Arc<Pkcs11Library>>> = Mutex::new(BTreeMap::new());
 
-/// One library.
+/// A PKCS#11 library and its pool of sessions.
 #[derive(Debug)]
-pub(crate) struct Library {
+pub(crate) struct Pkcs11Library {
     path: PathBuf,
-    state: Mutex<State>,
-    returned: Condvar,
+    state: Mutex<LibraryState>,
+    session_released: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct LibraryState {
     context: Option<Pkcs11>,
-    /// Counts the starts of the library; sessions of earlier ones mean nothing.
+    /// Incremented each time the library is initialised. Sessions from an earlier generation are
+    /// invalid.
     generation: u64,
-    condemned: bool,
-    /// Sessions that are lent out or being opened.
-    lent: usize,
-    idle: Vec<Connection>,
+    restart_pending: bool,
+    /// The number of sessions that are in use or being opened.
+    sessions_in_use: usize,
+    idle: Vec<TokenSession>,
 }
 
-/// How far to go to get a session that works.
+/// The way to obtain a session. Each retry escalates to the next strategy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Effort {
-    /// An idle one will do.
-    Any,
-    /// A new one.
-    Fresh,
-    /// A new one of a library started anew.
-    Restarted,
+pub(crate) enum SessionStrategy {
+    /// Reuses an idle session if there is one.
+    ReuseIdle,
+    /// Discards the token's idle sessions and opens a new one.
+    OpenNew,
+    /// Reinitialises the library and then opens a new session.
+    RestartLibrary,
 }
 
-impl Library {
-    /// The library of this file.
-    pub(crate) fn of(path: &Path) -> Arc<Self> {
+impl Pkcs11Library {
+    /// Returns the process-wide instance for the library at `path`.
+    pub(crate) fn for_path(path: &Path) -> Arc<Self> {
         let mut libraries = LIBRARIES.lock().unwrap_or_else(PoisonError::into_inner);
         let library = libraries.entry(path.to_owned()).or_insert_with(|| {
             Arc::new(Self {
                 path: path.to_owned(),
                 state: Mutex::default(),
-                returned: Condvar::new(),
+                session_released: Condvar::new(),
             })
         });
         Arc::clone(library)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, LibraryState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does `work` in a session of the token, trying harder and harder to get one that works. Work that is not
-    /// `repeatable` is begun once.
-    pub(crate) fn work<T>(
+    /// Runs `work` in a session of the token, retrying connection errors with escalating
+    /// [`SessionStrategy`] values. Work that is not `idempotent` is started at most once.
+    pub(crate) fn with_session<T>(
         &self,
-        access: &Access,
-        pin_refused: &AtomicBool,
+        config: &TokenConfig,
+        pin_rejected: &AtomicBool,
         deadline: Instant,
-        repeatable: bool,
-        work: &dyn Fn(&mut Connection) -> Result<T, HsmError>,
+        idempotent: bool,
+        work: &dyn Fn(&mut TokenSession) -> Result<T, HsmError>,
     ) -> Result<T, HsmError> {
-        let efforts = [Effort::Any, Effort::Fresh, Effort::Restarted];
-        let mut last = HsmError::Unavailable {
-            reason: "no session".to_owned(),
+        let strategies = [
+            SessionStrategy::ReuseIdle,
+            SessionStrategy::OpenNew,
+            SessionStrategy::RestartLibrary,
+        ];
+        let mut last_error = HsmError::Unavailable {
+            reason: "no session could be opened before the timeout".to_owned(),
         };
-        for effort in efforts {
+        for strategy in strategies {
             if Instant::now() >= deadline {
                 break;
             }
-            let mut begun = false;
-            let done =
-                self.lend(access, pin_refused, effort, deadline)
-                    .and_then(|mut connection| {
-                        begun = true;
-                        let result = work(&mut connection);
-                        let healthy = !matches!(&result, Err(error) if error.is_of_connection());
-                        self.take_back(connection, healthy);
-                        result
-                    });
-            match done {
-                Err(error) if error.is_of_connection() && (repeatable || !begun) => {
-                    tracing::debug!(token = access.token, %error, ?effort, "a request to the HSM failed");
-                    last = error;
+            let mut work_started = false;
+            let outcome = self
+                .acquire(config, pin_rejected, strategy, deadline)
+                .and_then(|mut connection| {
+                    work_started = true;
+                    let result = work(&mut connection);
+                    let healthy = !matches!(&result, Err(error) if error.is_connection_error());
+                    self.release(connection, healthy);
+                    result
+                });
+            match outcome {
+                Err(error) if error.is_connection_error() && (idempotent || !work_started) => {
+                    tracing::debug!(token = config.token, %error, ?strategy, "HSM request failed");
+                    last_error = error;
                 }
-                done => return done,
+                outcome => return outcome,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    fn lend(
+    fn acquire(
         &self,
-        access: &Access,
-        pin_refused: &AtomicBool,
-        effort: Effort,
+        config: &TokenConfig,
+        pin_rejected: &AtomicBool,
+        strategy: SessionStrategy,
         deadline: Instant,
-    ) -> Result<Connection, HsmError> {
+    ) -> Result<TokenSession, HsmError> {
         let (context, generation) = {
             let mut state = self.lock();
-            match effort {
-                Effort::Any => {
-                    let fitting = |connection: &Connection| connection.token == access.token;
-                    if !state.condemned
-                        && let Some(index) = state.idle.iter().position(fitting)
+            match strategy {
+                SessionStrategy::ReuseIdle => {
+                    let is_same_token =
+                        |connection: &TokenSession| connection.token == config.token;
+                    if !state.restart_pending
+                        && let Some(index) = state.idle.iter().position(is_same_token)
                     {
-                        state.lent += 1;
+                        state.sessions_in_use += 1;
                         return Ok(state.idle.swap_remove(index));
                     }
                 }
-                Effort::Fresh => state
+                SessionStrategy::OpenNew => state
                     .idle
-                    .retain(|connection| connection.token != access.token),
-                Effort::Restarted => {
-                    state.condemned = true;
+                    .retain(|connection| connection.token != config.token),
+                SessionStrategy::RestartLibrary => {
+                    state.restart_pending = true;
                     state.idle.clear();
                 }
             }
-            let mut state = self.started(state, deadline)?;
+            let mut state = self.ensure_initialised(state, deadline)?;
             let context = state.context.clone().ok_or_else(|| HsmError::Unavailable {
-                reason: "the library has not been started".to_owned(),
+                reason: "the PKCS#11 library is not initialised".to_owned(),
             })?;
-            state.lent += 1;
+            state.sessions_in_use += 1;
             (context, state.generation)
         };
-        let opened = open(&context, access, pin_refused, generation);
+        let opened = open_session(&context, config, pin_rejected, generation);
         if opened.is_err() {
-            self.returned_one(&mut self.lock());
+            self.decrement_in_use(&mut self.lock());
         }
         opened
     }
 
-    /// Starts the library, or starts it anew if it was condemned.
-    fn started<'a>(
+    /// Initialises the library if necessary. If a restart is pending, first waits for all sessions
+    /// to be released and finalises the library.
+    fn ensure_initialised<'a>(
         &self,
-        mut state: MutexGuard<'a, State>,
+        mut state: MutexGuard<'a, LibraryState>,
         deadline: Instant,
-    ) -> Result<MutexGuard<'a, State>, HsmError> {
-        while state.condemned && state.lent > 0 {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+    ) -> Result<MutexGuard<'a, LibraryState>, HsmError> {
+        while state.restart_pending && state.sessions_in_use > 0 {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Err(HsmError::Unavailable {
-                    reason: "calls under way do not end".to_owned(),
+                    reason: "cannot restart the PKCS#11 library while calls are still in progress"
+                        .to_owned(),
                 });
             }
             state = self
-                .returned
-                .wait_timeout(state, left)
+                .session_released
+                .wait_timeout(state, remaining)
                 .unwrap_or_else(PoisonError::into_inner)
                 .0;
         }
-        if state.condemned {
-            state.condemned = false;
+        if state.restart_pending {
+            state.restart_pending = false;
             if let Some(context) = state.context.take() {
-                // What it says does not matter: it is started again in any case.
+                // Ignore errors, because the library is reinitialised regardless.
                 let _ = context.finalize();
             }
         }
         if state.context.is_none() {
-            let context = Pkcs11::new(&self.path).map_err(|error| HsmError::Library {
+            let context = Pkcs11::new(&self.path).map_err(|error| HsmError::LibraryLoad {
                 library: self.path.clone(),
                 reason: error.to_string(),
             })?;
@@ -201,51 +209,51 @@ impl Library {
         Ok(state)
     }
 
-    fn take_back(&self, connection: Connection, healthy: bool) {
+    fn release(&self, connection: TokenSession, healthy: bool) {
         let mut state = self.lock();
-        if healthy && !state.condemned && connection.generation == state.generation {
+        if healthy && !state.restart_pending && connection.generation == state.generation {
             state.idle.push(connection);
         } else {
-            // Closed before the library can be ended.
+            // Close the session before the library can be finalised.
             drop(connection);
         }
-        self.returned_one(&mut state);
+        self.decrement_in_use(&mut state);
     }
 
-    fn returned_one(&self, state: &mut State) {
-        state.lent -= 1;
-        self.returned.notify_all();
+    fn decrement_in_use(&self, state: &mut LibraryState) {
+        state.sessions_in_use -= 1;
+        self.session_released.notify_all();
     }
 }
 
-fn open(
+fn open_session(
     context: &Pkcs11,
-    access: &Access,
-    pin_refused: &AtomicBool,
+    config: &TokenConfig,
+    pin_rejected: &AtomicBool,
     generation: u64,
-) -> Result<Connection, HsmError> {
-    let refused = |reason: String| HsmError::PinRefused {
-        token: access.token.clone(),
+) -> Result<TokenSession, HsmError> {
+    let pin_error = |reason: String| HsmError::PinRejected {
+        token: config.token.clone(),
         reason,
     };
-    if pin_refused.load(Ordering::Acquire) {
-        return Err(refused("earlier".to_owned()));
+    if pin_rejected.load(Ordering::Acquire) {
+        return Err(pin_error("in an earlier attempt".to_owned()));
     }
-    let mut present = Vec::new();
+    let mut available = Vec::new();
     let mut found = None;
     for slot in context.get_slots_with_initialized_token()? {
         let label = context.get_token_info(slot)?.label().trim_end().to_owned();
-        if label == access.token {
+        if label == config.token {
             found = Some(slot);
         }
-        present.push(label);
+        available.push(label);
     }
     let slot = found.ok_or_else(|| HsmError::TokenMissing {
-        token: access.token.clone(),
-        present,
+        token: config.token.clone(),
+        available,
     })?;
     let session = context.open_rw_session(slot)?;
-    let pin = AuthPin::new(access.pin.expose().to_owned().into());
+    let pin = AuthPin::new(config.pin.expose().to_owned().into());
     match session.login(UserType::User, Some(&pin)) {
         Ok(()) | Err(Pkcs11Error::Pkcs11(RvError::UserAlreadyLoggedIn, _)) => {}
         Err(Pkcs11Error::Pkcs11(
@@ -256,10 +264,10 @@ fn open(
             | RvError::PinLocked),
             _,
         )) => {
-            pin_refused.store(true, Ordering::Release);
-            return Err(refused(code.to_string()));
+            pin_rejected.store(true, Ordering::Release);
+            return Err(pin_error(code.to_string()));
         }
         Err(error) => return Err(error.into()),
     }
-    Ok(Connection::new(session, access.token.clone(), generation))
+    Ok(TokenSession::new(session, config.token.clone(), generation))
 }

@@ -1,4 +1,4 @@
-//! What is asked of a token: keys by label, signatures, new keys.
+//! Operations on a PKCS#11 token: looking up keys by label, signing and key generation.
 
 use std::collections::BTreeMap;
 
@@ -10,33 +10,34 @@ use quorate_identity::{PublicKey, SecureHash, SignatureScheme};
 
 use crate::{HsmError, StoredKey};
 
-/// The most keys that are listed.
-const MAX_LISTED: usize = 1_000;
+/// The maximum number of public key objects that are examined when listing keys.
+const MAX_LISTED_KEYS: usize = 1_000;
 
-/// The object identifier of P-256 in DER.
+/// The DER-encoded object identifier of the P-256 curve.
 const P256_PARAMETERS: [u8; 10] = [0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
 
-/// The name of Ed25519's curve as PKCS#11 wants it: a printable string.
+/// The name of the Ed25519 curve as a DER PrintableString, as PKCS#11 requires.
 const ED25519_PARAMETERS: [u8; 14] = *b"\x13\x0cedwards25519";
 
-/// Its object identifier, which some devices show instead.
-const ED25519_IDENTIFIER: [u8; 5] = [0x06, 0x03, 0x2b, 0x65, 0x70];
+/// The DER-encoded object identifier of Ed25519, which some HSMs return instead of the curve name.
+const ED25519_OID: [u8; 5] = [0x06, 0x03, 0x2b, 0x65, 0x70];
 
-/// The tag of an octet string, in which a public point comes packed.
+/// The DER tag of the OCTET STRING that wraps a public key's curve point.
 const OCTET_STRING: u8 = 0x04;
 
-/// A session that is logged in to a token.
+/// A PKCS#11 session that is logged in to a token.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub(crate) struct TokenSession {
     session: Session,
     pub(crate) token: String,
-    /// Of which start of the library.
+    /// The library generation in which the session was opened. A restart of the library invalidates
+    /// older sessions.
     pub(crate) generation: u64,
-    /// Private keys that were looked up.
+    /// A cache of private key handles by label.
     handles: BTreeMap<String, ObjectHandle>,
 }
 
-impl Connection {
+impl TokenSession {
     pub(crate) const fn new(session: Session, token: String, generation: u64) -> Self {
         Self {
             session,
@@ -46,7 +47,7 @@ impl Connection {
         }
     }
 
-    /// Signs with the private key of a label: 64 bytes.
+    /// Signs `message` with the private key that has this label, and returns the 64-byte signature.
     pub(crate) fn sign(
         &mut self,
         label: &str,
@@ -56,7 +57,7 @@ impl Connection {
         let key = self.private_key(label)?;
         let signed = match scheme {
             SignatureScheme::EcdsaP256 => {
-                let digest = SecureHash::of(message);
+                let digest = SecureHash::sha256(message);
                 self.session.sign(&Mechanism::Ecdsa, key, digest.as_bytes())
             }
             SignatureScheme::Ed25519 => {
@@ -71,10 +72,12 @@ impl Connection {
         if let Some(handle) = self.handles.get(label) {
             return Ok(*handle);
         }
-        let Some(handle) = self.one(ObjectClass::PRIVATE_KEY, label)? else {
-            // Only keys that were seen are asked to sign, and a token that goes in the midst of a search looks empty.
+        let Some(handle) = self.find_unique(ObjectClass::PRIVATE_KEY, label)? else {
+            // Treat this as a transient failure. Only keys that existed earlier are used for
+            // signing, and a token that is removed during a search appears empty.
             let reason = format!(
-                "the token {:?} no longer shows the key {label:?}; bring it back",
+                "the key {label:?} is no longer visible in the token {:?}; reconnect the \
+                 token or restore the key",
                 self.token
             );
             return Err(HsmError::Unavailable { reason });
@@ -91,42 +94,47 @@ impl Connection {
         Ok(self.session.find_objects(&template)?)
     }
 
-    fn one(&self, class: ObjectClass, label: &str) -> Result<Option<ObjectHandle>, HsmError> {
+    fn find_unique(
+        &self,
+        class: ObjectClass,
+        label: &str,
+    ) -> Result<Option<ObjectHandle>, HsmError> {
         match *self.find(class, label)? {
             [] => Ok(None),
             [handle] => Ok(Some(handle)),
-            _ => Err(HsmError::Ambiguous {
+            _ => Err(HsmError::AmbiguousLabel {
                 token: self.token.clone(),
                 label: label.to_owned(),
             }),
         }
     }
 
-    /// Whether any key has this label.
-    pub(crate) fn is_taken(&self, label: &str) -> Result<bool, HsmError> {
+    /// Returns whether any private or public key has this label.
+    pub(crate) fn has_label(&self, label: &str) -> Result<bool, HsmError> {
         let private = self.find(ObjectClass::PRIVATE_KEY, label)?;
         let public = self.find(ObjectClass::PUBLIC_KEY, label)?;
         Ok(!private.is_empty() || !public.is_empty())
     }
 
-    /// The public half of the key pair of a label. A public key alone is none.
+    /// Returns the public key of the key pair with this label. Returns `None` unless both the
+    /// private and the public key exist.
     pub(crate) fn public_key(&self, label: &str) -> Result<Option<PublicKey>, HsmError> {
-        if self.one(ObjectClass::PRIVATE_KEY, label)?.is_none() {
+        if self.find_unique(ObjectClass::PRIVATE_KEY, label)?.is_none() {
             return Ok(None);
         }
-        let Some(handle) = self.one(ObjectClass::PUBLIC_KEY, label)? else {
+        let Some(handle) = self.find_unique(ObjectClass::PUBLIC_KEY, label)? else {
             return Ok(None);
         };
-        match self.read(handle)? {
+        match self.read_public_key(handle)? {
             Some(public) => Ok(Some(public)),
-            None => Err(HsmError::Kind {
+            None => Err(HsmError::UnsupportedKeyType {
                 token: self.token.clone(),
                 label: label.to_owned(),
             }),
         }
     }
 
-    /// The key pairs of our schemes, by label.
+    /// Lists the token's P-256 and Ed25519 key pairs, sorted by label.
     pub(crate) fn keys(&self) -> Result<Vec<StoredKey>, HsmError> {
         let template = [Attribute::Class(ObjectClass::PUBLIC_KEY)];
         let mut keys = Vec::new();
@@ -134,7 +142,7 @@ impl Connection {
             .session
             .find_objects(&template)?
             .into_iter()
-            .take(MAX_LISTED)
+            .take(MAX_LISTED_KEYS)
         {
             let attributes = self
                 .session
@@ -146,45 +154,46 @@ impl Connection {
             if self.find(ObjectClass::PRIVATE_KEY, &label)?.is_empty() {
                 continue;
             }
-            if let Some(public) = self.read(handle)? {
+            if let Some(public) = self.read_public_key(handle)? {
                 keys.push(StoredKey { label, public });
             }
         }
-        keys.sort_by(|one, other| one.label.cmp(&other.label));
+        keys.sort_by(|left, right| left.label.cmp(&right.label));
         Ok(keys)
     }
 
-    /// A public key, if it is one of ours.
-    fn read(&self, handle: ObjectHandle) -> Result<Option<PublicKey>, HsmError> {
-        let wanted = [AttributeType::EcParams, AttributeType::EcPoint];
+    /// Reads a public key object. Returns `None` unless it is a valid P-256 or Ed25519 key.
+    fn read_public_key(&self, handle: ObjectHandle) -> Result<Option<PublicKey>, HsmError> {
+        let attribute_types = [AttributeType::EcParams, AttributeType::EcPoint];
         let (mut parameters, mut point) = (Vec::new(), Vec::new());
-        for attribute in self.session.get_attributes(handle, &wanted)? {
+        for attribute in self.session.get_attributes(handle, &attribute_types)? {
             match attribute {
                 Attribute::EcParams(bytes) => parameters = bytes,
                 Attribute::EcPoint(bytes) => point = bytes,
                 _ => {}
             }
         }
-        // Some devices leave the packing away. The lengths tell, the first byte does not: a point begins with the same.
-        let packed = |length: usize| {
-            let header = point.len() == length + 2 && point[0] == OCTET_STRING;
-            if header && usize::from(point[1]) == length {
+        // Some HSMs omit the OCTET STRING wrapper. Detect it by length, because an uncompressed
+        // point also starts with 0x04.
+        let unwrap_point = |length: usize| {
+            let has_header = point.len() == length + 2 && point[0] == OCTET_STRING;
+            if has_header && usize::from(point[1]) == length {
                 &point[2..]
             } else {
                 &point[..]
             }
         };
         let public = if parameters == P256_PARAMETERS {
-            PublicKey::from_uncompressed_point(packed(65)).ok()
-        } else if parameters == ED25519_PARAMETERS || parameters == ED25519_IDENTIFIER {
-            PublicKey::from_bytes(SignatureScheme::Ed25519, packed(32)).ok()
+            PublicKey::from_uncompressed_point(unwrap_point(65)).ok()
+        } else if parameters == ED25519_PARAMETERS || parameters == ED25519_OID {
+            PublicKey::from_bytes(SignatureScheme::Ed25519, unwrap_point(32)).ok()
         } else {
             None
         };
         Ok(public)
     }
 
-    /// Makes a key pair under a label that is not taken.
+    /// Generates a key pair. The caller must have checked that the label is unused.
     pub(crate) fn generate(
         &self,
         label: &str,
@@ -196,8 +205,8 @@ impl Connection {
                 (Mechanism::EccEdwardsKeyPairGen, ED25519_PARAMETERS.to_vec())
             }
         };
-        // Tools show the two halves of a pair by their common identifier.
-        let identifier = SecureHash::of(label.as_bytes()).as_bytes()[..16].to_vec();
+        // PKCS#11 tools match the private and public key of a pair by their shared id.
+        let identifier = SecureHash::sha256(label.as_bytes()).as_bytes()[..16].to_vec();
         let public = [
             Attribute::Token(true),
             Attribute::Private(false),
@@ -218,9 +227,10 @@ impl Connection {
         let (public, _) = self
             .session
             .generate_key_pair(&mechanism, &public, &private)?;
-        self.read(public)?.ok_or_else(|| HsmError::Kind {
-            token: self.token.clone(),
-            label: label.to_owned(),
-        })
+        self.read_public_key(public)?
+            .ok_or_else(|| HsmError::UnsupportedKeyType {
+                token: self.token.clone(),
+                label: label.to_owned(),
+            })
     }
 }

@@ -1,9 +1,10 @@
-//! The threads that call the library, so that nobody waits longer than agreed.
+//! A thread pool for PKCS#11 calls, which lets callers time out.
 //!
-//! A call into a library cannot be interrupted. If one hangs, its thread hangs with it, and whoever asked goes on with
-//! [`HsmError::TimedOut`]; the other threads serve on. Threads end with the [`Workers`] that own them, at the latest when
-//! their call returns. They are waited for, because libraries tidy up after each thread, and crash if the process ends
-//! meanwhile; but not for long, because a device that is gone must not keep a node from stopping.
+//! A library call cannot be interrupted. If it hangs, its thread stays blocked, the caller gets
+//! [`HsmError::TimedOut`], and the other threads keep working. Dropping the [`WorkerPool`] joins
+//! the threads, because libraries run cleanup code at thread exit and crash if the process exits at
+//! the same time. The join has a short timeout, so that an unreachable HSM cannot prevent a node
+//! from stopping.
 
 use std::fmt;
 use std::sync::atomic::AtomicBool;
@@ -13,111 +14,112 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::HsmError;
-use crate::library::{Access, Library};
-use crate::token::Connection;
+use crate::library::{Pkcs11Library, TokenConfig};
+use crate::token::TokenSession;
 
-/// Requests that wait for a thread; more are turned away.
-const MAX_WAITING: usize = 1_024;
+/// The maximum number of requests waiting for a worker thread. Further requests are rejected.
+const MAX_QUEUED_REQUESTS: usize = 1_024;
 
-/// How long all threads together may take to end. Those that hang are left behind.
-const END_PATIENCE: Duration = Duration::from_secs(1);
+/// The total time allowed for the worker threads to exit. Threads that are still blocked are
+/// detached.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often it is looked whether a thread has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// The poll interval while waiting for a worker thread to exit.
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A request: it finds out itself whether somebody still waits for it.
-type Job = Box<dyn FnOnce(&Serving) + Send>;
+/// A queued HSM request. It does nothing if its deadline has already passed.
+type Job = Box<dyn FnOnce(&WorkerContext) + Send>;
 
-/// What a thread needs.
-struct Serving {
-    access: Access,
-    library: Arc<Library>,
-    pin_refused: AtomicBool,
+/// The state shared by the worker threads of one token.
+struct WorkerContext {
+    config: TokenConfig,
+    library: Arc<Pkcs11Library>,
+    pin_rejected: AtomicBool,
 }
 
-/// The threads of one token.
-pub(crate) struct Workers {
-    /// There until the threads are to end.
+/// The worker threads that make PKCS#11 calls for one token.
+pub(crate) struct WorkerPool {
+    /// The job queue. Setting it to `None` makes the threads exit.
     jobs: Option<SyncSender<Job>>,
     threads: Vec<JoinHandle<()>>,
     timeout: Duration,
 }
 
-impl fmt::Debug for Workers {
+impl fmt::Debug for WorkerPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Workers")
+        f.debug_struct("WorkerPool")
             .field("timeout", &self.timeout)
             .finish_non_exhaustive()
     }
 }
 
-impl Workers {
-    /// Starts as many threads as there may be sessions.
+impl WorkerPool {
+    /// Starts one worker thread per session.
     pub(crate) fn start(
-        access: Access,
+        config: TokenConfig,
         sessions: usize,
         timeout: Duration,
     ) -> Result<Self, HsmError> {
-        let serving = Arc::new(Serving {
-            library: Library::of(&access.library),
-            access,
-            pin_refused: AtomicBool::new(false),
+        let context = Arc::new(WorkerContext {
+            library: Pkcs11Library::for_path(&config.library),
+            config,
+            pin_rejected: AtomicBool::new(false),
         });
-        let (jobs, waiting) = sync_channel::<Job>(MAX_WAITING);
-        let waiting = Arc::new(Mutex::new(waiting));
-        let mut workers = Self {
+        let (jobs, job_receiver) = sync_channel::<Job>(MAX_QUEUED_REQUESTS);
+        let job_receiver = Arc::new(Mutex::new(job_receiver));
+        let mut pool = Self {
             jobs: Some(jobs),
             threads: Vec::new(),
             timeout,
         };
         for number in 0..sessions.max(1) {
-            let (serving, waiting) = (Arc::clone(&serving), Arc::clone(&waiting));
+            let (context, job_receiver) = (Arc::clone(&context), Arc::clone(&job_receiver));
             let thread = thread::Builder::new()
                 .name(format!("hsm {number}"))
-                .spawn(move || serve(&serving, &waiting))
+                .spawn(move || run_worker(&context, &job_receiver))
                 .map_err(|error| HsmError::Unavailable {
-                    reason: format!("no thread could be started: {error}"),
+                    reason: format!("cannot start a worker thread: {error}"),
                 })?;
-            workers.threads.push(thread);
+            pool.threads.push(thread);
         }
-        Ok(workers)
+        Ok(pool)
     }
 
-    /// Has `work` done in a session, and waits for it as long as agreed. Work that is `repeatable` is tried again in
-    /// another session if the first one turns out to be broken.
+    /// Runs `work` on a worker thread and waits for the result, up to the configured timeout. If
+    /// the session is broken, `idempotent` work is retried in another session.
     pub(crate) fn run<T: Send + 'static>(
         &self,
-        repeatable: bool,
-        work: impl Fn(&mut Connection) -> Result<T, HsmError> + Send + 'static,
+        idempotent: bool,
+        work: impl Fn(&mut TokenSession) -> Result<T, HsmError> + Send + 'static,
     ) -> Result<T, HsmError> {
         let deadline = Instant::now() + self.timeout;
-        let (reply, answer) = sync_channel(1);
-        let job: Job = Box::new(move |serving| {
+        let (result_sender, result_receiver) = sync_channel(1);
+        let job: Job = Box::new(move |context| {
             if Instant::now() >= deadline {
                 return;
             }
-            let done = serving.library.work(
-                &serving.access,
-                &serving.pin_refused,
+            let result = context.library.with_session(
+                &context.config,
+                &context.pin_rejected,
                 deadline,
-                repeatable,
+                idempotent,
                 &work,
             );
-            // Nobody may be waiting any more.
-            let _ = reply.send(done);
+            // The caller may already have timed out.
+            let _ = result_sender.send(result);
         });
-        let ended = || HsmError::Unavailable {
-            reason: "its threads have ended".to_owned(),
+        let stopped_error = || HsmError::Unavailable {
+            reason: "the HSM worker threads have stopped".to_owned(),
         };
-        let jobs = self.jobs.as_ref().ok_or_else(ended)?;
+        let jobs = self.jobs.as_ref().ok_or_else(stopped_error)?;
         jobs.try_send(job).map_err(|error| match error {
             TrySendError::Full(_) => HsmError::Busy {
-                waiting: MAX_WAITING,
+                limit: MAX_QUEUED_REQUESTS,
             },
-            TrySendError::Disconnected(_) => ended(),
+            TrySendError::Disconnected(_) => stopped_error(),
         })?;
-        match answer.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-            Ok(done) => done,
+        match result_receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+            Ok(result) => result,
             Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
                 Err(HsmError::TimedOut {
                     after: self.timeout,
@@ -127,30 +129,30 @@ impl Workers {
     }
 }
 
-impl Drop for Workers {
+impl Drop for WorkerPool {
     fn drop(&mut self) {
         self.jobs = None;
-        let deadline = Instant::now() + END_PATIENCE;
+        let deadline = Instant::now() + JOIN_TIMEOUT;
         for thread in self.threads.drain(..) {
             while !thread.is_finished() && Instant::now() < deadline {
-                thread::sleep(LOOK_EVERY);
+                thread::sleep(JOIN_POLL_INTERVAL);
             }
             if thread.is_finished() {
-                // A panic has been shown by whoever waited for the answer.
+                // Ignore a panic, because the affected request has already failed.
                 let _ = thread.join();
             }
         }
     }
 }
 
-fn serve(serving: &Serving, waiting: &Mutex<Receiver<Job>>) {
+fn run_worker(context: &WorkerContext, job_receiver: &Mutex<Receiver<Job>>) {
     loop {
-        let next = waiting
+        let next = job_receiver
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .recv();
         match next {
-            Ok(job) => job(serving),
+            Ok(job) => job(context),
             Err(_) => return,
         }
     }

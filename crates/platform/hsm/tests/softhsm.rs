@@ -1,4 +1,4 @@
-//! Keys in SoftHSM: made, listed, signing, away and back.
+//! Tests key generation, listing, signing and recovery from token outages against SoftHSM.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -24,7 +24,7 @@ fn options() -> Options {
 }
 
 #[test]
-fn keys_are_made_listed_and_sign() {
+fn generated_keys_are_listed_and_sign() {
     with_token(TOKEN, |_| {
         let hsm = Hsm::open(&options()).unwrap();
         assert!(hsm.keys().unwrap().is_empty());
@@ -36,7 +36,7 @@ fn keys_are_made_listed_and_sign() {
             assert_eq!(hsm.public_key(label).unwrap(), Some(public.clone()));
             let key = hsm.signing_key(label, &public).unwrap();
             assert!(key.is_remote() && key.pair().is_none());
-            // Half of all ECDSA signatures come with the larger S.
+            // Half of all raw ECDSA signatures have a high S and need normalisation.
             for number in 0..16_u8 {
                 let signature = key.sign(&[number; 100]).unwrap();
                 public.verify(&[number; 100], &signature).unwrap();
@@ -53,7 +53,7 @@ fn keys_are_made_listed_and_sign() {
         assert_eq!(labels, ["identity", "second"]);
         let other = KeyPair::generate(SignatureScheme::EcdsaP256);
         let error = hsm.signing_key("identity", other.public()).unwrap_err();
-        assert!(matches!(error, HsmError::OtherKey { .. }), "{error}");
+        assert!(matches!(error, HsmError::KeyMismatch { .. }), "{error}");
         let error = hsm.signing_key("third", other.public()).unwrap_err();
         assert!(matches!(error, HsmError::KeyMissing { .. }), "{error}");
         assert!(!error.is_transient());
@@ -61,7 +61,7 @@ fn keys_are_made_listed_and_sign() {
 }
 
 #[test]
-fn what_is_configured_wrongly_is_named() {
+fn misconfiguration_has_specific_errors() {
     with_token(TOKEN, |_| {
         let mut wrong = options();
         wrong.token = "elsewhere".to_owned();
@@ -71,19 +71,19 @@ fn what_is_configured_wrongly_is_named() {
         wrong = options();
         wrong.library = "/nowhere/libpkcs11.so".into();
         let error = Hsm::open(&wrong).unwrap_err();
-        assert!(matches!(error, HsmError::Library { .. }), "{error}");
+        assert!(matches!(error, HsmError::LibraryLoad { .. }), "{error}");
 
         wrong = options();
         wrong.pin = Secret::new("not-the-pin");
         let error = Hsm::open(&wrong).unwrap_err();
-        assert!(matches!(error, HsmError::PinRefused { .. }), "{error}");
+        assert!(matches!(error, HsmError::PinRejected { .. }), "{error}");
         assert!(!error.is_transient());
         assert!(!format!("{error} {error:?} {wrong:?}").contains("not-the-pin"));
     });
 }
 
 #[test]
-fn a_token_that_went_away_and_came_back_signs_again() {
+fn signing_resumes_after_token_outage() {
     with_token(TOKEN, |tokens| {
         let hsm = Hsm::open(&options()).unwrap();
         let public = hsm
@@ -92,21 +92,21 @@ fn a_token_that_went_away_and_came_back_signs_again() {
         let key = hsm.signing_key("identity", &public).unwrap();
         key.sign(b"before").unwrap();
 
-        tokens.take_away().unwrap();
-        let began = Instant::now();
+        tokens.unplug().unwrap();
+        let started = Instant::now();
         let error = key.sign(b"meanwhile").unwrap_err();
         assert!(error.is_transient(), "{error}");
         assert!(matches!(error, SigningError::Unavailable { .. }));
-        assert!(began.elapsed() < Duration::from_secs(11));
+        assert!(started.elapsed() < Duration::from_secs(11));
 
-        tokens.bring_back().unwrap();
+        tokens.plug_in().unwrap();
         let signature = key.sign(b"after").unwrap();
         public.verify(b"after", &signature).unwrap();
     });
 }
 
 #[test]
-fn many_sign_at_a_time_while_the_token_comes_and_goes() {
+fn concurrent_signing_survives_token_outages() {
     with_token(TOKEN, |tokens| {
         let hsm = Hsm::open(&options()).unwrap();
         let public = hsm
@@ -115,7 +115,7 @@ fn many_sign_at_a_time_while_the_token_comes_and_goes() {
         let key = hsm.signing_key("identity", &public).unwrap();
         let (signed, failed) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let done = AtomicBool::new(false);
-        // Also ends the signers if the main thread panics.
+        // The deadline also stops the signing threads if the main thread panics.
         let deadline = Instant::now() + Duration::from_secs(60);
         let wait_for_more = |counter: &AtomicUsize, more: usize| {
             let target = counter.load(Ordering::SeqCst) + more;
@@ -148,9 +148,9 @@ fn many_sign_at_a_time_while_the_token_comes_and_goes() {
             }
             for _ in 0..3 {
                 wait_for_more(&signed, signatures);
-                tokens.take_away().unwrap();
+                tokens.unplug().unwrap();
                 wait_for_more(&failed, 8);
-                tokens.bring_back().unwrap();
+                tokens.plug_in().unwrap();
             }
             wait_for_more(&signed, signatures);
             done.store(true, Ordering::SeqCst);

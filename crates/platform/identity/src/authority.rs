@@ -1,11 +1,11 @@
-//! Issuing certificates: authorities for development and for bootstrapping a network.
+//! Issues certificates for development networks and for bootstrapping a network.
 //!
-//! [`CertificateAuthority`] is the top of the hierarchy: root, doorman, network map signer. What it admits is a node with
-//! its [`NodeKeys`](crate::NodeKeys). A network in production has its own authority elsewhere; what its nodes have is still
-//! `NodeKeys`.
+//! [`CertificateAuthority`] is the top of the hierarchy: the root CA, the doorman and the network
+//! map signer. It certifies the [`NodeKeys`](crate::NodeKeys) of nodes. A production network has
+//! its own external CA, but its nodes still use `NodeKeys`.
 //!
-//! Certificates are written by `rcgen`, names and role extension by us. Files are the business of
-//! [`crate::key_store`].
+//! `rcgen` encodes the certificates, and this crate supplies the names and the role extension.
+//! [`crate::key_store`] stores keys in files.
 
 use std::fmt;
 use std::path::Path;
@@ -23,118 +23,126 @@ use crate::certificate::{
 };
 use crate::der;
 use crate::hash::SecureHash;
-use crate::key_store::{KeyStore, KeyStoreError, Reading, insert_identity};
+use crate::key_store::{KeyStore, KeyStoreError, KeyStoreReader, insert_identity};
 use crate::keys::{KeyPair, PublicKey, SignatureScheme};
 use crate::name::{Attribute, NameError, X500Name};
 use crate::party::Party;
-use crate::signing::{RemoteError, SigningError, SigningKey, x509_form};
+use crate::signing::{RemoteError, SigningError, SigningKey, encode_for_x509};
 
-/// How long the certificates of a node's identity and of its TLS key count, in days (ten years, as Corda's).
+/// The validity period of a node's legal identity and TLS certificates, in days (ten years, as in
+/// Corda).
 pub const NODE_CERTIFICATE_DAYS: i64 = 3_650;
 
-/// How long the certificates of a generated authority count, in days; and what it certifies, if it lasts so long itself. A
-/// node's authority must outlive what it issues, or could not renew it.
-pub const AUTHORITY_CERTIFICATE_DAYS: i64 = 7_300;
+/// The validity period of a generated CA's certificates, in days. Certificates issued by its
+/// doorman get the same period, capped at the doorman's expiry. A node CA must outlive the
+/// certificates that it issues, or it could not renew them.
+pub const CA_CERTIFICATE_DAYS: i64 = 7_300;
 
-/// By how many days new certificates are antedated, for peers whose clock is behind.
+/// The number of days by which new certificates are backdated, to tolerate peers whose clock is
+/// behind.
 pub const BACKDATING_DAYS: i64 = 1;
 
-/// The role extension's object identifier in numbers, see [`crate::certificate::ROLE_OID`].
+/// The numeric form of [`crate::certificate::ROLE_OID`], the object identifier of the role
+/// extension.
 const ROLE_OID_NUMBERS: &[u64] = &[1, 3, 6, 1, 4, 1, 50530, 1, 1];
 
-/// How many authorities may follow below each kind: root, doorman, node CA, identity.
+/// The path length constraints (the number of subordinate CAs allowed) of the root, the doorman and
+/// a node CA.
 const ROOT_PATH_LENGTH: u8 = 2;
 const DOORMAN_PATH_LENGTH: u8 = 1;
 const NODE_CA_PATH_LENGTH: u8 = 0;
 
-/// Why a certificate was not issued.
+/// The reason why a certificate cannot be issued.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum IssueError {
-    /// The issuer's own certificate does not count at that time.
-    #[error("the certificate of the issuer {issuer} is valid from {} to {} only, and it is {now}", .validity.not_before, .validity.not_after)]
+    /// The issuer's own certificate is not valid at the time of issuance.
+    #[error("the certificate of the issuer {issuer} is only valid from {} to {}, but the current \
+         time is {now}", .validity.not_before, .validity.not_after)]
     IssuerNotValid {
-        /// Who should issue.
+        /// The name of the issuer.
         issuer: X500Name,
-        /// When it could.
+        /// The validity period of the issuer's certificate.
         validity: Validity,
-        /// The time of the attempt.
+        /// The time at which issuance was attempted.
         now: UnixTime,
     },
-    /// The authority does not issue such certificates to others.
-    #[error("a certificate authority does not issue certificates for the role {role}")]
+    /// The CA does not issue certificates with the requested role.
+    #[error("the network CA does not issue certificates with the role {role}")]
     RoleNotIssued {
-        /// The role.
+        /// The requested certificate role.
         role: CertRole,
     },
-    /// The name given to the authority leaves no room for those of its parts.
-    #[error("no authority can be named after {name}")]
+    /// The CA's name does not form a valid legal name when the common names of the root, doorman
+    /// and network map signer are added.
+    #[error("cannot derive CA names from {name}")]
     Name {
-        /// The name given.
+        /// The name that was given for the CA.
         name: X500Name,
-        /// The reason.
+        /// The reason why the derived name is invalid.
         source: NameError,
     },
-    /// The issuer's key is in a device that did not sign.
-    #[error("{issuer} could not sign a certificate")]
+    /// The HSM that holds the issuer's key failed to sign the certificate.
+    #[error("cannot sign a certificate with the key of {issuer}")]
     Signing {
-        /// Who should issue.
+        /// The name of the issuer.
         issuer: X500Name,
-        /// What the device says.
+        /// The error that the HSM reported.
         source: SigningError,
     },
-    /// A key could not be made where it shall be kept.
-    #[error("no key could be made for {subject}")]
+    /// The key provider failed to generate a key.
+    #[error("cannot generate a key for {subject}")]
     Key {
-        /// Whose key.
+        /// The name of the key's intended owner.
         subject: X500Name,
-        /// What its keeper says.
+        /// The error that the key provider reported.
         source: RemoteError,
     },
-    /// The builder refused.
-    #[error("the certificate of {subject} could not be written: {reason}")]
+    /// The certificate library failed to build the certificate.
+    #[error("cannot build the certificate of {subject}: {reason}")]
     Build {
-        /// Whose certificate.
+        /// The subject of the certificate.
         subject: X500Name,
-        /// What the builder says.
+        /// The error message of the certificate library.
         reason: String,
     },
-    /// The builder made what we do not read.
-    #[error("the certificate of {subject} could not be read back")]
+    /// The newly built certificate cannot be parsed by this crate.
+    #[error("cannot parse the newly built certificate of {subject}")]
     ReadBack {
-        /// Whose certificate.
+        /// The subject of the certificate.
         subject: X500Name,
-        /// The reason.
+        /// The parse error.
         source: CertificateError,
     },
 }
 
-/// A key together with the path of certificates that says whose it is and what for.
+/// A signing key together with the certificate path that states its owner and its role.
 #[derive(Clone)]
 pub struct Identity {
     key: SigningKey,
     path: CertificatePath,
 }
 
-/// Why a key and a path are not an identity.
+/// The error returned when a private key does not match the leaf of a certificate path.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the certificate of {subject} certifies another key ({certified}) than the private key at hand ({held})"
+    "the public key in the certificate of {subject} ({certified}) does not match the private \
+     key ({held})"
 )]
 pub struct KeyMismatch {
-    /// The subject of the path's leaf.
+    /// The subject of the leaf certificate.
     pub subject: X500Name,
-    /// The short form of the key in the certificate.
+    /// The short form of the public key in the certificate.
     pub certified: String,
-    /// The short form of the private key's public half.
+    /// The short form of the public key that belongs to the private key.
     pub held: String,
 }
 
 impl Identity {
-    /// An identity of a key and the path of its certificate.
+    /// Creates an identity from a signing key and its certificate path.
     ///
     /// # Errors
-    /// [`KeyMismatch`] if the certificate is that of another key.
+    /// Returns an error if the leaf certificate certifies a different key.
     pub fn new(key: impl Into<SigningKey>, path: CertificatePath) -> Result<Self, KeyMismatch> {
         let key = key.into();
         let leaf = path.leaf();
@@ -148,37 +156,39 @@ impl Identity {
         Ok(Self { key, path })
     }
 
-    /// For a path that was made for this key a moment ago.
-    pub(crate) fn certified(key: SigningKey, path: CertificatePath) -> Self {
+    /// Creates an identity without checking the key, for a certificate path that was just issued
+    /// for that key.
+    pub(crate) fn new_unchecked(key: SigningKey, path: CertificatePath) -> Self {
         Self { key, path }
     }
 
-    /// What signs.
+    /// Returns the identity's signing key.
     #[must_use]
     pub fn key(&self) -> &SigningKey {
         &self.key
     }
 
-    /// The certificates, leaf first, root last.
+    /// Returns the identity's certificate path, leaf first and root last.
     #[must_use]
     pub fn path(&self) -> &CertificatePath {
         &self.path
     }
 
-    /// Whose identity it is.
+    /// Returns the legal name in the identity's leaf certificate.
     #[must_use]
     pub fn name(&self) -> &X500Name {
         self.path.leaf().subject()
     }
 
-    /// Name and public key.
+    /// Returns the identity as a party: its legal name and public key.
     #[must_use]
     pub fn party(&self) -> Party {
         Party::new(self.name().clone(), self.key.public().clone())
     }
 
-    /// Issues a certificate to `subject` from this identity, and puts it before this identity's path.
-    fn issue(&self, subject: &Subject<'_>) -> Result<CertificatePath, IssueError> {
+    /// Issues a certificate for `subject` and returns this identity's path with the new certificate
+    /// prepended.
+    fn issue(&self, subject: &CertificateSpec<'_>) -> Result<CertificatePath, IssueError> {
         let leaf = issue(subject, self.name(), &self.key)?;
         let mut certificates = vec![leaf];
         certificates.extend_from_slice(self.path.certificates());
@@ -188,37 +198,41 @@ impl Identity {
         })
     }
 
-    /// A key in this identity's name, certified by it for `role`.
-    pub(crate) fn issue_end(
+    /// Certifies `key` for `role` under this identity's own name, and returns the resulting
+    /// end-entity identity.
+    pub(crate) fn issue_end_entity(
         &self,
         role: CertRole,
         key: SigningKey,
         now: UnixTime,
     ) -> Result<Self, IssueError> {
-        let path = self.issue(&Subject {
+        let path = self.issue(&CertificateSpec {
             name: self.name(),
             key: key.public(),
             role: Some(role),
             path_length: None,
             permitted: None,
-            validity: self.validity_below(now, NODE_CERTIFICATE_DAYS)?,
+            validity: self.issued_validity(now, NODE_CERTIFICATE_DAYS)?,
         })?;
         Ok(Self { key, path })
     }
 
-    /// The validity of something issued now: as long as wished, but not beyond the issuer's own.
-    fn validity_below(&self, now: UnixTime, days: i64) -> Result<Validity, IssueError> {
-        let own = self.path.leaf().validity();
-        if now < own.not_before || now > own.not_after {
+    /// Returns the validity period for a certificate issued at `now`: `days` days, limited to the
+    /// issuer's own validity period.
+    fn issued_validity(&self, now: UnixTime, days: i64) -> Result<Validity, IssueError> {
+        let issuer_validity = self.path.leaf().validity();
+        if now < issuer_validity.not_before || now > issuer_validity.not_after {
             return Err(IssueError::IssuerNotValid {
                 issuer: self.name().clone(),
-                validity: own,
+                validity: issuer_validity,
                 now,
             });
         }
         Ok(Validity {
-            not_before: now.plus_days(-BACKDATING_DAYS).max(own.not_before),
-            not_after: now.plus_days(days).min(own.not_after),
+            not_before: now
+                .plus_days(-BACKDATING_DAYS)
+                .max(issuer_validity.not_before),
+            not_after: now.plus_days(days).min(issuer_validity.not_after),
         })
     }
 }
@@ -232,8 +246,8 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// The authority of a network: a root that everybody trusts, the doorman that admits nodes, and the signer of the
-/// network map and parameters.
+/// The CA of a network. It consists of the root that all members trust, the doorman that certifies
+/// nodes, and the signer of the network map and the network parameters.
 #[derive(Debug, Clone)]
 pub struct CertificateAuthority {
     root: Identity,
@@ -242,41 +256,44 @@ pub struct CertificateAuthority {
 }
 
 impl CertificateAuthority {
-    /// **INSECURE, FOR DEVELOPMENT ONLY.** The authority that all nodes with `devMode = true` share.
+    /// **INSECURE, FOR DEVELOPMENT ONLY.** Returns the CA that all nodes with `devMode = true`
+    /// share.
     ///
-    /// Its private keys follow from constants in this source text: *everybody* who has the program can issue
-    /// certificates in it for any name, and sign network parameters. It exists so that nodes that are started separately
-    /// on developers' machines trust each other without a ceremony. Its keys, dates and Ed25519 signatures are
-    /// deterministic, hence its certificates are the same bytes on every machine. A node that runs for real must refuse
-    /// this root; [`CertificateAuthority::is_development_root`] recognises it.
+    /// Its private keys are derived from constants in the source code, so *anyone* with the binary
+    /// can issue certificates for any name and sign network parameters. It lets separately started
+    /// development nodes trust each other without any setup. Its keys, dates and Ed25519 signatures
+    /// are deterministic, so its certificates are byte-identical on every machine. A production
+    /// node must reject this root, which [`CertificateAuthority::is_development_root`] detects.
     #[must_use]
     pub fn development() -> Self {
-        // 2024-01-01 to 2124-01-01: beyond the life of any development network.
+        // 2024-01-01 to 2124-01-01, longer than any development network will exist.
         let validity = Validity {
             not_before: UnixTime(1_704_067_200),
             not_after: UnixTime(4_859_740_800),
         };
         let key = |purpose: &str| {
-            let seed = SecureHash::of_parts(&[DEVELOPMENT_SEED, purpose.as_bytes()]);
+            let seed = SecureHash::sha256_parts(&[DEVELOPMENT_SEED, purpose.as_bytes()]);
             KeyPair::ed25519_from_seed(seed.as_bytes())
         };
         let keys = [key("root"), key("doorman"), key("network map")];
         X500Name::new("Quorate Development INSECURE", "London", "GB")
             .map_err(|error| error.to_string())
             .and_then(|name| Self::build(&name, keys, validity).map_err(|error| error.to_string()))
-            .expect("the development authority is made of constants")
+            .expect("the development CA is built from valid constants")
     }
 
-    /// Whether `root` is the well-known root of [`CertificateAuthority::development`].
+    /// Returns whether `root` is the well-known root certificate of
+    /// [`CertificateAuthority::development`].
     #[must_use]
     pub fn is_development_root(root: &Certificate) -> bool {
         root.public_key() == Self::development().root().public_key()
     }
 
-    /// A new authority with fresh keys, named after `name` with different common names.
+    /// Generates a CA with new keys. The root, the doorman and the network map signer use `name`
+    /// with different common names.
     ///
     /// # Errors
-    /// [`IssueError`] if no certificates can be made of the name.
+    /// Returns an error if certificates cannot be issued for `name`.
     pub fn generate(
         name: &X500Name,
         scheme: SignatureScheme,
@@ -285,7 +302,7 @@ impl CertificateAuthority {
         let keys = std::array::from_fn(|_| KeyPair::generate(scheme));
         let validity = Validity {
             not_before: now.plus_days(-BACKDATING_DAYS),
-            not_after: now.plus_days(AUTHORITY_CERTIFICATE_DAYS),
+            not_after: now.plus_days(CA_CERTIFICATE_DAYS),
         };
         Self::build(name, keys, validity)
     }
@@ -295,7 +312,7 @@ impl CertificateAuthority {
         [root_key, doorman_key, network_map_key]: [KeyPair; 3],
         validity: Validity,
     ) -> Result<Self, IssueError> {
-        let called = |common_name| {
+        let with_common_name = |common_name| {
             name.with_common_name(common_name)
                 .map_err(|source| IssueError::Name {
                     name: name.clone(),
@@ -303,9 +320,9 @@ impl CertificateAuthority {
                 })
         };
         let root_key = SigningKey::from(root_key);
-        let root_name = called("Root CA")?;
+        let root_name = with_common_name("Root CA")?;
         let root = issue(
-            &Subject {
+            &CertificateSpec {
                 name: &root_name,
                 key: root_key.public(),
                 role: None,
@@ -317,19 +334,19 @@ impl CertificateAuthority {
             &root_key,
         )?;
         let root = Identity {
-            path: CertificatePath::new(vec![root]).expect("one certificate is a path"),
+            path: CertificatePath::new(vec![root]).expect("a single certificate is a valid path"),
             key: root_key,
         };
-        let doorman = root.issue(&Subject {
-            name: &called("Doorman CA")?,
+        let doorman = root.issue(&CertificateSpec {
+            name: &with_common_name("Doorman CA")?,
             key: doorman_key.public(),
             role: Some(CertRole::DoormanCa),
             path_length: Some(DOORMAN_PATH_LENGTH),
             permitted: None,
             validity,
         })?;
-        let network_map = root.issue(&Subject {
-            name: &called("Network Map")?,
+        let network_map = root.issue(&CertificateSpec {
+            name: &with_common_name("Network Map")?,
             key: network_map_key.public(),
             role: Some(CertRole::NetworkMap),
             path_length: None,
@@ -349,22 +366,23 @@ impl CertificateAuthority {
         })
     }
 
-    /// The root certificate, which members of the network trust.
+    /// Returns the root certificate, which the members of the network trust.
     #[must_use]
     pub fn root(&self) -> &Certificate {
         self.root.path.leaf()
     }
 
-    /// The identity that signs network parameters and the network map.
+    /// Returns the identity that signs the network parameters and the network map.
     #[must_use]
     pub fn network_map(&self) -> &Identity {
         &self.network_map
     }
 
-    /// Certifies `key` for a node's authority ([`CertRole::NodeCa`]) or a service ([`CertRole::ServiceIdentity`]).
+    /// Has the doorman certify `key` as a node CA ([`CertRole::NodeCa`]) or a service identity
+    /// ([`CertRole::ServiceIdentity`]).
     ///
     /// # Errors
-    /// [`IssueError`] for other roles, or if the doorman's certificate does not count at `now`.
+    /// Returns an error for any other role, or if the doorman's certificate is not valid at `now`.
     pub fn certify(
         &self,
         role: CertRole,
@@ -377,37 +395,35 @@ impl CertificateAuthority {
             CertRole::ServiceIdentity => (None, None),
             role => return Err(IssueError::RoleNotIssued { role }),
         };
-        self.doorman.issue(&Subject {
+        self.doorman.issue(&CertificateSpec {
             name,
             key,
             role: Some(role),
             path_length,
             permitted,
-            validity: self
-                .doorman
-                .validity_below(now, AUTHORITY_CERTIFICATE_DAYS)?,
+            validity: self.doorman.issued_validity(now, CA_CERTIFICATE_DAYS)?,
         })
     }
 
-    /// A fresh key certified as the identity of a service, such as a notary. The nodes that together provide the service
-    /// all get a copy: [`crate::NodeKeys::with_notary_service`].
+    /// Generates a key and certifies it as the identity of a service, such as a notary. Every node
+    /// that provides the service gets a copy through [`crate::NodeKeys::with_notary_service`].
     ///
     /// # Errors
-    /// [`IssueError`] if the doorman's certificate does not count at `now`.
+    /// Returns an error if the doorman's certificate is not valid at `now`.
     pub fn service_identity(
         &self,
         name: &X500Name,
         scheme: SignatureScheme,
         now: UnixTime,
     ) -> Result<Identity, IssueError> {
-        self.certified_service(name, KeyPair::generate(scheme).into(), now)
+        self.certify_service(name, KeyPair::generate(scheme).into(), now)
     }
 
-    /// Like [`CertificateAuthority::service_identity`], of a key that exists.
+    /// Like [`CertificateAuthority::service_identity`], but certifies an existing key.
     ///
     /// # Errors
-    /// [`IssueError`] if the doorman's certificate does not count at `now`.
-    pub fn certified_service(
+    /// Returns an error if the doorman's certificate is not valid at `now`.
+    pub fn certify_service(
         &self,
         name: &X500Name,
         key: SigningKey,
@@ -417,10 +433,10 @@ impl CertificateAuthority {
         Ok(Identity { key, path })
     }
 
-    /// Writes the authority with all its private keys into one file.
+    /// Writes the CA, including all its private keys, to one key store file.
     ///
     /// # Errors
-    /// [`KeyStoreError`] if the file could not be written.
+    /// Returns an error if the file cannot be written.
     pub fn save(&self, path: &Path, password: &str) -> Result<(), KeyStoreError> {
         let mut store = KeyStore::new();
         insert_identity(&mut store, ROOT_ALIAS, &self.root);
@@ -429,59 +445,62 @@ impl CertificateAuthority {
         store.write(path, password)
     }
 
-    /// Reads an authority that [`CertificateAuthority::save`] has written.
+    /// Loads a CA from a key store written by [`CertificateAuthority::save`].
     ///
     /// # Errors
-    /// [`KeyStoreError`] names the reason and the way out.
+    /// Returns an error if the key store cannot be read or lacks an entry. The error states the
+    /// cause and the remedy.
     pub fn load(path: &Path, password: &str) -> Result<Self, KeyStoreError> {
         let store = KeyStore::read(path, password)?;
-        let reading = Reading { path };
+        let reader = KeyStoreReader { path };
         Ok(Self {
-            root: reading.identity(&store, ROOT_ALIAS, None)?,
-            doorman: reading.identity(&store, DOORMAN_ALIAS, None)?,
-            network_map: reading.identity(&store, NETWORK_MAP_ALIAS, None)?,
+            root: reader.identity(&store, ROOT_ALIAS, None)?,
+            doorman: reader.identity(&store, DOORMAN_ALIAS, None)?,
+            network_map: reader.identity(&store, NETWORK_MAP_ALIAS, None)?,
         })
     }
 }
 
-/// Under which names the authority's key store has its entries.
+/// The aliases of the entries in the CA's key store.
 const DOORMAN_ALIAS: &str = "cordaintermediateca";
 const NETWORK_MAP_ALIAS: &str = "networkmap";
 pub(crate) const ROOT_ALIAS: &str = "cordarootca";
 
-/// Where the keys of the development authority come from. Published on purpose, see
+/// The seed of the development CA's keys. It is public on purpose: see
 /// [`CertificateAuthority::development`].
 const DEVELOPMENT_SEED: &[u8] = b"quorate development authority, version 1, INSECURE: ";
 
-/// What a certificate shall say.
-pub(crate) struct Subject<'a> {
+/// The contents of a certificate to be issued.
+pub(crate) struct CertificateSpec<'a> {
     pub(crate) name: &'a X500Name,
     pub(crate) key: &'a PublicKey,
     pub(crate) role: Option<CertRole>,
-    /// `Some` for an authority: how many authorities may follow below.
+    /// For a CA certificate, the number of subordinate CAs allowed. `None` for an end-entity
+    /// certificate.
     pub(crate) path_length: Option<u8>,
-    /// The only name subtree that an authority may certify.
+    /// The name constraint of a CA certificate: the only subtree of names that the CA may certify.
     pub(crate) permitted: Option<&'a X500Name>,
     pub(crate) validity: Validity,
 }
 
-/// Writes and signs a certificate. Checks nothing: who may issue what is decided by the callers, and by whoever validates.
+/// Builds and signs a certificate without checking that the issuer may issue it. Callers and path
+/// validation enforce those rules.
 pub(crate) fn issue(
-    subject: &Subject<'_>,
+    subject: &CertificateSpec<'_>,
     issuer: &X500Name,
     issuer_key: &SigningKey,
 ) -> Result<Certificate, IssueError> {
-    let failed = |reason: String| IssueError::Build {
+    let build_error = |reason: String| IssueError::Build {
         subject: subject.name.clone(),
         reason,
     };
-    let moment = |time: UnixTime| {
-        OffsetDateTime::from_unix_timestamp(time.0).map_err(|error| failed(error.to_string()))
+    let to_date_time = |time: UnixTime| {
+        OffsetDateTime::from_unix_timestamp(time.0).map_err(|error| build_error(error.to_string()))
     };
     let mut params = CertificateParams::default();
     params.distinguished_name = distinguished_name(subject.name);
-    params.not_before = moment(subject.validity.not_before)?;
-    params.not_after = moment(subject.validity.not_after)?;
+    params.not_before = to_date_time(subject.validity.not_before)?;
+    params.not_after = to_date_time(subject.validity.not_after)?;
     params.serial_number = Some(serial_number(subject, issuer).into());
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -511,10 +530,10 @@ pub(crate) fn issue(
 
     let mut issuer_params = CertificateParams::default();
     issuer_params.distinguished_name = distinguished_name(issuer);
-    let issuer_key = CertifiedPublicKey::new(issuer_key.public(), Some(issuer_key));
+    let issuer_key = RcgenKey::new(issuer_key.public(), Some(issuer_key));
     let certificate = params
         .signed_by(
-            &CertifiedPublicKey::new(subject.key, None),
+            &RcgenKey::new(subject.key, None),
             &Issuer::from_params(&issuer_params, &issuer_key),
         )
         .map_err(|error| match issuer_key.failure.get() {
@@ -522,7 +541,7 @@ pub(crate) fn issue(
                 issuer: issuer.clone(),
                 source: source.clone(),
             },
-            None => failed(error.to_string()),
+            None => build_error(error.to_string()),
         })?;
     Certificate::from_der(certificate.der()).map_err(|source| IssueError::ReadBack {
         subject: subject.name.clone(),
@@ -530,10 +549,10 @@ pub(crate) fn issue(
     })
 }
 
-/// A serial number that differs whenever anything in the certificate does, and is the same for the same certificate, so
-/// that deterministic authorities stay deterministic.
-fn serial_number(subject: &Subject<'_>, issuer: &X500Name) -> Vec<u8> {
-    let hash = SecureHash::of_parts(&[
+/// Derives a serial number from the certificate's names, key, role and validity, so that a
+/// deterministic CA produces deterministic certificates.
+fn serial_number(subject: &CertificateSpec<'_>, issuer: &X500Name) -> Vec<u8> {
+    let hash = SecureHash::sha256_parts(&[
         issuer.as_str().as_bytes(),
         b"\n",
         subject.name.as_str().as_bytes(),
@@ -544,14 +563,14 @@ fn serial_number(subject: &Subject<'_>, issuer: &X500Name) -> Vec<u8> {
         &subject.validity.not_after.0.to_be_bytes(),
     ]);
     let mut serial = hash.as_bytes()[..16].to_vec();
-    // Positive, and without a leading zero byte.
+    // Make the number positive, with a non-zero first byte.
     serial[0] = (serial[0] & 0x7f) | 0x40;
     serial
 }
 
 fn distinguished_name(name: &X500Name) -> DistinguishedName {
     let mut attributes: Vec<_> = name.attributes().collect();
-    // The encoded order is the reverse of the text's, see `X500Name::to_der`.
+    // The encoded order is the reverse of the text order: see `X500Name::to_der`.
     attributes.reverse();
     let mut distinguished = DistinguishedName::new();
     for (attribute, value) in attributes {
@@ -576,16 +595,16 @@ fn distinguished_name(name: &X500Name) -> DistinguishedName {
     distinguished
 }
 
-/// Our keys as `rcgen` wants to see them.
-struct CertifiedPublicKey<'a> {
+/// Adapts this crate's keys to the key traits of `rcgen`.
+struct RcgenKey<'a> {
     scheme: SignatureScheme,
     bytes: Vec<u8>,
     signer: Option<&'a SigningKey>,
-    /// Why the signer did not sign: the builder's error has no place for it.
+    /// The signing error, kept here because `rcgen`'s error type cannot carry it.
     failure: OnceLock<SigningError>,
 }
 
-impl<'a> CertifiedPublicKey<'a> {
+impl<'a> RcgenKey<'a> {
     fn new(key: &PublicKey, signer: Option<&'a SigningKey>) -> Self {
         Self {
             scheme: key.scheme(),
@@ -596,7 +615,7 @@ impl<'a> CertifiedPublicKey<'a> {
     }
 }
 
-impl PublicKeyData for CertifiedPublicKey<'_> {
+impl PublicKeyData for RcgenKey<'_> {
     fn der_bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -609,11 +628,11 @@ impl PublicKeyData for CertifiedPublicKey<'_> {
     }
 }
 
-impl CertificateSigner for CertifiedPublicKey<'_> {
+impl CertificateSigner for RcgenKey<'_> {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
         let signer = self.signer.ok_or(rcgen::Error::RemoteKeyError)?;
         match signer.sign(message) {
-            Ok(signature) => Ok(x509_form(self.scheme, &signature)),
+            Ok(signature) => Ok(encode_for_x509(self.scheme, &signature)),
             Err(error) => {
                 let _ = self.failure.set(error);
                 Err(rcgen::Error::RemoteKeyError)

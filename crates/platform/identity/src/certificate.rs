@@ -1,8 +1,8 @@
-//! Certificates: the facts that our rules look at, read once from the DER.
+//! Parses the certificates of a Corda-style network into the fields that path validation needs.
 //!
-//! A [`Certificate`] is a well-formed one, no more: that it may be believed is decided in [`crate::path`]. Reading is
-//! strict. What this module does not understand and what the issuer marked as critical makes the certificate unreadable,
-//! as RFC 5280 demands; and names that are not legal names make it useless to us.
+//! A [`Certificate`] is only known to be well formed. [`crate::path`] decides whether it is
+//! trusted. Parsing is strict: unknown critical extensions are rejected, as RFC 5280 requires, and
+//! so are subjects and issuers that are not legal names.
 
 use std::fmt;
 use std::ops::Range;
@@ -24,20 +24,20 @@ use crate::hash::SecureHash;
 use crate::keys::{KeyError, PublicKey, SIGNATURE_BYTES, SignatureError, SignatureScheme};
 use crate::name::{NameError, X500Name};
 
-/// The largest certificate that is read, in bytes.
+/// The maximum size of a DER certificate, in bytes.
 pub const MAX_CERTIFICATE_BYTES: usize = 16_384;
 
-/// The most certificates that a path may have, root included.
+/// The maximum number of certificates in a path, including the root.
 pub const MAX_PATH_CERTIFICATES: usize = 8;
 
-/// The extension in which a certificate says its role: an integer, Corda's object identifier and numbers.
+/// The object identifier of Corda's certificate role extension, whose value is the role number.
 pub const ROLE_OID: &str = "1.3.6.1.4.1.50530.1.1";
 
 /// Object identifiers of signature algorithms.
 const ED25519_OID: &str = "1.3.101.112";
 const ECDSA_SHA256_OID: &str = "1.2.840.10045.4.3.2";
 
-/// A moment in seconds since the Unix epoch, the precision of certificates.
+/// A point in time in seconds since the Unix epoch, which is the precision of certificates.
 #[derive(
     Debug,
     Clone,
@@ -56,16 +56,16 @@ const ECDSA_SHA256_OID: &str = "1.2.840.10045.4.3.2";
 pub struct UnixTime(pub i64);
 
 impl UnixTime {
-    /// One day in seconds.
+    /// The number of seconds in a day.
     pub const DAY: i64 = 86_400;
 
-    /// The moment `seconds` later (earlier if negative), saturating.
+    /// Adds `seconds`, which may be negative, saturating on overflow.
     #[must_use]
     pub const fn plus_seconds(self, seconds: i64) -> Self {
         Self(self.0.saturating_add(seconds))
     }
 
-    /// The moment `days` days later (earlier if negative), saturating.
+    /// Adds `days`, which may be negative, saturating on overflow.
     #[must_use]
     pub const fn plus_days(self, days: i64) -> Self {
         self.plus_seconds(days.saturating_mul(Self::DAY))
@@ -95,45 +95,46 @@ impl fmt::Display for UnixTime {
     }
 }
 
-/// From when to when a certificate counts, both ends included.
+/// The validity period of a certificate. Both ends are inclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// The first second.
+    /// The first second at which the certificate is valid.
     pub not_before: UnixTime,
-    /// The last second.
+    /// The last second at which the certificate is valid.
     pub not_after: UnixTime,
 }
 
-/// What a certificate is for. Root certificates have no role.
+/// The role of a certificate in Corda's certificate hierarchy. Root certificates have no role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum CertRole {
-    /// The intermediate authority that admits organisations to the network.
+    /// The intermediate CA that admits organisations to the network.
     DoormanCa = 1,
-    /// Signs network parameters and the network map.
+    /// The signer of the network parameters and the network map.
     NetworkMap = 2,
-    /// The identity of a service that several nodes may share: a notary.
+    /// The identity of a service that several nodes may share, such as a notary.
     ServiceIdentity = 3,
-    /// A node's own authority, constrained to the node's name.
+    /// A node's own CA, which is constrained to the node's legal name.
     NodeCa = 4,
-    /// Authenticates a node's connections. Proves nothing on the ledger.
+    /// A certificate that authenticates a node's TLS connections. It cannot sign ledger
+    /// transactions.
     Tls = 5,
-    /// Signs for an organisation on the ledger.
+    /// The identity that signs ledger transactions for an organisation.
     LegalIdentity = 6,
-    /// A key of an organisation that is not made public.
+    /// A confidential identity: a key of an organisation that is not published.
     ConfidentialLegalIdentity = 7,
-    /// Signs network parameters only.
+    /// A signer of the network parameters only.
     NetworkParameters = 8,
 }
 
 impl CertRole {
-    /// The number in the role extension.
+    /// Returns the number that represents this role in the role extension.
     #[must_use]
     pub const fn number(self) -> u8 {
         self as u8
     }
 
-    /// The role of a number, if there is one.
+    /// Returns the role with the given number, or `None` if the number is unknown.
     #[must_use]
     pub const fn from_number(number: u8) -> Option<Self> {
         Some(match number {
@@ -149,7 +150,8 @@ impl CertRole {
         })
     }
 
-    /// Whether a certificate of role `parent` (`None`: the root) may issue one of this role.
+    /// Returns whether a certificate with the role `parent` may issue a certificate with this role.
+    /// `None` denotes the root.
     #[must_use]
     pub const fn may_be_issued_by(self, parent: Option<Self>) -> bool {
         match self {
@@ -177,77 +179,83 @@ impl fmt::Display for CertRole {
     }
 }
 
-/// Why bytes are not a certificate that we can use.
+/// The reason why a certificate or a certificate path cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CertificateError {
-    /// Larger than any certificate of ours.
-    #[error("a certificate has at most {MAX_CERTIFICATE_BYTES} bytes, this one has {length}")]
+    /// The certificate is larger than [`MAX_CERTIFICATE_BYTES`].
+    #[error(
+        "the certificate has {length} bytes, which exceeds the limit of \
+         {MAX_CERTIFICATE_BYTES} bytes"
+    )]
     TooLarge {
-        /// Its length in bytes.
+        /// The size of the certificate, in bytes.
         length: usize,
     },
-    /// Not the DER of an X.509 version 3 certificate, or bytes after it.
-    #[error("these bytes are not one X.509 version 3 certificate in DER")]
+    /// The input is not a DER-encoded X.509 version 3 certificate, or has trailing bytes.
+    #[error("the data is not a single DER-encoded X.509 version 3 certificate")]
     Malformed,
-    /// The subject or issuer is no legal name.
-    #[error("the {field} of the certificate is not a legal name")]
+    /// The certificate's subject or issuer is not a valid legal name.
+    #[error("the {field} of the certificate is not a valid legal name")]
     Name {
-        /// `subject` or `issuer`.
+        /// The invalid field: `subject` or `issuer`.
         field: &'static str,
-        /// What is wrong with it.
+        /// The reason why the name is invalid.
         source: NameError,
     },
-    /// The key is of an algorithm that we do not have, or malformed.
-    #[error("the key in the certificate of {subject} cannot be used")]
+    /// The certificate's public key is malformed or uses an unsupported algorithm.
+    #[error("the public key in the certificate of {subject} is invalid or unsupported")]
     Key {
-        /// Whose certificate.
+        /// The subject of the certificate.
         subject: X500Name,
-        /// What is wrong with it.
+        /// The reason why the public key was rejected.
         source: KeyError,
     },
-    /// Signed with an algorithm that we do not have, or in a malformed way.
+    /// The certificate's signature is malformed or uses an unsupported algorithm.
     #[error(
-        "the certificate of {subject} is signed with {algorithm}; Ed25519 and ECDSA with SHA-256 are supported"
+        "the certificate of {subject} is signed with {algorithm}, but only Ed25519 and ECDSA \
+         with SHA-256 are supported"
     )]
     SignatureAlgorithm {
-        /// Whose certificate.
+        /// The subject of the certificate.
         subject: X500Name,
-        /// The object identifier of the algorithm.
+        /// The object identifier of the signature algorithm.
         algorithm: String,
     },
-    /// An extension that is given twice, unreadable, or critical and unknown.
+    /// A certificate extension is duplicated, is malformed, or is critical but unknown.
     #[error("the extension {oid} of the certificate of {subject} is {problem}")]
     Extension {
-        /// Whose certificate.
+        /// The subject of the certificate.
         subject: X500Name,
         /// The object identifier of the extension.
         oid: String,
-        /// What is wrong with it.
+        /// A description of the problem with the extension.
         problem: &'static str,
     },
-    /// A PEM text without certificates, or with something else in their place.
-    #[error("the PEM text holds no readable certificate")]
+    /// The PEM text is malformed or contains no certificate.
+    #[error("the PEM text contains no valid certificate")]
     Pem,
-    /// More certificates than a path has, or none.
+    /// A certificate path is empty or longer than [`MAX_PATH_CERTIFICATES`].
     #[error(
-        "a certificate path has 1 to {MAX_PATH_CERTIFICATES} certificates, this one has {length}"
+        "a certificate path must have 1 to {MAX_PATH_CERTIFICATES} certificates, but this \
+         path has {length}"
     )]
     PathLength {
-        /// How many there were.
+        /// The number of certificates in the path.
         length: usize,
     },
 }
 
-/// An X.509 certificate with the facts that path validation needs. Cheap to clone; equal if the DER is equal.
+/// An X.509 certificate, parsed into the fields that path validation needs. Cheap to clone. Two
+/// certificates are equal if their DER encodings are equal.
 #[derive(Clone)]
-pub struct Certificate(Arc<Facts>);
+pub struct Certificate(Arc<CertificateFields>);
 
-pub(crate) struct Facts {
+pub(crate) struct CertificateFields {
     der: CertificateDer<'static>,
     signed: Range<usize>,
     signature_scheme: SignatureScheme,
-    /// Fixed width also for ECDSA, which is DER in the certificate.
+    /// The signature in fixed-width form, even for ECDSA, which the certificate encodes in DER.
     signature: [u8; SIGNATURE_BYTES],
     subject: X500Name,
     issuer: X500Name,
@@ -268,10 +276,10 @@ pub(crate) struct Extensions {
 }
 
 impl Certificate {
-    /// Reads a certificate.
+    /// Parses a DER-encoded certificate.
     ///
     /// # Errors
-    /// [`CertificateError`] if it is malformed, or of a kind that we cannot judge.
+    /// Returns an error if the certificate is malformed or uses unsupported features.
     pub fn from_der(der: &[u8]) -> Result<Self, CertificateError> {
         if der.len() > MAX_CERTIFICATE_BYTES {
             return Err(CertificateError::TooLarge { length: der.len() });
@@ -307,11 +315,11 @@ impl Certificate {
                 problem,
             })?;
         let signed = parsed.tbs_certificate.as_ref();
-        if der != envelope(signed, signature_scheme, &parsed.signature_value.data) {
+        if der != encode_certificate(signed, signature_scheme, &parsed.signature_value.data) {
             return Err(CertificateError::Malformed);
         }
         let start = signed.as_ptr() as usize - der.as_ptr() as usize;
-        Ok(Self(Arc::new(Facts {
+        Ok(Self(Arc::new(CertificateFields {
             signed: start..start + signed.len(),
             signature_scheme,
             signature,
@@ -327,11 +335,11 @@ impl Certificate {
         })))
     }
 
-    /// Reads all certificates of a PEM text, in order.
+    /// Parses all certificates in a PEM text, in order.
     ///
     /// # Errors
-    /// [`CertificateError::Pem`] if there is none or the text is damaged, another [`CertificateError`] if one cannot be
-    /// used.
+    /// Returns [`CertificateError::Pem`] if the text is malformed or contains no certificate, and
+    /// another error if a certificate is invalid.
     pub fn from_pem(text: &[u8]) -> Result<Vec<Self>, CertificateError> {
         let mut certificates = Vec::new();
         for der in CertificateDer::pem_slice_iter(text) {
@@ -344,59 +352,59 @@ impl Certificate {
         Ok(certificates)
     }
 
-    /// The certificate as PEM.
+    /// Encodes the certificate as PEM.
     #[must_use]
     pub fn to_pem(&self) -> String {
         pem("CERTIFICATE", self.der())
     }
 
-    /// The certificate in DER.
+    /// Returns the DER encoding of the certificate.
     #[must_use]
     pub fn der(&self) -> &CertificateDer<'static> {
         &self.0.der
     }
 
-    /// Whose certificate it is.
+    /// Returns the legal name of the certificate's subject.
     #[must_use]
     pub fn subject(&self) -> &X500Name {
         &self.0.subject
     }
 
-    /// Who is said to have issued it.
+    /// Returns the issuer name that the certificate states. The name is not verified.
     #[must_use]
     pub fn issuer(&self) -> &X500Name {
         &self.0.issuer
     }
 
-    /// The certified key.
+    /// Returns the certified public key.
     #[must_use]
     pub fn public_key(&self) -> &PublicKey {
         &self.0.public_key
     }
 
-    /// From when to when it counts.
+    /// Returns the validity period of the certificate.
     #[must_use]
     pub fn validity(&self) -> Validity {
         self.0.validity
     }
 
-    /// What it is for; `None` for a root.
+    /// Returns the certificate's role, or `None` for a root certificate.
     #[must_use]
     pub fn role(&self) -> Option<CertRole> {
         self.0.extensions.role
     }
 
-    /// SHA-256 of the DER, the usual fingerprint.
+    /// Returns the certificate's fingerprint, the SHA-256 hash of its DER encoding.
     #[must_use]
     pub fn fingerprint(&self) -> SecureHash {
-        SecureHash::of(self.der())
+        SecureHash::sha256(self.der())
     }
 
     pub(crate) fn extensions(&self) -> &Extensions {
         &self.0.extensions
     }
 
-    /// Checks that the key of `issuer` made this certificate's signature.
+    /// Verifies this certificate's signature with the public key of `issuer`.
     pub(crate) fn verify_issued_by(&self, issuer: &Self) -> Result<(), SignatureError> {
         let key = issuer.public_key();
         if key.scheme() != self.0.signature_scheme {
@@ -408,9 +416,10 @@ impl Certificate {
     }
 }
 
-/// A certificate's bytes around what is signed. The signature does not cover them, and the parser forgives tags that are
-/// not DER: without comparing, one certificate would have many forms.
-fn envelope(signed: &[u8], scheme: SignatureScheme, signature: &[u8]) -> Vec<u8> {
+/// Builds the canonical DER encoding of a certificate from its signed part and its signature. The
+/// signature does not cover the outer encoding, and the parser tolerates non-DER tags. The input is
+/// therefore compared with this encoding, so that each certificate has only one accepted form.
+fn encode_certificate(signed: &[u8], scheme: SignatureScheme, signature: &[u8]) -> Vec<u8> {
     // id-Ed25519 (RFC 8410) and ecdsa-with-SHA256 (RFC 5758), both without parameters.
     let algorithm: &[u8] = match scheme {
         SignatureScheme::Ed25519 => &[0x2b, 0x65, 0x70],
@@ -439,55 +448,56 @@ fn read_signature(
 }
 
 impl Extensions {
-    /// The error is the extension's object identifier and what is wrong with it.
+    /// Parses a certificate's extensions. The error holds the object identifier of the invalid
+    /// extension and a description of the problem.
     fn read(parsed: &X509Certificate<'_>) -> Result<Self, (String, &'static str)> {
-        let mut facts = Self::default();
+        let mut extensions = Self::default();
         let mut seen = Vec::new();
         for extension in parsed.extensions() {
             let oid = extension.oid.to_id_string();
             if seen.contains(&oid) {
-                return Err((oid, "given more than once"));
+                return Err((oid, "present more than once"));
             }
             match extension.parsed_extension() {
                 _ if oid == ROLE_OID => {
-                    facts.role = Some(
-                        read_role(extension.value).ok_or((oid.clone(), "no role that we know"))?,
-                    );
+                    extensions.role =
+                        Some(read_role(extension.value).ok_or((oid.clone(), "an unknown role"))?);
                 }
                 ParsedExtension::BasicConstraints(constraints) => {
-                    facts.is_ca = constraints.ca;
-                    facts.max_intermediates = constraints.path_len_constraint;
+                    extensions.is_ca = constraints.ca;
+                    extensions.max_intermediates = constraints.path_len_constraint;
                 }
                 ParsedExtension::KeyUsage(usage) => {
-                    facts.signs_certificates = usage.key_cert_sign();
-                    facts.signs_data = usage.digital_signature();
+                    extensions.signs_certificates = usage.key_cert_sign();
+                    extensions.signs_data = usage.digital_signature();
                 }
                 ParsedExtension::NameConstraints(constraints) => {
                     let names = |subtrees: &[GeneralSubtree<'_>]| {
                         read_subtrees(subtrees).ok_or((
                             oid.clone(),
-                            "a constraint on something else than whole legal names",
+                            "a name constraint on something other than complete legal names",
                         ))
                     };
                     if let Some(permitted) = &constraints.permitted_subtrees {
-                        facts.permitted = Some(names(permitted)?);
+                        extensions.permitted = Some(names(permitted)?);
                     }
                     if let Some(excluded) = &constraints.excluded_subtrees {
-                        facts.excluded = names(excluded)?;
+                        extensions.excluded = names(excluded)?;
                     }
                 }
-                // Understood, and without weight in our rules: the role says it more narrowly.
+                // These extensions are recognised but not enforced, because the role is more
+                // restrictive.
                 ParsedExtension::ExtendedKeyUsage(_)
                 | ParsedExtension::SubjectAlternativeName(_)
                 | ParsedExtension::SubjectKeyIdentifier(_)
                 | ParsedExtension::AuthorityKeyIdentifier(_) => {}
                 ParsedExtension::ParseError { .. } => return Err((oid, "malformed")),
-                _ if extension.critical => return Err((oid, "critical, and unknown to us")),
+                _ if extension.critical => return Err((oid, "critical but unsupported")),
                 _ => {}
             }
             seen.push(oid);
         }
-        Ok(facts)
+        Ok(extensions)
     }
 }
 
@@ -526,19 +536,20 @@ impl fmt::Debug for Certificate {
     }
 }
 
-/// Certificates from the one in question (the leaf, first) towards the root.
+/// A list of certificates from the leaf (first) towards the root.
 ///
-/// The root may be included as the last one or left out: whoever validates has it anyway. The order is a claim like the
-/// rest, checked by [`crate::path::validate_path`]. In borsh a list of DER byte strings, in serde a list of base-64
-/// texts; both are read with limits.
+/// The root may be the last element or may be omitted, since the validator already has it. The
+/// order is not checked until [`crate::path::validate_path`] runs. A path is serialised as a list
+/// of DER byte strings in borsh and as a list of base64 strings in serde. Deserialisation enforces
+/// the size limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificatePath(Vec<Certificate>);
 
 impl CertificatePath {
-    /// A path of certificates, leaf first.
+    /// Creates a path from certificates, leaf first.
     ///
     /// # Errors
-    /// [`CertificateError::PathLength`] if there is none, or too many.
+    /// Returns [`CertificateError::PathLength`] if the list is empty or too long.
     pub fn new(certificates: Vec<Certificate>) -> Result<Self, CertificateError> {
         if certificates.is_empty() || certificates.len() > MAX_PATH_CERTIFICATES {
             return Err(CertificateError::PathLength {
@@ -548,10 +559,10 @@ impl CertificatePath {
         Ok(Self(certificates))
     }
 
-    /// Reads a path of DER certificates, leaf first.
+    /// Parses a path from DER-encoded certificates, leaf first.
     ///
     /// # Errors
-    /// [`CertificateError`] if there is none or too many, or one cannot be used.
+    /// Returns an error if the list is empty or too long, or if a certificate is invalid.
     pub fn from_ders<D: AsRef<[u8]>>(ders: &[D]) -> Result<Self, CertificateError> {
         if ders.is_empty() || ders.len() > MAX_PATH_CERTIFICATES {
             return Err(CertificateError::PathLength { length: ders.len() });
@@ -563,7 +574,7 @@ impl CertificatePath {
         Self::new(certificates?)
     }
 
-    /// The DER certificates, leaf first.
+    /// Returns the DER encodings of the path's certificates, leaf first.
     #[must_use]
     pub fn to_ders(&self) -> Vec<Vec<u8>> {
         self.0
@@ -572,23 +583,23 @@ impl CertificatePath {
             .collect()
     }
 
-    /// The certificate in question.
+    /// Returns the leaf certificate, the first in the path.
     #[must_use]
     pub fn leaf(&self) -> &Certificate {
-        self.0.first().expect("a path is not empty")
+        self.0.first().expect("a certificate path is never empty")
     }
 
-    /// All certificates, leaf first.
+    /// Returns all certificates of the path, leaf first.
     #[must_use]
     pub fn certificates(&self) -> &[Certificate] {
         &self.0
     }
 
-    /// When the first of the certificates ceases to count.
+    /// Returns the earliest expiry time of the certificates in the path.
     #[must_use]
-    pub fn expires(&self) -> UnixTime {
-        let ends = self.0.iter().map(|c| c.validity().not_after);
-        ends.min().expect("a path is not empty")
+    pub fn expires_at(&self) -> UnixTime {
+        let expiries = self.0.iter().map(|c| c.validity().not_after);
+        expiries.min().expect("a certificate path is never empty")
     }
 }
 
@@ -616,7 +627,7 @@ impl BorshDeserialize for CertificatePath {
     fn deserialize_reader<R: std::io::Read>(reader: &mut R) -> std::io::Result<Self> {
         let invalid =
             |error: CertificateError| std::io::Error::new(std::io::ErrorKind::InvalidData, error);
-        // Both lengths are checked before anything is allocated for them.
+        // Both lengths are checked against their limits before allocating.
         let count = u32::deserialize_reader(reader)? as usize;
         if count == 0 || count > MAX_PATH_CERTIFICATES {
             return Err(invalid(CertificateError::PathLength { length: count }));
@@ -635,12 +646,12 @@ impl BorshDeserialize for CertificatePath {
     }
 }
 
-/// A PEM block: base-64 in lines of 64.
+/// Encodes bytes as a PEM block with lines of 64 characters.
 pub(crate) fn pem(label: &str, bytes: &[u8]) -> String {
     let encoded = BASE64.encode(bytes);
     let mut text = format!("-----BEGIN {label}-----\n");
     for line in encoded.as_bytes().chunks(64) {
-        text.push_str(std::str::from_utf8(line).expect("base-64 is ASCII"));
+        text.push_str(std::str::from_utf8(line).expect("base64 is ASCII"));
         text.push('\n');
     }
     text.push_str(&format!("-----END {label}-----\n"));

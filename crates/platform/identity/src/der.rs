@@ -1,7 +1,7 @@
-//! The few DER encodings that we write ourselves: distinguished names, key headers and the role extension.
+//! A minimal DER encoder for distinguished names, key headers and the role extension.
 //!
-//! Whole certificates are written by `rcgen` and read by `x509-parser`; this module is only for the pieces whose exact
-//! bytes are ours to fix.
+//! `rcgen` writes whole certificates and `x509-parser` reads them. This module only encodes the
+//! parts whose exact bytes this crate must control.
 
 pub(crate) const INTEGER: u8 = 0x02;
 pub(crate) const BIT_STRING: u8 = 0x03;
@@ -11,7 +11,7 @@ pub(crate) const PRINTABLE_STRING: u8 = 0x13;
 pub(crate) const SEQUENCE: u8 = 0x30;
 pub(crate) const SET: u8 = 0x31;
 
-/// One element: tag, definite length in its shortest form, content.
+/// Encodes one DER element: the tag, the length in its shortest definite form, and the content.
 pub(crate) fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     let mut out = vec![tag];
     match u8::try_from(content.len()) {
@@ -20,7 +20,7 @@ pub(crate) fn element(tag: u8, content: &[u8]) -> Vec<u8> {
             let length = content.len().to_be_bytes();
             let skipped = length.iter().take_while(|byte| **byte == 0).count();
             let significant = &length[skipped..];
-            let count = u8::try_from(significant.len()).expect("a usize has few bytes");
+            let count = u8::try_from(significant.len()).expect("the size of a usize fits in a u8");
             out.push(0x80 | count);
             out.extend_from_slice(significant);
         }
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_take_their_shortest_form() {
+    fn lengths_use_shortest_form() {
         assert_eq!(element(INTEGER, &[5]), [0x02, 0x01, 0x05]);
         assert_eq!(element(SET, &[0; 127])[..2], [0x31, 127]);
         assert_eq!(element(SET, &[0; 128])[..3], [0x31, 0x81, 128]);

@@ -1,9 +1,10 @@
-//! What both of the TLS library's verifier interfaces ask for in the same words: that whoever shows a certificate has its
-//! key. Whether the certificate is believed is each verifier's own business.
+//! The handshake signature checks shared by the rustls client and server certificate verifiers.
+//! They prove that the peer holds the private key of its certificate. Each verifier decides
+//! separately whether the certificate is trusted.
 
-/// The methods of a `ServerCertVerifier` or `ClientCertVerifier` that judge the signatures of a handshake, by the algorithms
-/// in the named field.
-macro_rules! judge_handshake_signatures {
+/// Implements the handshake signature methods of a `ServerCertVerifier` or `ClientCertVerifier`,
+/// using the algorithms in the named field.
+macro_rules! impl_handshake_signature_checks {
     ($($field:ident).+) => {
         fn verify_tls12_signature(
             &self,
@@ -31,4 +32,4 @@ macro_rules! judge_handshake_signatures {
     };
 }
 
-pub(crate) use judge_handshake_signatures;
+pub(crate) use impl_handshake_signature_checks;

@@ -1,7 +1,7 @@
-//! SHA-256 hashes: the names of transactions, attachments, contract code and messages.
+//! SHA-256 hashes, which identify transactions, attachments, contract code and messages.
 //!
-//! A hash prints as 64 upper-case hexadecimal digits, as in Corda, so that an identifier copied from a log of either
-//! system looks alike. Reading accepts any case.
+//! A hash is displayed as 64 upper-case hexadecimal digits, as in Corda, so that identifiers look
+//! the same in the logs of both systems. Parsing is case-insensitive.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,23 +18,23 @@ pub const HASH_BYTES: usize = 32;
 pub struct SecureHash([u8; HASH_BYTES]);
 
 impl SecureHash {
-    /// The padding leaf of a Merkle tree.
+    /// The all-zero hash, used as the padding leaf of a Merkle tree.
     pub const ZERO: Self = Self([0; HASH_BYTES]);
 
-    /// Stands for a component group that is absent from a transaction.
+    /// The all-ones hash, which stands for a component group that is absent from a transaction.
     pub const ALL_ONES: Self = Self([0xff; HASH_BYTES]);
 
-    /// The hash of `bytes`.
+    /// Computes the SHA-256 hash of `bytes`.
     #[must_use]
-    pub fn of(bytes: &[u8]) -> Self {
-        Self::of_parts(&[bytes])
+    pub fn sha256(bytes: &[u8]) -> Self {
+        Self::sha256_parts(&[bytes])
     }
 
-    /// The hash of the concatenation of `parts`, without building it.
+    /// Computes the hash of the concatenation of `parts`, without allocating.
     ///
-    /// Nothing separates the parts: parts of variable length need their own framing.
+    /// No separator is inserted, so variable-length parts need their own framing.
     #[must_use]
-    pub fn of_parts(parts: &[&[u8]]) -> Self {
+    pub fn sha256_parts(parts: &[&[u8]]) -> Self {
         let mut context = Context::new(&SHA256);
         for part in parts {
             context.update(part);
@@ -48,25 +48,27 @@ impl SecureHash {
         )
     }
 
-    /// SHA-256 applied twice. Not extendable, hence fit for salted leaves.
+    /// Applies SHA-256 twice. The result resists length extension attacks, which makes it suitable
+    /// for salted Merkle leaves.
     #[must_use]
-    pub fn twice(bytes: &[u8]) -> Self {
-        Self::of(&Self::of(bytes).0)
+    pub fn double_hash(bytes: &[u8]) -> Self {
+        Self::sha256(&Self::sha256(bytes).0)
     }
 
-    /// The inner node over two children of a Merkle tree: SHA-256 of left, then right.
+    /// Computes the parent of two Merkle tree nodes: the SHA-256 hash of `self` followed by
+    /// `right`.
     #[must_use]
     pub fn concat(&self, right: &Self) -> Self {
-        Self::of_parts(&[&self.0, &right.0])
+        Self::sha256_parts(&[&self.0, &right.0])
     }
 
-    /// The 32 bytes.
+    /// Returns the 32 bytes of the hash.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; HASH_BYTES] {
         &self.0
     }
 
-    /// A hash that was computed elsewhere.
+    /// Wraps the bytes of an already computed SHA-256 hash.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; HASH_BYTES]) -> Self {
         Self(bytes)
@@ -90,11 +92,11 @@ impl fmt::Debug for SecureHash {
     }
 }
 
-/// Why a text is not a hash.
+/// The error returned when a string is not a valid hexadecimal SHA-256 hash.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a hash is 64 hexadecimal digits, this text of {length} bytes is not")]
+#[error("invalid hash: expected 64 hexadecimal digits, found a string of {length} bytes")]
 pub struct HashFormatError {
-    /// The length of the refused text in bytes.
+    /// The length of the rejected string, in bytes.
     pub length: usize,
 }
 
@@ -129,8 +131,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_sha256_and_print_in_upper_case() {
-        let empty = SecureHash::of(b"");
+    fn hashes_are_sha256_in_upper_case_hex() {
+        let empty = SecureHash::sha256(b"");
         assert_eq!(
             empty.to_string(),
             "E3B0C44298FC1C149AFBF4C8996FB92427AE41E4649B934CA495991B7852B855"
@@ -139,19 +141,22 @@ mod tests {
             empty.to_string().to_lowercase().parse::<SecureHash>(),
             Ok(empty)
         );
-        assert_eq!(SecureHash::of_parts(&[b"ab", b"c"]), SecureHash::of(b"abc"));
         assert_eq!(
-            SecureHash::twice(b"hello").to_string(),
+            SecureHash::sha256_parts(&[b"ab", b"c"]),
+            SecureHash::sha256(b"abc")
+        );
+        assert_eq!(
+            SecureHash::double_hash(b"hello").to_string(),
             "9595C9DF90075148EB06860365DF33584B75BFF782A510C6CD4883A419833D50"
         );
         assert_eq!(
             SecureHash::ZERO.concat(&SecureHash::ALL_ONES),
-            SecureHash::of(&[[0u8; 32], [255u8; 32]].concat())
+            SecureHash::sha256(&[[0u8; 32], [255u8; 32]].concat())
         );
     }
 
     #[test]
-    fn a_text_that_is_no_hash_is_refused() {
+    fn invalid_hash_is_rejected() {
         for text in ["", "E3", &"g".repeat(64), &"a".repeat(63), &"é".repeat(32)] {
             assert_eq!(
                 text.parse::<SecureHash>(),

@@ -1,12 +1,13 @@
-//! Keys at rest: the encrypted files of a `certificates` folder.
+//! Encrypted key store files, as kept in a node's `certificates` directory.
 //!
-//! A [`KeyStore`] is one file: JSON, so that an operator can see which certificates it holds, with the private keys
-//! encrypted. One argon2id derivation per file gives an AES-256-GCM key. With it are sealed: a password check (to tell a
-//! wrong password from a damaged file), each private key, and the whole content (so that nobody without the password can
-//! exchange a certificate in a trust store). A file is written beside, flushed and renamed into place, mode 0600: after a
-//! crash there is the old file or the new one.
+//! A [`KeyStore`] is one JSON file, in which the certificates are readable and the private keys are
+//! encrypted. One argon2id derivation per file yields an AES-256-GCM key. That key seals a password
+//! check, which distinguishes a wrong password from a corrupt file, and each private key. It also
+//! authenticates the whole content, so that a certificate in a trust store cannot be replaced
+//! without the password. A file is written to a temporary name with mode 0600, synced and renamed,
+//! so a crash leaves either the old or the new file.
 //!
-//! What a node keeps in which file is the business of [`crate::node_keys`].
+//! [`crate::node_keys`] defines which keys a node keeps in which file.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,166 +28,174 @@ use crate::hash::SecureHash;
 use crate::keys::{KeyError, KeyPair, PublicKey};
 use crate::signing::{RemoteError, SigningKey};
 
-/// The largest key store that is read, in bytes.
+/// The maximum size of a key store file, in bytes.
 pub const MAX_KEY_STORE_BYTES: u64 = 1_048_576;
 
-/// The most entries of a key store.
+/// The maximum number of entries in a key store.
 pub const MAX_ENTRIES: usize = 64;
 
 const FORMAT: &str = "quorate-key-store";
 const FORMAT_VERSION: u32 = 1;
 const KDF_ALGORITHM: &str = "argon2id";
 
-/// The cost of guessing a password: one of the settings that OWASP's password storage advice lists as equal in strength.
-/// A node reads three files while it starts, hence the one that is quick for us.
+/// The argon2id cost parameters. OWASP's password storage advice lists several settings of equal
+/// strength. This one was chosen for speed, because a node reads three key stores at startup.
 const KDF_MEMORY_KIB: u32 = 12 * 1024;
 const KDF_ITERATIONS: u32 = 3;
 const KDF_LANES: u32 = 1;
 const SALT_BYTES: usize = 16;
 
-/// What a file may ask for at most, so that a planted one cannot occupy the machine.
+/// The highest argon2id cost parameters that a file may specify, so that a malicious file cannot
+/// exhaust memory or CPU.
 const MAX_KDF_MEMORY_KIB: u32 = 256 * 1024;
 const MAX_KDF_ITERATIONS: u32 = 16;
 const MAX_KDF_LANES: u32 = 4;
 
-/// Why a key store could not be read or written.
+/// The reason why a key store cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyStoreError {
-    /// There is no such file.
-    #[error("there is no key store {}; correct its path, or copy it from a backup", .path.display())]
+    /// The key store file does not exist.
+    #[error("the key store {} does not exist; correct the path or restore the file from a backup", .path.display())]
     Missing {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
     },
-    /// The file system refuses.
+    /// An I/O error occurred while reading or writing the key store.
     #[error("the key store {} could not be {action}", .path.display())]
     Io {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
-        /// `read` or `written`.
+        /// The failed operation: `read` or `written`.
         action: &'static str,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Something else than a key store of ours.
-    #[error("{} is not a key store of Quorate (Java key stores cannot be read); its content was left alone", .path.display())]
-    Foreign {
-        /// Which file.
+    /// The file is not in Quorate's key store format.
+    #[error("{} is not a Quorate key store (Java key stores are not supported); the file was not \
+         modified", .path.display())]
+    UnknownFormat {
+        /// The path of the file.
         path: PathBuf,
     },
-    /// The file ends early.
-    #[error("the key store {} is empty or cut off; restore it from a backup of the certificates folder", .path.display())]
+    /// The key store file is empty or truncated.
+    #[error("the key store {} is empty or truncated; restore it from a backup of the \
+         certificates directory", .path.display())]
     Truncated {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
     },
-    /// Written by a later version.
-    #[error("the key store {} has format version {version}, this program reads version {FORMAT_VERSION}; use a newer program", .path.display())]
+    /// The key store has an unsupported format version, probably from a newer release.
+    #[error("the key store {} has format version {version}, but this release only reads version \
+         {FORMAT_VERSION}; upgrade quorate", .path.display())]
     UnsupportedVersion {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
-        /// Its version.
+        /// The format version of the file.
         version: u32,
     },
-    /// The password does not fit.
-    #[error("the password does not open the key store {}; check keyStorePassword and trustStorePassword", .path.display())]
+    /// The key store password is wrong.
+    #[error("wrong password for the key store {}; check keyStorePassword and trustStorePassword", .path.display())]
     WrongPassword {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
     },
-    /// The content is not as it was written, though the password fits.
-    #[error("the key store {} is damaged ({what}); restore it from a backup of the certificates folder", .path.display())]
-    Damaged {
-        /// Which file.
+    /// The content of the key store is malformed or was modified after it was written.
+    #[error("the key store {} is corrupt ({detail}); restore it from a backup of the \
+         certificates directory", .path.display())]
+    Corrupt {
+        /// The path of the key store.
         path: PathBuf,
-        /// What is wrong.
-        what: String,
+        /// A description of the corrupt part of the file.
+        detail: String,
     },
-    /// An entry that should be there is not.
+    /// A required entry is missing from the key store.
     #[error("the key store {} has no entry \"{alias}\"", .path.display())]
     MissingEntry {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
-        /// The entry.
+        /// The alias of the missing entry.
         alias: String,
     },
-    /// A certificate that cannot be used.
-    #[error("a certificate of the entry \"{alias}\" in the key store {} cannot be used", .path.display())]
+    /// A certificate in the key store is invalid or unsupported.
+    #[error("a certificate of the entry \"{alias}\" in the key store {} is invalid", .path.display())]
     Certificate {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
-        /// The entry.
+        /// The alias of the entry.
         alias: String,
-        /// The reason.
+        /// The reason why the certificate was rejected.
         source: CertificateError,
     },
-    /// A private key that cannot be used.
-    #[error("the private key of the entry \"{alias}\" in the key store {} cannot be used", .path.display())]
+    /// A private key in the key store is invalid or unsupported.
+    #[error("the private key of the entry \"{alias}\" in the key store {} is invalid", .path.display())]
     Key {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
-        /// The entry.
+        /// The alias of the entry.
         alias: String,
-        /// The reason.
+        /// The reason why the private key was rejected.
         source: KeyError,
     },
-    /// A private key lies in the file although a device shall keep it.
+    /// The key store contains a private key that the configuration expects to be in an HSM.
     #[error(
-        "the key store {} holds the private key \"{alias}\", but the configuration says that a hardware security module \
-         keeps it; keys are not moved there: let a new identity be certified with a key that the module has made, \
-         or remove cryptoServiceName (for the TLS key: tlsCryptoServiceConfig) to keep using the file",
+        "the key store {} contains the private key \"{alias}\", but the configuration \
+         expects that key in an HSM; keys cannot be moved into an HSM: certify a new identity \
+         with a key generated by the HSM, or remove cryptoServiceName (for the TLS key: \
+         tlsCryptoServiceConfig) to keep using the file",
         .path.display()
     )]
     KeyInFile {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
-        /// The entry.
+        /// The alias of the entry.
         alias: String,
     },
-    /// A device keeps a private key, and none is configured.
+    /// The private key of a key store entry is in an HSM, but no HSM is configured.
     #[error(
-        "the key store {} holds the certificates of \"{alias}\" without the private key: a hardware security module \
-         keeps it; configure cryptoServiceName and cryptoServiceConf (for the TLS key: tlsCryptoServiceConfig)",
+        "the key store {} contains the certificates of \"{alias}\", but the private key is \
+         in an HSM; configure cryptoServiceName and cryptoServiceConf (for the TLS key: \
+         tlsCryptoServiceConfig)",
         .path.display()
     )]
     KeyNotInFile {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
-        /// The entry.
+        /// The alias of the entry.
         alias: String,
     },
-    /// The device that keeps a private key did not give access to it.
-    #[error("the private key of the entry \"{alias}\" in the key store {} is not at hand", .path.display())]
-    Device {
-        /// Which file.
+    /// The HSM did not provide access to the private key of a key store entry.
+    #[error("cannot access the HSM key for the entry \"{alias}\" in the key store {}", .path.display())]
+    Hsm {
+        /// The path of the key store.
         path: PathBuf,
-        /// The entry.
+        /// The alias of the entry.
         alias: String,
-        /// What the device says.
+        /// The error that the HSM reported.
         source: RemoteError,
     },
-    /// A private key under another key's certificate.
-    #[error("the entry \"{alias}\" in the key store {} does not fit together", .path.display())]
+    /// The private key of a key store entry does not match the entry's certificate.
+    #[error("the private key and the certificate of the entry \"{alias}\" in the key store {} do \
+         not match", .path.display())]
     Mismatch {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
-        /// The entry.
+        /// The alias of the entry.
         alias: String,
-        /// The reason.
+        /// The details of the mismatched keys.
         source: KeyMismatch,
     },
-    /// More than a key store can hold.
-    #[error("a key store has at most {MAX_ENTRIES} entries, {} would get {count}", .path.display())]
+    /// The key store to be written has more than [`MAX_ENTRIES`] entries.
+    #[error("cannot write the key store {}: {count} entries exceed the limit of {MAX_ENTRIES}", .path.display())]
     TooManyEntries {
-        /// Which file.
+        /// The path of the key store.
         path: PathBuf,
-        /// How many.
+        /// The number of entries in the key store.
         count: usize,
     },
 }
 
-/// Private keys and certificates under aliases, as one encrypted file holds them.
+/// The decrypted content of a key store file: private keys and certificates, by alias.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct KeyStore {
     entries: BTreeMap<String, Entry>,
@@ -195,7 +204,7 @@ pub struct KeyStore {
 #[derive(Clone, PartialEq, Eq)]
 struct Entry {
     certificates: Vec<Vec<u8>>,
-    /// PKCS#8; absent for a certificate that is only trusted.
+    /// The private key in PKCS#8. `None` for a trusted certificate, or if the key is in an HSM.
     private_key: Option<Zeroizing<Vec<u8>>>,
 }
 
@@ -209,13 +218,14 @@ impl fmt::Debug for Entry {
 }
 
 impl KeyStore {
-    /// A key store without entries.
+    /// Creates an empty key store.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Puts a private key (PKCS#8) and its certificates (DER, leaf first) under an alias, replacing what was there.
+    /// Stores a private key (PKCS#8) and its certificates (DER, leaf first) under `alias`,
+    /// replacing any existing entry.
     pub fn insert_key(
         &mut self,
         alias: &str,
@@ -229,7 +239,7 @@ impl KeyStore {
         self.entries.insert(alias.to_owned(), entry);
     }
 
-    /// Puts a trusted certificate (DER) under an alias, replacing what was there.
+    /// Stores a trusted certificate (DER) under `alias`, replacing any existing entry.
     pub fn insert_certificate(&mut self, alias: &str, certificate: Vec<u8>) {
         let entry = Entry {
             certificates: vec![certificate],
@@ -238,27 +248,29 @@ impl KeyStore {
         self.entries.insert(alias.to_owned(), entry);
     }
 
-    /// The aliases, sorted.
+    /// Returns the aliases of all entries, sorted.
     pub fn aliases(&self) -> impl Iterator<Item = &str> {
         self.entries.keys().map(String::as_str)
     }
 
-    /// The certificates (DER, leaf first) under an alias.
+    /// Returns the certificates (DER, leaf first) stored under `alias`.
     #[must_use]
     pub fn certificates(&self, alias: &str) -> Option<&[Vec<u8>]> {
         Some(&self.entries.get(alias)?.certificates)
     }
 
-    /// The private key (PKCS#8) under an alias.
+    /// Returns the private key (PKCS#8) stored under `alias`.
     #[must_use]
     pub fn private_key(&self, alias: &str) -> Option<&Zeroizing<Vec<u8>>> {
         self.entries.get(alias)?.private_key.as_ref()
     }
 
-    /// Writes the file, replacing an older one at once or not at all. Durable when this returns.
+    /// Encrypts the key store and writes it to `path`, atomically replacing any existing file. The
+    /// file is durable when this function returns.
     ///
     /// # Errors
-    /// [`KeyStoreError::Io`] if the file system refuses; [`KeyStoreError::TooManyEntries`].
+    /// Returns [`KeyStoreError::Io`] if the file cannot be written, and
+    /// [`KeyStoreError::TooManyEntries`] if the entry limit is exceeded.
     pub fn write(&self, path: &Path, password: &str) -> Result<(), KeyStoreError> {
         if self.entries.len() > MAX_ENTRIES {
             return Err(KeyStoreError::TooManyEntries {
@@ -273,20 +285,21 @@ impl KeyStore {
         })
     }
 
-    /// Reads a file.
+    /// Reads and decrypts a key store file.
     ///
     /// # Errors
-    /// [`KeyStoreError`] says whether the file is missing, foreign, cut off or damaged, or the password wrong.
+    /// Returns an error if the file is missing, truncated, corrupt or not a key store, or if the
+    /// password is wrong.
     pub fn read(path: &Path, password: &str) -> Result<Self, KeyStoreError> {
-        let bytes = read_bounded(path)?;
-        let reading = Reading { path };
-        let sealed = reading.parse(&bytes)?;
-        reading.open(sealed, password)
+        let bytes = read_limited(path)?;
+        let reader = KeyStoreReader { path };
+        let sealed = reader.parse(&bytes)?;
+        reader.open(sealed, password)
     }
 
     fn seal(&self, password: &str) -> Vec<u8> {
         let mut salt = [0; SALT_BYTES];
-        aws_lc_rs::rand::fill(&mut salt).expect("the system gives random bytes");
+        aws_lc_rs::rand::fill(&mut salt).expect("the system random generator does not fail");
         let kdf = Kdf {
             algorithm: KDF_ALGORITHM.to_owned(),
             memory_kib: KDF_MEMORY_KIB,
@@ -296,7 +309,7 @@ impl KeyStore {
         };
         let key = kdf
             .derive(password, &salt)
-            .expect("our own derivation settings are sound");
+            .expect("the built-in key derivation parameters are valid");
         let mut sealed = SealedFile {
             format: FORMAT.to_owned(),
             version: FORMAT_VERSION,
@@ -321,14 +334,14 @@ impl KeyStore {
             seal: String::new(),
         };
         sealed.seal = seal_bytes(&key, &sealed.content_purpose(), &[]);
-        let mut text =
-            serde_json::to_vec_pretty(&sealed).expect("texts and numbers can be written as JSON");
+        let mut text = serde_json::to_vec_pretty(&sealed)
+            .expect("strings and numbers always serialise to JSON");
         text.push(b'\n');
         text
     }
 }
 
-/// The file as it is.
+/// The JSON structure of a key store file.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct SealedFile {
@@ -349,7 +362,7 @@ struct SealedEntry {
     private_key: Option<String>,
 }
 
-/// What stays the same in every version of the format.
+/// The fields that every version of the key store format has.
 #[derive(Deserialize)]
 struct Header {
     format: String,
@@ -367,7 +380,8 @@ struct Kdf {
 }
 
 impl Kdf {
-    /// `None` if the settings are not acceptable.
+    /// Derives the encryption key from the password. Returns `None` if the parameters are invalid
+    /// or exceed the limits.
     fn derive(&self, password: &str, salt: &[u8]) -> Option<RandomizedNonceKey> {
         let acceptable = self.algorithm == KDF_ALGORITHM
             && self.memory_kib <= MAX_KDF_MEMORY_KIB
@@ -386,7 +400,8 @@ impl Kdf {
 }
 
 impl SealedFile {
-    /// Binds the seal to everything in the file but the seal.
+    /// Returns the associated data for the file's seal, which is derived from the hash of every
+    /// other field of the file.
     fn content_purpose(&self) -> String {
         let content = serde_json::to_vec(&(
             &self.format,
@@ -395,8 +410,8 @@ impl SealedFile {
             &self.password_check,
             &self.entries,
         ))
-        .expect("texts and numbers can be written as JSON");
-        format!("content {}", SecureHash::of(&content))
+        .expect("strings and numbers always serialise to JSON");
+        format!("content {}", SecureHash::sha256(&content))
     }
 }
 
@@ -404,16 +419,18 @@ fn private_key_purpose(alias: &str) -> String {
     format!("private key {alias}")
 }
 
-/// Nonce, ciphertext and tag in base-64. The purpose is authenticated, so that one piece cannot stand in for another.
+/// Encrypts `plain` and returns the nonce, ciphertext and tag in base64. `purpose` is authenticated
+/// as associated data, so that one sealed value cannot be substituted for another.
 fn seal_bytes(key: &RandomizedNonceKey, purpose: &str, plain: &[u8]) -> String {
     let mut bytes = plain.to_vec();
     let nonce = key
         .seal_in_place_append_tag(Aad::from(purpose.as_bytes()), &mut bytes)
-        .expect("AES-GCM seals a short text");
+        .expect("AES-GCM encryption of a short input does not fail");
     BASE64.encode([nonce.as_ref().as_slice(), &bytes].concat())
 }
 
-/// `None` if the key, the purpose or the text is another.
+/// Decrypts a value produced by `seal_bytes`. Returns `None` if the key or the purpose is wrong, or
+/// if the value was modified.
 fn open_bytes(key: &RandomizedNonceKey, purpose: &str, sealed: &str) -> Option<Zeroizing<Vec<u8>>> {
     let bytes = Zeroizing::new(BASE64.decode(sealed).ok()?);
     let (nonce, sealed) = bytes.split_at_checked(NONCE_LEN)?;
@@ -427,16 +444,16 @@ fn open_bytes(key: &RandomizedNonceKey, purpose: &str, sealed: &str) -> Option<Z
     Some(sealed)
 }
 
-/// The reading of one file, which every error names.
-pub(crate) struct Reading<'a> {
+/// Reads the entries of one key store file and adds the file's path to every error.
+pub(crate) struct KeyStoreReader<'a> {
     pub(crate) path: &'a Path,
 }
 
-impl Reading<'_> {
-    fn damaged(&self, what: impl Into<String>) -> KeyStoreError {
-        KeyStoreError::Damaged {
+impl KeyStoreReader<'_> {
+    fn corrupt(&self, detail: impl Into<String>) -> KeyStoreError {
+        KeyStoreError::Corrupt {
             path: self.path.to_owned(),
-            what: what.into(),
+            detail: detail.into(),
         }
     }
 
@@ -446,11 +463,11 @@ impl Reading<'_> {
             if error.is_eof() {
                 KeyStoreError::Truncated { path: path() }
             } else {
-                KeyStoreError::Foreign { path: path() }
+                KeyStoreError::UnknownFormat { path: path() }
             }
         })?;
         if header.format != FORMAT {
-            return Err(KeyStoreError::Foreign { path: path() });
+            return Err(KeyStoreError::UnknownFormat { path: path() });
         }
         if header.version != FORMAT_VERSION {
             return Err(KeyStoreError::UnsupportedVersion {
@@ -459,9 +476,9 @@ impl Reading<'_> {
             });
         }
         let file: SealedFile = serde_json::from_slice(bytes)
-            .map_err(|error| self.damaged(format!("line {}", error.line())))?;
+            .map_err(|error| self.corrupt(format!("line {}", error.line())))?;
         if file.entries.len() > MAX_ENTRIES {
-            return Err(self.damaged("too many entries"));
+            return Err(self.corrupt("too many entries"));
         }
         Ok(file)
     }
@@ -469,24 +486,24 @@ impl Reading<'_> {
     fn open(&self, file: SealedFile, password: &str) -> Result<KeyStore, KeyStoreError> {
         let salt = BASE64
             .decode(&file.kdf.salt)
-            .map_err(|_| self.damaged("salt"))?;
+            .map_err(|_| self.corrupt("invalid salt"))?;
         let key = file
             .kdf
             .derive(password, &salt)
-            .ok_or_else(|| self.damaged("key derivation settings"))?;
+            .ok_or_else(|| self.corrupt("invalid key derivation settings"))?;
         if open_bytes(&key, "password check", &file.password_check).is_none() {
             return Err(KeyStoreError::WrongPassword {
                 path: self.path.to_owned(),
             });
         }
         if open_bytes(&key, &file.content_purpose(), &file.seal).is_none() {
-            return Err(self.damaged("the content does not fit its seal"));
+            return Err(self.corrupt("the integrity check failed"));
         }
         let mut store = KeyStore::new();
         for entry in file.entries {
             let alias = entry.alias;
             if entry.certificates.len() > MAX_PATH_CERTIFICATES {
-                return Err(self.damaged(format!("too many certificates in entry \"{alias}\"")));
+                return Err(self.corrupt(format!("too many certificates in entry \"{alias}\"")));
             }
             let certificates: Result<Vec<_>, _> = entry
                 .certificates
@@ -496,12 +513,18 @@ impl Reading<'_> {
             let private_key = entry
                 .private_key
                 .map(|sealed| {
-                    open_bytes(&key, &private_key_purpose(&alias), &sealed)
-                        .ok_or_else(|| self.damaged(format!("private key of entry \"{alias}\"")))
+                    open_bytes(&key, &private_key_purpose(&alias), &sealed).ok_or_else(|| {
+                        self.corrupt(format!(
+                            "cannot decrypt the private key of entry \"{alias}\""
+                        ))
+                    })
                 })
                 .transpose()?;
-            let certificates = certificates
-                .map_err(|_| self.damaged(format!("certificates of entry \"{alias}\"")))?;
+            let certificates = certificates.map_err(|_| {
+                self.corrupt(format!(
+                    "cannot decode the certificates of entry \"{alias}\""
+                ))
+            })?;
             store.entries.insert(
                 alias,
                 Entry {
@@ -520,7 +543,7 @@ impl Reading<'_> {
         }
     }
 
-    pub(crate) fn path_of(
+    pub(crate) fn certificate_path(
         &self,
         store: &KeyStore,
         alias: &str,
@@ -535,17 +558,17 @@ impl Reading<'_> {
         })
     }
 
-    /// The identity of an entry: with its private key, or if `device` is given, with that device's key of this public
-    /// half.
+    /// Loads the identity stored under `alias`. The private key comes from the entry or, if
+    /// `hsm_lookup` is given, from the HSM, where it is looked up by the certificate's public key.
     pub(crate) fn identity(
         &self,
         store: &KeyStore,
         alias: &str,
-        device: Option<&FindKey<'_>>,
+        hsm_lookup: Option<&HsmKeyLookup<'_>>,
     ) -> Result<Identity, KeyStoreError> {
         let path = || self.path.to_owned();
-        let certificates = self.path_of(store, alias)?;
-        let key = match (store.private_key(alias), device) {
+        let certificates = self.certificate_path(store, alias)?;
+        let key = match (store.private_key(alias), hsm_lookup) {
             (Some(pkcs8), None) => {
                 KeyPair::from_pkcs8(pkcs8)
                     .map(SigningKey::from)
@@ -556,7 +579,7 @@ impl Reading<'_> {
                     })?
             }
             (None, Some(find)) => {
-                find(certificates.leaf().public_key()).map_err(|source| KeyStoreError::Device {
+                find(certificates.leaf().public_key()).map_err(|source| KeyStoreError::Hsm {
                     path: path(),
                     alias: alias.to_owned(),
                     source,
@@ -583,10 +606,11 @@ impl Reading<'_> {
     }
 }
 
-/// Finds the key with this public half in a device.
-pub(crate) type FindKey<'a> = dyn Fn(&PublicKey) -> Result<SigningKey, RemoteError> + 'a;
+/// A function that finds the HSM key that belongs to a public key.
+pub(crate) type HsmKeyLookup<'a> = dyn Fn(&PublicKey) -> Result<SigningKey, RemoteError> + 'a;
 
-/// Enters an identity; of one whose private key is in a device, the certificates only.
+/// Stores an identity under `alias`. If its private key is in an HSM, only the certificates are
+/// stored.
 pub(crate) fn insert_identity(store: &mut KeyStore, alias: &str, identity: &Identity) {
     match identity.key().pair() {
         Some(pair) => store.insert_key(alias, pair.to_pkcs8(), identity.path().to_ders()),
@@ -600,8 +624,8 @@ pub(crate) fn insert_identity(store: &mut KeyStore, alias: &str, identity: &Iden
     }
 }
 
-fn read_bounded(path: &Path) -> Result<Vec<u8>, KeyStoreError> {
-    let failed = |source: io::Error| match source.kind() {
+fn read_limited(path: &Path) -> Result<Vec<u8>, KeyStoreError> {
+    let read_error = |source: io::Error| match source.kind() {
         io::ErrorKind::NotFound => KeyStoreError::Missing {
             path: path.to_owned(),
         },
@@ -614,17 +638,18 @@ fn read_bounded(path: &Path) -> Result<Vec<u8>, KeyStoreError> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(MAX_KEY_STORE_BYTES + 1).read_to_end(&mut bytes))
-        .map_err(failed)?;
+        .map_err(read_error)?;
     if bytes.len() as u64 > MAX_KEY_STORE_BYTES {
-        return Err(KeyStoreError::Foreign {
+        return Err(KeyStoreError::UnknownFormat {
             path: path.to_owned(),
         });
     }
     Ok(bytes)
 }
 
-/// Makes a directory, with its parents, that only its owner can enter. One that exists is left as it is.
-pub(crate) fn make_secret_directory(directory: &Path) -> io::Result<()> {
+/// Creates a directory and its parents, accessible only to the owner. An existing directory is left
+/// unchanged.
+pub(crate) fn create_private_dir(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());
     }
@@ -635,13 +660,14 @@ pub(crate) fn make_secret_directory(directory: &Path) -> io::Result<()> {
     builder.create(directory)
 }
 
-/// Replaces a file at once or not at all, readable by its owner only, durable on return.
+/// Atomically replaces a file with one that only its owner can read. The file is durable when this
+/// function returns.
 fn write_secret_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut unique = [0; 8];
-    aws_lc_rs::rand::fill(&mut unique).expect("the system gives random bytes");
+    aws_lc_rs::rand::fill(&mut unique).expect("the system random generator does not fail");
     let name = path
         .file_name()
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path names no file"))?;
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name"))?;
     let mut temporary = std::ffi::OsString::from(".");
     temporary.push(name);
     temporary.push(format!(".{}.tmp", hex::encode(unique)));
@@ -657,11 +683,12 @@ fn write_secret_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
         fs::rename(&temporary, path)
     });
     if let Err(error) = written {
-        // Secrets must not lie about under a forgotten name. The first error is the one worth reporting.
+        // Do not leave secrets behind in a temporary file. Report the original error even if the
+        // removal fails.
         let _ = fs::remove_file(&temporary);
         return Err(error);
     }
-    // The new name is durable when its directory is.
+    // The rename is only durable once the directory is synced.
     let directory = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),

@@ -1,11 +1,11 @@
-//! Keys and signatures: Ed25519 and ECDSA over P-256.
+//! Ed25519 and ECDSA P-256 keys and signatures.
 //!
-//! Start with [`KeyPair`] for signing and [`PublicKey::verify`] for checking. Public keys are parsed once, when they are
-//! made or decoded, because parsing costs as much as a good part of a verification. Every signature has exactly one
-//! accepted form (64 bytes; low S for ECDSA), so that nobody can make a second valid signature, and with it second
-//! bytes of the same signed thing, without the private key.
+//! Use [`KeyPair`] to sign and [`PublicKey::verify`] to verify. Public keys are parsed once, on
+//! creation, because parsing costs a significant fraction of a verification. Signatures are not
+//! malleable: each has exactly one accepted form (64 bytes, with low S for ECDSA), so a second
+//! valid encoding of signed data cannot be derived without the private key.
 //!
-//! Where keys are kept is the business of [`crate::key_store`], whom they belong to that of [`crate::certificate`].
+//! [`crate::key_store`] stores keys, and [`crate::certificate`] binds them to names.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -31,10 +31,10 @@ pub const SIGNATURE_BYTES: usize = 64;
 const ED25519_KEY_BYTES: usize = 32;
 const P256_KEY_BYTES: usize = 33;
 
-/// The length of an uncompressed P-256 point: 4, x, y.
+/// The length of an uncompressed P-256 point: the tag byte 4, then x and y.
 const P256_UNCOMPRESSED_BYTES: usize = 65;
 
-/// What precedes the raw key in the `SubjectPublicKeyInfo` of each accepted form.
+/// The bytes that precede the raw key in each accepted form of `SubjectPublicKeyInfo`.
 const ED25519_SPKI_PREFIX: [u8; 12] = [
     0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
 ];
@@ -43,13 +43,13 @@ const P256_SPKI_PREFIX: [u8; 26] = [
     0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 
-/// Half of the order of P-256, rounded down: the largest S of an accepted signature.
+/// Half the order of P-256, rounded down. This is the largest S that a signature may have.
 const P256_HALF_ORDER: [u8; 32] = [
     0x7f, 0xff, 0xff, 0xff, 0x80, 0x00, 0x00, 0x00, 0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
     0xde, 0x73, 0x7d, 0x56, 0xd3, 0x8b, 0xcf, 0x42, 0x79, 0xdc, 0xe5, 0x61, 0x7e, 0x31, 0x92, 0xa8,
 ];
 
-/// A signature scheme. The codes are Corda's numbers of the same schemes.
+/// A signature scheme. The discriminants are Corda's scheme numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum SignatureScheme {
@@ -60,13 +60,13 @@ pub enum SignatureScheme {
 }
 
 impl SignatureScheme {
-    /// The number that stands for the scheme in encoded keys and signature metadata.
+    /// Returns the number that represents the scheme in encoded keys and signature metadata.
     #[must_use]
     pub const fn code(self) -> u8 {
         self as u8
     }
 
-    /// The scheme of a number, if it is one that we know.
+    /// Returns the scheme with the given number, or `None` if the number is unknown.
     #[must_use]
     pub const fn from_code(code: u8) -> Option<Self> {
         match code {
@@ -100,62 +100,64 @@ impl fmt::Display for SignatureScheme {
     }
 }
 
-/// Why bytes or a text are not a key.
+/// The reason why a public or private key cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
-    /// A text that is not `ed25519:` or `p256:` with hexadecimal digits.
+    /// The text is not `ed25519:` or `p256:` followed by the right number of hexadecimal digits.
     #[error(
-        "a public key is written as ed25519:<64 hexadecimal digits> or p256:<66 hexadecimal digits>"
+        "invalid public key: expected ed25519:<64 hexadecimal digits> or p256:<66 \
+         hexadecimal digits>"
     )]
     Malformed,
-    /// A scheme number that we do not know.
+    /// The signature scheme number is unknown.
     #[error("signature scheme {0} is unknown; 3 (ECDSA P-256) and 4 (Ed25519) are supported")]
     UnknownScheme(u8),
-    /// Bytes that are no point, or not of the length, of their scheme.
-    #[error("these {length} bytes are not a public key of {scheme}")]
+    /// The public key has the wrong length for its scheme or is not a valid curve point.
+    #[error("the {length} bytes are not a valid {scheme} public key")]
     InvalidPublicKey {
-        /// The scheme that was claimed.
+        /// The scheme that the key was expected to have.
         scheme: SignatureScheme,
-        /// How many bytes there were.
+        /// The length of the rejected key, in bytes.
         length: usize,
     },
-    /// A key in a certificate of an algorithm that we do not have.
+    /// The key in a certificate uses an unsupported algorithm.
     #[error("the key's algorithm is not supported; use Ed25519 or ECDSA over P-256")]
     UnsupportedAlgorithm,
-    /// Bytes that are no private key of ours.
-    #[error("these bytes are not a private key of Ed25519 or P-256 in PKCS#8")]
+    /// The bytes are not a PKCS#8 private key of a supported scheme.
+    #[error("the data is not an Ed25519 or P-256 private key in PKCS#8 format")]
     InvalidPrivateKey,
 }
 
-/// Why a signature does not count.
+/// The reason why a signature is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SignatureError {
-    /// Not 64 bytes.
-    #[error("a signature has {SIGNATURE_BYTES} bytes, this one has {length}")]
+    /// The signature is not 64 bytes long.
+    #[error("a signature must have {SIGNATURE_BYTES} bytes, but this signature has {length}")]
     WrongLength {
-        /// How many bytes there were.
+        /// The length of the rejected signature, in bytes.
         length: usize,
     },
-    /// An ECDSA signature with the larger of its two possible S.
+    /// The ECDSA signature is in high-S form. Only the low-S form is accepted.
     #[error("the ECDSA signature by {key} is not in its low-S form")]
     HighS {
-        /// The short form of the key.
+        /// The short form of the public key.
         key: String,
     },
-    /// Another message, another key, or other bytes.
+    /// The signature does not match the message and the public key.
     #[error("the signature does not match the message and the key {key}")]
     Mismatch {
-        /// The short form of the key.
+        /// The short form of the public key.
         key: String,
     },
 }
 
-/// A public key, known to be well formed.
+/// A well-formed public key. Cheap to clone.
 ///
-/// Cheap to clone. Its bytes are the raw 32 of Ed25519, or the 33 of a compressed P-256 point. The text form is
-/// `ed25519:<hex>` or `p256:<hex>`; in borsh it is the scheme's code followed by the bytes.
+/// The raw bytes are the 32 bytes of an Ed25519 key or the 33 bytes of a compressed P-256 point.
+/// The text form is `ed25519:<hex>` or `p256:<hex>`. The borsh form is the scheme's code followed
+/// by the raw bytes.
 #[derive(Clone)]
 pub struct PublicKey(Arc<ParsedKey>);
 
@@ -166,10 +168,11 @@ struct ParsedKey {
 }
 
 impl PublicKey {
-    /// A key from its raw bytes: 32 of Ed25519, or a compressed P-256 point.
+    /// Parses a public key from its raw bytes: 32 bytes for Ed25519, or a compressed point for
+    /// P-256.
     ///
     /// # Errors
-    /// [`KeyError::InvalidPublicKey`] if they are not a key of `scheme`.
+    /// Returns [`KeyError::InvalidPublicKey`] if the bytes are not a valid key of `scheme`.
     pub fn from_bytes(scheme: SignatureScheme, bytes: &[u8]) -> Result<Self, KeyError> {
         let invalid = || KeyError::InvalidPublicKey {
             scheme,
@@ -193,11 +196,11 @@ impl PublicKey {
         })))
     }
 
-    /// A key from its `SubjectPublicKeyInfo`, as certificates carry it.
+    /// Parses a public key from a DER `SubjectPublicKeyInfo`, as found in certificates.
     ///
     /// # Errors
-    /// [`KeyError::UnsupportedAlgorithm`] for other algorithms or encodings (P-256 points must be uncompressed),
-    /// [`KeyError::InvalidPublicKey`] for a bad point.
+    /// Returns [`KeyError::UnsupportedAlgorithm`] for other algorithms or encodings (P-256 points
+    /// must be uncompressed), and [`KeyError::InvalidPublicKey`] for an invalid point.
     pub fn from_spki_der(der: &[u8]) -> Result<Self, KeyError> {
         if let Some(raw) = der.strip_prefix(&ED25519_SPKI_PREFIX) {
             return Self::from_bytes(SignatureScheme::Ed25519, raw);
@@ -208,10 +211,11 @@ impl PublicKey {
         Err(KeyError::UnsupportedAlgorithm)
     }
 
-    /// A P-256 key from its uncompressed point (4, x, y), as devices show it.
+    /// Parses a P-256 public key from an uncompressed point (the byte 4, then x and y), the form
+    /// that HSMs return.
     ///
     /// # Errors
-    /// [`KeyError::InvalidPublicKey`] if it is no point of the curve.
+    /// Returns [`KeyError::InvalidPublicKey`] if the point is not on the curve.
     pub fn from_uncompressed_point(point: &[u8]) -> Result<Self, KeyError> {
         let invalid = || KeyError::InvalidPublicKey {
             scheme: SignatureScheme::EcdsaP256,
@@ -220,7 +224,7 @@ impl PublicKey {
         if point.len() != P256_UNCOMPRESSED_BYTES || point[0] != 4 {
             return Err(invalid());
         }
-        // Compressing looks at one bit of y only, so the whole point must be known to lie on the curve first.
+        // Compression keeps only one bit of y, so first check that the full point is on the curve.
         ParsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point).map_err(|_| invalid())?;
         let mut compressed = [0; P256_KEY_BYTES];
         compressed[0] = 2 | (point[P256_UNCOMPRESSED_BYTES - 1] & 1);
@@ -228,7 +232,7 @@ impl PublicKey {
         Self::from_bytes(SignatureScheme::EcdsaP256, &compressed)
     }
 
-    /// The `SubjectPublicKeyInfo` of this key in DER.
+    /// Encodes the key as a DER `SubjectPublicKeyInfo`.
     #[must_use]
     pub fn to_spki_der(&self) -> Vec<u8> {
         let der: PublicKeyX509Der<'static> =
@@ -236,7 +240,8 @@ impl PublicKey {
         der.as_ref().to_vec()
     }
 
-    /// The key as certificate builders want it: raw for Ed25519, an uncompressed point for P-256.
+    /// Returns the key in the form that certificate builders expect: raw bytes for Ed25519, an
+    /// uncompressed point for P-256.
     pub(crate) fn subject_public_key(&self) -> Vec<u8> {
         let spki = self.to_spki_der();
         let prefix = match self.scheme() {
@@ -246,34 +251,36 @@ impl PublicKey {
         spki[prefix..].to_vec()
     }
 
-    /// The scheme of this key's signatures.
+    /// Returns the key's signature scheme.
     #[must_use]
     pub fn scheme(&self) -> SignatureScheme {
         self.0.scheme
     }
 
-    /// The raw bytes, see [`PublicKey`].
+    /// Returns the raw bytes of the key, as described for [`PublicKey`].
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.0.bytes
     }
 
-    /// The hash of the key's borsh form.
+    /// Returns the SHA-256 hash of the key's borsh encoding.
     #[must_use]
     pub fn hash(&self) -> SecureHash {
-        SecureHash::of_parts(&[&[self.scheme().code()], self.bytes()])
+        SecureHash::sha256_parts(&[&[self.scheme().code()], self.bytes()])
     }
 
-    /// A short name of the key for logs and lists: `DL` and the base-58 form of [`PublicKey::hash`].
+    /// Returns the short form of the key for logs and listings: `DL` followed by
+    /// [`PublicKey::hash`] in base58.
     #[must_use]
     pub fn to_string_short(&self) -> String {
         format!("DL{}", base58(self.hash().as_bytes()))
     }
 
-    /// Checks that `signature` was made over `message` with the private half of this key.
+    /// Verifies that `signature` was made over `message` with the matching private key.
     ///
     /// # Errors
-    /// [`SignatureError`] if it was not, or if it is not in the one accepted form.
+    /// Returns an error if the signature does not match, or if it is an ECDSA signature in high-S
+    /// form.
     pub fn verify(&self, message: &[u8], signature: &Signature) -> Result<(), SignatureError> {
         if self.scheme() == SignatureScheme::EcdsaP256 && signature.0[32..] > P256_HALF_ORDER[..] {
             return Err(SignatureError::HighS {
@@ -283,7 +290,7 @@ impl PublicKey {
         self.verify_any_form(message, &signature.0)
     }
 
-    /// Like [`PublicKey::verify`], but leaves the choice of S to the signer, as X.509 does.
+    /// Like [`PublicKey::verify`], but also accepts high-S signatures, as X.509 does.
     pub(crate) fn verify_any_form(
         &self,
         message: &[u8],
@@ -297,14 +304,14 @@ impl PublicKey {
             })
     }
 
-    fn identity(&self) -> (SignatureScheme, &[u8]) {
+    fn comparison_key(&self) -> (SignatureScheme, &[u8]) {
         (self.0.scheme, &self.0.bytes)
     }
 }
 
 impl PartialEq for PublicKey {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0) || self.identity() == other.identity()
+        Arc::ptr_eq(&self.0, &other.0) || self.comparison_key() == other.comparison_key()
     }
 }
 
@@ -318,13 +325,13 @@ impl PartialOrd for PublicKey {
 
 impl Ord for PublicKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.identity().cmp(&other.identity())
+        self.comparison_key().cmp(&other.comparison_key())
     }
 }
 
 impl Hash for PublicKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.identity().hash(state);
+        self.comparison_key().hash(state);
     }
 }
 
@@ -394,17 +401,18 @@ impl BorshDeserialize for PublicKey {
     }
 }
 
-/// A signature of either scheme: 64 bytes, for ECDSA the concatenation of R and S.
+/// A 64-byte signature of either scheme. For ECDSA it is R followed by S.
 ///
-/// The bytes alone say nothing; [`PublicKey::verify`] does. The text form is hexadecimal.
+/// The value is not verified until it is passed to [`PublicKey::verify`]. The text form is
+/// hexadecimal.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize)]
 pub struct Signature([u8; SIGNATURE_BYTES]);
 
 impl Signature {
-    /// A signature from its bytes.
+    /// Creates a signature from its raw bytes.
     ///
     /// # Errors
-    /// [`SignatureError::WrongLength`] unless there are 64.
+    /// Returns [`SignatureError::WrongLength`] if the input is not 64 bytes long.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, SignatureError> {
         match bytes.try_into() {
             Ok(bytes) => Ok(Self(bytes)),
@@ -414,7 +422,7 @@ impl Signature {
         }
     }
 
-    /// The 64 bytes.
+    /// Returns the 64 bytes of the signature.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; SIGNATURE_BYTES] {
         &self.0
@@ -448,28 +456,30 @@ impl<'de> Deserialize<'de> for Signature {
     }
 }
 
-/// A private key with its public half.
+/// A private key and its public key.
 ///
-/// Cheap to clone. The secret is wiped from memory with the last clone and never shown by `Debug`.
+/// Cheap to clone. The private key is zeroised when the last clone is dropped, and `Debug` never
+/// shows it.
 #[derive(Clone)]
-pub struct KeyPair(Arc<Secret>);
+pub struct KeyPair(Arc<KeyPairInner>);
 
-struct Secret {
+struct KeyPairInner {
     public: PublicKey,
     signer: Signer,
 }
 
-/// aws-lc wipes both when it frees them.
+/// The aws-lc private key of either scheme. aws-lc zeroises the key when it is freed.
 enum Signer {
     EcdsaP256(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),
 }
 
 impl KeyPair {
-    /// A fresh key from the operating system's randomness.
+    /// Generates a random key pair.
     #[must_use]
     pub fn generate(scheme: SignatureScheme) -> Self {
-        // The random generator of aws-lc ends the process rather than fail; what remains is memory.
+        // The aws-lc random generator aborts instead of returning an error, so only allocation can
+        // fail here.
         let signer = match scheme {
             SignatureScheme::EcdsaP256 => Signer::EcdsaP256(
                 EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING)
@@ -482,20 +492,21 @@ impl KeyPair {
         Self::from_signer(signer).expect("a generated key is well formed")
     }
 
-    /// The Ed25519 key of a seed: the same key for the same seed, everywhere and for ever.
+    /// Derives an Ed25519 key pair from a seed. The same seed always gives the same key.
     ///
-    /// The key is as secret as the seed. A constant seed is right for development certificates and simulations only.
+    /// The key is only as secret as the seed. Use a constant seed only for development certificates
+    /// and simulations.
     #[must_use]
     pub fn ed25519_from_seed(seed: &[u8; 32]) -> Self {
         let signer = Ed25519KeyPair::from_seed_unchecked(seed)
-            .expect("any 32 bytes are a seed of an Ed25519 key");
+            .expect("any 32 bytes are a valid Ed25519 seed");
         Self::from_signer(Signer::Ed25519(signer)).expect("a derived key is well formed")
     }
 
-    /// Reads a private key in PKCS#8.
+    /// Parses a PKCS#8 private key.
     ///
     /// # Errors
-    /// [`KeyError::InvalidPrivateKey`] if it is none of our schemes.
+    /// Returns [`KeyError::InvalidPrivateKey`] if the input is not an Ed25519 or P-256 key.
     pub fn from_pkcs8(der: &[u8]) -> Result<Self, KeyError> {
         let signer = match Ed25519KeyPair::from_pkcs8_maybe_unchecked(der) {
             Ok(key) => Signer::Ed25519(key),
@@ -516,10 +527,10 @@ impl KeyPair {
                 PublicKey::from_uncompressed_point(key.public_key().as_ref())?
             }
         };
-        Ok(Self(Arc::new(Secret { public, signer })))
+        Ok(Self(Arc::new(KeyPairInner { public, signer })))
     }
 
-    /// The private key in PKCS#8, wiped when dropped.
+    /// Encodes the private key as PKCS#8. The result is zeroised on drop.
     #[must_use]
     pub fn to_pkcs8(&self) -> Zeroizing<Vec<u8>> {
         let document = match &self.0.signer {
@@ -530,7 +541,7 @@ impl KeyPair {
         Zeroizing::new(document.as_ref().to_vec())
     }
 
-    /// The public half.
+    /// Returns the public key of the pair.
     #[must_use]
     pub fn public(&self) -> &PublicKey {
         &self.0.public
@@ -545,8 +556,8 @@ impl KeyPair {
             Signer::EcdsaP256(key) => {
                 let signature = key
                     .sign(&SystemRandom::new(), message)
-                    .expect("signing with a sound key does not fail");
-                // Half of what aws-lc makes has the larger S, which verification refuses.
+                    .expect("signing with a valid key does not fail");
+                // Half of aws-lc's signatures have a high S, which verification rejects.
                 let signature = p256::ecdsa::Signature::from_slice(signature.as_ref())
                     .expect("a fresh ECDSA signature is well formed")
                     .normalize_s();
@@ -564,7 +575,7 @@ impl fmt::Debug for KeyPair {
     }
 }
 
-/// The base-58 text (Bitcoin's alphabet) of `bytes`.
+/// Encodes `bytes` in base58 with Bitcoin's alphabet.
 fn base58(bytes: &[u8]) -> String {
     const ALPHABET: &[u8; 58] = b"123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz";
     // The number in base 58, least significant digit first.
@@ -581,7 +592,7 @@ fn base58(bytes: &[u8]) -> String {
             carry /= 58;
         }
     }
-    // Leading zero bytes have no digits in the number and are written one by one.
+    // Leading zero bytes do not affect the number, so each is written as one zero digit.
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
     std::iter::repeat_n(0, zeros)
         .chain(digits.into_iter().rev())

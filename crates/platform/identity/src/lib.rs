@@ -1,11 +1,11 @@
-//! Who is who, and how it is proved: legal names, keys, certificates, and the TLS that rests on them.
+//! Identities and authentication: legal names, keys, certificates and TLS configurations.
 //!
-//! This crate hides all cryptography and all ASN.1 from the rest. It has no clock (the current time is an argument, or a
-//! [`Clock`] where a library calls back), no async runtime and no sockets. The one thing it does outside of memory is
-//! reading and writing the files of a `certificates` folder ([`key_store`]).
+//! This crate encapsulates cryptography and ASN.1. It has no async runtime, no sockets and no
+//! clock. The current time is an argument, or a [`Clock`] where a library needs a callback. Its
+//! only I/O is reading and writing the files of a `certificates` directory ([`key_store`]).
 //!
-//! Where to start reading: [`X500Name`] and [`Party`] are what everybody uses; [`path::validate_path`] is the rule by
-//! which a name is believed; [`NodeKeys`] is all that one node owns.
+//! Start with [`X500Name`] and [`Party`], the most widely used types. [`path::validate_path`]
+//! decides whether a name is trusted, and [`NodeKeys`] holds all keys of one node.
 
 pub mod authority;
 pub mod certificate;

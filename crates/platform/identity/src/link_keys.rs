@@ -1,68 +1,75 @@
-//! The keys of links between the processes of one organisation: a node, its bridges and its floats.
+//! TLS keys for the internal links between the processes of one organisation: a node, its bridges
+//! and its floats.
 //!
-//! Such a link has an authority of its own, whose certificates are worth nothing anywhere else, so that a machine in the
-//! DMZ holds no key that peers would believe. The authority's private keys are not kept: who wants another process on
-//! the link makes all keys anew. Files are key stores ([`crate::key_store`]); names of files are the caller's.
+//! Each link has its own CA, which nothing else trusts, so a machine in the DMZ holds no key that
+//! the network's peers would accept. The CA's private keys are discarded, so adding a process to a
+//! link requires generating all keys again. The keys are stored in key stores
+//! ([`crate::key_store`]) whose paths the caller chooses.
 
 use std::path::Path;
 
 use crate::authority::{CertificateAuthority, IssueError, ROOT_ALIAS};
 use crate::certificate::UnixTime;
-use crate::key_store::{KeyStore, KeyStoreError, Reading, insert_identity, make_secret_directory};
+use crate::key_store::{
+    KeyStore, KeyStoreError, KeyStoreReader, create_private_dir, insert_identity,
+};
 use crate::keys::SignatureScheme;
 use crate::name::X500Name;
 use crate::node_keys::{KeyPurpose, NodeKeys};
 use crate::tls::TlsParty;
 
-/// Keys for the ends of a link, in the order of `names`, under a fresh authority called `authority`.
+/// Generates a new CA with the given name and a TLS identity for each endpoint of a link, in the
+/// order of `names`.
 ///
 /// # Errors
-/// [`IssueError`] if no certificates can be made of the names.
+/// Returns an error if certificates cannot be issued for the names.
 pub fn generate(
-    authority: &X500Name,
+    ca: &X500Name,
     names: &[X500Name],
     now: UnixTime,
 ) -> Result<Vec<TlsParty>, IssueError> {
-    let authority = CertificateAuthority::generate(authority, SignatureScheme::EcdsaP256, now)?;
+    let ca = CertificateAuthority::generate(ca, SignatureScheme::EcdsaP256, now)?;
     names
         .iter()
         .map(|name| {
-            let keys = NodeKeys::generate(&authority, name, SignatureScheme::EcdsaP256, now)?;
-            Ok(TlsParty::new(keys.tls().clone(), authority.root().clone()))
+            let keys = NodeKeys::generate(&ca, name, SignatureScheme::EcdsaP256, now)?;
+            Ok(TlsParty::new(keys.tls().clone(), ca.root().clone()))
         })
         .collect()
 }
 
-/// Reads what a process needs for a link: its key, in the form of a node's TLS key store, and the root that it trusts.
+/// Loads a process's TLS identity and trust root for a link. The key store has the same layout as a
+/// node's TLS key store.
 ///
 /// # Errors
-/// [`KeyStoreError`] names the file, the reason and the way out.
+/// Returns an error if either file cannot be loaded. The error states the file, the cause and the
+/// remedy.
 pub fn load(
     (key_store, key_store_password): (&Path, &str),
     (trust_store, trust_store_password): (&Path, &str),
 ) -> Result<TlsParty, KeyStoreError> {
     let trust = KeyStore::read(trust_store, trust_store_password)?;
-    let root = Reading { path: trust_store }.path_of(&trust, ROOT_ALIAS)?;
+    let root = KeyStoreReader { path: trust_store }.certificate_path(&trust, ROOT_ALIAS)?;
     let keys = KeyStore::read(key_store, key_store_password)?;
     let alias = KeyPurpose::Tls.alias();
-    let identity = Reading { path: key_store }.identity(&keys, alias, None)?;
+    let identity = KeyStoreReader { path: key_store }.identity(&keys, alias, None)?;
     Ok(TlsParty::new(identity, root.leaf().clone()))
 }
 
-/// Writes the two files that [`load`] reads, and makes their folders (mode 0700) if need be. Each file is replaced at
-/// once or not at all.
+/// Writes the key store and the trust store that [`load`] reads, creating their directories
+/// (mode 0700) if necessary. Each file is replaced atomically.
 ///
 /// # Errors
-/// [`KeyStoreError`] names the file that could not be written.
+/// Returns an error if a file cannot be written.
 pub fn save(
     party: &TlsParty,
     (key_store, key_store_password): (&Path, &str),
     (trust_store, trust_store_password): (&Path, &str),
 ) -> Result<(), KeyStoreError> {
     for path in [key_store, trust_store] {
-        let folder = path.parent().unwrap_or(Path::new("."));
-        make_secret_directory(folder).map_err(|source| KeyStoreError::Io {
-            path: folder.to_owned(),
+        let dir = path.parent().unwrap_or(Path::new("."));
+        create_private_dir(dir).map_err(|source| KeyStoreError::Io {
+            path: dir.to_owned(),
             action: "written",
             source,
         })?;

@@ -1,13 +1,16 @@
-//! TLS as Fabric's components speak it: certificates and keys in PEM files, pools of roots that change at run time.
+//! Fabric-style TLS, with certificates and keys in PEM files and root CA pools that can change at
+//! run time.
 //!
-//! The rules for certificates are those of Go's library ([`crate::x509`]), for that is what the other side applies. Whoever
-//! refuses a certificate alerts `bad_certificate`, whatever the reason: operators' scripts look for its text on the other
-//! side. The reason itself is kept for our own log ([`Refusal`]), and [`failure_text`] says in Go's words how a handshake
-//! failed.
+//! Certificates are validated by the rules of Go's library ([`crate::x509`]), because Fabric
+//! components apply those rules. Every rejected certificate causes a `bad_certificate` alert,
+//! because operators' scripts search the peer's log for that text. The actual reason is recorded
+//! for the local log ([`HandshakeRejection`]), and [`failure_text`] describes a failed handshake
+//! with Go's messages.
 //!
-//! Start with [`ServerTls`] and [`ClientTls`]. A configuration is made for each handshake, which costs little: so changed
-//! roots count at once, and every refusal is told apart. Sessions are never resumed, because a resumed session would skip
-//! the rules. Sockets are the callers' business.
+//! Start with [`ServerTls`] and [`ClientTls`]. Each handshake gets its own configuration, which is
+//! cheap to build. Changed roots therefore take effect immediately, and each rejection is
+//! attributed to its handshake. Sessions are never resumed, because resumption would skip
+//! certificate validation. Callers manage the sockets.
 
 mod trust;
 
@@ -27,31 +30,34 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime as TlsTime};
 
 use crate::certificate::UnixTime;
-use crate::handshake::judge_handshake_signatures;
+use crate::handshake::impl_handshake_signature_checks;
 use crate::tls::{Clock, PROTOCOL_VERSIONS, PROVIDER_IS_COMPLETE, provider, time_provider};
 use crate::x509::{Certificate, Pool};
 
 pub use trust::MAX_PEER_CERTIFICATES;
 use trust::Purpose;
 
-/// The most certificates of one PEM text.
+/// The maximum number of certificates in one PEM text.
 pub const MAX_PEM_CERTIFICATES: usize = 256;
 
-/// Why TLS could not be set up.
+/// The reason why TLS certificates or keys cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MutualTlsError {
-    /// A text that does not hold what it should.
-    #[error("cannot use the text that should hold {what}: {reason}")]
+    /// The input cannot be parsed as the expected certificate or key.
+    #[error("cannot parse the input as {expected}: {reason}")]
     Unreadable {
-        /// What it should hold.
-        what: &'static str,
-        /// What is wrong.
+        /// A description of the expected content, such as `a private key`.
+        expected: &'static str,
+        /// The parse error.
         reason: String,
     },
-    /// A private key that belongs to another certificate.
-    #[error("the private key is not that of the certificate; give the two files of one pair")]
-    ForeignKey,
+    /// The private key does not match the certificate.
+    #[error(
+        "the private key does not match the certificate; configure a matching key and \
+         certificate"
+    )]
+    KeyMismatch,
 }
 
 /// A certificate chain and its private key.
@@ -67,23 +73,25 @@ impl fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Reads PEM texts: certificates, our own first, and a key in PKCS#8, SEC1 or PKCS#1.
+    /// Parses a PEM certificate chain, leaf first, and a PEM private key in PKCS#8, SEC1 or PKCS#1
+    /// format.
     ///
     /// # Errors
-    /// [`MutualTlsError`] if either cannot be read or the key is not that of the first certificate.
+    /// Returns an error if either input cannot be parsed, or if the key does not match the leaf
+    /// certificate.
     pub fn from_pem(certificates: &[u8], key: &[u8]) -> Result<Self, MutualTlsError> {
-        let chain = certificates_of(certificates)?;
+        let chain = parse_pem_certificates(certificates)?;
         let key =
             PrivateKeyDer::from_pem_slice(key).map_err(|error| MutualTlsError::Unreadable {
-                what: "a private key",
+                expected: "a private key",
                 reason: error.to_string(),
             })?;
         let certified = CertifiedKey::from_der(chain, key, &provider()).map_err(|error| {
             if matches!(error, rustls::Error::InconsistentKeys(_)) {
-                MutualTlsError::ForeignKey
+                MutualTlsError::KeyMismatch
             } else {
                 MutualTlsError::Unreadable {
-                    what: "a certificate and its private key",
+                    expected: "a certificate and its private key",
                     reason: error.to_string(),
                 }
             }
@@ -93,17 +101,17 @@ impl Credentials {
         })
     }
 
-    /// The DER form of our own certificate.
+    /// Returns the DER encoding of the leaf certificate.
     #[must_use]
     pub fn certificate(&self) -> &[u8] {
         self.certified.cert.first().map_or(&[], |der| der.as_ref())
     }
 }
 
-/// All certificates of a PEM text; other kinds of blocks are skipped.
-fn certificates_of(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, MutualTlsError> {
+/// Parses all certificates in a PEM text, skipping blocks of other types.
+fn parse_pem_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, MutualTlsError> {
     let unreadable = |reason: String| MutualTlsError::Unreadable {
-        what: "certificates",
+        expected: "certificates",
         reason,
     };
     let mut found = Vec::new();
@@ -111,55 +119,59 @@ fn certificates_of(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, MutualTls
         let der = block.map_err(|error| unreadable(error.to_string()))?;
         if found.len() == MAX_PEM_CERTIFICATES {
             return Err(unreadable(format!(
-                "there are more than {MAX_PEM_CERTIFICATES}"
+                "the input contains more than {MAX_PEM_CERTIFICATES} certificates"
             )));
         }
         found.push(der);
     }
     if found.is_empty() {
-        return Err(unreadable("there is no PEM block CERTIFICATE".to_owned()));
+        return Err(unreadable(
+            "the input contains no CERTIFICATE PEM block".to_owned(),
+        ));
     }
     Ok(found)
 }
 
-/// Trusted CA certificates. Clones share the pool: what is replaced counts for every later handshake.
+/// A replaceable pool of trusted CA certificates. Clones share the pool, and a replacement applies
+/// to all later handshakes.
 #[derive(Debug, Clone, Default)]
 pub struct Roots {
     pool: Arc<RwLock<Arc<Pool>>>,
 }
 
 impl Roots {
-    /// A pool of all certificates in the given PEM texts.
+    /// Creates a pool of all certificates in the given PEM texts.
     ///
     /// # Errors
-    /// [`MutualTlsError`] if a text holds none or an unreadable one.
+    /// Returns an error if a text contains no certificate or an invalid one.
     pub fn from_pem<'a>(pems: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, MutualTlsError> {
         let roots = Self::default();
         roots.replace(pems)?;
         Ok(roots)
     }
 
-    /// The certificates that are trusted now.
+    /// Returns the CA certificates that are currently trusted.
     #[must_use]
     pub fn certificates(&self) -> Vec<Certificate> {
         let pool = self.pool.read().unwrap_or_else(PoisonError::into_inner);
         pool.certificates().to_vec()
     }
 
-    /// Replaces the pool; on an error the former one stays.
+    /// Replaces the trusted certificates with those in the given PEM texts. On error, the previous
+    /// certificates stay in effect.
     ///
     /// # Errors
-    /// As [`Roots::from_pem`].
+    /// Returns an error if a text contains no certificate or an invalid one.
     pub fn replace<'a>(
         &self,
         pems: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<(), MutualTlsError> {
         let mut pool = Pool::default();
         for pem in pems {
-            for der in certificates_of(pem)? {
+            for der in parse_pem_certificates(pem)? {
                 let certificate =
                     Certificate::from_der(&der).map_err(|error| MutualTlsError::Unreadable {
-                        what: "a CA certificate",
+                        expected: "a CA certificate",
                         reason: error.to_string(),
                     })?;
                 pool.add(certificate);
@@ -169,7 +181,7 @@ impl Roots {
         Ok(())
     }
 
-    /// Replaces the pool.
+    /// Replaces the trusted certificates with `pool`.
     pub fn set(&self, pool: Pool) {
         *self.pool.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(pool);
     }
@@ -190,26 +202,29 @@ impl From<Pool> for Roots {
     }
 }
 
-/// What a server asks of its clients.
+/// Whether a TLS server requests and validates client certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// No certificate is asked for.
+    /// The server does not request a client certificate.
     None,
-    /// A certificate is asked for; whoever shows one must own its key, but the certificate itself is not judged.
-    /// Fabric's gRPC servers do this, and recognise orderers by the key.
+    /// The server requests a client certificate. A client that presents one must prove possession
+    /// of its key, but the certificate chain is not validated. Fabric's gRPC servers use this mode
+    /// and identify orderers by their public key.
     Requested,
-    /// A certificate is asked for; one that is shown must be good.
+    /// The server requests a client certificate and validates it if the client presents one.
     Optional,
-    /// A good certificate must be shown.
+    /// The client must present a valid certificate.
     Required,
 }
 
-/// Why our side of one handshake refused the peer's certificate, in Go's words; see [`ServerTls::begin`].
+/// Records why the local side of one TLS handshake rejected the peer's certificate, using Go's
+/// error messages. See [`ServerTls::handshake_config`].
 #[derive(Debug, Clone, Default)]
-pub struct Refusal(Arc<Mutex<Option<String>>>);
+pub struct HandshakeRejection(Arc<Mutex<Option<String>>>);
 
-impl Refusal {
-    /// The reason, if there was a refusal.
+impl HandshakeRejection {
+    /// Returns the reason why the peer's certificate was rejected, or `None` if it was not
+    /// rejected.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         self.0
@@ -218,37 +233,41 @@ impl Refusal {
             .clone()
     }
 
-    /// Keeps the reason, and gives the error whose alert is `bad_certificate`.
-    fn keep(&self, reason: String) -> rustls::Error {
+    /// Records the rejection reason and returns the rustls error that causes a `bad_certificate`
+    /// alert.
+    fn record(&self, reason: String) -> rustls::Error {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
         rustls::Error::InvalidCertificate(CertificateError::BadEncoding)
     }
 }
 
-/// The server's side.
+/// The TLS settings of a server.
 #[derive(Clone)]
 pub struct ServerTls {
-    /// What we show.
+    /// The server's certificate chain and private key.
     pub credentials: Credentials,
-    /// By whom clients' certificates must be issued.
+    /// The CAs that are trusted to issue client certificates.
     pub roots: Roots,
-    /// What clients must show.
+    /// Whether client certificates are requested and validated.
     pub client_auth: ClientAuth,
-    /// By what time certificates are judged.
+    /// The clock against which certificate validity is checked.
     pub clock: Clock,
-    /// How long after their end certificates still count: Fabric's `TLSHandshakeTimeShift`. Fabric sets the clock back instead,
-    /// and with it refuses the certificates that are to take the place of expired ones.
+    /// How long a certificate is still accepted after it expires (Fabric's
+    /// `TLSHandshakeTimeShift`). Fabric sets the clock back instead, which also rejects the new
+    /// certificates that replace the expired ones.
     pub grace: Duration,
-    /// Application protocols, for instance `h2`; none are negotiated when empty.
+    /// The ALPN protocols that the server supports, such as `h2`. If the list is empty, none is
+    /// negotiated.
     pub alpn: Vec<Vec<u8>>,
 }
 
 impl ServerTls {
-    /// The configuration for one handshake, and where to look for the reason if it fails.
+    /// Returns a server configuration for one handshake, and a handle that records why the client's
+    /// certificate was rejected.
     #[must_use]
-    pub fn begin(&self) -> (Arc<ServerConfig>, Refusal) {
+    pub fn handshake_config(&self) -> (Arc<ServerConfig>, HandshakeRejection) {
         let provider = provider();
-        let refusal = Refusal::default();
+        let rejection = HandshakeRejection::default();
         let builder =
             ServerConfig::builder_with_details(provider.clone(), time_provider(self.clock.clone()))
                 .with_protocol_versions(PROTOCOL_VERSIONS)
@@ -259,10 +278,10 @@ impl ServerTls {
                 roots: self.roots.clone(),
                 provider,
                 mandatory: auth == ClientAuth::Required,
-                judges: auth != ClientAuth::Requested,
+                verifies_chain: auth != ClientAuth::Requested,
                 grace: self.grace,
                 pinned: Vec::new(),
-                refusal: refusal.clone(),
+                rejection: rejection.clone(),
             })),
         };
         let resolver = SingleCertAndKey::from(CertifiedKey::clone(&self.credentials.certified));
@@ -270,47 +289,51 @@ impl ServerTls {
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         config.alpn_protocols.clone_from(&self.alpn);
-        (Arc::new(config), refusal)
+        (Arc::new(config), rejection)
     }
 
-    /// A configuration for any number of handshakes. It follows changes of the roots, but keeps no reasons apart.
+    /// Returns a server configuration for any number of handshakes. It follows changes to the
+    /// trusted roots, but does not report rejection reasons.
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
-        self.begin().0
+        self.handshake_config().0
     }
 }
 
-/// The client's side.
+/// The TLS settings of a client.
 #[derive(Clone)]
 pub struct ClientTls {
-    /// What we show when asked.
+    /// The certificate chain and private key that the client presents if the server requests a
+    /// certificate.
     pub credentials: Option<Credentials>,
-    /// By whom servers' certificates must be issued.
+    /// The CAs that are trusted to issue server certificates.
     pub roots: Roots,
-    /// By what time certificates are judged.
+    /// The clock against which certificate validity is checked.
     pub clock: Clock,
-    /// How long after their end certificates still count: Fabric's `TLSHandshakeTimeShift`. Fabric sets the clock back instead,
-    /// and with it refuses the certificates that are to take the place of expired ones.
+    /// How long a certificate is still accepted after it expires (Fabric's
+    /// `TLSHandshakeTimeShift`). Fabric sets the clock back instead, which also rejects the new
+    /// certificates that replace the expired ones.
     pub grace: Duration,
-    /// Application protocols, for instance `h2`; none are offered when empty.
+    /// The ALPN protocols that the client offers, such as `h2`. May be empty.
     pub alpn: Vec<Vec<u8>>,
 }
 
 impl ClientTls {
-    /// The configuration for one handshake, and where to look for the reason if it fails. If any are `pinned`, the server
-    /// must also own one of these public keys (see [`public_key`]).
+    /// Returns a client configuration for one handshake, and a handle that records why the server's
+    /// certificate was rejected. If `pinned` is not empty, the server's public key must also be one
+    /// of the pinned keys (see [`public_key`]).
     #[must_use]
-    pub fn begin(&self, pinned: &[Vec<u8>]) -> (Arc<ClientConfig>, Refusal) {
+    pub fn handshake_config(&self, pinned: &[Vec<u8>]) -> (Arc<ClientConfig>, HandshakeRejection) {
         let provider = provider();
-        let refusal = Refusal::default();
+        let rejection = HandshakeRejection::default();
         let verifier = Verifier {
             roots: self.roots.clone(),
             provider: provider.clone(),
             mandatory: true,
-            judges: true,
+            verifies_chain: true,
             grace: self.grace,
             pinned: pinned.to_vec(),
-            refusal: refusal.clone(),
+            rejection: rejection.clone(),
         };
         let builder =
             ClientConfig::builder_with_details(provider, time_provider(self.clock.clone()))
@@ -326,29 +349,30 @@ impl ClientTls {
         };
         config.resumption = Resumption::disabled();
         config.alpn_protocols.clone_from(&self.alpn);
-        (Arc::new(config), refusal)
+        (Arc::new(config), rejection)
     }
 }
 
-/// What is worth knowing of a peer's certificate once the handshake has accepted it.
+/// The fields of a peer's certificate that callers need after a successful handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CertificateFacts {
-    /// The SubjectPublicKeyInfo (DER): what orderers are recognised by.
+pub struct CertificateSummary {
+    /// The DER-encoded SubjectPublicKeyInfo, by which orderers are identified.
     pub public_key: Vec<u8>,
-    /// The subject's common name, empty if there is none.
+    /// The subject's common name, or an empty string if it has none.
     pub common_name: String,
-    /// The last second of its validity.
+    /// The last second at which the certificate is valid.
     pub not_after: UnixTime,
 }
 
-impl CertificateFacts {
-    /// Reads a certificate given as PEM (its first block) or DER. It is not verified.
+impl CertificateSummary {
+    /// Parses a certificate given as PEM (the first certificate block) or DER, without verifying
+    /// it.
     ///
     /// # Errors
-    /// [`MutualTlsError`] if it is no certificate.
-    pub fn read(certificate: &[u8]) -> Result<Self, MutualTlsError> {
+    /// Returns an error if the input is not a certificate.
+    pub fn parse(certificate: &[u8]) -> Result<Self, MutualTlsError> {
         let unreadable = |reason: String| MutualTlsError::Unreadable {
-            what: "a certificate",
+            expected: "a certificate",
             reason,
         };
         let der = match CertificateDer::from_pem_slice(certificate) {
@@ -364,28 +388,30 @@ impl CertificateFacts {
     }
 }
 
-/// The SubjectPublicKeyInfo (DER) of a certificate given as PEM or DER: what orderers are recognised by.
+/// Returns the DER-encoded SubjectPublicKeyInfo of a PEM or DER certificate. Orderers are
+/// identified by this value.
 ///
 /// # Errors
-/// [`MutualTlsError`] if it is no certificate.
+/// Returns an error if the input is not a certificate.
 pub fn public_key(certificate: &[u8]) -> Result<Vec<u8>, MutualTlsError> {
-    CertificateFacts::read(certificate).map(|facts| facts.public_key)
+    CertificateSummary::parse(certificate).map(|summary| summary.public_key)
 }
 
-/// Whether clients that connect to `host`, a name or an address, take this certificate for it.
+/// Checks that a server certificate is valid for `host`, which is a DNS name or an IP address.
 ///
 /// # Errors
-/// The reason, in Go's words.
+/// Returns Go's error message if the certificate does not cover `host`.
 pub fn check_server_name(certificate: &Certificate, host: &str) -> Result<(), String> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let name = ServerName::try_from(host).map_err(|error| format!("{host}: {error}"))?;
     trust::check_name(certificate, &name)
 }
 
-/// How a handshake failed, in Go's words, as operators know them from Fabric's logs.
+/// Describes a failed TLS handshake with Go's error messages, which operators know from Fabric's
+/// logs.
 #[must_use]
-pub fn failure_text(error: &io::Error, refusal: &Refusal) -> String {
-    if let Some(reason) = refusal.reason() {
+pub fn failure_text(error: &io::Error, rejection: &HandshakeRejection) -> String {
+    if let Some(reason) = rejection.reason() {
         return format!("tls: failed to verify certificate: {reason}");
     }
     let Some(error) = error
@@ -442,22 +468,22 @@ fn alert_text(alert: AlertDescription) -> String {
     text.to_owned()
 }
 
-fn key_of(der: &CertificateDer<'_>) -> Result<Vec<u8>, String> {
+fn parse_public_key(der: &CertificateDer<'_>) -> Result<Vec<u8>, String> {
     match Certificate::from_der(der) {
         Ok(certificate) => Ok(certificate.public_key().spki_der().to_vec()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Both sides' verifier.
+/// The certificate verifier used by both clients and servers.
 struct Verifier {
     roots: Roots,
     provider: Arc<CryptoProvider>,
     mandatory: bool,
-    judges: bool,
+    verifies_chain: bool,
     grace: Duration,
     pinned: Vec<Vec<u8>>,
-    refusal: Refusal,
+    rejection: HandshakeRejection,
 }
 
 impl fmt::Debug for Verifier {
@@ -469,28 +495,28 @@ impl fmt::Debug for Verifier {
 }
 
 impl Verifier {
-    fn judge(
+    fn verify_chain(
         &self,
         leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         purpose: Purpose<'_>,
         now: TlsTime,
     ) -> Result<(), rustls::Error> {
         let now = UnixTime(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
-        trust::judge(
+        trust::verify_peer(
             &self.roots.current(),
             leaf,
-            others,
+            intermediates,
             purpose,
             now,
             self.grace,
         )
         .and_then(|()| self.check_pin(leaf))
-        .map_err(|reason| self.refusal.keep(reason))
+        .map_err(|reason| self.rejection.record(reason))
     }
 
     fn check_pin(&self, leaf: &CertificateDer<'_>) -> Result<(), String> {
-        if self.pinned.is_empty() || self.pinned.contains(&key_of(leaf)?) {
+        if self.pinned.is_empty() || self.pinned.contains(&parse_public_key(leaf)?) {
             return Ok(());
         }
         Err(
@@ -509,15 +535,16 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: TlsTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.judge(end_entity, intermediates, Purpose::Server(server_name), now)
+        self.verify_chain(end_entity, intermediates, Purpose::Server(server_name), now)
             .map(|()| ServerCertVerified::assertion())
     }
 
-    judge_handshake_signatures!(provider.signature_verification_algorithms);
+    impl_handshake_signature_checks!(provider.signature_verification_algorithms);
 }
 
 impl ClientCertVerifier for Verifier {
-    /// No hints: clients would take them as "show nothing else", and pools change.
+    /// Sends no CA hints, because clients would withhold certificates from other CAs, and the
+    /// trusted roots can change.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -532,15 +559,15 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: TlsTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        if !self.judges {
-            return match key_of(end_entity) {
+        if !self.verifies_chain {
+            return match parse_public_key(end_entity) {
                 Ok(_) => Ok(ClientCertVerified::assertion()),
-                Err(reason) => Err(self.refusal.keep(reason)),
+                Err(reason) => Err(self.rejection.record(reason)),
             };
         }
-        self.judge(end_entity, intermediates, Purpose::Client, now)
+        self.verify_chain(end_entity, intermediates, Purpose::Client, now)
             .map(|()| ClientCertVerified::assertion())
     }
 
-    judge_handshake_signatures!(provider.signature_verification_algorithms);
+    impl_handshake_signature_checks!(provider.signature_verification_algorithms);
 }

@@ -1,11 +1,12 @@
-//! X.500 legal names with Corda's rules.
+//! X.500 legal names, validated by Corda's rules.
 //!
-//! A legal name is what parties know each other by: it stands in certificates, in the network map, on every message.
-//! Therefore two rules come before convenience. There is exactly one spelling of a name (order of attributes, spaces,
-//! Unicode form), so that equality is equality of bytes. And no value can contain a character that would need escaping
-//! in a distinguished name, so that no parser, ours or another's, can be made to see other attributes than we do.
+//! A legal name identifies a party in certificates, in the network map and in every message, so two
+//! strict rules apply. First, each name has exactly one spelling (attribute order, spaces and
+//! Unicode form), so names can be compared as bytes. Second, no value may contain a character that
+//! needs escaping in a distinguished name, so no parser can be tricked into seeing different
+//! attributes.
 //!
-//! Start with [`X500Name`]. What a certificate may do with a name is not decided here but in [`crate::path`].
+//! Start with [`X500Name`]. [`crate::path`] decides whether a certificate may use a name.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,32 +20,34 @@ use x509_parser::prelude::FromDer;
 use crate::der;
 use crate::hash::SecureHash;
 
-/// The longest canonical text of a name in bytes. Anything longer is refused before it is looked at.
+/// The maximum length of a legal name's text form, in bytes. Longer input is rejected before it is
+/// parsed.
 pub const MAX_NAME_BYTES: usize = 1024;
 
-/// How many letters an organisation's name must have, so that names like `/` or `X` are refused.
+/// The minimum number of letters in an organisation name, which rules out names such as `/` or `X`.
 const MIN_ORGANISATION_LETTERS: usize = 2;
 
-/// How many characters of a refused text an error repeats.
+/// The maximum number of characters of rejected input that an error message quotes.
 const EXCERPT_CHARS: usize = 40;
 
-/// Words that an organisation's name must not contain, in any case: they would pass for parts of the system.
+/// The words that an organisation name must not contain, in any letter case, because the name could
+/// be mistaken for a system component.
 const FORBIDDEN_WORDS: [&str; 2] = ["node", "server"];
 
-/// An attribute that a legal name may have. The order of the variants is the order of the canonical text.
+/// An attribute of a legal name. The variants are in the order of the canonical text form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Attribute {
-    /// `CN`, optional.
+    /// The common name, `CN` (optional).
     CommonName,
-    /// `OU`, optional.
+    /// The organisation unit, `OU` (optional).
     OrganisationUnit,
-    /// `O`, required.
+    /// The organisation, `O` (required).
     Organisation,
-    /// `L`, required: normally the nearest city.
+    /// The locality, `L` (required), normally the nearest city.
     Locality,
-    /// `ST`, optional.
+    /// The state or province, `ST` (optional).
     State,
-    /// `C`, required: ISO 3166-1 alpha-2, or `ZZ` for no country in particular.
+    /// The country, `C` (required): an ISO 3166-1 alpha-2 code, or `ZZ` for an unspecified country.
     Country,
 }
 
@@ -58,7 +61,7 @@ impl Attribute {
         Self::Country,
     ];
 
-    /// The keyword in the text form, such as `O`.
+    /// Returns the attribute's keyword in the text form, such as `O`.
     #[must_use]
     pub const fn keyword(self) -> &'static str {
         match self {
@@ -71,7 +74,7 @@ impl Attribute {
         }
     }
 
-    /// The longest value in characters.
+    /// Returns the maximum length of the attribute's value, in characters.
     #[must_use]
     pub const fn max_chars(self) -> usize {
         match self {
@@ -81,11 +84,11 @@ impl Attribute {
         }
     }
 
-    const fn required(self) -> bool {
+    const fn is_required(self) -> bool {
         matches!(self, Self::Organisation | Self::Locality | Self::Country)
     }
 
-    /// The content of the attribute type's object identifier; all are 2.5.4.x.
+    /// Returns the DER content of the attribute's object identifier, which has the form 2.5.4.x.
     const fn oid(self) -> [u8; 3] {
         let last = match self {
             Self::CommonName => 3,
@@ -105,185 +108,186 @@ impl fmt::Display for Attribute {
     }
 }
 
-/// Why something is not a legal name.
+/// The reason why a legal name is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NameError {
-    /// The whole text is longer than any name.
-    #[error("a legal name has at most {MAX_NAME_BYTES} bytes, this one has {length}")]
+    /// The text of the name is longer than [`MAX_NAME_BYTES`].
+    #[error("the legal name has {length} bytes, which exceeds the limit of {MAX_NAME_BYTES} bytes")]
     TextTooLong {
-        /// Its length in bytes.
+        /// The length of the name, in bytes.
         length: usize,
     },
-    /// A part between commas that is not `keyword=value`.
+    /// A comma-separated part of the name is not of the form `keyword=value`.
     #[error(
         "\"{part}\" in the legal name is not of the form attribute=value; write for example \"O=PartyA, L=London, C=GB\""
     )]
     Malformed {
-        /// The part, shortened and escaped.
+        /// The malformed part of the name, truncated and escaped.
         part: String,
     },
-    /// An attribute that legal names do not have.
+    /// The name has an attribute that legal names do not allow.
     #[error("the legal name has the attribute {keyword}; only CN, OU, O, L, ST and C are allowed")]
     UnknownAttribute {
-        /// The keyword or object identifier, shortened and escaped.
+        /// The keyword or object identifier of the attribute, truncated and escaped.
         keyword: String,
     },
-    /// An attribute given twice.
-    #[error("the legal name has the attribute {0} more than once; leave one")]
+    /// An attribute occurs more than once in the name.
+    #[error("the legal name has the attribute {0} more than once; keep only one")]
     DuplicateAttribute(Attribute),
-    /// A required attribute that is not there.
+    /// A required attribute is missing from the name.
     #[error("the legal name lacks the attribute {0}; O, L and C are required")]
     MissingAttribute(Attribute),
-    /// An attribute without a value.
+    /// An attribute of the name has an empty value.
     #[error("the attribute {0} of the legal name is empty; give it a value or leave it out")]
     Empty(Attribute),
-    /// A value beyond its limit.
+    /// The value of an attribute exceeds its length limit.
     #[error("the attribute {attribute} of the legal name has {length} characters; at most {} are allowed", .attribute.max_chars())]
     TooLong {
-        /// Which attribute.
+        /// The attribute whose value is too long.
         attribute: Attribute,
-        /// Its length in characters.
+        /// The length of the value, in characters.
         length: usize,
     },
-    /// A character that may not occur in this attribute.
+    /// The value of an attribute contains a character that is not allowed.
     #[error(
         "the attribute {attribute} of the legal name contains the character {character:?} (U+{:04X}); use Latin letters in their composed form, digits, spaces and simple punctuation",
         u32::from(*.character)
     )]
     ForbiddenCharacter {
-        /// Which attribute.
+        /// The attribute that contains the character.
         attribute: Attribute,
-        /// The first such character.
+        /// The first forbidden character in the value.
         character: char,
     },
-    /// Spaces at an end, or several in a row.
+    /// The value of an attribute has leading, trailing or consecutive spaces.
     #[error(
-        "the attribute {0} of the legal name has spaces at its beginning or end, or several in a row; remove them"
+        "the attribute {0} of the legal name has leading, trailing or consecutive spaces; \
+         remove them"
     )]
     Spaces(Attribute),
-    /// An organisation with hardly any letter.
+    /// The organisation name has fewer than two letters.
     #[error(
         "the organisation of the legal name must have at least {MIN_ORGANISATION_LETTERS} letters"
     )]
     TooFewLetters,
-    /// An organisation that contains a word kept for the system.
+    /// The organisation name contains a reserved word.
     #[error(
         "the organisation of the legal name must not contain the word \"{word}\"; choose another name"
     )]
     ForbiddenWord {
-        /// The word.
+        /// The reserved word that the organisation name contains.
         word: &'static str,
     },
-    /// No country of ISO 3166-1.
+    /// The country is not an ISO 3166-1 alpha-2 code.
     #[error(
-        "\"{code}\" in the legal name is not a country code of ISO 3166-1 (two capital letters, such as GB)"
+        "\"{code}\" in the legal name is not an ISO 3166-1 country code (two capital \
+         letters, such as GB)"
     )]
     UnknownCountry {
-        /// The value, shortened and escaped.
+        /// The invalid country code, truncated and escaped.
         code: String,
     },
-    /// Bytes that are not the DER of a distinguished name of plain single-valued attributes.
-    #[error(
-        "these bytes are not a distinguished name in DER with one text value for each attribute"
-    )]
+    /// The bytes are not a DER-encoded distinguished name with single-valued text attributes.
+    #[error("the data is not a DER-encoded distinguished name with one text value per attribute")]
     MalformedDer,
 }
 
-/// A legal name: organisation, locality and country, optionally common name, organisation unit and state.
+/// A legal name: an organisation, a locality and a country, and optionally a common name, an
+/// organisation unit and a state.
 ///
-/// Cheap to clone. Equality, order and hash are those of the canonical text, which [`fmt::Display`] shows:
-/// `CN=…, OU=…, O=PartyA, L=Osaka, ST=…, C=JP`. [`FromStr`] accepts the attributes in any order, keywords in any case
-/// and any spaces around them.
+/// Cheap to clone. Equality, ordering and hashing use the canonical text, which [`fmt::Display`]
+/// prints: `CN=…, OU=…, O=PartyA, L=Osaka, ST=…, C=JP`. [`FromStr`] accepts attributes in any
+/// order, keywords in any letter case, and spaces around both keywords and values.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct X500Name(Arc<str>);
 
 impl X500Name {
-    /// A name of the three required attributes.
+    /// Creates a legal name from the three required attributes. The values are not trimmed.
     ///
     /// # Errors
-    /// [`NameError`] if a value breaks the rules of its attribute. Values are not trimmed.
+    /// Returns an error if a value is invalid for its attribute.
     pub fn new(organisation: &str, locality: &str, country: &str) -> Result<Self, NameError> {
-        let mut values = Values::default();
-        values.set(Attribute::Organisation, organisation)?;
-        values.set(Attribute::Locality, locality)?;
-        values.set(Attribute::Country, country)?;
-        values.build()
+        let mut builder = NameBuilder::default();
+        builder.set(Attribute::Organisation, organisation)?;
+        builder.set(Attribute::Locality, locality)?;
+        builder.set(Attribute::Country, country)?;
+        builder.build()
     }
 
-    /// This name with the common name `CN`, replacing one that it had.
+    /// Returns a copy of this name with the common name (`CN`) set to `value`.
     ///
     /// # Errors
-    /// [`NameError`] if the value breaks the rules.
+    /// Returns an error if the value is invalid.
     pub fn with_common_name(&self, value: &str) -> Result<Self, NameError> {
         self.with(Attribute::CommonName, value)
     }
 
-    /// This name with the organisation unit `OU`, replacing one that it had.
+    /// Returns a copy of this name with the organisation unit (`OU`) set to `value`.
     ///
     /// # Errors
-    /// [`NameError`] if the value breaks the rules.
+    /// Returns an error if the value is invalid.
     pub fn with_organisation_unit(&self, value: &str) -> Result<Self, NameError> {
         self.with(Attribute::OrganisationUnit, value)
     }
 
-    /// This name with the state `ST`, replacing one that it had.
+    /// Returns a copy of this name with the state (`ST`) set to `value`.
     ///
     /// # Errors
-    /// [`NameError`] if the value breaks the rules.
+    /// Returns an error if the value is invalid.
     pub fn with_state(&self, value: &str) -> Result<Self, NameError> {
         self.with(Attribute::State, value)
     }
 
-    /// `CN`.
+    /// Returns the common name (`CN`), if present.
     #[must_use]
     pub fn common_name(&self) -> Option<&str> {
         self.get(Attribute::CommonName)
     }
 
-    /// `OU`.
+    /// Returns the organisation unit (`OU`), if present.
     #[must_use]
     pub fn organisation_unit(&self) -> Option<&str> {
         self.get(Attribute::OrganisationUnit)
     }
 
-    /// `O`.
+    /// Returns the organisation (`O`).
     #[must_use]
     pub fn organisation(&self) -> &str {
         self.get(Attribute::Organisation)
             .expect("every name has an organisation")
     }
 
-    /// `L`.
+    /// Returns the locality (`L`).
     #[must_use]
     pub fn locality(&self) -> &str {
         self.get(Attribute::Locality)
             .expect("every name has a locality")
     }
 
-    /// `ST`.
+    /// Returns the state or province (`ST`), if present.
     #[must_use]
     pub fn state(&self) -> Option<&str> {
         self.get(Attribute::State)
     }
 
-    /// `C`.
+    /// Returns the country code (`C`).
     #[must_use]
     pub fn country(&self) -> &str {
         self.get(Attribute::Country)
             .expect("every name has a country")
     }
 
-    /// The value of an attribute, if the name has it.
+    /// Returns the value of an attribute, if the name has it.
     #[must_use]
     pub fn get(&self, attribute: Attribute) -> Option<&str> {
         self.attributes()
             .find_map(|(candidate, value)| (candidate == attribute).then_some(value))
     }
 
-    /// The attributes with their values in the order of the canonical text.
+    /// Returns the name's attributes and their values, in canonical order.
     pub fn attributes(&self) -> impl Iterator<Item = (Attribute, &str)> {
-        // A value contains neither a comma nor an equals sign, hence the canonical text needs no index beside it.
+        // Values contain no commas or equals signs, so the canonical text can simply be split.
         self.0.split(", ").map(|part| {
             let (keyword, value) = part
                 .split_once('=')
@@ -296,17 +300,18 @@ impl X500Name {
         })
     }
 
-    /// The canonical text.
+    /// Returns the canonical text of the name.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The distinguished name in DER, in the order of Corda's certificates: C, ST, L, O, OU, CN.
+    /// Encodes the name as a DER distinguished name, in the attribute order of Corda's
+    /// certificates: C, ST, L, O, OU, CN.
     #[must_use]
     pub fn to_der(&self) -> Vec<u8> {
         let mut parts: Vec<_> = self.attributes().collect();
-        // The canonical text is the reverse of the encoded order, as RFC 1779 wants it.
+        // The text order is the reverse of the encoded order, as RFC 1779 specifies.
         parts.reverse();
         let mut names = Vec::new();
         for (attribute, value) in parts {
@@ -321,11 +326,11 @@ impl X500Name {
         der::element(der::SEQUENCE, &names)
     }
 
-    /// Reads a distinguished name in DER, its attributes in any order.
+    /// Parses a DER-encoded distinguished name whose attributes may be in any order.
     ///
     /// # Errors
-    /// [`NameError::MalformedDer`] if the bytes are something else (trailing bytes included), another [`NameError`] if
-    /// the attributes are not those of a legal name.
+    /// Returns [`NameError::MalformedDer`] if the encoding is invalid or has trailing bytes, and
+    /// another error if the attributes do not form a legal name.
     pub fn from_der(bytes: &[u8]) -> Result<Self, NameError> {
         let (rest, name) =
             x509_parser::x509::X509Name::from_der(bytes).map_err(|_| NameError::MalformedDer)?;
@@ -336,10 +341,10 @@ impl X500Name {
     }
 
     pub(crate) fn from_parsed(name: &x509_parser::x509::X509Name<'_>) -> Result<Self, NameError> {
-        if !is_whole_sequence(name.as_raw()) {
+        if !is_complete_sequence(name.as_raw()) {
             return Err(NameError::MalformedDer);
         }
-        let mut values = Values::default();
+        let mut builder = NameBuilder::default();
         for rdn in name.iter_rdn() {
             let mut pairs = rdn.iter();
             let (Some(pair), None) = (pairs.next(), pairs.next()) else {
@@ -351,50 +356,54 @@ impl X500Name {
                 .ok_or_else(|| NameError::UnknownAttribute {
                     keyword: excerpt(&pair.attr_type().to_id_string()),
                 })?;
-            values.set(
+            builder.set(
                 attribute,
                 pair.as_str().map_err(|_| NameError::MalformedDer)?,
             )?;
         }
-        values.build()
+        builder.build()
     }
 
-    /// The host name by which a client says, in TLS's server name indication, whom it wants to talk to.
+    /// Returns the host name that a client sends as TLS server name indication (SNI) to reach the
+    /// party with this name.
     ///
-    /// A legal name cannot be a host name, and would tell an eavesdropper who talks to whom. As in Corda: the first 32
-    /// hexadecimal digits (lower case) of the SHA-256 of the canonical text, then `.corda.net`.
+    /// A legal name is not a valid host name, and sending it would reveal the peer to
+    /// eavesdroppers. As in Corda, the host name is the first 32 lower-case hexadecimal digits of
+    /// the SHA-256 hash of the canonical text, followed by `.corda.net`.
     #[must_use]
     pub fn sni_hash(&self) -> String {
-        let hash = SecureHash::of(self.0.as_bytes());
+        let hash = SecureHash::sha256(self.0.as_bytes());
         format!("{}.corda.net", hex::encode(&hash.as_bytes()[..16]))
     }
 
-    /// Whether this name lies in the subtree that `base` spans: it has all attributes of `base`, and whatever it has
-    /// more comes after them in the order of [`X500Name::to_der`] (RFC 5280, 4.2.1.10).
+    /// Returns whether this name is in the name constraint subtree rooted at `base` (RFC 5280,
+    /// 4.2.1.10). This is the case if, in the order of [`X500Name::to_der`], the name starts with
+    /// all attributes of `base`.
     #[must_use]
     pub fn is_within(&self, base: &Self) -> bool {
-        let mut own: Vec<_> = self.attributes().collect();
-        let mut wanted: Vec<_> = base.attributes().collect();
-        own.reverse();
-        wanted.reverse();
-        own.starts_with(&wanted)
+        let mut attributes: Vec<_> = self.attributes().collect();
+        let mut base_attributes: Vec<_> = base.attributes().collect();
+        attributes.reverse();
+        base_attributes.reverse();
+        attributes.starts_with(&base_attributes)
     }
 
     fn with(&self, attribute: Attribute, value: &str) -> Result<Self, NameError> {
-        let mut values = Values::default();
+        let mut builder = NameBuilder::default();
         for (kept, value) in self.attributes().filter(|(kept, _)| *kept != attribute) {
-            values.set(kept, value)?;
+            builder.set(kept, value)?;
         }
-        values.set(attribute, value)?;
-        values.build()
+        builder.set(attribute, value)?;
+        builder.build()
     }
 }
 
-/// Values on their way to a name: each is checked when set, completeness at the end.
+/// Collects the attribute values of a legal name. Each value is validated when it is set, and
+/// completeness is checked at the end.
 #[derive(Default)]
-struct Values<'a>([Option<&'a str>; Attribute::ALL.len()]);
+struct NameBuilder<'a>([Option<&'a str>; Attribute::ALL.len()]);
 
-impl<'a> Values<'a> {
+impl<'a> NameBuilder<'a> {
     fn set(&mut self, attribute: Attribute, value: &'a str) -> Result<(), NameError> {
         let slot = &mut self.0[attribute as usize];
         if slot.is_some() {
@@ -409,7 +418,7 @@ impl<'a> Values<'a> {
         let mut text = String::new();
         for (attribute, value) in Attribute::ALL.into_iter().zip(self.0) {
             let Some(value) = value else {
-                if attribute.required() {
+                if attribute.is_required() {
                     return Err(NameError::MissingAttribute(attribute));
                 }
                 continue;
@@ -421,7 +430,8 @@ impl<'a> Values<'a> {
             text.push('=');
             text.push_str(value);
         }
-        // Long values of letters with three bytes: nobody could read the text back.
+        // Long values of three-byte characters can exceed the limit, and such a name could not be
+        // parsed again.
         if text.len() > MAX_NAME_BYTES {
             return Err(NameError::TextTooLong { length: text.len() });
         }
@@ -448,7 +458,7 @@ fn check_value(attribute: Attribute, value: &str) -> Result<(), NameError> {
     if let Some(character) = value
         .chars()
         .enumerate()
-        .find_map(|(index, c)| (!allowed(attribute, index, c)).then_some(c))
+        .find_map(|(index, c)| (!is_allowed_char(attribute, index, c)).then_some(c))
     {
         return Err(NameError::ForbiddenCharacter {
             attribute,
@@ -470,40 +480,45 @@ fn check_value(attribute: Attribute, value: &str) -> Result<(), NameError> {
     Ok(())
 }
 
-/// Latin script only, against confusable and right-to-left names, and only characters that are their own NFKC form, so
-/// that a name has one spelling without a normalisation table in the program.
-fn allowed(attribute: Attribute, index: usize, character: char) -> bool {
+/// Returns whether a character is allowed at `index` in an attribute's value. Only Latin script is
+/// allowed, to prevent confusable and right-to-left names. Every allowed character is its own NFKC
+/// form, so a name has one spelling without a normalisation table.
+fn is_allowed_char(attribute: Attribute, index: usize, character: char) -> bool {
     match character {
-        // They separate, quote or escape in the text forms of distinguished names.
+        // These characters separate, quote or escape values in the text forms of distinguished
+        // names.
         ',' | '=' | '"' | '\\' | '+' | ';' | '<' | '>' => false,
-        // Begins a hexadecimal value in RFC 2253.
+        // A leading `#` starts a hexadecimal value in RFC 2253.
         '#' => index > 0,
-        // Corda keeps them out of organisations; localities such as King's Lynn need the second.
+        // Corda forbids these in organisation names, but localities such as King's Lynn need the
+        // apostrophe.
         '$' | '\'' => attribute != Attribute::Organisation,
         ' '..='~' => true,
-        // Latin-1 and Latin Extended-A, without signs and without compatibility characters.
+        // Latin-1 and Latin Extended-A, except for symbols and compatibility characters.
         '\u{00d7}' | '\u{00f7}' => false,
         '\u{0132}' | '\u{0133}' | '\u{013f}' | '\u{0140}' | '\u{0149}' | '\u{017f}' => false,
         '\u{00c0}'..='\u{017f}' => true,
-        // Azerbaijan's.
+        // The schwa, used in Azerbaijani.
         'Ə' | 'ə' => true,
-        // Of Latin Extended-B, for Romanian and others, letters with marks only: the rest looks like signs or other letters.
+        // Latin Extended-B (Romanian and others): only letters with diacritics, because the rest
+        // resemble symbols or other letters.
         'Ơ' | 'ơ' | 'Ư' | 'ư' | 'Ǵ' | 'ǵ' | 'Ȟ' | 'ȟ' => true,
         '\u{01cd}'..='\u{01dc}' | '\u{01de}'..='\u{01e3}' | '\u{01e6}'..='\u{01f0}' => true,
         '\u{01f8}'..='\u{021b}' | '\u{0226}'..='\u{0233}' => true,
-        // Latin Extended Additional, for Vietnamese, Welsh and others, likewise.
+        // Latin Extended Additional (Vietnamese, Welsh and others), with the same restriction.
         '\u{1e00}'..='\u{1e99}' | '\u{1ea0}'..='\u{1ef9}' => true,
         _ => false,
     }
 }
 
-/// A piece of a refused text that is safe to show: short, without control characters.
+/// Truncates rejected input and escapes its control characters, so that an error message can quote
+/// it safely.
 fn excerpt(text: &str) -> String {
-    let mut shown: String = text.chars().take(EXCERPT_CHARS).collect();
-    if shown.len() < text.len() {
-        shown.push('…');
+    let mut truncated: String = text.chars().take(EXCERPT_CHARS).collect();
+    if truncated.len() < text.len() {
+        truncated.push('…');
     }
-    shown.escape_debug().to_string()
+    truncated.escape_debug().to_string()
 }
 
 impl FromStr for X500Name {
@@ -513,7 +528,7 @@ impl FromStr for X500Name {
         if text.len() > MAX_NAME_BYTES {
             return Err(NameError::TextTooLong { length: text.len() });
         }
-        let mut values = Values::default();
+        let mut builder = NameBuilder::default();
         for part in text.split(',') {
             let (keyword, value) = part.split_once('=').ok_or_else(|| NameError::Malformed {
                 part: excerpt(part.trim()),
@@ -525,16 +540,17 @@ impl FromStr for X500Name {
                 .ok_or_else(|| NameError::UnknownAttribute {
                     keyword: excerpt(keyword),
                 })?;
-            // Only plain spaces: a tab or a line break is a mistake worth hearing about.
-            values.set(attribute, value.trim_matches(' '))?;
+            // Only plain spaces are trimmed, so that a tab or a line break is reported as an error.
+            builder.set(attribute, value.trim_matches(' '))?;
         }
-        values.build()
+        builder.build()
     }
 }
 
-/// Whether `der` is one element that consists of whole elements. The parser of names stops at the first element that it
-/// cannot read and keeps silent about the remaining bytes; two names that differ must not be taken for one.
-fn is_whole_sequence(der: &[u8]) -> bool {
+/// Returns whether `der` is exactly one element whose content consists of complete elements. The
+/// name parser silently stops at the first element that it cannot read, which could make two
+/// different names look equal.
+fn is_complete_sequence(der: &[u8]) -> bool {
     let Ok((&[], sequence)) = Any::from_der(der) else {
         return false;
     };
@@ -581,7 +597,8 @@ impl BorshSerialize for X500Name {
 }
 
 impl BorshDeserialize for X500Name {
-    /// Only the canonical text is accepted: bytes that are signed or hashed must have one form.
+    /// Accepts only the canonical text, because data that is signed or hashed must have a single
+    /// encoding.
     fn deserialize_reader<R: std::io::Read>(reader: &mut R) -> std::io::Result<Self> {
         let invalid =
             |error: NameError| std::io::Error::new(std::io::ErrorKind::InvalidData, error);
@@ -604,8 +621,8 @@ impl BorshDeserialize for X500Name {
     }
 }
 
-/// The officially assigned codes of ISO 3166-1 alpha-2, sorted, and `ZZ`: in Corda, too, names may leave the country
-/// open with it.
+/// The officially assigned ISO 3166-1 alpha-2 codes, sorted, plus `ZZ`, which Corda also accepts
+/// for an unspecified country.
 const COUNTRIES: [&str; 250] = [
     "AD", "AE", "AF", "AG", "AI", "AL", "AM", "AO", "AQ", "AR", "AS", "AT", "AU", "AW", "AX", "AZ",
     "BA", "BB", "BD", "BE", "BF", "BG", "BH", "BI", "BJ", "BL", "BM", "BN", "BO", "BQ", "BR", "BS",

@@ -1,15 +1,15 @@
-//! All that one node owns: its node CA, its legal identity, its TLS key and, for a notary, the service identity, with the
-//! root that it trusts; and the three files in which a `certificates` folder keeps them.
+//! The keys of one node (its node CA, legal identity, TLS key and, for a notary, the service
+//! identity) and its trust root, stored in three files in the `certificates` directory.
 //!
-//! Files and aliases have the names of Corda's, so that an operator finds what the guides speak of. How a file is
-//! encrypted and replaced is the business of [`crate::key_store`].
+//! The file names and aliases follow Corda's, so that operators can use Corda's documentation.
+//! [`crate::key_store`] encrypts and replaces the files.
 
 use std::path::Path;
 
 use crate::authority::{CertificateAuthority, Identity, IssueError, ROOT_ALIAS};
 use crate::certificate::{CertRole, Certificate, UnixTime};
 use crate::key_store::{
-    FindKey, KeyStore, KeyStoreError, Reading, insert_identity, make_secret_directory,
+    HsmKeyLookup, KeyStore, KeyStoreError, KeyStoreReader, create_private_dir, insert_identity,
 };
 use crate::keys::{KeyPair, PublicKey, SignatureScheme};
 use crate::name::X500Name;
@@ -17,13 +17,14 @@ use crate::party::Party;
 use crate::path::{PathError, validate_path};
 use crate::signing::{RemoteError, SigningKey};
 
-/// The file of the node CA, the legal identity and the notary service identity.
+/// The name of the key store file for the node CA, the legal identity and the notary service
+/// identity.
 pub const NODE_KEY_STORE: &str = "nodekeystore.json";
 
-/// The file of the TLS key.
+/// The name of the key store file for the TLS key.
 pub const SSL_KEY_STORE: &str = "sslkeystore.json";
 
-/// The file of the network's root certificate.
+/// The name of the trust store file, which contains the network's root certificate.
 pub const TRUST_STORE: &str = "truststore.json";
 
 /// The key store password of development nodes, the same as Corda's. Not a secret.
@@ -32,21 +33,21 @@ pub const DEVELOPMENT_KEY_STORE_PASSWORD: &str = "cordacadevpass";
 /// The trust store password of development nodes, the same as Corda's. Not a secret.
 pub const DEVELOPMENT_TRUST_STORE_PASSWORD: &str = "trustpass";
 
-/// What a key of a node is for.
+/// The purpose of one of a node's keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum KeyPurpose {
-    /// Certifies the node's other keys.
+    /// The node CA key, which certifies the node's other keys.
     NodeCa,
-    /// Signs on the ledger.
+    /// The legal identity key, which signs ledger transactions.
     LegalIdentity,
-    /// Signs for a notary service.
+    /// The key that signs on behalf of a notary service.
     NotaryService,
-    /// Authenticates connections.
+    /// The key that authenticates the node's TLS connections.
     Tls,
 }
 
 impl KeyPurpose {
-    /// All.
+    /// All key purposes.
     pub const ALL: [Self; 4] = [
         Self::NodeCa,
         Self::LegalIdentity,
@@ -54,7 +55,7 @@ impl KeyPurpose {
         Self::Tls,
     ];
 
-    /// The alias of the entry in a key store, and the default label of the key in a device.
+    /// Returns the key's alias in a key store, which is also its default label in an HSM.
     #[must_use]
     pub const fn alias(self) -> &'static str {
         match self {
@@ -66,36 +67,42 @@ impl KeyPurpose {
     }
 }
 
-/// Where the private keys of a node are kept.
-pub trait KeyKeeper {
-    /// Whether a device keeps the keys of this purpose, so that none may lie in a file.
-    fn keeps(&self, purpose: KeyPurpose) -> bool;
+/// Generates and locates a node's private keys, which are kept either in files or in an HSM.
+pub trait KeyProvider {
+    /// Returns whether the key for `purpose` is kept in an HSM, in which case it must not be in a
+    /// file.
+    fn is_in_hsm(&self, purpose: KeyPurpose) -> bool;
 
-    /// A key to be certified for `purpose`. `scheme` is a wish: a device decides by what it can do. A device that has a
-    /// key of this purpose gives that one, so that an interrupted creation can be finished.
+    /// Returns a key to be certified for `purpose`. `scheme` is only a preference, because an HSM
+    /// may not support it. If the HSM already has a key for `purpose`, that key is returned, so
+    /// that an interrupted key generation can be completed.
     ///
     /// # Errors
-    /// What the device says.
-    fn make(&self, purpose: KeyPurpose, scheme: SignatureScheme)
-    -> Result<SigningKey, RemoteError>;
+    /// Returns an error if the HSM fails to generate or return the key.
+    fn generate_key(
+        &self,
+        purpose: KeyPurpose,
+        scheme: SignatureScheme,
+    ) -> Result<SigningKey, RemoteError>;
 
-    /// The key of this purpose in the device, if its public half is `public`. Asked only for what it [keeps](Self::keeps).
+    /// Finds the HSM key for `purpose` whose public key is `public`. Only called if
+    /// [`is_in_hsm`](Self::is_in_hsm) returns `true` for `purpose`.
     ///
     /// # Errors
-    /// The device has no such key, or is out of reach.
-    fn find(&self, purpose: KeyPurpose, public: &PublicKey) -> Result<SigningKey, RemoteError>;
+    /// Returns an error if the HSM has no such key or is unreachable.
+    fn find_key(&self, purpose: KeyPurpose, public: &PublicKey) -> Result<SigningKey, RemoteError>;
 }
 
-/// Keeps all private keys in the files of the certificates folder.
+/// A key provider that keeps all private keys in the files of the certificates directory.
 #[derive(Debug, Clone, Copy)]
-pub struct InFiles;
+pub struct FileKeyProvider;
 
-impl KeyKeeper for InFiles {
-    fn keeps(&self, _purpose: KeyPurpose) -> bool {
+impl KeyProvider for FileKeyProvider {
+    fn is_in_hsm(&self, _purpose: KeyPurpose) -> bool {
         false
     }
 
-    fn make(
+    fn generate_key(
         &self,
         _purpose: KeyPurpose,
         scheme: SignatureScheme,
@@ -103,15 +110,19 @@ impl KeyKeeper for InFiles {
         Ok(KeyPair::generate(scheme).into())
     }
 
-    fn find(&self, purpose: KeyPurpose, _public: &PublicKey) -> Result<SigningKey, RemoteError> {
+    fn find_key(
+        &self,
+        purpose: KeyPurpose,
+        _public: &PublicKey,
+    ) -> Result<SigningKey, RemoteError> {
         Err(RemoteError {
-            reason: format!("no device keeps the key {}", purpose.alias()),
+            reason: format!("no HSM is configured for the key {}", purpose.alias()),
             transient: false,
         })
     }
 }
 
-/// Everything secret that one node owns, with the certificates, and the root that it trusts.
+/// All private keys and certificates of one node, and the root certificate that the node trusts.
 #[derive(Debug, Clone)]
 pub struct NodeKeys {
     node_ca: Identity,
@@ -122,121 +133,129 @@ pub struct NodeKeys {
 }
 
 impl NodeKeys {
-    /// Fresh keys for a node called `name`, admitted by `authority`. `scheme` is that of the legal identity (Ed25519 is
-    /// the faster to read and verify); the node CA uses it too, TLS is always P-256, as every peer understands it.
+    /// Generates the keys of a node called `name` and has `ca` certify them. The legal identity and
+    /// the node CA use `scheme`, of which Ed25519 is the faster to parse and verify. The TLS key is
+    /// always P-256, which every peer supports.
     ///
     /// # Errors
-    /// [`IssueError`] if the authority's certificates do not count at `now`.
+    /// Returns an error if the CA's certificates are not valid at `now`.
     pub fn generate(
-        authority: &CertificateAuthority,
+        ca: &CertificateAuthority,
         name: &X500Name,
         scheme: SignatureScheme,
         now: UnixTime,
     ) -> Result<Self, IssueError> {
-        Self::generate_with(&InFiles, authority, name, scheme, now)
+        Self::generate_with(&FileKeyProvider, ca, name, scheme, now)
     }
 
-    /// Like [`NodeKeys::generate`], with the private keys where `keeper` keeps them.
+    /// Like [`NodeKeys::generate`], but obtains the private keys from `provider`.
     ///
     /// # Errors
-    /// [`IssueError`] if the authority's certificates do not count at `now`, or a device makes no keys.
+    /// Returns an error if the CA's certificates are not valid at `now`, or if the HSM fails to
+    /// generate a key.
     pub fn generate_with(
-        keeper: &dyn KeyKeeper,
-        authority: &CertificateAuthority,
+        provider: &dyn KeyProvider,
+        ca: &CertificateAuthority,
         name: &X500Name,
         scheme: SignatureScheme,
         now: UnixTime,
     ) -> Result<Self, IssueError> {
-        let make = |purpose, scheme| {
-            keeper
-                .make(purpose, scheme)
+        let generate_key = |purpose, scheme| {
+            provider
+                .generate_key(purpose, scheme)
                 .map_err(|source| IssueError::Key {
                     subject: name.clone(),
                     source,
                 })
         };
-        let key = make(KeyPurpose::NodeCa, scheme)?;
-        let path = authority.certify(CertRole::NodeCa, name, key.public(), now)?;
-        let node_ca = Identity::certified(key, path);
-        let legal_identity = make(KeyPurpose::LegalIdentity, scheme)?;
-        let tls = make(KeyPurpose::Tls, SignatureScheme::EcdsaP256)?;
+        let key = generate_key(KeyPurpose::NodeCa, scheme)?;
+        let path = ca.certify(CertRole::NodeCa, name, key.public(), now)?;
+        let node_ca = Identity::new_unchecked(key, path);
+        let legal_identity = generate_key(KeyPurpose::LegalIdentity, scheme)?;
+        let tls = generate_key(KeyPurpose::Tls, SignatureScheme::EcdsaP256)?;
         Ok(Self {
-            legal_identity: node_ca.issue_end(CertRole::LegalIdentity, legal_identity, now)?,
-            tls: node_ca.issue_end(CertRole::Tls, tls, now)?,
+            legal_identity: node_ca.issue_end_entity(
+                CertRole::LegalIdentity,
+                legal_identity,
+                now,
+            )?,
+            tls: node_ca.issue_end_entity(CertRole::Tls, tls, now)?,
             notary_service: None,
-            trust_root: authority.root().clone(),
+            trust_root: ca.root().clone(),
             node_ca,
         })
     }
 
-    /// The same keys, with the identity of a notary service that this node provides, alone or with others.
+    /// Adds the identity of a notary service that this node provides, alone or together with other
+    /// nodes.
     #[must_use]
     pub fn with_notary_service(mut self, service: Identity) -> Self {
         self.notary_service = Some(service);
         self
     }
 
-    /// The same identity with fresh certificates, issued by the node's own CA, and with a new TLS key, unless a device
-    /// keeps that.
+    /// Has the node CA reissue the legal identity and TLS certificates. The legal identity key
+    /// stays the same. The TLS key is replaced unless it is in an HSM.
     ///
     /// # Errors
-    /// [`IssueError`] if the node CA's certificate does not count at `now`.
+    /// Returns an error if the node CA's certificate is not valid at `now`.
     pub fn with_renewed_certificates(mut self, now: UnixTime) -> Result<Self, IssueError> {
         let tls = match self.tls.key().is_remote() {
             true => self.tls.key().clone(),
             false => KeyPair::generate(SignatureScheme::EcdsaP256).into(),
         };
-        self.tls = self.node_ca.issue_end(CertRole::Tls, tls, now)?;
+        self.tls = self.node_ca.issue_end_entity(CertRole::Tls, tls, now)?;
         let identity = self.legal_identity.key().clone();
-        self.legal_identity = self
-            .node_ca
-            .issue_end(CertRole::LegalIdentity, identity, now)?;
+        self.legal_identity =
+            self.node_ca
+                .issue_end_entity(CertRole::LegalIdentity, identity, now)?;
         Ok(self)
     }
 
-    /// The node's legal name.
+    /// Returns the node's legal name.
     #[must_use]
     pub fn name(&self) -> &X500Name {
         self.legal_identity.name()
     }
 
-    /// The node as a party: legal name and identity key.
+    /// Returns the node as a party: its legal name and legal identity key.
     #[must_use]
     pub fn party(&self) -> Party {
         self.legal_identity.party()
     }
 
-    /// The authority that constrains everything below to the node's name.
+    /// Returns the node CA, which may only certify the node's own name.
     #[must_use]
     pub fn node_ca(&self) -> &Identity {
         &self.node_ca
     }
 
-    /// What signs on the ledger.
+    /// Returns the identity with which the node signs ledger transactions.
     #[must_use]
     pub fn legal_identity(&self) -> &Identity {
         &self.legal_identity
     }
 
-    /// What authenticates connections.
+    /// Returns the identity that authenticates the node's TLS connections.
     #[must_use]
     pub fn tls(&self) -> &Identity {
         &self.tls
     }
 
-    /// What signs as notary, if the node provides one.
+    /// Returns the identity of the notary service, if the node provides one.
     #[must_use]
     pub fn notary_service(&self) -> Option<&Identity> {
         self.notary_service.as_ref()
     }
 
-    /// The root of the network.
+    /// Returns the network's root certificate.
     #[must_use]
     pub fn trust_root(&self) -> &Certificate {
         &self.trust_root
     }
 
-    /// The names under which peers may ask for this node: its own, and the notary service's.
+    /// Returns the names under which peers can address this node: its legal name and the name of
+    /// its notary service, if any.
     #[must_use]
     pub fn served_names(&self) -> Vec<X500Name> {
         let service = self.notary_service.as_ref().map(|s| s.name().clone());
@@ -245,11 +264,11 @@ impl NodeKeys {
             .collect()
     }
 
-    /// Checks the node's own certificates as a peer would, so that a node whose peers would refuse it learns that when it
-    /// starts.
+    /// Validates the node's own certificate paths as a peer would, so that invalid certificates are
+    /// detected at startup.
     ///
     /// # Errors
-    /// [`PathError`] for the first path that does not hold at `now`.
+    /// Returns an error for the first path that is not valid at `now`.
     pub fn validate(&self, now: UnixTime) -> Result<(), PathError> {
         let root = &self.trust_root;
         validate_path(
@@ -271,37 +290,41 @@ impl NodeKeys {
         Ok(())
     }
 
-    /// When the first of the node's certificates expires; operators want to know long before.
+    /// Returns the earliest expiry time of the node's certificates, so that operators can be warned
+    /// in advance.
     #[must_use]
-    pub fn expires(&self) -> UnixTime {
+    pub fn expires_at(&self) -> UnixTime {
         [&self.legal_identity, &self.tls]
             .into_iter()
             .chain(&self.notary_service)
-            .map(|identity| identity.path().expires())
+            .map(|identity| identity.path().expires_at())
             .min()
-            .expect("a node has certificates")
+            .expect("a node always has at least one certificate")
     }
 
-    /// Whether `directory` holds the keys of a node. It does from the end of the first [`NodeKeys::save`] on.
+    /// Returns whether `directory` contains a node's keys, which is the case once a first
+    /// [`NodeKeys::save`] has completed.
     #[must_use]
-    pub fn exist_in(directory: &Path) -> bool {
+    pub fn exists_in(directory: &Path) -> bool {
         directory.join(NODE_KEY_STORE).exists()
     }
 
-    /// Writes the three files of a node into `directory`, making it (mode 0700) if need be.
+    /// Writes the node's two key stores and its trust store to `directory`, creating it (mode 0700)
+    /// if necessary.
     ///
-    /// Each file is replaced at once or not at all, and any mixture of old and new files of the same node fits together.
-    /// The identity comes last: it is what [`NodeKeys::exist_in`] looks for.
+    /// Each file is replaced atomically, and any mix of old and new files of the same node is
+    /// consistent. The node key store is written last, because [`NodeKeys::exists_in`] checks for
+    /// it.
     ///
     /// # Errors
-    /// [`KeyStoreError`] names the file that could not be written.
+    /// Returns an error if a file cannot be written.
     pub fn save(
         &self,
         directory: &Path,
         key_store_password: &str,
         trust_store_password: &str,
     ) -> Result<(), KeyStoreError> {
-        make_secret_directory(directory).map_err(|source| KeyStoreError::Io {
+        create_private_dir(directory).map_err(|source| KeyStoreError::Io {
             path: directory.to_owned(),
             action: "written",
             source,
@@ -327,57 +350,62 @@ impl NodeKeys {
         node.write(&directory.join(NODE_KEY_STORE), key_store_password)
     }
 
-    /// Reads the three files of a node. What the certificates are worth is checked by [`NodeKeys::validate`].
+    /// Loads the node's two key stores and its trust store from `directory`. Call
+    /// [`NodeKeys::validate`] to validate the certificates.
     ///
     /// # Errors
-    /// [`KeyStoreError`] names the file, the reason and the way out.
+    /// Returns an error if a file cannot be loaded. The error states the file, the cause and the
+    /// remedy.
     pub fn load(
         directory: &Path,
         key_store_password: &str,
         trust_store_password: &str,
     ) -> Result<Self, KeyStoreError> {
         Self::load_with(
-            &InFiles,
+            &FileKeyProvider,
             directory,
             key_store_password,
             trust_store_password,
         )
     }
 
-    /// Like [`NodeKeys::load`], with the private keys where `keeper` keeps them.
+    /// Like [`NodeKeys::load`], but uses `provider` to locate private keys that are kept in an HSM.
     ///
     /// # Errors
-    /// [`KeyStoreError`] also if a private key lies elsewhere than `keeper` says.
+    /// Returns an error if a file cannot be loaded, or if a private key is not where `provider`
+    /// expects it.
     pub fn load_with(
-        keeper: &dyn KeyKeeper,
+        provider: &dyn KeyProvider,
         directory: &Path,
         key_store_password: &str,
         trust_store_password: &str,
     ) -> Result<Self, KeyStoreError> {
-        let identity = |reading: &Reading<'_>, store: &KeyStore, purpose: KeyPurpose| {
-            let find = |public: &PublicKey| keeper.find(purpose, public);
-            let device = keeper.keeps(purpose).then_some(&find as &FindKey<'_>);
-            reading.identity(store, purpose.alias(), device)
+        let identity = |reader: &KeyStoreReader<'_>, store: &KeyStore, purpose: KeyPurpose| {
+            let find = |public: &PublicKey| provider.find_key(purpose, public);
+            let hsm_lookup = provider
+                .is_in_hsm(purpose)
+                .then_some(&find as &HsmKeyLookup<'_>);
+            reader.identity(store, purpose.alias(), hsm_lookup)
         };
         let trust_path = directory.join(TRUST_STORE);
         let trust = KeyStore::read(&trust_path, trust_store_password)?;
-        let root = Reading { path: &trust_path }.path_of(&trust, ROOT_ALIAS)?;
+        let root = KeyStoreReader { path: &trust_path }.certificate_path(&trust, ROOT_ALIAS)?;
         let trust_root: Certificate = root.leaf().clone();
 
         let ssl_path = directory.join(SSL_KEY_STORE);
         let ssl = KeyStore::read(&ssl_path, key_store_password)?;
-        let tls = identity(&Reading { path: &ssl_path }, &ssl, KeyPurpose::Tls)?;
+        let tls = identity(&KeyStoreReader { path: &ssl_path }, &ssl, KeyPurpose::Tls)?;
 
         let node_path = directory.join(NODE_KEY_STORE);
         let node = KeyStore::read(&node_path, key_store_password)?;
-        let reading = Reading { path: &node_path };
+        let reader = KeyStoreReader { path: &node_path };
         let notary_service = match node.certificates(KeyPurpose::NotaryService.alias()) {
-            Some(_) => Some(identity(&reading, &node, KeyPurpose::NotaryService)?),
+            Some(_) => Some(identity(&reader, &node, KeyPurpose::NotaryService)?),
             None => None,
         };
         Ok(Self {
-            node_ca: identity(&reading, &node, KeyPurpose::NodeCa)?,
-            legal_identity: identity(&reading, &node, KeyPurpose::LegalIdentity)?,
+            node_ca: identity(&reader, &node, KeyPurpose::NodeCa)?,
+            legal_identity: identity(&reader, &node, KeyPurpose::LegalIdentity)?,
             tls,
             notary_service,
             trust_root,

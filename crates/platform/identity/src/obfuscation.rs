@@ -1,9 +1,10 @@
-//! Secrets in configuration files, hidden from those who read files they should not.
+//! Obfuscates secrets in configuration files.
 //!
-//! As with Corda's configuration obfuscator: whoever writes a file marks a secret inside a string as `<encrypt{secret}>`;
-//! [`ObfuscationKey::obfuscate`] turns each mark into `<{nonce:ciphertext}>`, and whoever reads the file with the same seed
-//! and passphrase gets the secret back from [`ObfuscationKey::reveal`]. This keeps passwords out of backups and listings.
-//! It is no protection against somebody who can also read the passphrase from where the node gets it.
+//! As with Corda's configuration obfuscator, the operator marks a secret inside a string as
+//! `<encrypt{secret}>`. [`ObfuscationKey::obfuscate`] replaces each marker with
+//! `<{nonce:ciphertext}>`, and [`ObfuscationKey::reveal`] recovers the secret, given the same seed
+//! and passphrase. This keeps passwords out of backups and listings. It does not protect against an
+//! attacker who can also read the node's passphrase.
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
@@ -13,48 +14,51 @@ use zeroize::Zeroizing;
 
 use crate::hash::SecureHash;
 
-/// Begins a secret that is to be obfuscated.
-pub const MARK: &str = "<encrypt{";
-const OBFUSCATED: &str = "<{";
-const END: &str = "}>";
+/// The marker that starts a secret to be obfuscated.
+pub const SECRET_MARKER: &str = "<encrypt{";
+const OBFUSCATED_START: &str = "<{";
+const MARKER_END: &str = "}>";
 
-/// Longest secret, in bytes.
+/// The maximum length of a secret, in bytes.
 pub const MAX_SECRET_BYTES: usize = 16 * 1024;
 
-// As for key stores: below a tenth of a second, and expensive for those who try many.
+// The same argon2id cost as for key stores: under 100 ms per derivation, but expensive to
+// brute-force.
 const KDF_MEMORY_KIB: u32 = 12 * 1024;
 const KDF_ITERATIONS: u32 = 3;
 
-/// Keeps ciphertexts of this purpose apart from all others.
+/// The domain separator for the salt and the ciphertexts of obfuscated values.
 const PURPOSE: &[u8] = b"quorate configuration obfuscation 1";
 
-/// Why a text cannot be obfuscated or revealed. The texts never hold the secret.
+/// The reason why a value cannot be obfuscated or revealed. The error messages never contain the
+/// secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ObfuscationError {
-    /// A mark without an end.
-    #[error("line {line}: `{MARK}` has no `{END}` on the same line")]
-    Unended {
-        /// From 1.
+    /// A secret marker is not closed on the same line.
+    #[error("line {line}: `{SECRET_MARKER}` has no closing `{MARKER_END}` on the same line")]
+    Unterminated {
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// A secret of this length is more than a password.
+    /// A secret is longer than [`MAX_SECRET_BYTES`].
     #[error("line {line}: the secret is longer than {MAX_SECRET_BYTES} bytes")]
     TooLong {
-        /// From 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// What stands between the marks was not made by an obfuscator.
-    #[error("`<{{…}}>` does not hold what the obfuscator writes; obfuscate the value again")]
+    /// An obfuscated value does not have the format that the obfuscator produces.
+    #[error("the obfuscated value `<{{…}}>` is malformed; obfuscate the value again")]
     Malformed,
-    /// Other seed, other passphrase, or a damaged text.
+    /// Decryption failed because the seed or the passphrase is wrong, or the value is corrupt.
     #[error(
-        "the seed or passphrase is not the one that this value was obfuscated with, or the value is damaged"
+        "cannot decrypt the obfuscated value: the seed or passphrase is wrong, or the value \
+         is corrupt"
     )]
     WrongKey,
 }
 
-/// What seed and passphrase give.
+/// The encryption key for obfuscated configuration values, derived from a seed and a passphrase.
 pub struct ObfuscationKey(RandomizedNonceKey);
 
 impl std::fmt::Debug for ObfuscationKey {
@@ -64,85 +68,92 @@ impl std::fmt::Debug for ObfuscationKey {
 }
 
 impl ObfuscationKey {
-    /// The key of a passphrase; the seed makes its salt.
+    /// Derives the key from `passphrase`, with a salt derived from `seed`.
     #[must_use]
     pub fn derive(seed: &str, passphrase: &str) -> Self {
-        let salt = SecureHash::of_parts(&[PURPOSE, seed.as_bytes()]);
+        let salt = SecureHash::sha256_parts(&[PURPOSE, seed.as_bytes()]);
         let params = Params::new(KDF_MEMORY_KIB, KDF_ITERATIONS, 1, None)
-            .expect("constants that argon2 accepts");
+            .expect("the argon2 parameters are valid constants");
         let mut key = Zeroizing::new([0; 32]);
         Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
             .hash_password_into(passphrase.as_bytes(), salt.as_bytes(), &mut *key)
-            .expect("lengths that argon2 accepts");
-        Self(RandomizedNonceKey::new(&AES_256_GCM, &*key).expect("32 bytes are a key"))
+            .expect("the salt and key lengths are valid for argon2");
+        Self(
+            RandomizedNonceKey::new(&AES_256_GCM, &*key)
+                .expect("any 32 bytes are a valid AES-256 key"),
+        )
     }
 
-    /// Replaces every mark in the text of a configuration file; the number of them. Everything else stays as it is,
-    /// comments and layout included.
+    /// Obfuscates every marked secret in the text of a configuration file. Returns the new text and
+    /// the number of secrets. All other text, including comments and layout, is unchanged.
     ///
     /// # Errors
-    /// [`ObfuscationError::Unended`], [`ObfuscationError::TooLong`].
+    /// Returns an error if a marker is not closed or a secret is too long.
     pub fn obfuscate(&self, text: &str) -> Result<(String, usize), ObfuscationError> {
         let mut out = String::with_capacity(text.len());
         let mut count = 0;
         for (index, line) in text.split_inclusive('\n').enumerate() {
             let number = index + 1;
             let mut rest = line;
-            while let Some(begin) = rest.find(MARK) {
-                let (before, marked) = rest.split_at(begin);
-                let marked = &marked[MARK.len()..];
+            while let Some(start) = rest.find(SECRET_MARKER) {
+                let (before, marked) = rest.split_at(start);
+                let marked = &marked[SECRET_MARKER.len()..];
                 let end = marked
-                    .find(END)
-                    .ok_or(ObfuscationError::Unended { line: number })?;
+                    .find(MARKER_END)
+                    .ok_or(ObfuscationError::Unterminated { line: number })?;
                 let secret = &marked[..end];
                 if secret.len() > MAX_SECRET_BYTES {
                     return Err(ObfuscationError::TooLong { line: number });
                 }
                 out.push_str(before);
-                out.push_str(&self.hide(secret));
+                out.push_str(&self.encrypt(secret));
                 count += 1;
-                rest = &marked[end + END.len()..];
+                rest = &marked[end + MARKER_END.len()..];
             }
             out.push_str(rest);
         }
         Ok((out, count))
     }
 
-    fn hide(&self, secret: &str) -> String {
+    fn encrypt(&self, secret: &str) -> String {
         let mut bytes = Zeroizing::new(secret.as_bytes().to_vec());
         let nonce = self
             .0
             .seal_in_place_append_tag(Aad::from(PURPOSE), &mut *bytes)
-            .expect("AES-GCM seals a short text");
+            .expect("AES-GCM encryption of a short input does not fail");
         format!(
-            "{OBFUSCATED}{}:{}{END}",
+            "{OBFUSCATED_START}{}:{}{MARKER_END}",
             BASE64.encode(nonce.as_ref()),
             BASE64.encode(&*bytes)
         )
     }
 
-    /// The value of a string with everything obfuscated in it revealed.
+    /// Returns a configuration string with all obfuscated secrets in it decrypted.
     ///
     /// # Errors
-    /// [`ObfuscationError::Malformed`], [`ObfuscationError::WrongKey`].
+    /// Returns an error if an obfuscated secret is malformed or cannot be decrypted with this key.
     pub fn reveal(&self, value: &str) -> Result<Zeroizing<String>, ObfuscationError> {
         let mut out = Zeroizing::new(String::new());
         let mut rest = value;
-        while let Some(begin) = rest.find(OBFUSCATED) {
-            let (before, hidden) = rest.split_at(begin);
-            let hidden = &hidden[OBFUSCATED.len()..];
-            let end = hidden.find(END).ok_or(ObfuscationError::Malformed)?;
+        while let Some(start) = rest.find(OBFUSCATED_START) {
+            let (before, obfuscated) = rest.split_at(start);
+            let obfuscated = &obfuscated[OBFUSCATED_START.len()..];
+            let end = obfuscated
+                .find(MARKER_END)
+                .ok_or(ObfuscationError::Malformed)?;
             out.push_str(before);
-            out.push_str(&self.open(&hidden[..end])?);
-            rest = &hidden[end + END.len()..];
+            out.push_str(&self.decrypt(&obfuscated[..end])?);
+            rest = &obfuscated[end + MARKER_END.len()..];
         }
         out.push_str(rest);
         Ok(out)
     }
 
-    fn open(&self, hidden: &str) -> Result<Zeroizing<String>, ObfuscationError> {
+    fn decrypt(&self, obfuscated: &str) -> Result<Zeroizing<String>, ObfuscationError> {
         let malformed = |_| ObfuscationError::Malformed;
-        let (nonce, sealed) = hidden.split_once(':').ok_or(ObfuscationError::Malformed)?;
+        let (nonce, sealed) = obfuscated
+            .split_once(':')
+            .ok_or(ObfuscationError::Malformed)?;
         let nonce = BASE64.decode(nonce).map_err(malformed)?;
         let nonce: [u8; NONCE_LEN] = nonce.try_into().map_err(|_| ObfuscationError::Malformed)?;
         let mut sealed = Zeroizing::new(BASE64.decode(sealed).map_err(malformed)?);
@@ -155,18 +166,18 @@ impl ObfuscationKey {
     }
 }
 
-/// Whether the value of a string holds something obfuscated.
+/// Returns whether a configuration string contains an obfuscated secret.
 #[must_use]
 pub fn is_obfuscated(value: &str) -> bool {
     value
-        .split_once(OBFUSCATED)
-        .is_some_and(|(_, rest)| rest.contains(END))
+        .split_once(OBFUSCATED_START)
+        .is_some_and(|(_, rest)| rest.contains(MARKER_END))
 }
 
-/// Whether the value of a string holds a mark, so that its secret was never hidden.
+/// Returns whether a configuration string contains a secret that is marked but not yet obfuscated.
 #[must_use]
 pub fn is_marked(value: &str) -> bool {
-    value.contains(MARK)
+    value.contains(SECRET_MARKER)
 }
 
 #[cfg(test)]
@@ -174,27 +185,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_marked_is_hidden_and_revealed_and_nothing_else_changes() {
+    fn marked_secrets_round_trip() {
         let key = ObfuscationKey::derive("seed", "passphrase");
         let text =
             "// a comment\na = \"x;<encrypt{p{a}s$s}>\" # <{\nb = \"<encrypt{}>-<encrypt{ü}>\"";
-        let (hidden, count) = key.obfuscate(text).expect("well formed");
+        let (obfuscated, count) = key.obfuscate(text).expect("the markers are well formed");
         assert_eq!(count, 3);
         assert!(
-            !hidden.contains("p{a}s$s") && !is_marked(&hidden),
-            "{hidden}"
+            !obfuscated.contains("p{a}s$s") && !is_marked(&obfuscated),
+            "{obfuscated}"
         );
-        assert!(hidden.starts_with("// a comment\na = \"x;<{"), "{hidden}");
-        let lines: Vec<_> = hidden.lines().collect();
-        let value = |line: &str| line.split('"').nth(1).expect("quoted").to_owned();
+        assert!(
+            obfuscated.starts_with("// a comment\na = \"x;<{"),
+            "{obfuscated}"
+        );
+        let lines: Vec<_> = obfuscated.lines().collect();
+        let value = |line: &str| {
+            line.split('"')
+                .nth(1)
+                .expect("the line has a quoted value")
+                .to_owned()
+        };
         assert_eq!(
-            key.reveal(&value(lines[1])).expect("ours").as_str(),
+            key.reveal(&value(lines[1]))
+                .expect("the key matches")
+                .as_str(),
             "x;p{a}s$s"
         );
-        assert_eq!(key.reveal(&value(lines[2])).expect("ours").as_str(), "-ü");
+        assert_eq!(
+            key.reveal(&value(lines[2]))
+                .expect("the key matches")
+                .as_str(),
+            "-ü"
+        );
 
-        // The same secret looks different each time, and another passphrase or seed opens nothing.
-        assert_ne!(key.obfuscate(text).expect("well formed").0, hidden);
+        // The same secret encrypts differently each time, and a different passphrase or seed cannot
+        // decrypt it.
+        assert_ne!(
+            key.obfuscate(text).expect("the markers are well formed").0,
+            obfuscated
+        );
         for other in [("seed", "Passphrase"), ("Seed", "passphrase")] {
             let other = ObfuscationKey::derive(other.0, other.1);
             assert_eq!(
@@ -205,20 +235,23 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_input_is_rejected() {
         let key = ObfuscationKey::derive("", "");
         assert_eq!(
             key.obfuscate("a = 1\nb = \"<encrypt{x}\"\n}>"),
-            Err(ObfuscationError::Unended { line: 2 })
+            Err(ObfuscationError::Unterminated { line: 2 })
         );
-        for wrong in ["<{}>", "<{a:b}>", "<{AAAA:AAAA}>", "<{x}>", "<{:}>"] {
+        for malformed in ["<{}>", "<{a:b}>", "<{AAAA:AAAA}>", "<{x}>", "<{:}>"] {
             assert_eq!(
-                key.reveal(wrong),
+                key.reveal(malformed),
                 Err(ObfuscationError::Malformed),
-                "{wrong}"
+                "{malformed}"
             );
         }
-        let nothing = format!("<{{{}:}}>", BASE64.encode([0; NONCE_LEN]));
-        assert_eq!(key.reveal(&nothing), Err(ObfuscationError::WrongKey));
+        let empty_ciphertext = format!("<{{{}:}}>", BASE64.encode([0; NONCE_LEN]));
+        assert_eq!(
+            key.reveal(&empty_ciphertext),
+            Err(ObfuscationError::WrongKey)
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! A party: a legal name together with the key that signs in that name.
+//! The party type: a legal name together with the key that signs for that name.
 
 use std::fmt;
 
@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::keys::PublicKey;
 use crate::name::X500Name;
 
-/// Somebody who can be named in a transaction: an organisation, or a notary service.
+/// A participant that can be named in a transaction: an organisation or a notary service.
 ///
-/// A value of this type is a claim. That the key belongs to the name is proved by a certificate path, see
-/// [`crate::path::validate_path`].
+/// A `Party` value does not prove that the key belongs to the name. That requires a certificate
+/// path: see [`crate::path::validate_path`].
 #[derive(
     Debug,
     Clone,
@@ -27,14 +27,14 @@ use crate::name::X500Name;
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Party {
-    /// The legal name.
+    /// The party's legal name.
     pub name: X500Name,
-    /// The key that signs for the party.
+    /// The public key that signs for the party.
     pub owning_key: PublicKey,
 }
 
 impl Party {
-    /// A party of a name and a key.
+    /// Creates a party from a legal name and a public key.
     #[must_use]
     pub const fn new(name: X500Name, owning_key: PublicKey) -> Self {
         Self { name, owning_key }

@@ -1,130 +1,133 @@
-//! The rule by which a legal name is believed: validation of certificate paths.
+//! Validates certificate paths, which is how a legal name becomes trusted.
 //!
-//! The rules are RFC 5280's (signatures, validity, basic constraints, path length, key usage, name constraints) and
-//! Corda's hierarchy of roles on top: root, doorman, node CA, and under it one certificate that signs on the ledger and
-//! one that authenticates connections. A stolen TLS key must not sign transactions, therefore the caller always says
-//! which role it expects.
+//! The rules are those of RFC 5280 (signatures, validity, basic constraints, path length, key usage
+//! and name constraints) plus Corda's role hierarchy: root, doorman, node CA, and below the node CA
+//! a legal identity and a TLS certificate. The caller always states the expected role, so that a
+//! stolen TLS key cannot sign transactions.
 //!
-//! Everything here is a function of its arguments; the current time is one of them. There is no revocation.
+//! All functions are pure and take the current time as an argument. Revocation is not supported.
 
 use crate::certificate::{CertRole, Certificate, CertificatePath, MAX_PATH_CERTIFICATES, UnixTime};
 use crate::name::X500Name;
 
-/// Why a path does not prove what was expected.
+/// The reason why a certificate path is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PathError {
-    /// Nothing but the root itself.
-    #[error("the certificate path holds nothing below the root certificate")]
+    /// The path contains only the root certificate.
+    #[error("the certificate path contains only the root certificate")]
     Empty,
-    /// The path leads to another root.
+    /// The path does not lead to the trusted root.
     #[error(
-        "the certificate path of {subject} leads to {issuer}, not to the root {root} of this network; both sides must use certificates of the same network"
+        "the certificate path of {subject} leads to {issuer}, not to this network's root \
+         {root}; both sides must use certificates of the same network"
     )]
-    ForeignRoot {
-        /// The subject of the leaf.
+    UntrustedRoot {
+        /// The subject of the leaf certificate.
         subject: X500Name,
-        /// Where the path leads.
+        /// The issuer of the last certificate in the path.
         issuer: X500Name,
-        /// Our root.
+        /// The subject of the trusted root.
         root: X500Name,
     },
-    /// A certificate that the next one did not issue.
+    /// A certificate's issuer is not the subject of the next certificate in the path.
     #[error(
-        "the certificate of {subject} names {issuer} as its issuer, but is followed by that of {next}"
+        "the certificate of {subject} names {issuer} as its issuer, but the next certificate \
+         in the path belongs to {next}"
     )]
-    Unchained {
-        /// Whose certificate.
+    BrokenChain {
+        /// The subject of the certificate.
         subject: X500Name,
-        /// Its issuer.
+        /// The issuer that the certificate names.
         issuer: X500Name,
-        /// Who follows in the path.
+        /// The subject of the next certificate in the path.
         next: X500Name,
     },
-    /// A signature that the issuer's key did not make.
+    /// A certificate's signature was not made with its issuer's key.
     #[error("the certificate of {subject} was not signed by the key of {issuer}")]
     BadSignature {
-        /// Whose certificate.
+        /// The subject of the certificate.
         subject: X500Name,
-        /// The alleged issuer.
+        /// The issuer that the certificate names.
         issuer: X500Name,
     },
-    /// The certificate does not count yet.
+    /// A certificate in the path is not valid yet.
     #[error(
-        "the certificate of {subject} is valid from {not_before} only, and it is {now}; check the clocks"
+        "the certificate of {subject} is not valid before {not_before}, but the current time \
+         is {now}; check the clocks"
     )]
     NotYetValid {
-        /// Whose certificate.
+        /// The subject of the certificate.
         subject: X500Name,
-        /// From when it counts.
+        /// The start of the certificate's validity period.
         not_before: UnixTime,
-        /// The time of the check.
+        /// The time of the validation.
         now: UnixTime,
     },
-    /// The certificate counts no longer.
+    /// A certificate in the path has expired.
     #[error(
-        "the certificate of {subject} expired at {not_after}, and it is {now}; it must be renewed"
+        "the certificate of {subject} expired at {not_after}, and the current time is {now}; \
+         renew the certificate"
     )]
     Expired {
-        /// Whose certificate.
+        /// The subject of the certificate.
         subject: X500Name,
-        /// Until when it counted.
+        /// The end of the certificate's validity period.
         not_after: UnixTime,
-        /// The time of the check.
+        /// The time of the validation.
         now: UnixTime,
     },
-    /// An issuer that may not issue.
-    #[error(
-        "the certificate of {issuer} is not that of a certificate authority, but issued that of {subject}"
-    )]
-    NotAnAuthority {
-        /// Who issued.
+    /// A certificate was issued by a certificate that is not a CA.
+    #[error("the certificate of {subject} was issued by {issuer}, which is not a CA")]
+    NotACa {
+        /// The name of the issuer that is not a CA.
         issuer: X500Name,
-        /// What was issued.
+        /// The subject of the issued certificate.
         subject: X500Name,
     },
-    /// An issuer that allows fewer authorities below itself.
-    #[error("{issuer} allows {allowed} authorities below itself, the path has {found}")]
+    /// The path violates the path length constraint of a CA.
+    #[error("{issuer} allows {allowed} subordinate CAs, but the path has {found}")]
     TooLong {
-        /// Who limits.
+        /// The name of the CA that has the path length constraint.
         issuer: X500Name,
-        /// How many it allows.
+        /// The number of subordinate CAs that the constraint allows.
         allowed: u32,
-        /// How many there are.
+        /// The number of subordinate CAs in the path.
         found: usize,
     },
-    /// A name outside of what an authority above may certify.
-    #[error("{issuer} may not certify the name {subject}")]
+    /// A certificate's subject violates the name constraints of a CA in the path.
+    #[error("the name constraints of {issuer} do not permit the name {subject}")]
     NameNotPermitted {
-        /// Who limits.
+        /// The name of the CA that has the name constraints.
         issuer: X500Name,
-        /// The name outside.
+        /// The subject name that is not permitted.
         subject: X500Name,
     },
-    /// A role that the issuer's role may not issue.
-    #[error("a certificate of role {} cannot be issued by one of role {}, as {subject} has it", role_text(*.role), role_text(*.issuer_role))]
+    /// A certificate has a role that its issuer's role may not issue.
+    #[error("the certificate of {subject} has the role {}, which cannot be issued by a \
+         certificate with the role {}", role_text(*.role), role_text(*.issuer_role))]
     RoleHierarchy {
-        /// Whose certificate.
+        /// The subject of the certificate.
         subject: X500Name,
-        /// Its role.
+        /// The role of the certificate.
         role: Option<CertRole>,
-        /// The role of its issuer.
+        /// The role of the certificate's issuer.
         issuer_role: Option<CertRole>,
     },
-    /// The leaf is for something else.
-    #[error("the certificate of {subject} is for the role {}, here {expected} is needed", role_text(*.role))]
+    /// The leaf certificate does not have the expected role.
+    #[error("the certificate of {subject} has the role {}, but the role {expected} is required", role_text(*.role))]
     WrongRole {
-        /// Whose certificate.
+        /// The subject of the leaf certificate.
         subject: X500Name,
-        /// Its role.
+        /// The role of the leaf certificate.
         role: Option<CertRole>,
-        /// The role that was expected.
+        /// The role that the caller expected.
         expected: CertRole,
     },
-    /// The leaf's key usage does not allow signatures.
+    /// The key usage of the leaf certificate does not allow signatures.
     #[error("the key usage of the certificate of {subject} does not allow signatures")]
     KeyUsage {
-        /// Whose certificate.
+        /// The subject of the leaf certificate.
         subject: X500Name,
     },
 }
@@ -133,42 +136,43 @@ fn role_text(role: Option<CertRole>) -> String {
     role.map_or_else(|| "root".to_owned(), |role| role.to_string())
 }
 
-/// Checks that `path` proves, at the time `now` and to somebody who trusts `trust_root`, that the key of its leaf belongs
-/// to the leaf's name in the role `expected`. The answer is that name.
+/// Validates that `path` leads to `trust_root` at time `now` and that its leaf has the role
+/// `expected`. Returns the leaf's legal name, which is then proven to own the leaf's key.
 ///
 /// # Errors
-/// [`PathError`] names the certificate at fault and the rule.
+/// Returns an error that names the offending certificate and the violated rule.
 pub fn validate_path(
     path: &CertificatePath,
     trust_root: &Certificate,
     now: UnixTime,
     expected: CertRole,
 ) -> Result<X500Name, PathError> {
-    let mut below = path.certificates();
-    if let [rest @ .., last] = below
+    let mut chain = path.certificates();
+    if let [rest @ .., last] = chain
         && last == trust_root
     {
-        below = rest;
+        chain = rest;
     }
-    let Some(leaf) = below.first() else {
+    let Some(leaf) = chain.first() else {
         return Err(PathError::Empty);
     };
     debug_assert!(
-        below.len() <= MAX_PATH_CERTIFICATES,
-        "a path is bounded when made"
+        chain.len() <= MAX_PATH_CERTIFICATES,
+        "the path length is limited on construction"
     );
 
-    // The cheap rules first: a stranger's bad path should not cost us signature checks.
-    check_end(leaf, below, trust_root, expected)?;
-    let issuers = || below[1..].iter().chain([trust_root]);
-    for certificate in below.iter().chain([trust_root]) {
+    // Run the cheap checks first, so that an invalid path from an unauthenticated client costs no
+    // signature verification.
+    check_leaf_and_root(leaf, chain, trust_root, expected)?;
+    let issuers = || chain[1..].iter().chain([trust_root]);
+    for certificate in chain.iter().chain([trust_root]) {
         check_validity(certificate, now)?;
     }
-    for (position, (certificate, issuer)) in below.iter().zip(issuers()).enumerate() {
-        check_issue(certificate, issuer)?;
-        check_authority(issuer, &below[..=position])?;
+    for (position, (certificate, issuer)) in chain.iter().zip(issuers()).enumerate() {
+        check_issuer(certificate, issuer)?;
+        check_ca_constraints(issuer, &chain[..=position])?;
     }
-    for (certificate, issuer) in below.iter().zip(issuers()) {
+    for (certificate, issuer) in chain.iter().zip(issuers()) {
         certificate
             .verify_issued_by(issuer)
             .map_err(|_| PathError::BadSignature {
@@ -179,16 +183,17 @@ pub fn validate_path(
     Ok(leaf.subject().clone())
 }
 
-fn check_end(
+fn check_leaf_and_root(
     leaf: &Certificate,
-    below: &[Certificate],
+    chain: &[Certificate],
     trust_root: &Certificate,
     expected: CertRole,
 ) -> Result<(), PathError> {
-    let last = below.last().expect("the caller found a leaf");
-    // A root of the same name with another key shows by standing, without a role, where ours was taken away.
+    let last = chain.last().expect("the chain contains at least the leaf");
+    // The trusted root was already removed from the path, so a last certificate without a role is a
+    // different root, even if it has the same name.
     if last.issuer() != trust_root.subject() || last.role().is_none() {
-        return Err(PathError::ForeignRoot {
+        return Err(PathError::UntrustedRoot {
             subject: leaf.subject().clone(),
             issuer: last.issuer().clone(),
             root: trust_root.subject().clone(),
@@ -228,10 +233,11 @@ fn check_validity(certificate: &Certificate, now: UnixTime) -> Result<(), PathEr
     Ok(())
 }
 
-/// What a certificate and its issuer must agree on, except for the signature.
-fn check_issue(certificate: &Certificate, issuer: &Certificate) -> Result<(), PathError> {
+/// Checks that a certificate's issuer name and role are consistent with its issuer. Does not verify
+/// the signature.
+fn check_issuer(certificate: &Certificate, issuer: &Certificate) -> Result<(), PathError> {
     if certificate.issuer() != issuer.subject() {
-        return Err(PathError::Unchained {
+        return Err(PathError::BrokenChain {
             subject: certificate.subject().clone(),
             issuer: certificate.issuer().clone(),
             next: issuer.subject().clone(),
@@ -250,34 +256,37 @@ fn check_issue(certificate: &Certificate, issuer: &Certificate) -> Result<(), Pa
     Ok(())
 }
 
-/// What an authority allows to the certificates below it, `below` (leaf first, its own issue last).
-fn check_authority(issuer: &Certificate, below: &[Certificate]) -> Result<(), PathError> {
-    let rules = issuer.extensions();
-    let issued = below.last().expect("an issuer has issued something");
-    if !rules.is_ca || !rules.signs_certificates {
-        return Err(PathError::NotAnAuthority {
+/// Checks that `issuer` is a CA and that its path length and name constraints allow `chain`, which
+/// runs from the leaf to the certificate that `issuer` issued.
+fn check_ca_constraints(issuer: &Certificate, chain: &[Certificate]) -> Result<(), PathError> {
+    let extensions = issuer.extensions();
+    let issued = chain
+        .last()
+        .expect("the chain below an issuer is never empty");
+    if !extensions.is_ca || !extensions.signs_certificates {
+        return Err(PathError::NotACa {
             issuer: issuer.subject().clone(),
             subject: issued.subject().clone(),
         });
     }
-    // The leaf does not count, whatever it is.
-    let authorities = below.len() - 1;
-    if let Some(allowed) = rules.max_intermediates
-        && authorities > allowed as usize
+    // The leaf does not count towards the path length, even if it is a CA.
+    let intermediates = chain.len() - 1;
+    if let Some(allowed) = extensions.max_intermediates
+        && intermediates > allowed as usize
     {
         return Err(PathError::TooLong {
             issuer: issuer.subject().clone(),
             allowed,
-            found: authorities,
+            found: intermediates,
         });
     }
-    for certificate in below {
+    for certificate in chain {
         let name = certificate.subject();
-        let permitted = rules
+        let permitted = extensions
             .permitted
             .as_ref()
             .is_none_or(|bases| bases.iter().any(|base| name.is_within(base)));
-        if !permitted || rules.excluded.iter().any(|base| name.is_within(base)) {
+        if !permitted || extensions.excluded.iter().any(|base| name.is_within(base)) {
             return Err(PathError::NameNotPermitted {
                 issuer: issuer.subject().clone(),
                 subject: name.clone(),

@@ -1,11 +1,13 @@
-//! TLS for RPC: the server shows a certificate, the client shows none and logs in with a password.
+//! TLS for RPC. The server presents a certificate, and the client presents none and logs in with a
+//! password.
 //!
-//! Clients have no legal names, and operators bring certificates of their own kind. So here the rules are those of the
-//! web, with one addition: a client whose trust file holds the server's very certificate accepts it under any host name,
-//! because comparing the certificate itself is stricter than comparing names. That is how the self-signed certificates
-//! of [`RpcIdentity::self_signed`] are meant to be used.
+//! RPC clients have no legal names, and operators supply their own certificates, so the standard
+//! Web PKI rules apply, with one addition. If the client's trust file contains the server's exact
+//! certificate, that certificate is accepted for any host name, because pinning a certificate is
+//! stricter than matching a name. The certificates from [`RpcIdentity::self_signed`] are meant to
+//! be used this way.
 //!
-//! TLS between nodes is in [`crate::tls`].
+//! [`crate::tls`] implements TLS between nodes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,72 +33,74 @@ use crate::certificate::{UnixTime, pem};
 use crate::key_store::{KeyStore, KeyStoreError};
 use crate::tls::{Clock, PROTOCOL_VERSIONS, PROVIDER_IS_COMPLETE, provider, time_provider};
 
-/// How long a generated certificate counts, in days.
+/// The validity period of a generated RPC certificate, in days.
 pub const RPC_CERTIFICATE_DAYS: i64 = 3_650;
 
-/// The most certificates of a trust file.
+/// The maximum number of certificates in an RPC client's trust file.
 pub const MAX_TRUSTED_CERTIFICATES: usize = 64;
 
 const ALIAS: &str = "rpcssl";
 
-/// Why TLS for RPC could not be set up.
+/// The reason why TLS for RPC cannot be configured.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RpcTlsError {
-    /// A PEM text without what it should hold.
-    #[error("the PEM text holds no readable {what}")]
+    /// A PEM text does not contain the expected certificate or private key.
+    #[error("the PEM text contains no valid {expected}")]
     Pem {
-        /// `certificate` or `private key`.
-        what: &'static str,
+        /// The expected content: `certificate` or `private key`.
+        expected: &'static str,
     },
-    /// A private key that TLS cannot use, or that is not the certificate's.
-    #[error("the private key cannot be used for the certificate")]
+    /// The private key is unsupported or does not match the certificate.
+    #[error("the private key is unsupported or does not match the certificate")]
     Key(#[source] rustls::Error),
-    /// Nothing, or too much, to trust.
+    /// The trust file contains no certificates or too many.
     #[error(
-        "a trust file holds 1 to {MAX_TRUSTED_CERTIFICATES} certificates, this one has {count}"
+        "a trust file must contain 1 to {MAX_TRUSTED_CERTIFICATES} certificates, but this \
+         file contains {count}"
     )]
     TrustCount {
-        /// How many.
+        /// The number of certificates in the trust file.
         count: usize,
     },
-    /// A trusted certificate that TLS cannot use.
-    #[error("certificate {position} of the trust file cannot be used")]
+    /// A certificate in the trust file cannot be used as a trust anchor.
+    #[error("certificate {position} of the trust file is not a valid trust anchor")]
     Trust {
-        /// Which one, from 1.
+        /// The position of the certificate in the trust file, starting at 1.
         position: usize,
-        /// The reason.
+        /// The reason why rustls rejected the certificate.
         source: rustls::Error,
     },
-    /// The trusted certificates cannot be used together.
-    #[error("the certificates of the trust file cannot be used")]
+    /// A certificate verifier cannot be built from the trusted certificates.
+    #[error("cannot build a certificate verifier from the trust file")]
     Verifier(#[source] VerifierBuilderError),
-    /// A host name that no certificate can have, or a time beyond the calendar.
-    #[error("no certificate could be made for these host names")]
+    /// A self-signed certificate cannot be generated, for example because a host name is invalid.
+    #[error("cannot generate a certificate for the given host names")]
     Generate(#[source] rcgen::Error),
-    /// The validity is outside of the calendar.
-    #[error("no certificate can be made at the time {0}")]
+    /// The validity period of the certificate would be outside the supported date range.
+    #[error("cannot generate a certificate: the time {0} is out of range")]
     Time(UnixTime),
-    /// The key store could not be read or written.
-    #[error("the RPC key store could not be used")]
+    /// The RPC key store cannot be read or written.
+    #[error("cannot access the RPC key store")]
     KeyStore(#[source] KeyStoreError),
 }
 
-/// The certificate and key with which the RPC server shows itself.
+/// The TLS certificate chain and private key of the RPC server.
 pub struct RpcIdentity {
-    /// Leaf first.
+    /// The certificate chain, leaf first.
     certificates: Vec<CertificateDer<'static>>,
-    /// PKCS#8, PKCS#1 or SEC1.
+    /// The private key, in PKCS#8, PKCS#1 or SEC1 format.
     key: PrivateKeyDer<'static>,
 }
 
 impl RpcIdentity {
-    /// A fresh P-256 key with a self-signed certificate for host names and addresses (at least one makes sense).
+    /// Generates a P-256 key and a self-signed certificate for the given host names and IP
+    /// addresses. Pass at least one.
     ///
     /// # Errors
-    /// [`RpcTlsError::Generate`] if a host name is none.
+    /// Returns [`RpcTlsError::Generate`] if a host name is invalid.
     pub fn self_signed(host_names: &[String], now: UnixTime) -> Result<Self, RpcTlsError> {
-        let moment = |time: UnixTime| {
+        let to_date_time = |time: UnixTime| {
             OffsetDateTime::from_unix_timestamp(time.0).map_err(|_| RpcTlsError::Time(time))
         };
         let mut params =
@@ -104,8 +108,8 @@ impl RpcIdentity {
         params
             .distinguished_name
             .push(DnType::CommonName, "Quorate RPC");
-        params.not_before = moment(now.plus_days(-crate::authority::BACKDATING_DAYS))?;
-        params.not_after = moment(now.plus_days(RPC_CERTIFICATE_DAYS))?;
+        params.not_before = to_date_time(now.plus_days(-crate::authority::BACKDATING_DAYS))?;
+        params.not_after = to_date_time(now.plus_days(RPC_CERTIFICATE_DAYS))?;
         let key = rcgen::KeyPair::generate().map_err(RpcTlsError::Generate)?;
         let certificate = params.self_signed(&key).map_err(RpcTlsError::Generate)?;
         Ok(Self {
@@ -114,23 +118,24 @@ impl RpcIdentity {
         })
     }
 
-    /// An identity from two PEM texts: the certificates, leaf first, and the private key.
+    /// Parses an RPC server identity from a PEM certificate chain, leaf first, and a PEM private
+    /// key.
     ///
     /// # Errors
-    /// [`RpcTlsError::Pem`] if one of them holds something else.
+    /// Returns [`RpcTlsError::Pem`] if either text does not have the expected content.
     pub fn from_pem(certificates: &[u8], key: &[u8]) -> Result<Self, RpcTlsError> {
         Ok(Self {
             certificates: certificates_from_pem(certificates)?,
             key: PrivateKeyDer::from_pem_slice(key).map_err(|_| RpcTlsError::Pem {
-                what: "private key",
+                expected: "private key",
             })?,
         })
     }
 
-    /// Writes key and certificates into an encrypted key store.
+    /// Writes the private key and the certificates to an encrypted key store.
     ///
     /// # Errors
-    /// [`RpcTlsError::KeyStore`].
+    /// Returns [`RpcTlsError::KeyStore`] if the file cannot be written.
     pub fn save(&self, path: &Path, password: &str) -> Result<(), RpcTlsError> {
         let mut store = KeyStore::new();
         store.insert_key(
@@ -141,10 +146,11 @@ impl RpcIdentity {
         store.write(path, password).map_err(RpcTlsError::KeyStore)
     }
 
-    /// Reads what [`RpcIdentity::save`] has written.
+    /// Loads an RPC server identity from a key store written by [`RpcIdentity::save`].
     ///
     /// # Errors
-    /// [`RpcTlsError::KeyStore`] if the file cannot be used; [`RpcTlsError::Pem`] if it holds something else.
+    /// Returns [`RpcTlsError::KeyStore`] if the key store cannot be read or lacks the entry, and
+    /// [`RpcTlsError::Pem`] if the private key is invalid.
     pub fn load(path: &Path, password: &str) -> Result<Self, RpcTlsError> {
         let store = KeyStore::read(path, password).map_err(RpcTlsError::KeyStore)?;
         let missing = || {
@@ -157,7 +163,7 @@ impl RpcIdentity {
         let certificates = store.certificates(ALIAS).ok_or_else(missing)?;
         Ok(Self {
             key: PrivateKeyDer::try_from(key.to_vec()).map_err(|_| RpcTlsError::Pem {
-                what: "private key",
+                expected: "private key",
             })?,
             certificates: certificates
                 .iter()
@@ -166,7 +172,7 @@ impl RpcIdentity {
         })
     }
 
-    /// The certificates as PEM: what clients put into their trust file.
+    /// Encodes the server's certificates as PEM, for use in a client's trust file.
     #[must_use]
     pub fn certificates_pem(&self) -> String {
         let texts = self.certificates.iter().map(|der| pem("CERTIFICATE", der));
@@ -182,10 +188,11 @@ impl std::fmt::Debug for RpcIdentity {
     }
 }
 
-/// The configuration of an RPC listener. `protocols` are ALPN names, such as `h2`.
+/// Builds the TLS configuration of an RPC listener. `protocols` are ALPN names, such as `h2`.
 ///
 /// # Errors
-/// [`RpcTlsError::Key`] if key and certificate do not fit together.
+/// Returns [`RpcTlsError::Key`] if the private key is unsupported or does not match the
+/// certificate.
 pub fn rpc_server_config(
     identity: &RpcIdentity,
     protocols: &[&[u8]],
@@ -204,10 +211,12 @@ pub fn rpc_server_config(
     Ok(Arc::new(config))
 }
 
-/// The configuration of an RPC client that trusts the certificates of a PEM text: the server's own, or its authority's.
+/// Builds the TLS configuration of an RPC client. `trust_pem` contains the server's own certificate
+/// or that of its CA.
 ///
 /// # Errors
-/// [`RpcTlsError`] if the text holds no certificate, too many, or one that TLS cannot use.
+/// Returns an error if `trust_pem` contains no certificate, too many certificates or an unusable
+/// one.
 pub fn rpc_client_config(
     trust_pem: &[u8],
     protocols: &[&[u8]],
@@ -229,36 +238,37 @@ pub fn rpc_client_config(
             })?;
     }
     let provider = provider();
-    let web = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+    let web_pki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .build()
         .map_err(RpcTlsError::Verifier)?;
     let mut config = ClientConfig::builder_with_details(provider, time_provider(clock))
         .with_protocol_versions(PROTOCOL_VERSIONS)
         .expect(PROVIDER_IS_COMPLETE)
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(PinnedOrWeb { trusted, web }))
+        .with_custom_certificate_verifier(Arc::new(PinnedOrWebPkiVerifier { trusted, web_pki }))
         .with_no_client_auth();
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     Ok(Arc::new(config))
 }
 
 fn certificates_from_pem(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, RpcTlsError> {
-    let what = "certificate";
+    let expected = "certificate";
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        _ => Err(RpcTlsError::Pem { what }),
+        _ => Err(RpcTlsError::Pem { expected }),
     }
 }
 
-/// Accepts a trusted certificate itself, within its time, and otherwise what the rules of the web accept.
+/// Accepts a server certificate that is itself in the trust file and within its validity period.
+/// Validates any other certificate by the Web PKI rules.
 #[derive(Debug)]
-struct PinnedOrWeb {
+struct PinnedOrWebPkiVerifier {
     trusted: Vec<CertificateDer<'static>>,
-    web: Arc<WebPkiServerVerifier>,
+    web_pki: Arc<WebPkiServerVerifier>,
 }
 
-impl ServerCertVerifier for PinnedOrWeb {
+impl ServerCertVerifier for PinnedOrWebPkiVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -268,7 +278,7 @@ impl ServerCertVerifier for PinnedOrWeb {
         now: TlsTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         if !self.trusted.contains(end_entity) {
-            return self.web.verify_server_cert(
+            return self.web_pki.verify_server_cert(
                 end_entity,
                 intermediates,
                 server_name,
@@ -276,16 +286,16 @@ impl ServerCertVerifier for PinnedOrWeb {
                 now,
             );
         }
-        let refused = |reason| Err(rustls::Error::InvalidCertificate(reason));
+        let reject = |reason| Err(rustls::Error::InvalidCertificate(reason));
         let Ok((_, parsed)) = X509Certificate::from_der(end_entity) else {
-            return refused(TlsCertificateError::BadEncoding);
+            return reject(TlsCertificateError::BadEncoding);
         };
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         if now < parsed.validity().not_before.timestamp() {
-            return refused(TlsCertificateError::NotValidYet);
+            return reject(TlsCertificateError::NotValidYet);
         }
         if now > parsed.validity().not_after.timestamp() {
-            return refused(TlsCertificateError::Expired);
+            return reject(TlsCertificateError::Expired);
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -296,7 +306,7 @@ impl ServerCertVerifier for PinnedOrWeb {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.web
+        self.web_pki
             .verify_tls12_signature(message, certificate, signature)
     }
 
@@ -306,11 +316,11 @@ impl ServerCertVerifier for PinnedOrWeb {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.web
+        self.web_pki
             .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<TlsSignatureScheme> {
-        self.web.supported_verify_schemes()
+        self.web_pki.supported_verify_schemes()
     }
 }

@@ -1,11 +1,12 @@
-//! Keys that sign, wherever their secret half is kept: in this process, or in a device that never gives it away.
+//! Signing keys whose private key is either in this process or in an HSM.
 //!
-//! A [`SigningKey`] is a public key and a way to have things signed. A [`KeyPair`] becomes one with `into()`, and then
-//! signing always succeeds. The key of a hardware security module is one by [`SigningKey::remote`]; the device is behind
-//! [`RemoteSigner`], and may be out of reach. Whoever signs with an identity therefore handles a [`SigningError`].
+//! A [`SigningKey`] is a public key with a means of signing. One that is converted from a
+//! [`KeyPair`] always signs successfully. One that is created with [`SigningKey::remote`] calls a
+//! [`RemoteSigner`], such as an HSM, which may be unreachable. Callers must therefore handle
+//! [`SigningError`].
 //!
-//! What a device answers is brought into our one accepted form and verified before it is believed: a signature that
-//! nobody would accept must not leave the node, and a device that holds another key than expected is noticed here.
+//! A signature from an HSM is normalised to low-S form and verified before it is used. This keeps
+//! invalid signatures from leaving the node, and detects an HSM that holds an unexpected key.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,79 +20,82 @@ use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use crate::keys::{KeyPair, PublicKey, Signature, SignatureScheme};
 
-/// Handshakes of this process that may wait for a device at a time. Each of them holds a thread. Strangers can begin
-/// any number, and a runtime whose threads all wait stands still: it would not even bring signatures, where it has to.
+/// The maximum number of TLS handshakes in this process that may wait for a remote signature at
+/// once. Each one blocks a thread, and unauthenticated clients can start any number of handshakes.
+/// With all its threads blocked, the runtime could not even deliver the awaited signatures.
 const MAX_WAITING_HANDSHAKES: usize = 256;
 
-/// How many wait.
+/// The number of TLS handshakes that are currently waiting for a remote signature.
 static WAITING_HANDSHAKES: AtomicUsize = AtomicUsize::new(0);
 
-/// Why something was not signed.
+/// The reason why a signing key failed to sign.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SigningError {
-    /// The device cannot be reached, is busy or did not answer in time. The same may succeed later.
-    #[error("the key {key} cannot sign now: {reason}")]
+    /// The HSM is unreachable, is busy or timed out. A retry may succeed.
+    #[error("signing with the key {key} is temporarily unavailable: {reason}")]
     Unavailable {
-        /// The short form of the key.
+        /// The short form of the public key.
         key: String,
-        /// What its keeper says.
+        /// The error message of the remote signer.
         reason: String,
     },
-    /// The device answers, and will not sign: trying again changes nothing until somebody intervenes.
-    #[error("the key {key} cannot sign: {reason}")]
-    Refused {
-        /// The short form of the key.
+    /// The HSM rejected the signing request. Retries will fail until an operator intervenes.
+    #[error("cannot sign with the key {key}: {reason}")]
+    Rejected {
+        /// The short form of the public key.
         key: String,
-        /// What its keeper says.
+        /// The error message of the remote signer.
         reason: String,
     },
-    /// What the device made is no signature of this key.
+    /// The HSM returned a signature that does not match the expected public key.
     #[error(
-        "the device that keeps {key} made a signature that does not fit the key; its key under this label is another one"
+        "the signature from the HSM does not match the key {key}; the HSM holds a different \
+         key under this label"
     )]
     WrongKey {
-        /// The short form of the key.
+        /// The short form of the expected public key.
         key: String,
     },
 }
 
 impl SigningError {
-    /// Whether the same may succeed later without anybody's intervention.
+    /// Returns whether a retry may succeed without operator intervention.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
     }
 }
 
-/// What the keeper of a key answers instead of a signature.
+/// An error reported by a remote signer, such as an HSM.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct RemoteError {
-    /// For the operator. Never contains a PIN.
+    /// The error message for the operator. It never contains a PIN.
     pub reason: String,
-    /// Whether the same may succeed later by itself.
+    /// Whether a retry may succeed without operator intervention.
     pub transient: bool,
 }
 
-/// The keeper of one private key.
+/// Signs with one private key that is held outside this process, for example in an HSM.
 ///
-/// May block the thread for as long as its own time-out.
+/// A call may block the thread until the signer's own timeout expires.
 pub trait RemoteSigner: fmt::Debug + Send + Sync {
-    /// Signs `message` with the key: 64 bytes, for ECDSA R and S of the message's SHA-256, each 32 bytes.
+    /// Signs `message` and returns a 64-byte signature. For ECDSA, the result is R and S, 32 bytes
+    /// each, over the SHA-256 hash of the message.
     ///
     /// # Errors
-    /// [`RemoteError`] says whether trying again makes sense.
+    /// Returns an error if signing fails. The error states whether a retry may succeed.
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, RemoteError>;
 }
 
-/// A public key with the means to sign for it. Cheap to clone.
+/// A public key together with a local or remote means of signing for it. Cheap to clone.
 #[derive(Clone)]
-pub struct SigningKey(Keeper);
+pub struct SigningKey(KeyLocation);
 
 #[derive(Clone)]
-enum Keeper {
-    Here(KeyPair),
+enum KeyLocation {
+    Local(KeyPair),
     Remote {
         public: PublicKey,
         signer: Arc<dyn RemoteSigner>,
@@ -100,84 +104,89 @@ enum Keeper {
 
 impl From<KeyPair> for SigningKey {
     fn from(pair: KeyPair) -> Self {
-        Self(Keeper::Here(pair))
+        Self(KeyLocation::Local(pair))
     }
 }
 
 impl SigningKey {
-    /// The key whose private half `signer` keeps.
+    /// Creates a signing key whose private key is held by `signer`.
     #[must_use]
     pub fn remote(public: PublicKey, signer: Arc<dyn RemoteSigner>) -> Self {
-        Self(Keeper::Remote { public, signer })
+        Self(KeyLocation::Remote { public, signer })
     }
 
-    /// The public half.
+    /// Returns the public key.
     #[must_use]
     pub fn public(&self) -> &PublicKey {
         match &self.0 {
-            Keeper::Here(pair) => pair.public(),
-            Keeper::Remote { public, .. } => public,
+            KeyLocation::Local(pair) => pair.public(),
+            KeyLocation::Remote { public, .. } => public,
         }
     }
 
-    /// The key pair, if the private half is in this process; nobody can have that of a device.
+    /// Returns the key pair, or `None` if the private key is held outside this process.
     #[must_use]
     pub fn pair(&self) -> Option<&KeyPair> {
         match &self.0 {
-            Keeper::Here(pair) => Some(pair),
-            Keeper::Remote { .. } => None,
+            KeyLocation::Local(pair) => Some(pair),
+            KeyLocation::Remote { .. } => None,
         }
     }
 
-    /// Whether a device keeps the private half, so that signing may block and fail.
+    /// Returns whether the private key is held outside this process, in which case signing may
+    /// block or fail.
     #[must_use]
     pub const fn is_remote(&self) -> bool {
-        matches!(self.0, Keeper::Remote { .. })
+        matches!(self.0, KeyLocation::Remote { .. })
     }
 
-    /// Signs a message. Blocks for as long as a device takes.
+    /// Signs a message. With a remote key, blocks until the HSM responds.
     ///
     /// # Errors
-    /// [`SigningError`], of keys in devices only.
+    /// Returns an error if the remote signer fails or returns an invalid signature. Local keys
+    /// never fail.
     pub fn sign(&self, message: &[u8]) -> Result<Signature, SigningError> {
         let (public, signer) = match &self.0 {
-            Keeper::Here(pair) => return Ok(pair.sign(message)),
-            Keeper::Remote { public, signer } => (public, signer),
+            KeyLocation::Local(pair) => return Ok(pair.sign(message)),
+            KeyLocation::Remote { public, signer } => (public, signer),
         };
         let key = || public.to_string_short();
         let bytes = signer.sign(message).map_err(|error| {
             let (key, reason) = (key(), error.reason);
             match error.transient {
                 true => SigningError::Unavailable { key, reason },
-                false => SigningError::Refused { key, reason },
+                false => SigningError::Rejected { key, reason },
             }
         })?;
-        let wrong = || SigningError::WrongKey { key: key() };
+        let wrong_key = || SigningError::WrongKey { key: key() };
         let signature = match public.scheme() {
             SignatureScheme::Ed25519 => Signature::from_bytes(&bytes),
             SignatureScheme::EcdsaP256 => {
-                let normal = p256::ecdsa::Signature::from_slice(&bytes)
-                    .map_err(|_| wrong())?
+                let normalised = p256::ecdsa::Signature::from_slice(&bytes)
+                    .map_err(|_| wrong_key())?
                     .normalize_s();
-                Signature::from_bytes(&normal.to_bytes())
+                Signature::from_bytes(&normalised.to_bytes())
             }
         }
-        .map_err(|_| wrong())?;
-        public.verify(message, &signature).map_err(|_| wrong())?;
+        .map_err(|_| wrong_key())?;
+        public
+            .verify(message, &signature)
+            .map_err(|_| wrong_key())?;
         Ok(signature)
     }
 
-    /// The key as a TLS handshake wants it.
+    /// Converts the key to a rustls signing key for TLS handshakes.
     pub(crate) fn for_tls(&self) -> Arc<dyn TlsSigningKey> {
         match &self.0 {
-            Keeper::Here(pair) => {
-                // Borrowed, so that the only copy of the encoded key is the one that wipes itself.
+            KeyLocation::Local(pair) => {
+                // The bytes are borrowed, so that the only copy of the encoded key is the one that
+                // is zeroised on drop.
                 let pkcs8 = pair.to_pkcs8();
                 let der = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(&pkcs8[..]));
                 rustls::crypto::aws_lc_rs::sign::any_supported_type(&der)
-                    .expect("the provider supports both of our schemes")
+                    .expect("the crypto provider supports Ed25519 and P-256")
             }
-            Keeper::Remote { .. } => Arc::new(RemoteTlsKey(self.clone())),
+            KeyLocation::Remote { .. } => Arc::new(RemoteTlsKey(self.clone())),
         }
     }
 }
@@ -191,19 +200,19 @@ impl fmt::Debug for SigningKey {
     }
 }
 
-/// A signature as X.509 and TLS carry it: in DER for ECDSA.
-pub(crate) fn x509_form(scheme: SignatureScheme, signature: &Signature) -> Vec<u8> {
+/// Encodes a signature for X.509 and TLS, which use DER for ECDSA signatures.
+pub(crate) fn encode_for_x509(scheme: SignatureScheme, signature: &Signature) -> Vec<u8> {
     match scheme {
         SignatureScheme::Ed25519 => signature.as_bytes().to_vec(),
         SignatureScheme::EcdsaP256 => p256::ecdsa::Signature::from_slice(signature.as_bytes())
-            .expect("a signature that was verified is well formed")
+            .expect("a verified signature is well formed")
             .to_der()
             .as_bytes()
             .to_vec(),
     }
 }
 
-/// A device's key in handshakes.
+/// Adapts a remote signing key for use in rustls handshakes.
 #[derive(Debug)]
 struct RemoteTlsKey(SigningKey);
 
@@ -231,19 +240,19 @@ impl TlsSigningKey for RemoteTlsKey {
     }
 }
 
-/// A handshake that waits for a device.
-struct Waiting;
+/// A permit for one TLS handshake to wait for a remote signature. It is released on drop.
+struct HandshakePermit;
 
-impl Waiting {
-    /// `None` if too many wait already.
-    fn begin() -> Option<Self> {
-        let others = WAITING_HANDSHAKES.fetch_add(1, Ordering::AcqRel);
-        let waiting = Self;
-        (others < MAX_WAITING_HANDSHAKES).then_some(waiting)
+impl HandshakePermit {
+    /// Acquires a permit, or returns `None` if the limit of waiting handshakes is reached.
+    fn try_acquire() -> Option<Self> {
+        let already_waiting = WAITING_HANDSHAKES.fetch_add(1, Ordering::AcqRel);
+        let permit = Self;
+        (already_waiting < MAX_WAITING_HANDSHAKES).then_some(permit)
     }
 }
 
-impl Drop for Waiting {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
         WAITING_HANDSHAKES.fetch_sub(1, Ordering::AcqRel);
     }
@@ -251,14 +260,15 @@ impl Drop for Waiting {
 
 impl TlsSigner for RemoteTlsKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
-        let Some(_waiting) = Waiting::begin() else {
+        let Some(_permit) = HandshakePermit::try_acquire() else {
             return Err(rustls::Error::General(format!(
-                "{MAX_WAITING_HANDSHAKES} handshakes wait for a signature already"
+                "handshake rejected: {MAX_WAITING_HANDSHAKES} handshakes are already waiting \
+                 for a signature"
             )));
         };
         self.0
             .sign(message)
-            .map(|signature| x509_form(self.0.public().scheme(), &signature))
+            .map(|signature| encode_for_x509(self.0.public().scheme(), &signature))
             .map_err(|error| rustls::Error::General(error.to_string()))
     }
 
@@ -275,32 +285,32 @@ mod tests {
 
     use super::*;
 
-    /// A device that signs when its lock is free.
+    /// A fake HSM that blocks while the test holds its lock.
     #[derive(Debug)]
-    struct Slow {
+    struct BlockingSigner {
         pair: KeyPair,
         busy: Arc<RwLock<()>>,
     }
 
-    impl RemoteSigner for Slow {
+    impl RemoteSigner for BlockingSigner {
         fn sign(&self, message: &[u8]) -> Result<Vec<u8>, RemoteError> {
-            let _free = self.busy.read().unwrap();
+            let _guard = self.busy.read().unwrap();
             Ok(self.pair.sign(message).as_bytes().to_vec())
         }
     }
 
     #[test]
-    fn a_slow_device_holds_so_many_handshakes_and_no_more() {
+    fn handshakes_waiting_for_hsm_are_limited() {
         let busy = Arc::new(RwLock::new(()));
         let pair = KeyPair::generate(SignatureScheme::Ed25519);
         let public = pair.public().clone();
-        let device = Slow {
+        let hsm = BlockingSigner {
             pair,
             busy: busy.clone(),
         };
-        let key = SigningKey::remote(public, Arc::new(device)).for_tls();
+        let key = SigningKey::remote(public, Arc::new(hsm)).for_tls();
         let (done, outcomes) = mpsc::channel();
-        let working = busy.write().unwrap();
+        let busy_guard = busy.write().unwrap();
         for _ in 0..=MAX_WAITING_HANDSHAKES {
             let (key, done) = (key.clone(), done.clone());
             thread::spawn(move || {
@@ -308,9 +318,9 @@ mod tests {
                 done.send(signer.sign(b"handshake").is_ok()).unwrap();
             });
         }
-        // Only who is turned away has an answer now.
+        // Only the handshake that exceeds the limit can have a result yet.
         let first = outcomes.recv_timeout(Duration::from_secs(30));
-        drop(working);
+        drop(busy_guard);
         assert_eq!(first, Ok(false));
         for _ in 0..MAX_WAITING_HANDSHAKES {
             assert_eq!(outcomes.recv(), Ok(true));

@@ -1,14 +1,16 @@
-//! TLS between nodes: mutual authentication in which legal names, not host names, are verified.
+//! Mutual TLS between nodes, which verifies legal names instead of host names.
 //!
-//! Both sides show a certificate of role TLS; both check the other's path with [`crate::path::validate_path`]. The client
-//! also checks that the server is one of the parties that it wanted, and says whom it wants by the hash of the name
-//! ([`server_name`]), so that one address can serve several names. Certificates carry no host names: addresses change,
-//! load balancers stand in between, and neither proves anything.
+//! Both sides present a certificate with the TLS role and validate the other's path with
+//! [`crate::path::validate_path`]. The client also checks that the server is one of the expected
+//! parties. It sends a hash of the expected name as SNI ([`server_name`]), so one address can serve
+//! several names. Certificates contain no host names, because addresses change and load balancers
+//! may sit in between.
 //!
-//! Start with [`TlsParty`], or with [`tls_server_config`] and [`tls_client_config`] for a node. Sessions are never resumed: a resumed session would skip
-//! the path check, and connections between nodes live long. The configurations use the provider `aws-lc-rs` explicitly
-//! and need no process-wide default. Connections and sockets are the business of the callers; TLS for RPC clients, which
-//! have no legal names, that of [`crate::rpc_tls`].
+//! Start with [`TlsParty`], or with [`tls_server_config`] and [`tls_client_config`] for a node.
+//! Sessions are never resumed, because resumption would skip path validation and connections
+//! between nodes are long-lived. The configurations select the `aws-lc-rs` provider explicitly and
+//! need no process-wide default. Callers manage the sockets. [`crate::rpc_tls`] implements TLS for
+//! RPC clients, which have no legal names.
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,39 +32,44 @@ use crate::authority::Identity;
 use crate::certificate::{
     CertRole, Certificate, CertificateError, CertificatePath, MAX_PATH_CERTIFICATES, UnixTime,
 };
-use crate::handshake::judge_handshake_signatures;
+use crate::handshake::impl_handshake_signature_checks;
 use crate::name::X500Name;
 use crate::node_keys::NodeKeys;
 use crate::path::{PathError, validate_path};
 
-/// Where the time comes from by which certificates are judged during handshakes.
+/// The source of the current time for validating certificates during TLS handshakes.
 pub type Clock = Arc<dyn Fn() -> UnixTime + Send + Sync>;
 
-/// Why a peer was refused. Handshake errors of `rustls` carry it inside [`OtherError`]; see [`peer_refusal`].
+/// The reason why a TLS peer was rejected. `rustls` wraps it in [`OtherError`], and
+/// [`peer_rejection`] extracts it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerError {
-    /// The peer showed no certificate.
-    #[error("the peer showed no certificate; connections between nodes need one of role TLS")]
+    /// The peer presented no certificate.
+    #[error(
+        "the peer presented no certificate; connections between nodes require a certificate \
+         with the TLS role"
+    )]
     NoCertificate,
-    /// A certificate of the peer cannot be used. Transparent, like the next: `rustls` shows no sources.
+    /// A certificate of the peer is invalid. This variant and `Path` are transparent, because
+    /// `rustls` does not display error sources.
     #[error(transparent)]
     Certificate(CertificateError),
-    /// The peer's path proves nothing to us.
+    /// The peer's certificate path failed validation.
     #[error(transparent)]
     Path(PathError),
-    /// The peer is somebody else than wanted.
+    /// The peer's legal name is not one of the expected names.
     #[error("the peer is {found}, but {} was expected; check the address", names(.expected))]
     UnexpectedName {
-        /// Who answered.
+        /// The legal name of the peer that responded.
         found: X500Name,
-        /// Who was wanted: any of these.
+        /// The legal names that would have been accepted.
         expected: Vec<X500Name>,
     },
-    /// The peer's certificate is not for connections.
-    #[error("the peer {name} showed a certificate that is not for TLS")]
+    /// The peer's certificate does not have the TLS role.
+    #[error("the peer {name} presented a certificate that does not have the TLS role")]
     NotTls {
-        /// Whose certificate.
+        /// The subject of the peer's certificate.
         name: X500Name,
     },
 }
@@ -72,82 +79,90 @@ fn names(names: &[X500Name]) -> String {
     quoted.join(" or ")
 }
 
-/// What a client must give as the server's name when it connects to the party `name`: a host name made of its hash.
+/// Returns the server name (SNI) that a client must send to connect to the party `name`. It is a
+/// host name derived from the hash of the legal name.
 #[must_use]
 pub fn server_name(name: &X500Name) -> ServerName<'static> {
-    ServerName::try_from(name.sni_hash()).expect("hexadecimal digits and a domain are a host name")
+    ServerName::try_from(name.sni_hash())
+        .expect("hexadecimal digits followed by a domain are a valid host name")
 }
 
-/// What one side of such a connection shows, and whom it believes.
+/// One endpoint of a mutual TLS connection: the identity that it presents and the root that it
+/// trusts.
 ///
-/// A node's is made of its keys. Others have a key of their own and a root that is valid between a few processes only,
-/// or show a node's certificates and have that node sign.
+/// A node builds its `TlsParty` from its keys. Other processes either have their own key and a root
+/// that only a few processes share, or present a node's certificates and have that node sign the
+/// handshake.
 #[derive(Debug, Clone)]
 pub struct TlsParty {
     identity: Identity,
     trust_root: Certificate,
-    served: Vec<X500Name>,
+    served_names: Vec<X500Name>,
     versions: &'static [&'static rustls::SupportedProtocolVersion],
 }
 
 impl TlsParty {
-    /// Shows `identity` to whoever asks, under whatever name, and believes in `trust_root`.
+    /// Creates an endpoint that presents `identity` for any requested server name and trusts
+    /// `trust_root`.
     #[must_use]
     pub fn new(identity: Identity, trust_root: Certificate) -> Self {
         Self {
             identity,
             trust_root,
-            served: Vec::new(),
+            served_names: Vec::new(),
             versions: PROTOCOL_VERSIONS,
         }
     }
 
-    /// A node's: its TLS key, its network's root, the names that it serves.
+    /// Creates the endpoint of a node from its TLS key, its network's root and the names that it
+    /// serves.
     #[must_use]
-    pub fn of_node(keys: &NodeKeys) -> Self {
-        Self::new(keys.tls().clone(), keys.trust_root().clone()).serving(keys.served_names())
+    pub fn from_node_keys(keys: &NodeKeys) -> Self {
+        Self::new(keys.tls().clone(), keys.trust_root().clone())
+            .with_served_names(keys.served_names())
     }
 
-    /// Turns away clients that ask (by server name indication) for another name than these. Without any, all names are
-    /// served.
+    /// Rejects clients whose server name indication requests a name that is not in `names`. An
+    /// empty list allows all names.
     #[must_use]
-    pub fn serving(mut self, names: Vec<X500Name>) -> Self {
-        self.served = names;
+    pub fn with_served_names(mut self, names: Vec<X500Name>) -> Self {
+        self.served_names = names;
         self
     }
 
-    /// Speaks TLS 1.3 only. There, what is signed says what it is signed for; see [`certificate_verify`].
+    /// Restricts the endpoint to TLS 1.3, in which the signed handshake data identifies its
+    /// purpose. See [`certificate_verify_side`].
     #[must_use]
-    pub fn newest_only(mut self) -> Self {
-        self.versions = NEWEST_VERSION;
+    pub fn tls13_only(mut self) -> Self {
+        self.versions = TLS13_ONLY;
         self
     }
 
-    /// What is shown.
+    /// Returns the identity that this endpoint presents.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The root that is believed in.
+    /// Returns the root certificate that this endpoint trusts.
     #[must_use]
     pub fn trust_root(&self) -> &Certificate {
         &self.trust_root
     }
 
-    /// The names that are served; all if there are none.
+    /// Returns the legal names that this endpoint serves. An empty list means all names.
     #[must_use]
-    pub fn served(&self) -> &[X500Name] {
-        &self.served
+    pub fn served_names(&self) -> &[X500Name] {
+        &self.served_names
     }
 
-    /// The configuration of a listener: the client's certificate is required.
+    /// Builds the TLS configuration for a listener, which requires a client certificate.
     #[must_use]
     pub fn server_config(&self, clock: Clock) -> Arc<ServerConfig> {
         let provider = provider();
         let verifier = Arc::new(PathVerifier::new(&self.trust_root, &provider, None));
-        let resolver = Arc::new(ServedNames {
-            hosts: self.served.iter().map(X500Name::sni_hash).collect(),
+        let resolver = Arc::new(SniResolver {
+            hosts: self.served_names.iter().map(X500Name::sni_hash).collect(),
             certified: Arc::new(certified_key(&self.identity)),
         });
         let mut config = ServerConfig::builder_with_details(provider, time_provider(clock))
@@ -160,8 +175,9 @@ impl TlsParty {
         Arc::new(config)
     }
 
-    /// The configuration for connecting to a party that may go by any of the names in `expected`, or to any that our
-    /// root vouches for if that is `None`. Connect with [`server_name`] of the wanted one.
+    /// Builds the TLS configuration for connecting to a party with any of the names in `expected`.
+    /// If `expected` is `None`, any party certified under the trusted root is accepted. Connect
+    /// with the [`server_name`] of the target party.
     #[must_use]
     pub fn client_config(&self, expected: Option<&[X500Name]>, clock: Clock) -> Arc<ClientConfig> {
         let provider = provider();
@@ -179,12 +195,13 @@ impl TlsParty {
     }
 }
 
-/// Who is meant by certificates (DER, leaf first) that somebody else has seen in a handshake, judged as in one of our
-/// own.
+/// Validates a peer's certificates (DER, leaf first) by the rules of a TLS handshake and returns
+/// the peer's legal name. The certificates may come from a handshake that another process
+/// performed.
 ///
 /// # Errors
-/// [`PeerError`] if they prove nothing at `now` to who trusts `root`.
-pub fn judge_path(
+/// Returns an error if the certificates are not a valid TLS path to `root` at `now`.
+pub fn validate_peer_path(
     root: &Certificate,
     certificates: &[impl AsRef<[u8]>],
     now: UnixTime,
@@ -202,48 +219,57 @@ pub fn judge_path(
     validate_path(&path, root, now, CertRole::Tls).map_err(PeerError::Path)
 }
 
-/// The configuration of a node's listener: TLS 1.3 and 1.2, the client's certificate required.
+/// Builds the TLS configuration of a node's listener: TLS 1.3 and 1.2, with a client certificate
+/// required.
 ///
-/// A client that asks (by server name indication) for a name that the node does not serve is turned away; one that asks
-/// for none gets the node's certificate.
+/// A client whose server name indication requests a name that the node does not serve is rejected.
+/// A client that sends no server name receives the node's certificate.
 #[must_use]
 pub fn tls_server_config(keys: &NodeKeys, clock: Clock) -> Arc<ServerConfig> {
-    TlsParty::of_node(keys).server_config(clock)
+    TlsParty::from_node_keys(keys).server_config(clock)
 }
 
-/// The configuration for connecting to a party that may go by any of the names in `expected` (a node's own and its
-/// notary service's). Connect with [`server_name`] of the wanted one.
+/// Builds a node's TLS configuration for connecting to a party with any of the names in `expected`,
+/// such as a node's own name and that of its notary service. Connect with the [`server_name`] of
+/// the target party.
 #[must_use]
 pub fn tls_client_config(
     keys: &NodeKeys,
     expected: &[X500Name],
     clock: Clock,
 ) -> Arc<ClientConfig> {
-    TlsParty::of_node(keys).client_config(Some(expected), clock)
+    TlsParty::from_node_keys(keys).client_config(Some(expected), clock)
 }
 
-/// A side of a handshake.
+/// The client or server side of a TLS handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
-    /// Connects.
+pub enum HandshakeSide {
+    /// The side that initiates the connection.
     Client,
-    /// Accepts.
+    /// The side that accepts the connection.
     Server,
 }
 
-/// The side that signs `message` in a handshake of TLS 1.3 (RFC 8446, section 4.4.3); `None` if no handshake has it
-/// signed.
+/// Returns which side signs `message` if it is the content of a TLS 1.3 CertificateVerify signature
+/// (RFC 8446, section 4.4.3), and `None` otherwise.
 ///
-/// Whoever signs for handshakes of another process looks here first: a signature over such a message proves possession
-/// of the key on one side of one handshake, and is of no use anywhere else.
+/// A process that signs handshakes for another process must check this first. A signature over such
+/// a message only proves possession of the key for one side of one handshake and is useless
+/// elsewhere.
 #[must_use]
-pub fn certificate_verify(message: &[u8]) -> Option<Side> {
+pub fn certificate_verify_side(message: &[u8]) -> Option<HandshakeSide> {
     const PADDING: [u8; 64] = [b' '; 64];
-    const CONTEXTS: [(Side, &[u8]); 2] = [
-        (Side::Server, b"TLS 1.3, server CertificateVerify\0"),
-        (Side::Client, b"TLS 1.3, client CertificateVerify\0"),
+    const CONTEXTS: [(HandshakeSide, &[u8]); 2] = [
+        (
+            HandshakeSide::Server,
+            b"TLS 1.3, server CertificateVerify\0",
+        ),
+        (
+            HandshakeSide::Client,
+            b"TLS 1.3, client CertificateVerify\0",
+        ),
     ];
-    /// SHA-256 and SHA-384: the hashes of all cipher suites that we know.
+    /// The lengths of SHA-256 and SHA-384, the hashes of all supported cipher suites.
     const HASH_BYTES: [usize; 2] = [32, 48];
     let rest = message.strip_prefix(&PADDING)?;
     CONTEXTS.into_iter().find_map(|(side, context)| {
@@ -252,12 +278,14 @@ pub fn certificate_verify(message: &[u8]) -> Option<Side> {
     })
 }
 
-/// The legal name of the peer of an established connection, from the certificates that it showed.
+/// Returns the legal name of the peer of an established connection, given the certificates that it
+/// presented.
 ///
-/// The handshake has validated them; this reads the name only.
+/// This function only reads the name, because the handshake has already validated the certificates.
 ///
 /// # Errors
-/// [`PeerError`] if there is no certificate of role TLS, which a handshake with our configurations does not let happen.
+/// Returns an error if there is no leaf certificate with the TLS role. This cannot happen after a
+/// handshake with this module's configurations.
 pub fn peer_name(certificates: &[CertificateDer<'_>]) -> Result<X500Name, PeerError> {
     let leaf = certificates.first().ok_or(PeerError::NoCertificate)?;
     let leaf = Certificate::from_der(leaf).map_err(PeerError::Certificate)?;
@@ -269,9 +297,10 @@ pub fn peer_name(certificates: &[CertificateDer<'_>]) -> Result<X500Name, PeerEr
     Ok(leaf.subject().clone())
 }
 
-/// Our own reason for refusing a peer in a handshake, if that is why it failed.
+/// Returns the reason why the local side rejected the peer, if that is what made the handshake
+/// fail.
 #[must_use]
-pub fn peer_refusal(error: &rustls::Error) -> Option<&PeerError> {
+pub fn peer_rejection(error: &rustls::Error) -> Option<&PeerError> {
     match error {
         rustls::Error::InvalidCertificate(TlsCertificateError::Other(OtherError(cause))) => {
             cause.downcast_ref()
@@ -283,7 +312,7 @@ pub fn peer_refusal(error: &rustls::Error) -> Option<&PeerError> {
 pub(crate) const PROTOCOL_VERSIONS: &[&rustls::SupportedProtocolVersion] =
     &[&rustls::version::TLS13, &rustls::version::TLS12];
 
-const NEWEST_VERSION: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
+const TLS13_ONLY: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
 pub(crate) const PROVIDER_IS_COMPLETE: &str = "the provider supports TLS 1.3 and 1.2";
 
@@ -318,30 +347,31 @@ fn certified_key(identity: &Identity) -> CertifiedKey {
     CertifiedKey::new(path.iter().map(|c| c.der().clone()).collect(), key)
 }
 
-/// Shows the certificate for the names that are served.
+/// Presents the server certificate only if the client requests a served name or no name.
 #[derive(Debug)]
-struct ServedNames {
+struct SniResolver {
     hosts: Vec<String>,
     certified: Arc<CertifiedKey>,
 }
 
-impl ResolvesServerCert for ServedNames {
+impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let served = self.hosts.is_empty()
-            || hello.server_name().is_none_or(|wanted| {
+            || hello.server_name().is_none_or(|requested| {
                 self.hosts
                     .iter()
-                    .any(|host| host.eq_ignore_ascii_case(wanted))
+                    .any(|host| host.eq_ignore_ascii_case(requested))
             });
         served.then(|| self.certified.clone())
     }
 }
 
-/// Both sides' verifier: a path of role TLS to our root; on the client's side also the name.
+/// The certificate verifier used by both sides. It requires a path with the TLS role to the trusted
+/// root. On the client side it also checks the server's legal name.
 #[derive(Debug)]
 struct PathVerifier {
     trust_root: Certificate,
-    /// `None` accepts every member of the network.
+    /// The accepted legal names. `None` accepts every member of the network.
     expected: Option<Vec<X500Name>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -383,7 +413,7 @@ impl PathVerifier {
             .map(|der| der.as_ref())
             .collect();
         let now = UnixTime(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
-        let found = judge_path(&self.trust_root, &ders, now)?;
+        let found = validate_peer_path(&self.trust_root, &ders, now)?;
         match &self.expected {
             Some(expected) if !expected.contains(&found) => Err(PeerError::UnexpectedName {
                 found,
@@ -399,7 +429,7 @@ impl ServerCertVerifier for PathVerifier {
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        // A host name made of a hash; the name itself is compared instead.
+        // The server name is only a hash, so the legal name is compared instead.
         _server_name: &ServerName<'_>,
         _ocsp_response: &[u8],
         now: TlsTime,
@@ -408,7 +438,7 @@ impl ServerCertVerifier for PathVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    judge_handshake_signatures!(algorithms);
+    impl_handshake_signature_checks!(algorithms);
 }
 
 impl ClientCertVerifier for PathVerifier {
@@ -426,5 +456,5 @@ impl ClientCertVerifier for PathVerifier {
         Ok(ClientCertVerified::assertion())
     }
 
-    judge_handshake_signatures!(algorithms);
+    impl_handshake_signature_checks!(algorithms);
 }

@@ -1,14 +1,16 @@
-//! X.509 as Fabric meets it: certificates of any organisation's making, their chains, and the keys in them.
+//! General X.509 certificates, chains and keys, as Fabric uses them.
 //!
-//! The rest of this crate reads certificates of one network with one set of rules ([`crate::certificate`]). Fabric's
-//! organisations bring their own: any subject, several roots, intermediates, revocation lists, and keys that we can only
-//! name. Nothing here decides who is a member of what; that is the business of whoever holds the pools. Rules and texts
-//! are those of Go's `crypto/x509`, because Fabric's decisions rest on it and its words reach clients.
+//! The rest of this crate handles the certificates of one network under one set of rules
+//! ([`crate::certificate`]). Fabric organisations bring their own PKI, with arbitrary subjects,
+//! several roots, intermediates, CRLs, and key types that can be recognised but not used. The owner
+//! of the certificate pools, not this module, decides membership. The rules and error messages are
+//! those of Go's `crypto/x509`, because Fabric relies on that library and clients see its messages.
 //!
-//! Reading is strict DER: a certificate is recognised by its bytes, so it must not have two forms that both count.
+//! Parsing requires strict DER. Certificates are identified by their bytes, so a certificate must
+//! not have two accepted encodings.
 //!
-//! Where to start reading: [`Certificate`] and [`PublicKey`] are what was read, [`chains`] is how trust is established,
-//! [`SigningKey`] is the other half of a key.
+//! Start with [`Certificate`] and [`PublicKey`] for parsing, [`build_chains`] for establishing
+//! trust, and [`SigningKey`] for signing.
 
 mod certificate;
 mod chain;
@@ -20,94 +22,102 @@ mod reader;
 mod revocation;
 
 pub use certificate::{Certificate, SignatureAlgorithm};
-pub use chain::{ChainOptions, ExtendedUsage, Pool, chains, name_constraints_without_names};
+pub use chain::{
+    ChainOptions, ExtendedUsage, Pool, build_chains, has_name_constraints_without_san,
+};
 pub use extensions::KeyUsage;
 pub use key::{Curve, KeyKind, PublicKey, SigningKey};
 pub use revocation::RevocationList;
 
 use crate::certificate::UnixTime;
 
-/// The largest certificate, revocation list or key that is read, in bytes.
+/// The maximum size of a DER certificate, CRL or key, in bytes.
 pub const MAX_DER_BYTES: usize = 1 << 20;
 
-/// Why bytes are not a certificate, a key or a list, or why a certificate is not believed. The texts are Go's.
+/// The reason why a certificate, key or CRL cannot be parsed, or why a certificate is not trusted.
+/// The messages match Go's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum X509Error {
-    /// There is no PEM block where one was expected.
+    /// The input contains no PEM block.
     #[error("no PEM block found")]
     NoPem,
-    /// The bytes are not what they should be.
+    /// The named part of the input is not valid DER of the expected structure.
     #[error("x509: malformed {0}")]
     Malformed(&'static str),
-    /// The bytes go on after what was read.
+    /// The input has trailing bytes after the DER value.
     #[error("x509: trailing data")]
     TrailingData,
-    /// A key on a curve that we do not have.
+    /// The key uses an unsupported elliptic curve.
     #[error("x509: unsupported elliptic curve")]
     UnsupportedCurve,
-    /// A private key that cannot sign for Fabric.
-    #[error("the private key is neither PKCS#8 nor SEC 1, or not ECDSA over P-256, P-384 or P-521")]
+    /// The private key has a format or an algorithm that cannot be used for Fabric signatures.
+    #[error(
+        "unsupported private key: expected an ECDSA key on P-256, P-384 or P-521 in PKCS#8 \
+         or SEC 1 format"
+    )]
     UnsupportedPrivateKey,
-    /// A private key that is encrypted.
+    /// The private key is encrypted, which is not supported.
     #[error(
         "the private key is encrypted: store it without a password and protect the file instead"
     )]
     EncryptedPrivateKey,
-    /// A signature that is not well formed.
+    /// The signature is malformed.
     #[error("{0}")]
     MalformedSignature(&'static str),
-    /// An ECDSA signature with the larger of its two possible S.
+    /// The ECDSA signature is in high-S form. Only the low-S form is accepted.
     #[error("invalid S: must be smaller than half the order of the curve")]
     HighS,
-    /// A signature of another message or by another key.
+    /// The signature does not match the message and the public key.
     #[error("x509: {0} verification failure")]
     SignatureMismatch(&'static str),
-    /// A signature or key of an algorithm that is not accepted.
+    /// The signature or the key uses an unsupported algorithm.
     #[error("x509: cannot verify signature: algorithm unimplemented")]
     UnsupportedAlgorithm,
-    /// A signature with SHA-1.
+    /// The signature uses SHA-1, which is insecure.
     #[error("x509: cannot verify signature: insecure algorithm {0}")]
     InsecureAlgorithm(&'static str),
-    /// The issuer is no authority.
+    /// The issuer's certificate is not allowed to sign certificates.
     #[error("x509: invalid signature: parent certificate cannot sign this kind of certificate")]
     ConstraintSignature,
-    /// Outside of the certificate's validity.
+    /// The certificate has expired or is not valid yet.
     #[error(
         "x509: certificate has expired or is not yet valid: current time {now} is {relation} {limit}"
     )]
     Expired {
-        /// The time at which it was judged.
+        /// The time at which the certificate was validated.
         now: UnixTime,
-        /// `before` or `after`.
+        /// Whether the validation time is `before` or `after` the validity period.
         relation: &'static str,
-        /// The end of its validity that was missed.
+        /// The start or end of the validity period, whichever was violated.
         limit: UnixTime,
     },
-    /// No chain leads to a root.
+    /// No chain leads from the certificate to a trusted root.
     #[error("x509: certificate signed by unknown authority{0}")]
     UnknownAuthority(String),
-    /// An intermediate that is no authority.
+    /// An intermediate certificate in the chain is not a CA.
     #[error("x509: certificate is not authorized to sign other certificates")]
     NotAuthorizedToSign,
-    /// A chain longer than an authority allows.
+    /// The chain violates the path length constraint of a CA.
     #[error("x509: too many intermediates for path length constraint")]
     TooManyIntermediates,
-    /// Extended key usages that do not fit.
+    /// The extended key usages in the chain do not allow the requested usage.
     #[error("x509: certificate specifies an incompatible key usage")]
     IncompatibleUsage,
-    /// A critical extension that we do not understand.
+    /// The certificate has an unsupported critical extension.
     #[error("x509: unhandled critical extension")]
     UnhandledCriticalExtension,
-    /// A name that an authority may not certify.
+    /// A name in the certificate violates the name constraints of a CA.
     #[error(
         "x509: a root or intermediate certificate is not authorized to sign for this name: {0}"
     )]
     NameNotPermitted(String),
-    /// An authority with name constraints and a certificate with a host name in its subject only.
+    /// A CA has name constraints, but the leaf certificate has a host name only in its subject and
+    /// no SAN extension.
     #[error("x509: issuer has name constraints but leaf doesn't have a SAN extension")]
     NameConstraintsWithoutNames,
-    /// So many candidates that somebody means to keep us busy.
+    /// Chain building reached its limit on signature checks, which protects against denial of
+    /// service.
     #[error("x509: signature check attempts limit reached while verifying certificate chain")]
     SignatureCheckLimit,
 }

@@ -1,8 +1,8 @@
-//! Time as a value that is handed down.
+//! An injectable time source.
 //!
-//! A [`Clock`] tells the wall time (for what people and other machines read) and a monotonic time (for intervals), and
-//! sleeps. Lease decisions use neither: they use the database's clock. Tests take [`Clock::manual`], in which time
-//! moves only when told to.
+//! A [`Clock`] provides wall-clock time (for timestamps), monotonic time (for intervals) and
+//! sleeping. Lease decisions do not use it, because they rely on the database's clock. Tests use
+//! [`Clock::manual`], which moves only when the test advances it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::sync::watch;
 
-/// A source of time; cheap to clone.
+/// A source of wall-clock and monotonic time. Cheap to clone.
 #[derive(Clone)]
 pub struct Clock {
     source: Source,
@@ -21,17 +21,17 @@ pub struct Clock {
 #[derive(Clone)]
 enum Source {
     System { origin: Instant },
-    Manual(watch::Receiver<Reading>),
+    Manual(watch::Receiver<ManualTime>),
 }
 
 #[derive(Clone, Copy)]
-struct Reading {
+struct ManualTime {
     wall_micros: i64,
     monotonic: Duration,
 }
 
 impl Clock {
-    /// The machine's clock.
+    /// Returns a clock that reads the operating system's time.
     pub fn system() -> Self {
         Self {
             source: Source::System {
@@ -40,9 +40,10 @@ impl Clock {
         }
     }
 
-    /// A clock that stands still at `wall_micros` until its [`ManualClock`] moves it.
+    /// Creates a clock that stays at `wall_micros` (microseconds since the Unix epoch) until the
+    /// returned [`ManualClock`] moves it.
     pub fn manual(wall_micros: i64) -> (Clock, ManualClock) {
-        let (sender, receiver) = watch::channel(Reading {
+        let (sender, receiver) = watch::channel(ManualTime {
             wall_micros,
             monotonic: Duration::ZERO,
         });
@@ -56,7 +57,8 @@ impl Clock {
         )
     }
 
-    /// Wall time in microseconds since the Unix epoch. May jump, also backwards.
+    /// Returns the wall-clock time in microseconds since the Unix epoch. The value can jump
+    /// forwards or backwards.
     pub fn now_micros(&self) -> i64 {
         match &self.source {
             Source::System { .. } => match SystemTime::now().duration_since(UNIX_EPOCH) {
@@ -65,16 +67,17 @@ impl Clock {
                     i64::try_from(before.duration().as_micros()).map_or(i64::MIN, |micros| -micros)
                 }
             },
-            Source::Manual(reading) => reading.borrow().wall_micros,
+            Source::Manual(manual_time) => manual_time.borrow().wall_micros,
         }
     }
 
-    /// Wall time in whole seconds since the Unix epoch, as certificates count it.
+    /// Returns the wall-clock time in whole seconds since the Unix epoch, the resolution that
+    /// certificates use.
     pub fn now_seconds(&self) -> i64 {
         self.now_micros().div_euclid(1_000_000)
     }
 
-    /// Wall time as RFC 3339 writes it, in UTC.
+    /// Returns the wall-clock time as an RFC 3339 string in UTC.
     pub fn rfc3339(&self) -> String {
         OffsetDateTime::from_unix_timestamp_nanos(i128::from(self.now_micros()) * 1000)
             .ok()
@@ -82,26 +85,27 @@ impl Clock {
             .unwrap_or_default()
     }
 
-    /// Time since some fixed moment in this process. Never goes backwards; two clones agree.
+    /// Returns the time elapsed since the clock was created. The value never decreases, and clones
+    /// of a clock share its starting point.
     pub fn monotonic(&self) -> Duration {
         match &self.source {
             Source::System { origin } => origin.elapsed(),
-            Source::Manual(reading) => reading.borrow().monotonic,
+            Source::Manual(manual_time) => manual_time.borrow().monotonic,
         }
     }
 
-    /// Waits for `duration` of monotonic time, counted from this call. Dropping the future loses nothing. On a manual
-    /// clock whose [`ManualClock`] is gone, time stands still for ever.
+    /// Waits for `duration` of monotonic time, measured from this call. Cancellation-safe. On a
+    /// manual clock whose [`ManualClock`] has been dropped, a pending sleep never completes.
     pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static {
-        let until = self.monotonic().saturating_add(duration);
+        let deadline = self.monotonic().saturating_add(duration);
         let source = self.source.clone();
         let system = matches!(source, Source::System { .. }).then(|| tokio::time::sleep(duration));
         async move {
             if let Some(sleep) = system {
                 sleep.await;
-            } else if let Source::Manual(mut reading) = source
-                && reading
-                    .wait_for(|now| now.monotonic >= until)
+            } else if let Source::Manual(mut manual_time) = source
+                && manual_time
+                    .wait_for(|now| now.monotonic >= deadline)
                     .await
                     .is_err()
             {
@@ -130,26 +134,27 @@ impl fmt::Debug for Clock {
     }
 }
 
-/// The hand that moves a manual [`Clock`].
+/// The handle with which a test moves a manual [`Clock`].
 #[derive(Clone)]
 pub struct ManualClock {
-    sender: Arc<watch::Sender<Reading>>,
+    sender: Arc<watch::Sender<ManualTime>>,
 }
 
 impl ManualClock {
-    /// Moves both times forward and wakes the sleepers whose time has come.
-    pub fn advance(&self, by: Duration) {
-        self.sender.send_modify(|reading| {
-            reading.monotonic = reading.monotonic.saturating_add(by);
-            let micros = i64::try_from(by.as_micros()).unwrap_or(i64::MAX);
-            reading.wall_micros = reading.wall_micros.saturating_add(micros);
+    /// Advances both wall-clock and monotonic time, and wakes the sleeps whose deadline is reached.
+    pub fn advance(&self, duration: Duration) {
+        self.sender.send_modify(|manual_time| {
+            manual_time.monotonic = manual_time.monotonic.saturating_add(duration);
+            let micros = i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
+            manual_time.wall_micros = manual_time.wall_micros.saturating_add(micros);
         });
     }
 
-    /// Makes the wall time jump, as an operator or NTP does; monotonic time is untouched.
+    /// Sets the wall-clock time, to simulate an adjustment by an operator or NTP. Monotonic time
+    /// does not change.
     pub fn set_wall_micros(&self, wall_micros: i64) {
         self.sender
-            .send_modify(|reading| reading.wall_micros = wall_micros);
+            .send_modify(|manual_time| manual_time.wall_micros = wall_micros);
     }
 }
 
@@ -158,26 +163,26 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_manual_clock_moves_only_when_told() {
-        let (clock, hand) = Clock::manual(5_000_000);
+    async fn manual_clock_moves_only_when_advanced() {
+        let (clock, controller) = Clock::manual(5_000_000);
         let sleeper = clock.clone();
-        let mut nap = Box::pin(sleeper.sleep(Duration::from_secs(10)));
-        hand.advance(Duration::from_secs(9));
+        let mut sleep_future = Box::pin(sleeper.sleep(Duration::from_secs(10)));
+        controller.advance(Duration::from_secs(9));
         assert!(
-            tokio::time::timeout(Duration::from_millis(5), &mut nap)
+            tokio::time::timeout(Duration::from_millis(5), &mut sleep_future)
                 .await
                 .is_err()
         );
-        hand.set_wall_micros(-1);
+        controller.set_wall_micros(-1);
         assert_eq!((clock.now_micros(), clock.now_seconds()), (-1, -1));
         assert_eq!(clock.monotonic(), Duration::from_secs(9));
-        hand.advance(Duration::from_secs(1));
-        nap.await;
+        controller.advance(Duration::from_secs(1));
+        sleep_future.await;
         assert_eq!(clock.now_micros(), 999_999);
     }
 
     #[test]
-    fn the_system_clock_is_after_this_program_was_written() {
+    fn system_clock_is_plausible_and_monotonic() {
         let clock = Clock::system();
         assert!(clock.now_seconds() > 1_750_000_000);
         let before = clock.monotonic();

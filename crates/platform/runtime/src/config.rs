@@ -1,11 +1,13 @@
-//! From a tree of values to typed options, with every mistake reported at once.
+//! Decodes a configuration tree into typed options, and reports all errors at once.
 //!
-//! Whoever has options decodes them with a [`Section`]: each key is asked for by name and type, with its default. What
-//! is asked for becomes known; the end of the section then finds the keys that nobody asked for and names the nearest
-//! known one. Problems are collected in a [`Report`], each with file and line, key, reason and remedy. The report also
-//! remembers every effective value, so that the configuration in force can be shown, without its secrets.
+//! A component reads its options from a [`Section`], requesting each key by name, type and default.
+//! When the section is dropped, keys that were never requested are reported as unknown, with the
+//! most similar known key as a suggestion. A [`Report`] collects the problems, each with its file,
+//! line, key, reason and remedy. The report also records every effective value, so that the current
+//! configuration can be displayed with secrets redacted.
 //!
-//! The order is: [`crate::hocon::parse_file`], then [`expand_dotted_keys`], then [`apply_environment`], then sections.
+//! Call [`crate::hocon::parse_file`], [`expand_dotted_keys`] and [`apply_environment`] in that
+//! order, then decode the sections.
 
 mod environment;
 mod nearest;
@@ -24,25 +26,26 @@ pub use environment::{apply_environment, expand_dotted_keys};
 pub use nearest::nearest;
 pub use section::Section;
 
-/// How many problems, how many warnings and how many notes one report keeps. More are dropped.
+/// The maximum number of problems that a report keeps. The same limit applies separately to
+/// warnings and to notes. Further entries are dropped.
 pub const MAX_PROBLEMS: usize = 100;
 
-/// A text that is shown nowhere and wiped from memory when it is dropped.
+/// A secret string that is redacted in `Debug` output and zeroed in memory when dropped.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    /// Takes a text into custody.
+    /// Wraps a string as a secret.
     pub fn new(text: impl Into<String>) -> Self {
         Self(Zeroizing::new(text.into()))
     }
 
-    /// The text, for the one place that needs it.
+    /// Returns the secret in plain text. Call this only where the value is actually used.
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// Whether there is nothing to hide.
+    /// Returns whether the secret is the empty string.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -54,17 +57,17 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// What is shown in place of a secret. It does not tell the length.
+/// The placeholder that is displayed instead of a secret. It does not reveal the secret's length.
 pub const REDACTED: &str = "********";
 
-/// One thing that is wrong, or odd, in a configuration.
+/// An error, warning or note about one configuration key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// Where it was written; for a missing key, where its section was.
+    /// The source location of the key's value or, for a missing key, of the enclosing section.
     pub origin: Option<Origin>,
     /// The full key, such as `rpcSettings.address`.
     pub key: String,
-    /// What is wrong and what to do about it. Shows no secrets.
+    /// A description of the problem and how to fix it. Contains no secrets.
     pub reason: String,
 }
 
@@ -80,11 +83,11 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Everything that is wrong with a configuration, in the order of reading.
+/// All problems found in a configuration, sorted by line and column.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct Problems(pub Vec<Problem>);
+pub struct ConfigError(pub Vec<Problem>);
 
-impl fmt::Display for Problems {
+impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.as_slice() {
             [only] => write!(f, "{only}"),
@@ -97,103 +100,108 @@ impl fmt::Display for Problems {
     }
 }
 
-/// What to do about keys that nobody asked for.
+/// The policy for unknown configuration keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OnUnknownKeys {
-    /// They are problems.
+    /// Report unknown keys as errors.
     #[default]
     Fail,
-    /// They are warnings.
+    /// Report unknown keys as warnings.
     Warn,
-    /// They are ignored.
+    /// Ignore unknown keys.
     Ignore,
 }
 
 impl FromStr for OnUnknownKeys {
-    type Err = UnknownPolicy;
+    type Err = ParseKeyPolicyError;
 
-    fn from_str(text: &str) -> Result<Self, UnknownPolicy> {
+    fn from_str(text: &str) -> Result<Self, ParseKeyPolicyError> {
         match text.to_ascii_uppercase().as_str() {
             "FAIL" => Ok(Self::Fail),
             "WARN" => Ok(Self::Warn),
             "IGNORE" => Ok(Self::Ignore),
-            _ => Err(UnknownPolicy),
+            _ => Err(ParseKeyPolicyError),
         }
     }
 }
 
-/// Not a policy for unknown keys.
+/// The error returned when a string is not a valid [`OnUnknownKeys`] policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("choose FAIL, WARN or IGNORE")]
-pub struct UnknownPolicy;
+#[error("expected FAIL, WARN or IGNORE")]
+pub struct ParseKeyPolicyError;
 
-/// One effective value.
+/// The effective value of one configuration key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
-    /// The full key.
+    /// The full dotted key, such as `rpcSettings.address`.
     pub key: String,
-    /// The value as text, or [`REDACTED`].
+    /// The value as text, or [`REDACTED`] for a secret.
     pub value: String,
-    /// Where it was written; `None` for a default.
+    /// The source location of the value, or `None` if the default is used.
     pub origin: Option<Origin>,
 }
 
-/// Collects what decoding finds.
+/// Collects problems, warnings, notes and effective values while a configuration is decoded.
 #[derive(Debug, Default)]
 pub struct Report {
-    unknown: OnUnknownKeys,
+    on_unknown_keys: OnUnknownKeys,
     problems: RefCell<Vec<Problem>>,
     warnings: RefCell<Vec<Problem>>,
     notes: RefCell<Vec<Problem>>,
     settings: RefCell<Vec<Setting>>,
 }
 
-/// What decoding found besides the options themselves.
+/// The warnings, notes and effective values of a successfully decoded configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Findings {
-    /// What is odd but does not keep us from starting.
+pub struct DecodeSummary {
+    /// Suspicious settings that do not prevent startup.
     pub warnings: Vec<Problem>,
-    /// What an operator may like to know: keys that are accepted and not needed.
+    /// Informational notes about keys that are accepted but not needed.
     pub notes: Vec<Problem>,
     /// Every effective value, sorted by key.
     pub settings: Vec<Setting>,
 }
 
 impl Report {
-    /// An empty report.
-    pub fn new(unknown: OnUnknownKeys) -> Self {
+    /// Creates an empty report with the given policy for unknown keys.
+    pub fn new(on_unknown_keys: OnUnknownKeys) -> Self {
         Self {
-            unknown,
+            on_unknown_keys,
             ..Self::default()
         }
     }
 
-    /// Adds a problem.
-    pub fn problem(
+    /// Records an error, which makes [`Report::finish`] fail.
+    pub fn add_problem(
         &self,
         origin: Option<Origin>,
         key: impl Into<String>,
         reason: impl Into<String>,
     ) {
-        add(&self.problems, origin, key.into(), reason.into());
+        push_limited(&self.problems, origin, key.into(), reason.into());
     }
 
-    /// Adds a warning.
-    pub fn warning(
+    /// Records a warning, which does not prevent startup.
+    pub fn add_warning(
         &self,
         origin: Option<Origin>,
         key: impl Into<String>,
         reason: impl Into<String>,
     ) {
-        add(&self.warnings, origin, key.into(), reason.into());
+        push_limited(&self.warnings, origin, key.into(), reason.into());
     }
 
-    /// Adds a note.
-    pub fn note(&self, origin: Option<Origin>, key: impl Into<String>, reason: impl Into<String>) {
-        add(&self.notes, origin, key.into(), reason.into());
+    /// Records an informational note for the operator.
+    pub fn add_note(
+        &self,
+        origin: Option<Origin>,
+        key: impl Into<String>,
+        reason: impl Into<String>,
+    ) {
+        push_limited(&self.notes, origin, key.into(), reason.into());
     }
 
-    fn setting(&self, key: String, value: impl Into<String>, origin: Option<Origin>) {
+    fn add_setting(&self, key: String, value: impl Into<String>, origin: Option<Origin>) {
         self.settings.borrow_mut().push(Setting {
             key,
             value: value.into(),
@@ -201,39 +209,39 @@ impl Report {
         });
     }
 
-    /// Whether nothing is wrong so far.
+    /// Returns whether no errors have been recorded so far.
     pub fn is_clean(&self) -> bool {
         self.problems.borrow().is_empty()
     }
 
-    /// Ends decoding.
+    /// Finishes decoding and returns the warnings, notes and effective values.
     ///
     /// # Errors
-    /// There were problems: all of them.
-    pub fn finish(self) -> Result<Findings, Problems> {
+    /// Returns all recorded problems if there is at least one.
+    pub fn finish(self) -> Result<DecodeSummary, ConfigError> {
         let mut problems = self.problems.into_inner();
         if problems.is_empty() {
             let mut settings = self.settings.into_inner();
-            settings.sort_by(|one, other| one.key.cmp(&other.key));
-            return Ok(Findings {
+            settings.sort_by(|left, right| left.key.cmp(&right.key));
+            return Ok(DecodeSummary {
                 warnings: self.warnings.into_inner(),
                 notes: self.notes.into_inner(),
                 settings,
             });
         }
-        let place = |problem: &Problem| {
+        let position = |problem: &Problem| {
             problem
                 .origin
                 .as_ref()
                 .map(|origin| (origin.line, origin.column))
         };
-        problems.sort_by_key(place);
-        Err(Problems(problems))
+        problems.sort_by_key(position);
+        Err(ConfigError(problems))
     }
 }
 
-/// Keeps one more, if there is room.
-fn add(list: &RefCell<Vec<Problem>>, origin: Option<Origin>, key: String, reason: String) {
+/// Appends a problem unless the list already holds [`MAX_PROBLEMS`] entries.
+fn push_limited(list: &RefCell<Vec<Problem>>, origin: Option<Origin>, key: String, reason: String) {
     let mut list = list.borrow_mut();
     if list.len() < MAX_PROBLEMS {
         list.push(Problem {
@@ -244,16 +252,17 @@ fn add(list: &RefCell<Vec<Problem>>, origin: Option<Origin>, key: String, reason
     }
 }
 
-impl Findings {
-    /// The configuration in force, one key to a line, with where each value comes from. Secrets are not shown.
+impl DecodeSummary {
+    /// Formats the effective configuration, one key per line, with the source of each value.
+    /// Secrets are redacted.
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for Setting { key, value, origin } in &self.settings {
-            let from = match origin {
+            let source = match origin {
                 Some(origin) => origin.to_string(),
                 None => "default".to_owned(),
             };
-            text.push_str(&format!("{key} = {value}  # {from}\n"));
+            text.push_str(&format!("{key} = {value}  # {source}\n"));
         }
         text
     }

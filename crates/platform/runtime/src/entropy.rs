@@ -1,13 +1,13 @@
-//! Randomness as a value that is handed down.
+//! An injectable source of randomness.
 //!
-//! Privacy salts, session ids and back-off jitter all come from an [`Entropy`]. In a process it is the operating
-//! system's cryptographic source; in a test it is [`Entropy::seeded`], which repeats itself.
+//! Privacy salts, session ids and backoff jitter all come from an [`Entropy`]. Production code uses
+//! the operating system's cryptographic RNG. Tests use [`Entropy::seeded`], which is deterministic.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// A source of random bytes; cheap to clone.
+/// A source of random bytes. Cheap to clone.
 #[derive(Clone)]
 pub struct Entropy {
     source: Source,
@@ -20,14 +20,15 @@ enum Source {
 }
 
 impl Entropy {
-    /// The operating system's source, fit for keys and salts.
+    /// Returns the operating system's cryptographic RNG, which is suitable for keys and salts.
     pub fn system() -> Self {
         Self {
             source: Source::System,
         }
     }
 
-    /// A repeatable source for tests and simulations. Not fit for anything secret. Clones share the sequence.
+    /// Creates a deterministic RNG for tests and simulations. Never use it for secrets. Clones draw
+    /// from the same sequence.
     pub fn seeded(seed: u64) -> Self {
         Self {
             source: Source::Seeded(Arc::new(Mutex::new(seed))),
@@ -38,33 +39,33 @@ impl Entropy {
     pub fn fill(&self, buffer: &mut [u8]) {
         match &self.source {
             Source::System => {
-                aws_lc_rs::rand::fill(buffer)
-                    .expect("the operating system's random number source always answers");
+                aws_lc_rs::rand::fill(buffer).expect("the operating system's RNG does not fail");
             }
             Source::Seeded(state) => {
                 let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
                 for chunk in buffer.chunks_mut(8) {
-                    chunk.copy_from_slice(&next(&mut state).to_le_bytes()[..chunk.len()]);
+                    chunk.copy_from_slice(&splitmix64(&mut state).to_le_bytes()[..chunk.len()]);
                 }
             }
         }
     }
 
-    /// `N` random bytes.
+    /// Returns `N` random bytes.
     pub fn bytes<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];
         self.fill(&mut bytes);
         bytes
     }
 
-    /// A number from 0 up to but not including `bound`; 0 when `bound` is 0. The bias, below 2⁻⁶⁴ × `bound`, is fine
-    /// for scheduling and not meant for keys.
+    /// Returns a random number in `0..bound`, or 0 if `bound` is 0. The bias is below 2⁻⁶⁴ ×
+    /// `bound`, which is acceptable for scheduling but not for keys.
     pub fn below(&self, bound: u64) -> u64 {
         let wide = u128::from(u64::from_le_bytes(self.bytes())) * u128::from(bound);
         (wide >> 64) as u64
     }
 
-    /// A duration between half of `duration` and `duration`: back-off that does not come in step with others'.
+    /// Returns a random duration between half of `duration` and `duration`, so that concurrent
+    /// retries do not happen in lockstep.
     pub fn jitter(&self, duration: Duration) -> Duration {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(nanos - self.below(nanos / 2 + 1))
@@ -79,7 +80,7 @@ impl Default for Entropy {
 
 impl fmt::Debug for Entropy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The state of a seeded source would tell what comes next.
+        // Omit the state of a seeded RNG, because it predicts the next values.
         f.write_str(match self.source {
             Source::System => "Entropy(system)",
             Source::Seeded(_) => "Entropy(seeded)",
@@ -87,8 +88,8 @@ impl fmt::Debug for Entropy {
     }
 }
 
-/// One step of the SplitMix64 generator.
-fn next(state: &mut u64) -> u64 {
+/// Advances the SplitMix64 generator and returns its next output.
+fn splitmix64(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
     let mut mixed = *state;
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -101,12 +102,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_repeats_and_clones_share_the_sequence() {
-        let (one, two) = (Entropy::seeded(7), Entropy::seeded(7));
-        assert_eq!(one.bytes::<33>(), two.bytes::<33>());
-        let clone = one.clone();
-        assert_ne!(one.bytes::<8>(), clone.bytes::<8>());
-        // The generator's published first output for seed 0: a change of it would silently change every simulation.
+    fn seeded_source_is_deterministic_and_shared_by_clones() {
+        let (first, second) = (Entropy::seeded(7), Entropy::seeded(7));
+        assert_eq!(first.bytes::<33>(), second.bytes::<33>());
+        let clone = first.clone();
+        assert_ne!(first.bytes::<8>(), clone.bytes::<8>());
+        // SplitMix64's published first output for seed 0. A different generator would silently
+        // change every simulation.
         assert_eq!(
             u64::from_le_bytes(Entropy::seeded(0).bytes()),
             0xE220_A839_7B1D_CDAF
@@ -114,18 +116,18 @@ mod tests {
     }
 
     #[test]
-    fn the_system_source_does_not_repeat() {
+    fn system_source_does_not_repeat() {
         let entropy = Entropy::system();
         assert_ne!(entropy.bytes::<32>(), entropy.bytes::<32>());
     }
 
     #[test]
-    fn jitter_stays_between_half_and_whole() {
+    fn jitter_is_between_half_and_full_duration() {
         let entropy = Entropy::seeded(1);
-        let whole = Duration::from_millis(1000);
+        let max_delay = Duration::from_millis(1000);
         for _ in 0..1000 {
-            let drawn = entropy.jitter(whole);
-            assert!(drawn >= whole / 2 && drawn <= whole, "{drawn:?}");
+            let delay = entropy.jitter(max_delay);
+            assert!(delay >= max_delay / 2 && delay <= max_delay, "{delay:?}");
         }
         assert_eq!(entropy.jitter(Duration::ZERO), Duration::ZERO);
         assert_eq!(entropy.below(0), 0);

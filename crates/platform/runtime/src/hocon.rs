@@ -1,21 +1,24 @@
-//! HOCON, the notation of `node.conf`: text becomes a tree of values that know where they were written.
+//! Parses HOCON, the format of `node.conf`, into a tree of values with source locations.
 //!
-//! Understood: comments (`#`, `//`), optional commas and outer braces, unquoted, quoted and triple-quoted strings,
-//! `:`, `=` or nothing before `{`, dotted and quoted keys, `+=`, merging of objects, concatenation of strings, arrays
-//! and objects, substitution `${key}` and `${?key}` (also of a key's own former value) with fallback to the
-//! environment, and `include "file"`, with `file(…)` and `required(…)`, relative to the including file.
+//! The parser supports comments (`#`, `//`), optional commas and outer braces, unquoted, quoted and
+//! triple-quoted strings, the separators `:` and `=` (optional before `{`), dotted and quoted keys,
+//! `+=`, object merging, and concatenation of strings, arrays and objects. The substitutions
+//! `${key}` and `${?key}` may refer to a key's own previous value, and fall back to environment
+//! variables. `include "file"`, with `file(…)` and `required(…)`, is relative to the including
+//! file.
 //!
-//! Two departures, both because the published guides are to be accepted as they stand:
+//! There are two deviations from the specification, so that the examples in Corda's documentation
+//! parse unchanged:
 //!
-//! * `"${NAME}"` *inside* quotes is replaced by the environment variable `NAME`, and it is an error if there is none
-//!   (`"${?NAME}"` then yields nothing). Who wants the characters themselves writes `"\u0024{NAME}"` or uses triple
-//!   quotes, in which nothing is replaced.
-//! * after the `}` of an object the next key may follow on the same line without a comma.
+//! * `"${NAME}"` *inside* quotes is replaced by the environment variable `NAME`. An unset variable
+//!   is an error, whereas `"${?NAME}"` yields an empty string. For the literal characters, write
+//!   `"\u0024{NAME}"` or use triple quotes, in which nothing is replaced.
+//! * After the `}` of an object, the next key may follow on the same line without a comma.
 //!
-//! A file that ends too early or is malformed is an [`Error`] with line and column. Size, depth and the work of
-//! substitution are bounded, so that a hostile file costs no more than a refusal.
+//! A truncated or malformed file causes an [`Error`] with a line and column. File size, nesting
+//! depth and substitution work are limited, so a malicious file cannot exhaust resources.
 //!
-//! Meaning is given to the tree by [`crate::config`]. Reading is in `read`, substitution and merging in `resolve`.
+//! [`crate::config`] decodes the tree into typed options.
 
 mod read;
 mod resolve;
@@ -30,30 +33,33 @@ use std::sync::Arc;
 
 pub use value::{Kind, Object, Origin, Value};
 
-/// The largest file accepted, in bytes.
+/// The maximum size of a configuration file, in bytes.
 pub const MAX_FILE_BYTES: u64 = 1024 * 1024;
-/// The deepest nesting of objects, arrays and dotted keys.
+/// The maximum nesting depth of objects, arrays and dotted keys.
 pub const MAX_DEPTH: usize = 64;
-/// How deep files may include files.
+/// The maximum nesting depth of `include` directives.
 pub const MAX_INCLUDE_DEPTH: usize = 16;
-/// How many files one configuration may include altogether.
+/// The maximum total number of files that one configuration may include.
 pub const MAX_INCLUDES: usize = 64;
-/// How deep substitutions may lead to substitutions, counting every level of nesting on the way.
+/// The maximum recursion depth when resolving substitutions. Each level of object or array nesting
+/// also counts.
 pub const MAX_RESOLUTION_DEPTH: usize = 256;
-/// How many variables without a value one error names.
-const MAX_MISSING: usize = 100;
-/// How much substitution may produce and look at, counted in values and characters.
+/// The maximum number of undefined variables that one error lists.
+const MAX_MISSING_VARIABLES: usize = 100;
+/// The maximum work for resolving substitutions, counted as the values and characters that are
+/// visited or produced.
 pub const MAX_RESOLUTION_WORK: usize = 8 * 1024 * 1024;
 
-/// A text that is not a configuration: where, why, and what to do about it.
+/// An error reading or parsing a HOCON configuration, with its location and a suggested fix.
 #[derive(Debug, thiserror::Error)]
 #[error("{origin}: {reason}")]
 pub struct Error {
-    /// The file, line and column.
+    /// The file, line and column of the error.
     pub origin: Origin,
-    /// What is wrong there and how to mend it. Shows no values, which may be secrets.
+    /// A description of the error and how to fix it. Omits configuration values, which may be
+    /// secrets.
     pub reason: String,
-    /// The cause, when a file could not be read.
+    /// The underlying I/O error, if a file could not be read.
     #[source]
     pub source: Option<io::Error>,
 }
@@ -68,20 +74,21 @@ impl Error {
     }
 }
 
-/// Variables without a value. They are told all at once: whoever learns of one at a time has to try as often.
+/// The undefined variables found so far. They are reported together, so that the operator can fix
+/// all of them at once.
 #[derive(Default)]
-struct Missing(Vec<(Origin, String, String)>);
+struct MissingVariables(Vec<(Origin, String, String)>);
 
-impl Missing {
-    /// The variable `name`, wanted at `origin`, has none, for this reason. The first place in a file counts, in whatever order
-    /// they are found.
+impl MissingVariables {
+    /// Records that the variable `name`, used at `origin`, is undefined. For a variable used
+    /// several times, the earliest position is kept.
     fn add(&mut self, origin: &Origin, name: &str, reason: String) {
-        let place = |origin: &Origin| (origin.line, origin.column);
+        let position = |origin: &Origin| (origin.line, origin.column);
         if let Some(known) = self.0.iter_mut().find(|(_, known, _)| known == name) {
-            if place(origin) < place(&known.0) {
+            if position(origin) < position(&known.0) {
                 known.0 = origin.clone();
             }
-        } else if self.0.len() < MAX_MISSING {
+        } else if self.0.len() < MAX_MISSING_VARIABLES {
             self.0.push((origin.clone(), name.to_owned(), reason));
         }
     }
@@ -89,11 +96,11 @@ impl Missing {
     fn into_error(mut self) -> Option<Error> {
         self.0
             .sort_by_key(|(origin, ..)| (origin.line, origin.column));
-        let mut all = self.0.into_iter();
-        let (origin, _, mut reason) = all.next()?;
-        for (number, (origin, name, _)) in all.enumerate() {
+        let mut remaining = self.0.into_iter();
+        let (origin, _, mut reason) = remaining.next()?;
+        for (number, (origin, name, _)) in remaining.enumerate() {
             reason.push_str(if number == 0 {
-                ". Missing as well: "
+                ". Also undefined: "
             } else {
                 ", "
             });
@@ -103,24 +110,24 @@ impl Missing {
     }
 }
 
-/// Environment variables as they were handed to the process. `Debug` shows names only.
+/// A snapshot of the process's environment variables. `Debug` output shows only their names.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Environment {
     variables: BTreeMap<String, String>,
 }
 
 impl Environment {
-    /// No variables.
+    /// Creates an environment without variables.
     pub fn empty() -> Self {
         Self::default()
     }
 
-    /// The value of a variable.
+    /// Returns the value of the variable `name`, if it is set.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.variables.get(name).map(String::as_str)
     }
 
-    /// All variables by name.
+    /// Iterates over all variables as name and value pairs, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.variables
             .iter()
@@ -144,79 +151,87 @@ impl fmt::Debug for Environment {
     }
 }
 
-/// Reads a configuration from text. `source` names it in errors. There is no directory, so `include` is refused.
+/// Parses a configuration from a string. `source` identifies the string in error messages.
+/// `include` is rejected, because there is no base directory.
 ///
 /// # Errors
-/// The text is malformed, or a substitution has no value.
+/// Returns an error if the text is malformed or a required substitution is undefined.
 pub fn parse_str(text: &str, source: &str, environment: &Environment) -> Result<Value, Error> {
     parse(text, Arc::from(source), None, environment)
 }
 
-/// Reads a configuration file and what it includes.
+/// Parses a configuration file and the files that it includes.
 ///
 /// # Errors
-/// A file cannot be read, is too large, is not UTF-8 or is malformed, or a substitution has no value.
+/// Returns an error if a file is unreadable, too large, not UTF-8 or malformed, or if a required
+/// substitution is undefined.
 pub fn parse_file(path: &Path, environment: &Environment) -> Result<Value, Error> {
     let source: Arc<str> = Arc::from(path.to_string_lossy());
     let origin = Origin::file(source.clone());
-    let text = read_text(path).map_err(|failure| failure.at(&origin, "it"))?;
-    let directory = path.parent().unwrap_or(Path::new("")).to_owned();
-    parse(&text, source, Some(directory), environment)
+    let text = read_text(path).map_err(|failure| failure.into_error(&origin, "the file"))?;
+    let dir = path.parent().unwrap_or(Path::new("")).to_owned();
+    parse(&text, source, Some(dir), environment)
 }
 
 fn parse(
     text: &str,
     source: Arc<str>,
-    directory: Option<PathBuf>,
+    dir: Option<PathBuf>,
     environment: &Environment,
 ) -> Result<Value, Error> {
-    let (root, missing) = read::Reader::new(text, source.clone(), directory, environment).root()?;
-    let beginning = Origin {
+    let (root, missing) = read::Parser::new(text, source.clone(), dir, environment).parse_root()?;
+    let start = Origin {
         source,
         line: 1,
         column: 1,
     };
-    resolve::resolve(&root, missing, &beginning, environment)
+    resolve::resolve(&root, missing, &start, environment)
 }
 
-enum Unreadable {
+enum ReadFileError {
     Io(io::Error),
     TooLarge,
-    NotText { line: usize },
+    NotUtf8 { line: usize },
 }
 
-impl Unreadable {
-    /// The error for the one who asked at `origin`, who calls the file `what`.
-    fn at(self, origin: &Origin, what: &str) -> Error {
+impl ReadFileError {
+    /// Converts the failure into an [`Error`] at `origin`. `file_description` names the file in the
+    /// message.
+    fn into_error(self, origin: &Origin, file_description: &str) -> Error {
         match self {
-            Unreadable::Io(source) => Error {
+            ReadFileError::Io(source) => Error {
                 origin: origin.clone(),
-                reason: format!("{what} cannot be read"),
+                reason: format!("{file_description} cannot be read"),
                 source: Some(source),
             },
-            Unreadable::TooLarge => Error::new(
+            ReadFileError::TooLarge => Error::new(
                 origin,
-                format!("{what} is larger than {MAX_FILE_BYTES} bytes; is it a configuration?"),
+                format!(
+                    "{file_description} is larger than {MAX_FILE_BYTES} bytes; check that it \
+                     is a configuration file"
+                ),
             ),
-            Unreadable::NotText { line } => Error::new(
+            ReadFileError::NotUtf8 { line } => Error::new(
                 origin,
-                format!("{what} is not valid UTF-8 in line {line}; save it as UTF-8 text"),
+                format!(
+                    "{file_description} is not valid UTF-8 in line {line}; save it as UTF-8 text"
+                ),
             ),
         }
     }
 }
 
-fn read_text(path: &Path) -> Result<String, Unreadable> {
+fn read_text(path: &Path) -> Result<String, ReadFileError> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
-        .map_err(Unreadable::Io)?;
+        .map_err(ReadFileError::Io)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(Unreadable::TooLarge);
+        return Err(ReadFileError::TooLarge);
     }
     String::from_utf8(bytes).map_err(|error| {
         let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        Unreadable::NotText {
+        ReadFileError::NotUtf8 {
             line: valid.iter().filter(|byte| **byte == b'\n').count() + 1,
         }
     })

@@ -1,23 +1,25 @@
-//! The machine a process runs on.
+//! Information about the host that the process runs on.
 
 use std::io;
 
-/// The machine's host name: what `machineName` and the log file's name default to.
+/// Returns the host name, which is the default for `machineName` and part of the default log file
+/// name.
 ///
 /// # Errors
-/// The machine has no name, or one that is not text. Whoever needs the name must then be told one, because two
-/// machines that share a made-up name could not be told apart.
+/// Returns an error if the host name is empty or not valid UTF-8. There is no fallback name,
+/// because hosts that shared it would be indistinguishable. The operator must configure a name
+/// instead.
 pub fn host_name() -> io::Result<String> {
     let uname = rustix::system::uname();
     match uname.nodename().to_str() {
         Ok(name) if !name.is_empty() => Ok(name.to_owned()),
         Ok(_) => Err(io::Error::new(
             io::ErrorKind::NotFound,
-            "this machine has no host name",
+            "the host name is empty",
         )),
         Err(_) => Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "this machine's host name is not valid UTF-8",
+            "the host name is not valid UTF-8",
         )),
     }
 }
@@ -25,7 +27,7 @@ pub fn host_name() -> io::Result<String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn this_machine_has_a_name() {
+    fn host_name_is_not_empty() {
         assert!(!super::host_name().unwrap().is_empty());
     }
 }

@@ -1,11 +1,10 @@
-//! A small HTTP/1.1 server for endpoints that we offer ourselves: bounded in connections, bounded in patience, and its
-//! tasks have an owner.
+//! A small HTTP/1.1 server with a connection limit, timeouts and graceful shutdown.
 //!
-//! What is served is an [`axum::Router`] of the caller's. Load balancers probe these ports with bare TCP connections;
-//! such a connection ends without a word in the log.
+//! The caller supplies an [`axum::Router`]. Load balancers probe these ports with bare TCP
+//! connections, so connections that close early are logged only at debug level.
 //!
-//! Who does not serve plain TCP takes [`Places`] and [`serve_connection`] instead of [`Server`], and has the same
-//! bounds.
+//! To get the same limits on a transport other than plain TCP, use [`ConnectionLimiter`] and
+//! [`serve_connection`] instead of [`Server`].
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -24,32 +23,34 @@ use tokio::time::timeout;
 
 use crate::{Shutdown, Tasks};
 
-/// Connections of one endpoint, at most. When one more comes, the one that has been there longest is closed.
+/// The maximum number of open connections per endpoint. At the limit, a new connection evicts the
+/// oldest one.
 pub const MAX_CONNECTIONS: usize = 256;
 
-/// How long a client may take to send the head of a request, the first one or the next one on the same connection.
-pub const HEADER_PATIENCE: Duration = Duration::from_secs(10);
+/// The time allowed for a client to send the headers of each request on a connection.
+pub const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a request under way may go on after stopping was requested.
-const DRAIN: Duration = Duration::from_secs(5);
+/// The time allowed for an in-flight request to finish after shutdown is requested.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause after an accept has failed, which means that the process is out of descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The delay after a failed `accept`, which usually means that the process has run out of file
+/// descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The port cannot be opened.
+/// The error returned when an HTTP endpoint cannot bind its address.
 #[derive(Debug, thiserror::Error)]
 #[error("the {endpoint} cannot listen on {address}")]
 pub struct BindError {
-    /// What wanted to listen, such as `operations endpoint`.
+    /// The name of the endpoint, such as `operations endpoint`.
     pub endpoint: String,
-    /// Where, as configured.
+    /// The configured listen address.
     pub address: String,
-    /// Why not.
+    /// The I/O error from resolving or binding the address.
     #[source]
     pub source: io::Error,
 }
 
-/// A port that is open but not yet served.
+/// An HTTP server that has bound its port but is not yet accepting connections.
 pub struct Server {
     endpoint: String,
     listener: TcpListener,
@@ -57,18 +58,19 @@ pub struct Server {
 }
 
 impl Server {
-    /// Opens `address` (`host:port`; port 0 takes a free one) for what log lines call `endpoint`.
+    /// Binds `address` (`host:port`, where port 0 selects a free port). `endpoint` names the server
+    /// in logs and errors.
     ///
     /// # Errors
-    /// The address cannot be resolved or is taken.
+    /// Returns an error if the address cannot be resolved or is in use.
     pub async fn bind(endpoint: &str, address: &str) -> Result<Self, BindError> {
-        let failed = |source| BindError {
+        let bind_error = |source| BindError {
             endpoint: endpoint.to_owned(),
             address: address.to_owned(),
             source,
         };
-        let listener = TcpListener::bind(address).await.map_err(failed)?;
-        let local = listener.local_addr().map_err(failed)?;
+        let listener = TcpListener::bind(address).await.map_err(bind_error)?;
+        let local = listener.local_addr().map_err(bind_error)?;
         Ok(Self {
             endpoint: endpoint.to_owned(),
             listener,
@@ -76,18 +78,18 @@ impl Server {
         })
     }
 
-    /// The address that was opened, with the real port.
+    /// Returns the bound address, including the port that was actually assigned.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Serves `router` until the owner stops. A request that is under way then is finished, within a bound; an idle
-    /// connection is closed.
+    /// Serves `router` in the background until `tasks` shuts down. On shutdown, idle connections
+    /// are closed and in-flight requests get a limited time to finish.
     pub fn serve(self, tasks: &Tasks, router: Router) {
         let owner = tasks.child(&self.endpoint);
         let connections = owner.clone();
         owner.spawn_essential("accept", async move {
-            let mut places = Places::default();
+            let mut limiter = ConnectionLimiter::default();
             let shutdown = connections.shutdown().clone();
             loop {
                 let accepted = tokio::select! {
@@ -96,21 +98,23 @@ impl Server {
                 };
                 match accepted {
                     Ok((stream, peer)) => {
-                        let served = serve_connection(stream, router.clone(), shutdown.clone());
-                        let served = places.admit(served);
+                        let connection_future = serve_connection(stream, router.clone(), shutdown.clone());
+                        let connection_future = limiter.admit(connection_future);
                         let owner = connections.clone();
                         connections.spawn(format!("connection from {peer}"), async move {
-                            if let Err(reason) = served.await {
-                                // Probes and vanished clients: their business, not ours.
-                                tracing::debug!(%peer, reason, "a connection ended early");
+                            if let Err(reason) = connection_future.await {
+                                // Health probes and disconnecting clients are normal, so log only
+                                // at debug level.
+                                tracing::debug!(%peer, reason, "HTTP connection closed early");
                             }
-                            // Without an owner it would be cut off as soon as nobody is accepted any more.
+                            // Keep the task group alive until here. Otherwise this task would be
+                            // aborted as soon as the accept loop exits.
                             drop(owner);
                         });
                     }
                     Err(error) => {
-                        tracing::warn!(endpoint = %self.endpoint, %error, "a connection could not be accepted");
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        tracing::warn!(endpoint = %self.endpoint, %error, "cannot accept a connection");
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }
             }
@@ -127,49 +131,54 @@ impl fmt::Debug for Server {
     }
 }
 
-/// The connections of one endpoint: [`MAX_CONNECTIONS`], of which the oldest gives way to a new one.
+/// Limits an endpoint to [`MAX_CONNECTIONS`] connections by evicting the oldest one when a new one
+/// arrives.
 ///
-/// Waiting until one of them ends would not do. Clients that read nothing of what they are answered, or ask again and
-/// again, would keep health checks out, and an orchestrator kills a process whose health it cannot see.
+/// Waiting for a free slot would let clients that never read their responses, or keep sending
+/// requests, block health checks. An orchestrator would then kill the process.
 #[derive(Debug, Default)]
-pub struct Places {
-    /// Who came first is at the front; who has left has dropped the other end.
-    taken: VecDeque<oneshot::Sender<()>>,
+pub struct ConnectionLimiter {
+    /// One eviction signal per connection, oldest first. A finished connection has dropped its
+    /// receiver.
+    evict_senders: VecDeque<oneshot::Sender<()>>,
 }
 
-impl Places {
-    /// Gives `connection` a place. It has to be awaited, and is dropped halfway, with an error, when its place is
-    /// needed.
+impl ConnectionLimiter {
+    /// Registers `connection` and returns a future that drives it, which the caller must await. If
+    /// the connection is evicted, the future drops it and returns an error.
     pub fn admit<F>(&mut self, connection: F) -> impl Future<Output = Result<(), String>> + use<F>
     where
         F: Future<Output = Result<(), String>>,
     {
-        if self.taken.len() >= MAX_CONNECTIONS {
-            self.taken.retain(|place| !place.is_closed());
+        if self.evict_senders.len() >= MAX_CONNECTIONS {
+            self.evict_senders
+                .retain(|evict_sender| !evict_sender.is_closed());
         }
-        if self.taken.len() >= MAX_CONNECTIONS
-            && let Some(oldest) = self.taken.pop_front()
+        if self.evict_senders.len() >= MAX_CONNECTIONS
+            && let Some(oldest) = self.evict_senders.pop_front()
         {
-            // Fails if it has left in this moment.
+            // Sending fails if the connection has just closed, which is harmless.
             let _ = oldest.send(());
         }
-        let (place, needed) = oneshot::channel();
-        self.taken.push_back(place);
+        let (evict_sender, evicted) = oneshot::channel();
+        self.evict_senders.push_back(evict_sender);
         async move {
             tokio::select! {
-                ended = connection => ended,
-                // An error means that nobody is admitted any more: then who is there may finish.
-                Ok(()) = needed => Err("its place was needed for a new one".to_owned()),
+                result = connection => result,
+                // A receive error means that the limiter was dropped. Existing connections may then
+                // finish normally.
+                Ok(()) = evicted => Err("evicted by a new connection: the connection limit is reached".to_owned()),
             }
         }
     }
 }
 
-/// Serves `router` on one connection until its client leaves, or until stopping is requested: a request that is under
-/// way then is finished, within a bound.
+/// Serves `router` on one connection until the client disconnects or shutdown is requested. On
+/// shutdown, an in-flight request gets a limited time to finish.
 ///
 /// # Errors
-/// Why the connection has ended early. That is the client's business: for the log at most.
+/// Returns the reason if the connection closes abnormally. The client is usually the cause, so
+/// callers should only log the error.
 pub async fn serve_connection<S>(
     stream: S,
     router: Router,
@@ -180,20 +189,20 @@ where
 {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_PATIENCE)
+        .header_read_timeout(HEADER_READ_TIMEOUT)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     tokio::pin!(connection);
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
+    let result = tokio::select! {
+        result = connection.as_mut() => result,
         () = shutdown.requested() => {
             connection.as_mut().graceful_shutdown();
-            match timeout(DRAIN, connection.as_mut()).await {
-                Ok(ended) => ended,
-                Err(_) => return Err("it did not end when we did".to_owned()),
+            match timeout(DRAIN_TIMEOUT, connection.as_mut()).await {
+                Ok(result) => result,
+                Err(_) => return Err("the request did not finish within the shutdown timeout".to_owned()),
             }
         }
     };
-    ended.map_err(|error| error.to_string())
+    result.map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -207,7 +216,7 @@ mod tests {
 
     use super::*;
 
-    async fn ask(address: SocketAddr, path: &str) -> TcpStream {
+    async fn send_request(address: SocketAddr, path: &str) -> TcpStream {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -215,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_comes_when_all_places_are_taken_gets_the_oldest_one() {
+    async fn new_connection_evicts_oldest_at_limit() {
         let tasks = Tasks::new("test");
         let server = Server::bind("endpoint", "127.0.0.1:0").await.unwrap();
         let address = server.address();
@@ -223,40 +232,48 @@ mod tests {
             .route("/", get(|| async { "here" }))
             .route("/never", get(std::future::pending::<()>));
         server.serve(&tasks, router);
-        let mut held = Vec::new();
+        let mut open_streams = Vec::new();
         for _ in 0..MAX_CONNECTIONS {
-            held.push(ask(address, "/never").await);
+            open_streams.push(send_request(address, "/never").await);
         }
-        let mut answer = String::new();
-        let mut new = ask(address, "/").await;
-        let read = timeout(HEADER_PATIENCE * 3, new.read_to_string(&mut answer)).await;
-        read.expect("the new one is served").unwrap();
-        assert!(answer.ends_with("here"), "{answer}");
-        assert_eq!(held[0].read(&mut [0]).await.unwrap_or(0), 0, "it is closed");
+        let mut response = String::new();
+        let mut new_stream = send_request(address, "/").await;
+        let read = timeout(
+            HEADER_READ_TIMEOUT * 3,
+            new_stream.read_to_string(&mut response),
+        )
+        .await;
+        read.expect("the new connection is served").unwrap();
+        assert!(response.ends_with("here"), "{response}");
+        assert_eq!(
+            open_streams[0].read(&mut [0]).await.unwrap_or(0),
+            0,
+            "the oldest connection must be closed"
+        );
     }
 
     #[tokio::test]
-    async fn a_request_that_is_under_way_is_answered_after_stopping_was_requested() {
+    async fn in_flight_request_completes_during_shutdown() {
         let tasks = Tasks::new("test");
         let server = Server::bind("endpoint", "127.0.0.1:0").await.unwrap();
         let address = server.address();
-        let (begun, finish) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-        let (seen, permitted) = (Arc::clone(&begun), Arc::clone(&finish));
-        let answer = move || async move {
-            seen.notify_one();
-            permitted.notified().await;
+        let (started, finish) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+        let (started_signal, finish_signal) = (Arc::clone(&started), Arc::clone(&finish));
+        let respond = move || async move {
+            started_signal.notify_one();
+            finish_signal.notified().await;
             "here"
         };
-        server.serve(&tasks, Router::new().route("/", get(answer)));
-        let mut client = ask(address, "/").await;
-        begun.notified().await;
+        server.serve(&tasks, Router::new().route("/", get(respond)));
+        let mut client = send_request(address, "/").await;
+        started.notified().await;
         tasks.shutdown().request("test");
         while tasks.running().iter().any(|task| task.ends_with("accept")) {
             tokio::task::yield_now().await;
         }
         finish.notify_one();
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.ends_with("here"), "{answer}");
+        let mut respond = String::new();
+        client.read_to_string(&mut respond).await.unwrap();
+        assert!(respond.ends_with("here"), "{respond}");
     }
 }

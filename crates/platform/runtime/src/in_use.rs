@@ -1,8 +1,9 @@
 //! Waits at startup for a port, socket or file lock that another process holds.
 //!
-//! `kill -9` returns before its target has exited. The target keeps its sockets and locks until its last thread has left the
-//! kernel, and then releases them one by one. A server that is restarted immediately must therefore retry each of them. Only
-//! a holder that outlasts [`TIMEOUT`] is a second server, which is an error.
+//! `kill -9` returns before its target has exited. The target keeps its sockets and locks until its
+//! last thread has left the kernel, and then releases them one by one. A server that is restarted
+//! immediately must therefore retry each of them. Only a holder that outlasts [`TIMEOUT`] is a
+//! second server, which is an error.
 
 use std::error::Error;
 use std::io;
@@ -10,17 +11,19 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::tasks::chain;
+use crate::tasks::error_chain;
 
-/// How long a killed process may take to exit. It usually takes milliseconds, but first completes any `fsync` in progress.
+/// How long a killed process may take to exit. It usually takes milliseconds, but first completes
+/// any `fsync` in progress.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Repeats `attempt` while it fails with an error for which `is_in_use` is true. Cancellation-safe if `attempt` is.
+/// Repeats `attempt` while it fails with an error for which `is_in_use` is true. Cancellation-safe
+/// if `attempt` is.
 ///
 /// # Errors
-/// Any other error immediately, or the last error after [`TIMEOUT`].
+/// Returns any other error immediately, or the last error after [`TIMEOUT`].
 pub async fn retry<T, E: Error, F: Future<Output = Result<T, E>>>(
     is_in_use: impl Fn(&E) -> bool,
     mut attempt: impl FnMut() -> F,
@@ -28,11 +31,12 @@ pub async fn retry<T, E: Error, F: Future<Output = Result<T, E>>>(
     let deadline = Instant::now() + TIMEOUT;
     let mut logged = String::new();
     loop {
-        // Checked before the attempt, so that a process that was itself delayed past the deadline tries once more.
+        // Checked before the attempt, so that a process that was itself delayed past the deadline
+        // tries once more.
         let is_last = Instant::now() >= deadline;
         match attempt().await {
             Err(error) if is_in_use(&error) && !is_last => {
-                let error = chain(&error);
+                let error = error_chain(&error);
                 if error != logged {
                     tracing::warn!(
                         "waiting up to {TIMEOUT:?} for another process to exit: {error}"
@@ -46,10 +50,11 @@ pub async fn retry<T, E: Error, F: Future<Output = Result<T, E>>>(
     }
 }
 
-/// [`retry`] for binding a port: repeats `bind` while its error is caused by [`io::ErrorKind::AddrInUse`].
+/// Calls [`retry`] to bind a port, repeating `bind` while its error is caused by
+/// [`io::ErrorKind::AddrInUse`].
 ///
 /// # Errors
-/// As for [`retry`].
+/// Returns any other error immediately, or the last error after [`TIMEOUT`].
 pub async fn retry_bind<T, E: Error + 'static, F: Future<Output = Result<T, E>>>(
     bind: impl FnMut() -> F,
 ) -> Result<T, E> {
@@ -69,7 +74,8 @@ mod tests {
     use super::*;
     use crate::http::BindError;
 
-    /// Retries a bind that fails with `kind` for `duration`. Returns whether it succeeded, and when it returned.
+    /// Retries a bind that fails with `kind` for `duration`. Returns whether it succeeded, and when
+    /// it returned.
     async fn bind_failing(kind: io::ErrorKind, duration: Duration) -> (bool, Duration) {
         let start = Instant::now();
         let result = retry_bind(|| {
@@ -84,7 +90,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_an_address_in_use_is_retried_and_only_until_the_timeout() {
+    async fn only_address_in_use_is_retried_until_timeout() {
         use io::ErrorKind::{AddrInUse, PermissionDenied};
         let second = Duration::from_secs(1);
         assert_eq!(bind_failing(AddrInUse, second).await, (true, second));

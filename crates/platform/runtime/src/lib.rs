@@ -1,19 +1,21 @@
-//! The life of a process: everything a long-running part needs from its surroundings, and nothing of the ledger.
+//! Process infrastructure for long-running services. This crate contains no ledger logic.
 //!
-//! * [`tasks`]: who owns a spawned task, how it is asked to stop, and what is said when it did not. The only place in
-//!   the workspace that spawns.
-//! * [`clock`] and [`entropy`]: time and randomness as values handed down, so that tests can hold them still.
-//! * [`hocon`] and [`config`]: the text of a `node.conf` becomes a tree of values that know their line and column, and
-//!   the tree becomes typed options with every mistake reported at once.
-//! * [`telemetry`]: log lines to console and file, with levels that can be changed while the process runs.
-//! * [`metrics`]: the registry behind `/metrics`.
-//! * [`http`] and [`operations`]: a small bounded HTTP server, and the operations endpoint on it.
-//! * [`traces`]: spans of OpenTelemetry, exported.
-//! * [`host`]: what the machine is called.
+//! * [`tasks`]: task ownership, graceful shutdown and failure reporting. Server code spawns tasks
+//!   only through this module.
+//! * [`clock`] and [`entropy`]: injectable time and randomness, so that tests can control them.
+//! * [`hocon`] and [`config`]: parsing `node.conf` into values with source locations, and decoding
+//!   them into typed options with all errors reported at once.
+//! * [`telemetry`]: logging to the console and to files, with levels that can be changed at run
+//!   time.
+//! * [`metrics`]: the Prometheus registry behind `/metrics`.
+//! * [`http`] and [`operations`]: a small HTTP server with resource limits, and the operations
+//!   endpoint built on it.
+//! * [`traces`]: export of OpenTelemetry spans.
+//! * [`host`]: the host name.
 //! * [`in_use`]: waiting at startup for the ports and locks of a process that was just killed.
 //!
-//! This crate reads neither the environment nor the command line: whoever composes the process hands both down.
-//! Start reading at [`Tasks`].
+//! This crate does not read environment variables or command-line arguments. The binary passes both
+//! in. Start reading at [`Tasks`].
 
 pub mod clock;
 pub mod config;

@@ -1,8 +1,8 @@
-//! The registry behind `/metrics`.
+//! The Prometheus registry behind `/metrics`.
 //!
-//! Each part asks for its metrics by name and keeps the returned handle. Asking twice for the same name returns the
-//! same metric, because a part may be stopped and started any number of times within one process. Names are chosen by
-//! their owners: Fabric's on the ordering side, `quorate_…` on the ledger side.
+//! Each component requests its metrics by name and keeps the returned handles. Requesting a name
+//! again returns the same metric, because a component may be restarted many times within one
+//! process. The orderer uses Fabric's metric names, and the node's names start with `quorate_`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,23 +16,23 @@ use prometheus::{
 };
 
 pub use prometheus::{Histogram, IntCounter, IntGauge};
-/// Families of metrics with labels.
+/// Metric families, which hold one metric per combination of label values.
 pub mod families {
     pub use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
 }
 
-/// Histogram buckets in seconds for things that take from a tenth of a millisecond to half a minute.
+/// Histogram buckets, in seconds, for durations from 0.1 ms to 30 s.
 pub const DURATION_BUCKETS: &[f64] = &[
     0.0001, 0.000_25, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0, 30.0,
 ];
 
-/// Histogram buckets for how many things went into one batch.
+/// Histogram buckets for the number of items in a batch.
 pub const BATCH_BUCKETS: &[f64] = &[
     1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0,
 ];
 
-/// The process's metrics; cheap to clone.
+/// The metrics registry of a process. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Metrics {
     inner: Arc<Inner>,
@@ -41,7 +41,7 @@ pub struct Metrics {
 #[derive(Default)]
 struct Inner {
     registry: Registry,
-    known: Mutex<BTreeMap<String, Family>>,
+    families_by_name: Mutex<BTreeMap<String, Family>>,
 }
 
 #[derive(Clone)]
@@ -52,54 +52,55 @@ enum Family {
 }
 
 impl Metrics {
-    /// An empty registry.
+    /// Creates an empty registry.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A number that only grows.
+    /// Returns the counter called `name`, registering it on first use.
     pub fn counter(&self, name: &str, help: &str) -> IntCounter {
         self.counter_family(name, help, &[])
             .with_label_values::<&str>(&[])
     }
 
-    /// Numbers that only grow, told apart by labels.
+    /// Returns the labelled counter family called `name`, registering it on first use.
     pub fn counter_family(&self, name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
-        let family = self.family(name, || {
+        let family = self.get_or_register(name, || {
             IntCounterVec::new(opts!(name, help), labels)
-                .map(|made| (Family::Counter(made.clone()), boxed(made)))
+                .map(|metric| (Family::Counter(metric.clone()), boxed(metric)))
         });
         match family {
             Family::Counter(counter) => counter,
-            _ => unreachable!("metric `{name}` is already something else than a counter"),
+            _ => unreachable!("metric `{name}` is already registered, but not as a counter"),
         }
     }
 
-    /// A number that rises and falls.
+    /// Returns the gauge called `name`, registering it on first use.
     pub fn gauge(&self, name: &str, help: &str) -> IntGauge {
         self.gauge_family(name, help, &[])
             .with_label_values::<&str>(&[])
     }
 
-    /// Numbers that rise and fall, told apart by labels.
+    /// Returns the labelled gauge family called `name`, registering it on first use.
     pub fn gauge_family(&self, name: &str, help: &str, labels: &[&str]) -> IntGaugeVec {
-        let family = self.family(name, || {
+        let family = self.get_or_register(name, || {
             IntGaugeVec::new(opts!(name, help), labels)
-                .map(|made| (Family::Gauge(made.clone()), boxed(made)))
+                .map(|metric| (Family::Gauge(metric.clone()), boxed(metric)))
         });
         match family {
             Family::Gauge(gauge) => gauge,
-            _ => unreachable!("metric `{name}` is already something else than a gauge"),
+            _ => unreachable!("metric `{name}` is already registered, but not as a gauge"),
         }
     }
 
-    /// A distribution, with [`DURATION_BUCKETS`], [`BATCH_BUCKETS`] or buckets of one's own.
+    /// Returns the histogram called `name`, registering it on first use. `buckets` can be
+    /// [`DURATION_BUCKETS`], [`BATCH_BUCKETS`] or a custom list.
     pub fn histogram(&self, name: &str, help: &str, buckets: &[f64]) -> Histogram {
         self.histogram_family(name, help, buckets, &[])
             .with_label_values::<&str>(&[])
     }
 
-    /// Distributions told apart by labels.
+    /// Returns the labelled histogram family called `name`, registering it on first use.
     pub fn histogram_family(
         &self,
         name: &str,
@@ -107,62 +108,63 @@ impl Metrics {
         buckets: &[f64],
         labels: &[&str],
     ) -> HistogramVec {
-        let family = self.family(name, || {
+        let family = self.get_or_register(name, || {
             let options: HistogramOpts = histogram_opts!(name, help, buckets.to_vec());
             HistogramVec::new(options, labels)
-                .map(|made| (Family::Histogram(made.clone()), boxed(made)))
+                .map(|metric| (Family::Histogram(metric.clone()), boxed(metric)))
         });
         match family {
             Family::Histogram(histogram) => histogram,
-            _ => unreachable!("metric `{name}` is already something else than a histogram"),
+            _ => unreachable!("metric `{name}` is already registered, but not as a histogram"),
         }
     }
 
-    /// Adds metrics that are found out when somebody asks.
+    /// Registers a collector that computes its metrics at each scrape.
     ///
     /// # Panics
-    /// One of their names is in use: names are written in our own source.
+    /// Panics if one of the collector's metric names is already registered, which is a programming
+    /// error.
     pub fn register(&self, collector: Box<dyn Collector>) {
         self.inner
             .registry
             .register(collector)
-            .expect("a name is registered once");
+            .expect("each metric name is registered only once");
     }
 
-    /// Everything at this moment, sorted by name.
+    /// Returns the current values of all metrics, sorted by name.
     pub fn gather(&self) -> Vec<MetricFamily> {
         self.inner.registry.gather()
     }
 
-    /// Everything in Prometheus's text format.
+    /// Returns all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
         let mut text = Vec::new();
         if let Err(error) = TextEncoder::new().encode(&self.gather(), &mut text) {
-            tracing::warn!(%error, "metrics could not be written");
+            tracing::warn!(%error, "cannot encode metrics");
         }
         String::from_utf8_lossy(&text).into_owned()
     }
 
-    fn family(
+    fn get_or_register(
         &self,
         name: &str,
-        make: impl FnOnce() -> prometheus::Result<(Family, Box<dyn Collector>)>,
+        create: impl FnOnce() -> prometheus::Result<(Family, Box<dyn Collector>)>,
     ) -> Family {
-        let mut known = self
+        let mut families_by_name = self
             .inner
-            .known
+            .families_by_name
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        if let Some(family) = known.get(name) {
+        if let Some(family) = families_by_name.get(name) {
             return family.clone();
         }
         let (family, collector) =
-            make().expect("metric names, labels and buckets are written in our own source");
+            create().expect("hard-coded metric names, labels and buckets are valid");
         self.inner
             .registry
             .register(collector)
-            .expect("a name is registered once, as the lookup above ensures");
-        known.insert(name.to_owned(), family.clone());
+            .expect("the metric name is not registered yet");
+        families_by_name.insert(name.to_owned(), family.clone());
         family
     }
 }
@@ -173,12 +175,12 @@ fn boxed(collector: impl Collector + 'static) -> Box<dyn Collector> {
 
 impl fmt::Debug for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let known = self
+        let families_by_name = self
             .inner
-            .known
+            .families_by_name
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        f.debug_list().entries(known.keys()).finish()
+        f.debug_list().entries(families_by_name.keys()).finish()
     }
 }
 
@@ -187,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn asking_twice_returns_the_same_metric() {
+    fn same_name_returns_same_metric() {
         let metrics = Metrics::new();
         metrics.counter("quorate_commits", "Commits.").inc();
         metrics.counter("quorate_commits", "Commits.").inc();

@@ -1,18 +1,22 @@
-//! The operations endpoint, for load balancers, Prometheus and operators, in Hyperledger Fabric's formats.
+//! The operations HTTP endpoint for load balancers, Prometheus and operators. It uses Hyperledger
+//! Fabric's formats.
 //!
-//! | path | method | answer |
+//! | path | method | response |
 //! |---|---|---|
-//! | `/healthz` | GET | 200 `{"status":"OK","time":…}`, or 503 with `failed_checks`; `?exclude=NAME` leaves a check out |
-//! | `/healthz/detailed` | GET | every check with its outcome, and the readiness report |
-//! | `/readyz` | GET | 200 only where traffic should go, else 503; JSON with the details |
-//! | `/metrics` | GET | Prometheus text |
-//! | `/logspec` | GET, PUT | `{"spec":"messaging=debug:info"}`; 204 after a change |
+//! | `/healthz` | GET | 200 `{"status":"OK","time":…}`, or 503 with `failed_checks`. `?exclude=NAME` ignores a check |
+//! | `/healthz/detailed` | GET | the result of every check, and the readiness report |
+//! | `/readyz` | GET | 200 if the process should receive traffic, otherwise 503, with details in JSON |
+//! | `/metrics` | GET | the Prometheus text format |
+//! | `/logspec` | GET, PUT | `{"spec":"messaging=debug:info"}`, or 204 after a change |
 //! | `/version` | GET | `{"CommitSHA":…,"Version":…}` |
 //!
-//! *Healthy* means that nobody need come; *ready* means that the process should get traffic. A standby is healthy and not
-//! ready. Whoever starts processes again excludes the checks whose failure a new start does not mend. Parts register their
-//! checks with [`Health`]; whoever knows the role installs the [`Readiness`] report. The endpoint is open in every role,
-//! before and after the others.
+//! *Healthy* means that no operator action is needed. *Ready* means that the process should receive
+//! traffic. A standby is healthy but not ready. A supervisor that restarts unhealthy processes
+//! should exclude the checks that a restart cannot fix.
+//!
+//! Components register their checks with [`Health`], and the code that manages the process's role
+//! sets the [`Readiness`] report. The endpoint is available in every role. It opens before the
+//! other listeners and closes after them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,42 +37,44 @@ use crate::http::{BindError, Server};
 use crate::telemetry::LogControl;
 use crate::{Clock, Metrics, Tasks};
 
-/// How long one health check may take. One that takes longer has failed.
-pub const CHECK_PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout for a health check. A check that takes longer counts as failed.
+pub const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The largest request body accepted (a logging specification).
+/// The maximum size of a request body, in bytes. The only body is the logging specification sent to
+/// `/logspec`.
 const MAX_BODY_BYTES: usize = 16 * 1024;
 
-type Checked = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
-type Check = Arc<dyn Fn() -> Checked + Send + Sync>;
+type CheckFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+type HealthCheck = Arc<dyn Fn() -> CheckFuture + Send + Sync>;
 
-/// The health checks of a process; cheap to clone.
+/// The set of health checks of a process. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Health {
-    checks: Arc<Mutex<BTreeMap<String, Check>>>,
+    checks: Arc<Mutex<BTreeMap<String, HealthCheck>>>,
 }
 
 impl Health {
-    /// No checks yet: healthy.
+    /// Creates an empty set of checks, which counts as healthy.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds the check of `component`, or replaces it. It answers the reason of its failure, without secrets: the
-    /// endpoint shows it to whoever asks.
+    /// Adds or replaces the health check of `component`. A failing check returns its reason, which
+    /// must not contain secrets because the endpoint shows it to any client.
     pub fn register<F, A>(&self, component: impl Into<String>, check: F)
     where
         F: Fn() -> A + Send + Sync + 'static,
         A: Future<Output = Result<(), String>> + Send + 'static,
     {
-        let check: Check = Arc::new(move || -> Checked { Box::pin(check()) });
+        let check: HealthCheck = Arc::new(move || -> CheckFuture { Box::pin(check()) });
         self.checks
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .insert(component.into(), check);
     }
 
-    /// Removes the check of `component`, when the part has been stopped on purpose.
+    /// Removes the health check of `component`. Call this when the component is stopped
+    /// deliberately.
     pub fn deregister(&self, component: &str) {
         self.checks
             .lock()
@@ -76,24 +82,25 @@ impl Health {
             .remove(component);
     }
 
-    /// Runs all checks at once, within [`CHECK_PATIENCE`]; outcome by component. A check that panics takes the request with
-    /// it, not the process.
+    /// Runs all checks concurrently, limited by [`CHECK_TIMEOUT`], and returns each component's
+    /// result. A panic in a check aborts the request but not the process.
     pub async fn run(&self) -> BTreeMap<String, Result<(), String>> {
-        self.run_within(CHECK_PATIENCE).await
+        self.run_with_timeout(CHECK_TIMEOUT).await
     }
 
-    async fn run_within(&self, patience: Duration) -> BTreeMap<String, Result<(), String>> {
+    async fn run_with_timeout(&self, timeout: Duration) -> BTreeMap<String, Result<(), String>> {
         let checks = self
             .checks
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
-        // All begin at the same moment and share the deadline, so a slow one does not make the others late.
-        let deadline = tokio::time::Instant::now() + patience;
+        // The checks run concurrently with a shared deadline, so a slow check cannot make the
+        // others time out.
+        let deadline = tokio::time::Instant::now() + timeout;
         let outcomes = checks.into_iter().map(|(name, check)| async move {
             let outcome = tokio::time::timeout_at(deadline, check()).await;
-            let silent = |_| Err(format!("no answer within {patience:?}"));
-            (name, outcome.unwrap_or_else(silent))
+            let timed_out = |_| Err(format!("no response within {timeout:?}"));
+            (name, outcome.unwrap_or_else(timed_out))
         });
         join_all(outcomes).await.into_iter().collect()
     }
@@ -112,19 +119,19 @@ impl fmt::Debug for Health {
     }
 }
 
-/// Whether traffic should come here, and what there is to know about it.
+/// Reports whether the process should receive traffic, with details about its state.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ReadyReport {
-    /// 200 or 503.
+pub struct ReadinessReport {
+    /// Whether the process should receive traffic. `/readyz` returns 200 if true and 503 if false.
     pub ready: bool,
-    /// One word for the state: `starting`, `active`, `standby`, `stopping` …
+    /// The process state as one word, such as `starting`, `active`, `standby` or `stopping`.
     pub status: String,
-    /// Further members of the answer: lease holder, since when, how long until takeover.
+    /// Additional fields of the JSON response, such as the lease holder or the time until takeover.
     pub detail: Map<String, Value>,
 }
 
-impl ReadyReport {
-    /// A report without details.
+impl ReadinessReport {
+    /// Creates a report without details.
     pub fn new(ready: bool, status: impl Into<String>) -> Self {
         Self {
             ready,
@@ -133,13 +140,13 @@ impl ReadyReport {
         }
     }
 
-    /// Adds one detail.
-    pub fn with(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
+    /// Adds a field to the JSON response.
+    pub fn with_detail(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
         self.detail.insert(name.into(), value.into());
         self
     }
 
-    /// The answer of `/readyz`.
+    /// Returns the JSON body of the `/readyz` response.
     pub fn to_json(&self) -> Value {
         let mut body = Map::new();
         body.insert("status".to_owned(), Value::from(self.status.clone()));
@@ -151,38 +158,40 @@ impl ReadyReport {
     }
 }
 
-type Reporter = Arc<dyn Fn() -> ReadyReport + Send + Sync>;
+type Reporter = Arc<dyn Fn() -> ReadinessReport + Send + Sync>;
 
-/// The readiness of a process; cheap to clone. Until something else is said: not ready, `starting`.
+/// The readiness state of a process. Cheap to clone. The initial state is not ready, with the
+/// status `starting`.
 #[derive(Clone)]
 pub struct Readiness {
     reporter: Arc<RwLock<Reporter>>,
 }
 
 impl Readiness {
-    /// Not ready yet.
+    /// Creates a readiness state that reports not ready, with the status `starting`.
     pub fn new() -> Self {
-        let starting: Reporter = Arc::new(|| ReadyReport::new(false, "starting"));
+        let starting: Reporter = Arc::new(|| ReadinessReport::new(false, "starting"));
         Self {
             reporter: Arc::new(RwLock::new(starting)),
         }
     }
 
-    /// Says something that stays the same until the next call.
-    pub fn set(&self, report: ReadyReport) {
-        self.report_with(move || report.clone());
+    /// Sets a fixed readiness report, which applies until it is replaced.
+    pub fn set(&self, report: ReadinessReport) {
+        self.set_reporter(move || report.clone());
     }
 
-    /// Has the report computed at each request (for what changes with time). It must not block.
-    pub fn report_with(&self, reporter: impl Fn() -> ReadyReport + Send + Sync + 'static) {
+    /// Sets a function that computes the readiness report for each request, for details that change
+    /// over time. The function must not block.
+    pub fn set_reporter(&self, reporter: impl Fn() -> ReadinessReport + Send + Sync + 'static) {
         *self
             .reporter
             .write()
             .unwrap_or_else(PoisonError::into_inner) = Arc::new(reporter);
     }
 
-    /// The report of this moment.
-    pub fn report(&self) -> ReadyReport {
+    /// Returns the current readiness report.
+    pub fn report(&self) -> ReadinessReport {
         let reporter = self
             .reporter
             .read()
@@ -204,34 +213,34 @@ impl fmt::Debug for Readiness {
     }
 }
 
-/// What `/version` answers.
+/// The build information that `/version` returns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
-    /// The program's version.
+    /// The release version of the binary.
     pub version: String,
-    /// The commit it was built from, or empty.
+    /// The Git commit that the binary was built from, or an empty string.
     pub commit: String,
 }
 
-/// What the endpoint shows and changes.
+/// The state that the operations endpoint serves.
 #[derive(Debug, Clone)]
 pub struct Operations {
-    /// The checks behind `/healthz`.
+    /// The health checks served at `/healthz`.
     pub health: Health,
-    /// The report behind `/readyz`.
+    /// The readiness state served at `/readyz`.
     pub readiness: Readiness,
-    /// The registry behind `/metrics`.
+    /// The metrics registry served at `/metrics`.
     pub metrics: Metrics,
-    /// The levels behind `/logspec`.
+    /// The handle with which `/logspec` reads and changes log levels.
     pub logs: LogControl,
-    /// The answer of `/version`.
+    /// The build information served at `/version`.
     pub version: Version,
-    /// For the time in answers.
+    /// The clock for timestamps in responses.
     pub clock: Clock,
 }
 
 impl Operations {
-    /// The endpoint's routes, for those who serve them elsewhere.
+    /// Returns the routes of the operations endpoint, for callers that run their own HTTP server.
     pub fn router(self) -> Router {
         Router::new()
             .route("/healthz", get(healthz))
@@ -244,10 +253,11 @@ impl Operations {
             .with_state(Arc::new(self))
     }
 
-    /// Opens `address` and serves there until `tasks` stop. Answers the address with its real port.
+    /// Binds `address` and serves the endpoint until `tasks` shuts down. Returns the bound address,
+    /// including the assigned port.
     ///
     /// # Errors
-    /// The port cannot be opened.
+    /// Returns an error if the address cannot be bound.
     pub async fn start(
         self,
         tasks: &Tasks,
@@ -266,7 +276,7 @@ impl Operations {
 
 async fn healthz(State(operations): State<Arc<Operations>>, RawQuery(query): RawQuery) -> Response {
     let query = query.unwrap_or_default();
-    let excluded = |component: &str| {
+    let is_excluded = |component: &str| {
         let mut parts = query.split('&');
         parts.any(|part| part.strip_prefix("exclude=") == Some(component))
     };
@@ -275,7 +285,7 @@ async fn healthz(State(operations): State<Arc<Operations>>, RawQuery(query): Raw
         .run()
         .await
         .into_iter()
-        .filter(|(component, _)| !excluded(component))
+        .filter(|(component, _)| !is_excluded(component))
         .filter_map(|(component, outcome)| {
             outcome
                 .err()
@@ -341,7 +351,7 @@ async fn read_logspec(State(operations): State<Arc<Operations>>) -> Response {
 }
 
 #[derive(serde::Deserialize)]
-struct NewSpec {
+struct LogSpecRequest {
     spec: String,
 }
 
@@ -349,30 +359,30 @@ async fn write_logspec(
     State(operations): State<Arc<Operations>>,
     body: axum::body::Bytes,
 ) -> Response {
-    let refused =
+    let bad_request =
         |reason: String| (StatusCode::BAD_REQUEST, Json(json!({"error": reason}))).into_response();
-    let new: NewSpec = match serde_json::from_slice(&body) {
-        Ok(new) => new,
+    let request: LogSpecRequest = match serde_json::from_slice(&body) {
+        Ok(request) => request,
         Err(error) => {
-            return refused(format!(
+            return bad_request(format!(
                 "the body must be {{\"spec\": \"<specification>\"}}: {error}"
             ));
         }
     };
-    match new.spec.parse() {
+    match request.spec.parse() {
         Ok(spec) => {
             tracing::info!(%spec, "log levels changed through the operations endpoint");
             operations.logs.set(spec);
-            let loggers = operations.logs.unheard();
+            let loggers = operations.logs.unmatched_loggers();
             if !loggers.is_empty() {
                 tracing::warn!(
                     ?loggers,
-                    "no line has come from there yet: are these loggers' names right?"
+                    "these loggers have not logged anything yet; check their names for typos"
                 );
             }
             StatusCode::NO_CONTENT.into_response()
         }
-        Err(error) => refused(format!("{error}")),
+        Err(error) => bad_request(format!("{error}")),
     }
 }
 

@@ -1,13 +1,14 @@
-//! Tasks with owners.
+//! Task groups with graceful shutdown.
 //!
-//! Every spawned task belongs to a [`Tasks`], has a name, and is awaited by its owner. Stopping is a request
-//! ([`Shutdown`]), then patience, then the list of what had to be cut off. A task that panics, or that returns an
-//! error, is reported by name and is not started again: whether work can be repeated is known to whoever owns the
-//! work, not here. A task without which the process is useless is spawned with [`Tasks::spawn_essential`]; when it
-//! ends early, the whole process is asked to stop, with the reason.
+//! Every spawned task has a name and belongs to a [`Tasks`] group, which awaits it. Stopping a
+//! group signals [`Shutdown`], waits up to a timeout, and then aborts and reports the remaining
+//! tasks. A task that panics or returns an error is reported by name but not restarted, because
+//! only its caller knows whether the work can be repeated. A task that the process cannot run
+//! without is spawned with [`Tasks::spawn_essential`]. If such a task exits early, the whole
+//! process shuts down.
 //!
-//! What cancellation means for a task is said where the task is spawned. The rule of thumb: *waiting* selects on
-//! [`Shutdown::requested`], *work* does not and is allowed to finish within the patience.
+//! Document each task's cancellation behaviour where it is spawned. As a rule, an idle task selects
+//! on [`Shutdown::requested`], while work in progress may finish within the timeout.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -23,16 +24,18 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How many failures of ended tasks an owner remembers for its report. Later ones are still logged.
-pub const MAX_REMEMBERED_FAILURES: usize = 64;
+/// The maximum number of task failures that a group keeps for its [`StopReport`]. Further failures
+/// are only logged.
+pub const MAX_RECORDED_FAILURES: usize = 64;
 
-/// How long an owner waits for tasks that it has cut off. A task that computes without ever awaiting cannot be cut
-/// off; it is left behind and named.
-pub const ABORT_GRACE: Duration = Duration::from_secs(1);
+/// How long a group waits for aborted tasks to exit. A task that never awaits cannot be aborted, so
+/// it is reported and left running.
+pub const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The request to stop: cheap to clone, can be awaited, carries a reason.
+/// An awaitable shutdown signal that carries a reason. Cheap to clone.
 ///
-/// A child hears its parent's request; the parent does not hear the child's.
+/// A shutdown request propagates from a parent signal to its children, but not from a child to its
+/// parent.
 #[derive(Clone)]
 pub struct Shutdown {
     inner: Arc<ShutdownInner>,
@@ -40,19 +43,19 @@ pub struct Shutdown {
 
 struct ShutdownInner {
     token: CancellationToken,
-    reason: OnceLock<Reason>,
+    reason: OnceLock<ShutdownReason>,
     parent: Option<Shutdown>,
 }
 
-/// Why everyone is asked to stop.
-struct Reason {
+/// The reason for a shutdown request.
+struct ShutdownReason {
     text: String,
-    /// The failure that the text tells of, if it was given as a value.
+    /// The error that caused the shutdown, if it was requested with [`Shutdown::fail`].
     failure: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 impl Shutdown {
-    /// A request of its own, not yet made.
+    /// Creates a root signal on which shutdown has not been requested.
     pub fn new() -> Self {
         Self {
             inner: Arc::new(ShutdownInner {
@@ -63,7 +66,8 @@ impl Shutdown {
         }
     }
 
-    /// A request that is made when this one is made, and that can also be made alone.
+    /// Creates a child signal, which is triggered together with this signal and can also be
+    /// triggered on its own.
     pub fn child(&self) -> Self {
         Self {
             inner: Arc::new(ShutdownInner {
@@ -74,73 +78,74 @@ impl Shutdown {
         }
     }
 
-    /// Asks everyone who listens here (and to children) to stop. The first reason is kept.
+    /// Requests shutdown on this signal and all its children. Only the first reason is kept.
     pub fn request(&self, reason: impl Into<String>) {
-        self.request_for(Reason {
+        self.request_with_reason(ShutdownReason {
             text: reason.into(),
             failure: None,
         });
     }
 
-    /// As [`Shutdown::request`], because of a failure. Whoever decides what follows from it finds it in
+    /// Requests shutdown because of an error. The error can later be retrieved with
     /// [`Shutdown::failure`].
     pub fn fail<E: std::error::Error + Send + Sync + 'static>(&self, failure: Arc<E>) {
-        self.request_for(Reason {
-            text: chain(&*failure),
+        self.request_with_reason(ShutdownReason {
+            text: error_chain(&*failure),
             failure: Some(failure),
         });
     }
 
-    fn request_for(&self, reason: Reason) {
-        // The reason goes first: whoever wakes may read it at once.
+    fn request_with_reason(&self, reason: ShutdownReason) {
+        // Store the reason before cancelling, because a woken task may read it immediately.
         if !self.is_requested() {
             let _ = self.inner.reason.set(reason);
         }
         self.inner.token.cancel();
     }
 
-    /// Whether stopping has been requested, here or above.
+    /// Returns whether shutdown has been requested on this signal or an ancestor.
     pub fn is_requested(&self) -> bool {
         self.inner.token.is_cancelled()
     }
 
-    /// Why, once requested: the nearest reason, from here upwards.
+    /// Returns the reason for the shutdown, taken from this signal or its nearest ancestor that has
+    /// one. Returns `None` if shutdown has not been requested.
     pub fn reason(&self) -> Option<String> {
         Some(self.nearest_reason()?.text.clone())
     }
 
-    /// The failure that is the [reason](Self::reason), if it is one of this type.
+    /// Returns the error that caused the shutdown, if there is one and it has the type `E`.
     pub fn failure<E: Send + Sync + 'static>(&self) -> Option<Arc<E>> {
         let failure = self.nearest_reason()?.failure.clone()?;
         failure.downcast().ok()
     }
 
-    fn nearest_reason(&self) -> Option<&Reason> {
+    fn nearest_reason(&self) -> Option<&ShutdownReason> {
         if !self.is_requested() {
             return None;
         }
-        let mut at = Some(self);
-        while let Some(shutdown) = at {
+        let mut current = Some(self);
+        while let Some(shutdown) = current {
             if let Some(reason) = shutdown.inner.reason.get() {
                 return Some(reason);
             }
-            at = shutdown.inner.parent.as_ref();
+            current = shutdown.inner.parent.as_ref();
         }
         None
     }
 
-    /// Resolves when stopping has been requested. Dropping the future loses nothing.
+    /// Waits until shutdown is requested. Cancellation-safe.
     pub async fn requested(&self) {
         self.inner.token.cancelled().await;
     }
 
-    /// The request that stops everything: the topmost parent.
+    /// Returns the root of the signal hierarchy, which shuts down the whole process.
     pub fn root(&self) -> Shutdown {
-        let mut at = self;
-        while let Some(parent) = &at.inner.parent {
-            at = parent;
+        let mut current = self;
+        while let Some(parent) = &current.inner.parent {
+            current = parent;
         }
-        at.clone()
+        current.clone()
     }
 }
 
@@ -159,76 +164,77 @@ impl fmt::Debug for Shutdown {
     }
 }
 
-/// What a task may return: nothing, or a result whose error is its failure.
+/// The return types allowed for a spawned task: `()` or `Result<(), E>`.
 pub trait TaskResult {
-    /// The failure as text, causes included; `None` when the task went well.
-    fn failure(self) -> Option<String>;
+    /// Returns the task's error message including its causes, or `None` if the task succeeded.
+    fn into_error_message(self) -> Option<String>;
 }
 
 impl TaskResult for () {
-    fn failure(self) -> Option<String> {
+    fn into_error_message(self) -> Option<String> {
         None
     }
 }
 
 impl<E: std::error::Error> TaskResult for Result<(), E> {
-    fn failure(self) -> Option<String> {
-        self.err().map(|error| chain(&error))
+    fn into_error_message(self) -> Option<String> {
+        self.err().map(|error| error_chain(&error))
     }
 }
 
-/// An error followed by its causes, separated by colons: how errors are written into log lines.
-pub fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error and its causes on one line, separated by colons, for use in logs.
+pub fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
-        let told = cause.to_string();
-        // Some libraries' errors tell their cause themselves.
-        if !text.ends_with(&told) {
+        let cause_text = cause.to_string();
+        // Some libraries already include the cause in the error's own message.
+        if !text.ends_with(&cause_text) {
             text.push_str(": ");
-            text.push_str(&told);
+            text.push_str(&cause_text);
         }
         source = cause.source();
     }
     text
 }
 
-/// A task that ended badly.
+/// The error describing a task that panicked, failed or exited unexpectedly.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("task `{task}` {how}")]
+#[error("task `{task}` {outcome}")]
 pub struct TaskFailure {
-    /// The name it was spawned with, with its owners' names before it.
+    /// The task's name, prefixed with the names of its groups.
     pub task: String,
-    /// `panicked: …`, `failed: …` or `ended early`.
-    pub how: String,
+    /// How the task finished: `panicked: …`, `failed: …` or `exited unexpectedly`.
+    pub outcome: String,
 }
 
-/// What [`Tasks::stop`] found.
+/// The tasks that were aborted or failed, as returned by [`Tasks::stop`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StopReport {
-    /// Names of the tasks that were still busy when patience ran out.
-    pub cut_off: Vec<String>,
-    /// Failures of tasks during the owner's life (the first [`MAX_REMEMBERED_FAILURES`]).
+    /// The names of the tasks that were still running when the stop timeout expired.
+    pub aborted: Vec<String>,
+    /// The task failures during the group's lifetime, limited to the first
+    /// [`MAX_RECORDED_FAILURES`].
     pub failures: Vec<TaskFailure>,
 }
 
 impl StopReport {
-    /// Nothing was cut off and nothing failed.
+    /// Returns whether no task was aborted and no task failed.
     pub fn is_clean(&self) -> bool {
-        self.cut_off.is_empty() && self.failures.is_empty()
+        self.aborted.is_empty() && self.failures.is_empty()
     }
 }
 
 impl fmt::Display for StopReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_clean() {
-            return f.write_str("everything finished");
+            return f.write_str("all tasks finished");
         }
-        if !self.cut_off.is_empty() {
-            write!(f, "cut off: {}", self.cut_off.join(", "))?;
+        if !self.aborted.is_empty() {
+            write!(f, "aborted: {}", self.aborted.join(", "))?;
         }
         for (index, failure) in self.failures.iter().enumerate() {
-            if index > 0 || !self.cut_off.is_empty() {
+            if index > 0 || !self.aborted.is_empty() {
                 f.write_str("; ")?;
             }
             write!(f, "{failure}")?;
@@ -237,7 +243,8 @@ impl fmt::Display for StopReport {
     }
 }
 
-/// The owner of tasks. Clones share the ownership; when the last clone is dropped, what still runs is aborted.
+/// A group that owns spawned tasks. Clones share the group. Dropping the last clone aborts the
+/// tasks that are still running.
 #[derive(Clone)]
 pub struct Tasks {
     inner: Arc<Inner>,
@@ -246,14 +253,15 @@ pub struct Tasks {
 struct Inner {
     name: String,
     shutdown: Shutdown,
-    // Two locks, because dropping a task's future takes the second one and may happen while the first is held.
-    set: Mutex<JoinSet<()>>,
-    book: Mutex<Book>,
+    // These need separate locks: dropping a task's future locks `registry`, which can happen while
+    // `join_set` is locked.
+    join_set: Mutex<JoinSet<()>>,
+    registry: Mutex<TaskRegistry>,
 }
 
 #[derive(Default)]
-struct Book {
-    next: u64,
+struct TaskRegistry {
+    next_id: u64,
     running: BTreeMap<u64, String>,
     failures: Vec<TaskFailure>,
     children: Vec<Weak<Inner>>,
@@ -261,104 +269,112 @@ struct Book {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing in here can panic halfway through a change, so a poisoned lock holds good data.
+    // No code panics in the middle of an update, so the data behind a poisoned lock is still
+    // consistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Tasks {
-    /// An owner at the top, with a [`Shutdown`] of its own.
+    /// Creates a root task group with its own [`Shutdown`] signal.
     pub fn new(name: impl Into<String>) -> Self {
         Self::with_shutdown(name, Shutdown::new())
     }
 
-    /// An owner at the top whose tasks listen to `shutdown`.
+    /// Creates a root task group that uses the given shutdown signal.
     pub fn with_shutdown(name: impl Into<String>, shutdown: Shutdown) -> Self {
         Self {
             inner: Arc::new(Inner {
                 name: name.into(),
                 shutdown,
-                set: Mutex::new(JoinSet::new()),
-                book: Mutex::new(Book::default()),
+                join_set: Mutex::new(JoinSet::new()),
+                registry: Mutex::new(TaskRegistry::default()),
             }),
         }
     }
 
-    /// An owner inside this one, for one part of the process: it can be stopped alone, and is stopped with its parent.
+    /// Creates a child group for one component. The child can be stopped on its own, and also stops
+    /// with its parent.
     pub fn child(&self, name: &str) -> Tasks {
-        let child = Self::with_shutdown(self.qualified(name), self.inner.shutdown.child());
-        let mut book = lock(&self.inner.book);
-        book.children.retain(|child| child.strong_count() > 0);
-        book.children.push(Arc::downgrade(&child.inner));
+        let child = Self::with_shutdown(self.qualified_name(name), self.inner.shutdown.child());
+        let mut registry = lock(&self.inner.registry);
+        registry.children.retain(|child| child.strong_count() > 0);
+        registry.children.push(Arc::downgrade(&child.inner));
         child
     }
 
-    /// What these tasks listen to.
+    /// Returns the shutdown signal of this group.
     pub fn shutdown(&self) -> &Shutdown {
         &self.inner.shutdown
     }
 
-    /// Spawns a task. Its panic or error is logged under its name and remembered for the report.
+    /// Spawns a task. If the task panics or returns an error, the failure is logged with the task's
+    /// name and included in the [`StopReport`].
     ///
-    /// After [`Tasks::stop`] has finished, nothing more is started: the future is dropped and the log says so.
+    /// After [`Tasks::stop`] has finished, this method drops the future and logs a warning.
     pub fn spawn<F>(&self, name: impl AsRef<str>, future: F)
     where
         F: Future + Send + 'static,
         F::Output: TaskResult + Send,
     {
-        self.launch(name.as_ref(), future, false);
+        self.spawn_task(name.as_ref(), future, false);
     }
 
-    /// Spawns a task without which the process is useless. If it ends, in whatever way, before stopping has been
-    /// requested, then stopping is requested at the root, with the reason.
+    /// Spawns a task that the process cannot run without. If the task exits for any reason before
+    /// shutdown is requested, shutdown is requested on the root signal.
     pub fn spawn_essential<F>(&self, name: impl AsRef<str>, future: F)
     where
         F: Future + Send + 'static,
         F::Output: TaskResult + Send,
     {
-        self.launch(name.as_ref(), future, true);
+        self.spawn_task(name.as_ref(), future, true);
     }
 
-    /// The names of the tasks that run now, those of children included.
+    /// Returns the names of the running tasks, including those of child groups.
     pub fn running(&self) -> Vec<String> {
         let mut names = Vec::new();
-        self.inner
-            .each(&mut |inner| names.extend(lock(&inner.book).running.values().cloned()));
+        self.inner.for_each_group(&mut |inner| {
+            names.extend(lock(&inner.registry).running.values().cloned())
+        });
         names.sort();
         names
     }
 
-    /// Asks every task to stop, waits up to `patience`, aborts what is left, and reports it. Call it from outside: a
-    /// task that stops its own owner waits for itself. Dropping the future halfway leaves the request made and the
-    /// tasks running.
-    pub async fn stop(&self, patience: Duration) -> StopReport {
+    /// Requests shutdown, waits up to `timeout` for all tasks, then aborts and reports the
+    /// remaining ones.
+    ///
+    /// Do not call this from a task of the same group, which would wait for itself. If the returned
+    /// future is dropped early, shutdown stays requested and the tasks keep running.
+    pub async fn stop(&self, timeout: Duration) -> StopReport {
         self.inner
             .shutdown
             .request(format!("{} is being stopped", self.inner.name));
-        let drained = tokio::time::timeout_at(Instant::now() + patience, drain(self.inner.clone()))
+        let drained = tokio::time::timeout_at(Instant::now() + timeout, drain(self.inner.clone()))
             .await
             .is_ok();
         let mut report = StopReport::default();
-        self.inner.each(&mut |inner| {
-            let mut book = lock(&inner.book);
-            book.closed = true;
-            report.cut_off.extend(book.running.values().cloned());
+        self.inner.for_each_group(&mut |inner| {
+            let mut registry = lock(&inner.registry);
+            registry.closed = true;
+            report.aborted.extend(registry.running.values().cloned());
         });
         if !drained {
-            self.inner.each(&mut |inner| lock(&inner.set).abort_all());
-            // What does not end now is blocked outside of any await; it has been named above.
-            let _ = tokio::time::timeout(ABORT_GRACE, drain(self.inner.clone())).await;
+            self.inner
+                .for_each_group(&mut |inner| lock(&inner.join_set).abort_all());
+            // A task that outlives this timeout is blocking without awaiting. The report already
+            // lists it.
+            let _ = tokio::time::timeout(ABORT_TIMEOUT, drain(self.inner.clone())).await;
         }
-        self.inner.each(&mut |inner| {
+        self.inner.for_each_group(&mut |inner| {
             report
                 .failures
-                .extend(lock(&inner.book).failures.iter().cloned())
+                .extend(lock(&inner.registry).failures.iter().cloned())
         });
-        report.cut_off.sort();
-        report.failures.truncate(MAX_REMEMBERED_FAILURES);
+        report.aborted.sort();
+        report.failures.truncate(MAX_RECORDED_FAILURES);
         report
     }
 
-    fn qualified(&self, name: &str) -> String {
+    fn qualified_name(&self, name: &str) -> String {
         if self.inner.name.is_empty() {
             name.to_owned()
         } else {
@@ -366,53 +382,60 @@ impl Tasks {
         }
     }
 
-    fn launch<F>(&self, name: &str, future: F, essential: bool)
+    fn spawn_task<F>(&self, name: &str, future: F, essential: bool)
     where
         F: Future + Send + 'static,
         F::Output: TaskResult + Send,
     {
-        let name = self.qualified(name);
+        let name = self.qualified_name(name);
         let id = {
-            let mut book = lock(&self.inner.book);
-            if book.closed {
-                drop(book);
-                tracing::warn!(task = %name, "not started: its owner has stopped");
+            let mut registry = lock(&self.inner.registry);
+            if registry.closed {
+                drop(registry);
+                tracing::warn!(task = %name, "task not started: its group has stopped");
                 return;
             }
-            let id = book.next;
-            book.next += 1;
-            book.running.insert(id, name.clone());
+            let id = registry.next_id;
+            registry.next_id += 1;
+            registry.running.insert(id, name.clone());
             id
         };
         let guard = Registration {
-            owner: Arc::downgrade(&self.inner),
+            group: Arc::downgrade(&self.inner),
             id,
         };
-        let owner = Arc::downgrade(&self.inner);
+        let group = Arc::downgrade(&self.inner);
         let shutdown = self.inner.shutdown.clone();
-        let mut set = lock(&self.inner.set);
-        // Reap what has ended, so that an owner of many short tasks does not grow.
+        let mut set = lock(&self.inner.join_set);
+        // Reap finished tasks, so that a group with many short tasks does not leak memory.
         while set.try_join_next().is_some() {}
         set.spawn(async move {
             let guard = guard;
-            let how = match caught(future).await {
-                Ok(output) => output.failure().map(|failure| format!("failed: {failure}")),
+            let outcome = match catch_panic(future).await {
+                Ok(output) => output
+                    .into_error_message()
+                    .map(|failure| format!("failed: {failure}")),
                 Err(payload) => Some(format!("panicked: {}", panic_text(payload.as_ref()))),
             };
-            let how = match how {
-                None if essential && !shutdown.is_requested() => Some("ended early".to_owned()),
-                how => how,
+            let outcome = match outcome {
+                None if essential && !shutdown.is_requested() => {
+                    Some("exited unexpectedly".to_owned())
+                }
+                outcome => outcome,
             };
-            if let Some(how) = how {
-                let failure = TaskFailure { task: name, how };
+            if let Some(outcome) = outcome {
+                let failure = TaskFailure {
+                    task: name,
+                    outcome,
+                };
                 tracing::error!(task = %failure.task, essential, "{failure}");
                 if essential {
                     shutdown.root().request(failure.to_string());
                 }
-                if let Some(owner) = owner.upgrade() {
-                    let mut book = lock(&owner.book);
-                    if book.failures.len() < MAX_REMEMBERED_FAILURES {
-                        book.failures.push(failure);
+                if let Some(group) = group.upgrade() {
+                    let mut registry = lock(&group.registry);
+                    if registry.failures.len() < MAX_RECORDED_FAILURES {
+                        registry.failures.push(failure);
                     }
                 }
             }
@@ -431,59 +454,62 @@ impl fmt::Debug for Tasks {
 }
 
 impl Inner {
-    /// This owner, then its living descendants.
-    fn each(self: &Arc<Self>, visit: &mut dyn FnMut(&Arc<Inner>)) {
+    /// Calls `visit` for this group and then for each descendant that still exists.
+    fn for_each_group(self: &Arc<Self>, visit: &mut dyn FnMut(&Arc<Inner>)) {
         visit(self);
-        let children: Vec<_> = lock(&self.book)
+        let children: Vec<_> = lock(&self.registry)
             .children
             .iter()
             .filter_map(Weak::upgrade)
             .collect();
         for child in children {
-            child.each(visit);
+            child.for_each_group(visit);
         }
     }
 }
 
-/// Takes the task out of its owner's book when the future is dropped, however that comes about.
+/// A guard that removes a task from its group's registry when the task finishes or is aborted.
 struct Registration {
-    owner: Weak<Inner>,
+    group: Weak<Inner>,
     id: u64,
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        if let Some(owner) = self.owner.upgrade() {
-            lock(&owner.book).running.remove(&self.id);
+        if let Some(group) = self.group.upgrade() {
+            lock(&group.registry).running.remove(&self.id);
         }
     }
 }
 
-/// Waits until an owner and all its descendants have no task left.
+/// Waits until a group and all its descendants have no running tasks.
 async fn drain(inner: Arc<Inner>) {
     loop {
-        let mut owners = Vec::new();
-        inner.each(&mut |inner| owners.push(inner.clone()));
+        let mut groups = Vec::new();
+        inner.for_each_group(&mut |inner| groups.push(inner.clone()));
         let mut waited = false;
-        for owner in owners {
-            while poll_fn(|context| match lock(&owner.set).poll_join_next(context) {
-                Poll::Ready(ended) => Poll::Ready(ended.is_some()),
-                Poll::Pending => Poll::Pending,
-            })
+        for group in groups {
+            while poll_fn(
+                |context| match lock(&group.join_set).poll_join_next(context) {
+                    Poll::Ready(join_result) => Poll::Ready(join_result.is_some()),
+                    Poll::Pending => Poll::Pending,
+                },
+            )
             .await
             {
                 waited = true;
             }
         }
-        // A task that ended meanwhile may have started another one, or a new child: look again until a round is idle.
+        // A task may have spawned another task or child group before finishing. Repeat until a pass
+        // finds no tasks.
         if !waited {
             return;
         }
     }
 }
 
-/// Polls a future so that its panic becomes a value.
-async fn caught<F: Future>(future: F) -> Result<F::Output, Box<dyn Any + Send>> {
+/// Runs a future and returns its panic payload as an error if it panics.
+async fn catch_panic<F: Future>(future: F) -> Result<F::Output, Box<dyn Any + Send>> {
     let mut future: Pin<Box<F>> = Box::pin(future);
     poll_fn(
         move |context| match catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(context))) {
@@ -500,29 +526,31 @@ fn panic_text(payload: &(dyn Any + Send)) -> &str {
         .downcast_ref::<&str>()
         .copied()
         .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("with a value that is not text")
+        .unwrap_or("(non-string panic payload)")
 }
 
-/// Runs work that blocks its thread (a key derivation, a file tree) beside the asynchronous threads and waits for it.
+/// Runs blocking work, such as key derivation or file I/O, on Tokio's blocking thread pool and
+/// waits for the result.
 ///
 /// Dropping the future does not stop the work.
 ///
 /// # Errors
-/// The work panicked.
+/// Returns an error if the work panics or the runtime shuts down before running it.
 pub async fn blocking<T, F>(name: &str, work: F) -> Result<T, TaskFailure>
 where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
 {
-    let ended = tokio::task::spawn_blocking(move || catch_unwind(AssertUnwindSafe(work))).await;
-    let how = match ended {
+    let join_result =
+        tokio::task::spawn_blocking(move || catch_unwind(AssertUnwindSafe(work))).await;
+    let outcome = match join_result {
         Ok(Ok(value)) => return Ok(value),
         Ok(Err(payload)) => format!("panicked: {}", panic_text(payload.as_ref())),
-        Err(_) => "was cut off: the process is stopping".to_owned(),
+        Err(_) => "was cancelled: the process is stopping".to_owned(),
     };
     Err(TaskFailure {
         task: name.to_owned(),
-        how,
+        outcome,
     })
 }
 
@@ -531,10 +559,10 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     #[tokio::test]
-    async fn work_finishes_and_waiting_ends() {
+    async fn stop_waits_for_tasks_to_finish() {
         let tasks = Tasks::new("test");
         let finished = Arc::new(AtomicBool::new(false));
         let (flag, shutdown) = (finished.clone(), tasks.shutdown().clone());
@@ -543,45 +571,48 @@ mod tests {
             tokio::task::yield_now().await;
             flag.store(true, Ordering::SeqCst);
         });
-        let report = tasks.stop(PATIENCE).await;
+        let report = tasks.stop(TIMEOUT).await;
         assert!(report.is_clean(), "{report}");
         assert!(finished.load(Ordering::SeqCst));
         assert!(tasks.running().is_empty());
     }
 
     #[tokio::test]
-    async fn what_does_not_stop_is_cut_off_by_name() {
+    async fn stop_aborts_and_names_stuck_tasks() {
         let tasks = Tasks::new("node");
         let bridge = tasks.child("messaging");
         bridge.spawn("bridge PartyB", std::future::pending::<()>());
         tasks.spawn("pump", std::future::pending::<()>());
         let report = tasks.stop(Duration::from_millis(20)).await;
         assert_eq!(
-            report.cut_off,
+            report.aborted,
             ["node/messaging/bridge PartyB", "node/pump"]
         );
-        assert!(tasks.running().is_empty(), "cut-off tasks are awaited too");
+        assert!(
+            tasks.running().is_empty(),
+            "aborted tasks must be awaited too"
+        );
     }
 
     #[tokio::test]
-    async fn a_panic_and_an_error_are_reported_by_name_and_harm_nobody_else() {
+    async fn panics_and_errors_are_reported_without_shutdown() {
         #[derive(Debug, thiserror::Error)]
         #[error("disk is gone")]
-        struct Gone(#[source] std::io::Error);
+        struct DiskError(#[source] std::io::Error);
         let tasks = Tasks::new("node");
         tasks.spawn(
             "broken",
             std::future::poll_fn(|_| -> std::task::Poll<()> { panic!("index 7") }),
         );
         tasks.spawn("failing", async {
-            Err::<(), _>(Gone(std::io::Error::other("EIO")))
+            Err::<(), _>(DiskError(std::io::Error::other("EIO")))
         });
         while !tasks.running().is_empty() {
             tokio::task::yield_now().await;
         }
         assert!(!tasks.shutdown().is_requested());
         let mut failures: Vec<_> = tasks
-            .stop(PATIENCE)
+            .stop(TIMEOUT)
             .await
             .failures
             .iter()
@@ -598,86 +629,86 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_essential_task_that_ends_early_stops_the_process() {
+    async fn essential_task_exit_requests_shutdown() {
         let root = Tasks::new("");
-        let part = root.child("messaging");
-        part.spawn_essential("listener", async {});
+        let child = root.child("messaging");
+        child.spawn_essential("listener", async {});
         root.shutdown().requested().await;
         assert_eq!(
             root.shutdown().reason().as_deref(),
-            Some("task `messaging/listener` ended early")
+            Some("task `messaging/listener` exited unexpectedly")
         );
-        assert!(part.shutdown().is_requested());
-        // Once stopping is requested, ending is what is wanted.
-        let quiet = Tasks::new("");
-        let shutdown = quiet.shutdown().clone();
-        quiet.spawn_essential("listener", async move { shutdown.requested().await });
-        assert!(quiet.stop(PATIENCE).await.is_clean());
+        assert!(child.shutdown().is_requested());
+        // Exiting after shutdown was requested is not a failure.
+        let clean_tasks = Tasks::new("");
+        let shutdown = clean_tasks.shutdown().clone();
+        clean_tasks.spawn_essential("listener", async move { shutdown.requested().await });
+        assert!(clean_tasks.stop(TIMEOUT).await.is_clean());
     }
 
     #[test]
-    fn a_failure_is_a_reason_that_can_be_judged() {
+    fn shutdown_failure_can_be_downcast() {
         let root = Shutdown::new();
-        let part = root.child();
-        let failure = |how: &str| {
-            let (task, how) = ("flows".to_owned(), how.to_owned());
-            Arc::new(TaskFailure { task, how })
+        let child = root.child();
+        let failure = |outcome: &str| {
+            let (task, outcome) = ("flows".to_owned(), outcome.to_owned());
+            Arc::new(TaskFailure { task, outcome })
         };
-        part.root().fail(failure("ended early"));
-        part.fail(failure("came late"));
-        assert_eq!(part.reason().as_deref(), Some("task `flows` ended early"));
-        assert_eq!(part.failure::<TaskFailure>(), Some(failure("ended early")));
-        assert!(part.failure::<std::io::Error>().is_none());
-        let asked = Shutdown::new();
-        asked.request("enough");
-        assert_eq!(asked.failure::<TaskFailure>(), None);
+        child.root().fail(failure("ended early"));
+        child.fail(failure("came late"));
+        assert_eq!(child.reason().as_deref(), Some("task `flows` ended early"));
+        assert_eq!(child.failure::<TaskFailure>(), Some(failure("ended early")));
+        assert!(child.failure::<std::io::Error>().is_none());
+        let requested_shutdown = Shutdown::new();
+        requested_shutdown.request("enough");
+        assert_eq!(requested_shutdown.failure::<TaskFailure>(), None);
     }
 
     #[tokio::test]
-    async fn a_child_stops_alone_and_can_be_started_again() {
+    async fn child_group_stops_and_restarts_independently() {
         let root = Tasks::new("");
         for _ in 0..3 {
             let role = root.child("active");
             let shutdown = role.shutdown().clone();
             role.spawn("driver", async move { shutdown.requested().await });
-            assert!(role.stop(PATIENCE).await.is_clean());
+            assert!(role.stop(TIMEOUT).await.is_clean());
             assert!(!root.shutdown().is_requested());
         }
         assert!(
-            lock(&root.inner.book).children.len() <= 1,
-            "stopped children are forgotten"
+            lock(&root.inner.registry).children.len() <= 1,
+            "stopped child groups must be removed"
         );
     }
 
     #[tokio::test]
-    async fn tasks_spawned_while_draining_are_awaited_and_none_start_afterwards() {
+    async fn spawning_works_while_draining_but_not_after_stop() {
         let tasks = Tasks::new("");
-        let (owner, shutdown) = (tasks.clone(), tasks.shutdown().clone());
+        let (group, shutdown) = (tasks.clone(), tasks.shutdown().clone());
         let done = Arc::new(AtomicBool::new(false));
         let flag = done.clone();
         tasks.spawn("first", async move {
             shutdown.requested().await;
-            owner.spawn("second", async move {
+            group.spawn("second", async move {
                 tokio::task::yield_now().await;
                 flag.store(true, Ordering::SeqCst);
             });
         });
-        assert!(tasks.stop(PATIENCE).await.is_clean());
+        assert!(tasks.stop(TIMEOUT).await.is_clean());
         assert!(done.load(Ordering::SeqCst));
         tasks.spawn("late", std::future::pending::<()>());
         assert!(tasks.running().is_empty());
     }
 
     #[tokio::test]
-    async fn dropping_the_owner_ends_its_tasks() {
-        let (alive, mut ended) = tokio::sync::mpsc::channel::<()>(1);
+    async fn dropping_group_aborts_its_tasks() {
+        let (alive, mut receiver) = tokio::sync::mpsc::channel::<()>(1);
         let tasks = Tasks::new("");
         tasks.spawn("waits", async move {
             let _alive = alive;
             std::future::pending::<()>().await;
         });
         drop(tasks);
-        assert_eq!(ended.recv().await, None);
+        assert_eq!(receiver.recv().await, None);
     }
 
     #[tokio::test]

@@ -1,14 +1,16 @@
-//! Log lines: to the console, to a file with bounded size, at levels that can be changed while the process runs.
+//! Logging to the console and to size-limited files, with levels that can be changed at run time.
 //!
-//! A line looks as in Corda's logs: `[INFO ] 2019-05-23T07:15:11,450Z [thread] messaging.bridge - connected {peer=…}`.
-//! Control characters in messages and values are escaped, so that a peer's text cannot forge a line. Levels are set by
-//! a [`LogSpec`] in Fabric's notation, `messaging,node.vault=debug:info`. A logger's name is the module path with dots
-//! and without `quorate_`: `quorate_node::vault` is `node.vault`.
+//! The default layout matches Corda's logs: `[INFO ] 2019-05-23T07:15:11,450Z [thread]
+//! messaging.bridge - connected {peer=…}`. Control characters in messages and values are escaped to
+//! prevent log injection. Levels are set by a [`LogSpec`] in Fabric's notation, such as
+//! `messaging,node.vault=debug:info`. A logger's name is its module path with dots and without the
+//! `quorate_` prefix, so `quorate_node::vault` becomes `node.vault`.
 //!
-//! The ordering service writes [Fabric's layout](FabricFormat) instead, under Fabric's logger names, which its code gives
-//! as explicit targets (`orderer.consensus.etcdraft`), and reads specifications [as Fabric does](LogSpec::fabric).
+//! The orderer uses [Fabric's layout](FabricFormat) instead, sets Fabric's logger names as explicit
+//! targets (`orderer.consensus.etcdraft`), and parses specifications [as Fabric
+//! does](LogSpec::fabric).
 //!
-//! Start with [`init`], once per process, from whoever composes it. Tests use [`build`].
+//! The binary calls [`init`] once at startup. Tests use [`build`].
 
 mod fabric;
 mod file;
@@ -28,42 +30,44 @@ use tracing_subscriber::{Layer, Registry, reload};
 
 use crate::Metrics;
 use crate::metrics::families::IntCounterVec;
-use levels::Levels;
+use levels::LevelFilterLayer;
 
 pub use fabric::{FabricFormat, FormatError};
 pub use file::RollingFile;
 pub use spec::{Level, LogSpec, SpecError};
 
-/// Size at which a log file is set aside.
+/// The default size, in bytes, at which a log file is rotated.
 pub const DEFAULT_MAX_FILE_BYTES: u64 = 100 * 1024 * 1024;
 
-/// How many log files set aside are kept.
-pub const DEFAULT_KEPT_FILES: u32 = 10;
+/// The default number of rotated log files to keep.
+pub const DEFAULT_MAX_ROTATED_FILES: u32 = 10;
 
-/// Where log lines go, and which.
+/// Logging options: levels, destinations and layout.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Which lines are written at all.
+    /// The log level of each logger.
     pub spec: LogSpec,
-    /// Lines at this level or more urgent also go to standard error; `None` for no console.
+    /// The minimum severity of lines that are also written to standard error. `None` disables
+    /// console output.
     pub console: Option<Level>,
-    /// The log file, if any.
+    /// The log file's path and rotation settings. `None` disables file output.
     pub file: Option<FileOptions>,
-    /// How a line looks.
+    /// The format of each log line.
     pub layout: Layout,
-    /// Counts lines by level as `logging_entries_checked` and `logging_entries_written`, if given.
+    /// If set, log lines are counted by level in the metrics `logging_entries_checked` and
+    /// `logging_entries_written`.
     pub metrics: Option<Metrics>,
 }
 
-/// How a log line looks.
+/// The format of log lines.
 #[derive(Debug, Clone, Default)]
 pub enum Layout {
-    /// As in Corda's logs.
+    /// Corda's log format.
     #[default]
     Corda,
-    /// JSON objects.
+    /// One JSON object per line.
     Json,
-    /// As in Fabric's logs.
+    /// Fabric's log format, with a configurable pattern.
     Fabric(FabricFormat),
 }
 
@@ -79,69 +83,69 @@ impl Default for Options {
     }
 }
 
-/// A log file that is set aside when it has grown.
+/// The path and size-based rotation settings of a log file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileOptions {
-    /// The file, such as `logs/node-<hostname>.log`; directories are created. Files set aside get `.1`, `.2` … behind
-    /// their name, the newest first.
+    /// The path of the log file, such as `logs/node-<hostname>.log`. Missing directories are
+    /// created. Rotated files get the suffixes `.1`, `.2` and so on, with `.1` being the newest.
     pub path: PathBuf,
-    /// Size in bytes at which it is set aside.
+    /// The size, in bytes, at which the log file is rotated.
     pub max_bytes: u64,
-    /// How many are kept.
-    pub kept: u32,
+    /// The number of rotated log files to keep.
+    pub max_rotated_files: u32,
 }
 
 impl FileOptions {
-    /// `path` with the default bounds.
+    /// Creates options for the log file `path` with the default rotation limits.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
             path: path.into(),
             max_bytes: DEFAULT_MAX_FILE_BYTES,
-            kept: DEFAULT_KEPT_FILES,
+            max_rotated_files: DEFAULT_MAX_ROTATED_FILES,
         }
     }
 }
 
-/// Logging cannot be set up.
+/// The error returned when logging cannot be initialised.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The log file cannot be opened.
-    #[error("the log file {} cannot be opened; check that its directory exists and is writable", path.display())]
+    #[error("cannot open the log file {}; check that its directory exists and is writable", path.display())]
     File {
-        /// Which file.
+        /// The path of the log file.
         path: PathBuf,
-        /// Why not.
+        /// The I/O error from opening the log file.
         #[source]
         source: io::Error,
     },
-    /// Another call has set up logging for this process.
-    #[error("logging has already been set up in this process")]
+    /// Logging has already been initialised in this process.
+    #[error("logging is already initialised in this process")]
     AlreadySet,
 }
 
-/// Changes log levels while the process runs; cheap to clone.
+/// A handle for reading and changing log levels at run time. Cheap to clone.
 #[derive(Clone)]
 pub struct LogControl {
-    inner: Arc<Control>,
+    inner: Arc<LogControlInner>,
 }
 
-struct Control {
+struct LogControlInner {
     spec: Mutex<LogSpec>,
-    filter: Option<reload::Handle<Levels, Registry>>,
+    filter: Option<reload::Handle<LevelFilterLayer, Registry>>,
 }
 
 impl LogControl {
-    /// A control that is connected to nothing, for tests of those who hold one.
+    /// Creates a handle that is not attached to any logger, for tests.
     pub fn detached() -> Self {
         Self {
-            inner: Arc::new(Control {
+            inner: Arc::new(LogControlInner {
                 spec: Mutex::new(LogSpec::default()),
                 filter: None,
             }),
         }
     }
 
-    /// The specification in force.
+    /// Returns the current logging specification.
     pub fn spec(&self) -> LogSpec {
         self.inner
             .spec
@@ -150,7 +154,7 @@ impl LogControl {
             .clone()
     }
 
-    /// Puts another one in force, at once and for all lines.
+    /// Replaces the logging specification. The change applies immediately to all loggers.
     pub fn set(&self, spec: LogSpec) {
         let mut current = self
             .inner
@@ -158,18 +162,23 @@ impl LogControl {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         if let Some(filter) = &self.inner.filter {
-            // It fails only when logging itself is gone, and then nobody reads the levels.
+            // Reloading fails only if the subscriber has been dropped, in which case the levels no
+            // longer matter.
             let _ = filter.reload(spec.levels());
         }
         *current = spec;
     }
 
-    /// The loggers of the specification in force that belong to no part of the program from which a line has come so far:
-    /// their names may be mistyped.
-    pub fn unheard(&self) -> Vec<String> {
+    /// Returns the loggers in the current specification whose top-level name matches no component
+    /// that has tried to log so far. These names may be misspelt.
+    pub fn unmatched_loggers(&self) -> Vec<String> {
         let filter = self.inner.filter.as_ref();
-        let unheard = filter.and_then(|filter| filter.with_current(Levels::unheard).ok());
-        unheard.unwrap_or_default()
+        let unmatched_loggers = filter.and_then(|filter| {
+            filter
+                .with_current(LevelFilterLayer::unmatched_loggers)
+                .ok()
+        });
+        unmatched_loggers.unwrap_or_default()
     }
 }
 
@@ -181,26 +190,28 @@ impl fmt::Debug for LogControl {
     }
 }
 
-/// Sets up logging for the whole process.
+/// Initialises logging for the whole process.
 ///
 /// # Errors
-/// The log file cannot be opened, or logging has been set up before.
+/// Returns an error if the log file cannot be opened or logging is already initialised.
 pub fn init(options: &Options) -> Result<LogControl, Error> {
     let (dispatch, control) = build(options)?;
     tracing::dispatcher::set_global_default(dispatch).map_err(|_| Error::AlreadySet)?;
     Ok(control)
 }
 
-/// Builds what [`init`] installs, for use with [`tracing::dispatcher::with_default`].
+/// Builds the subscriber that [`init`] installs, for use with
+/// [`tracing::dispatcher::with_default`].
 ///
 /// # Errors
-/// The log file cannot be opened.
+/// Returns an error if the log file cannot be opened.
 pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
     let (filter, handle) = reload::Layer::new(options.spec.levels());
     let console = options.console.map(|level| {
         let lines = layer(io::stderr, &options.layout);
         match level {
-            // One layer with a filter of its own, and every silent event of every library is asked about again each time.
+            // Avoid a per-layer filter where possible. With one, `tracing` re-evaluates every
+            // disabled callsite each time it is hit.
             Level::Trace => lines,
             _ => Box::new(lines.with_filter(LevelFilter::from(level))),
         }
@@ -215,13 +226,13 @@ pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
             Some(layer(writer, &options.layout))
         }
     };
-    let counted = options.metrics.as_ref().map(Counted::new);
+    let counter_layer = options.metrics.as_ref().map(EntryCounterLayer::new);
     let subscriber = Registry::default()
         .with(filter)
-        .with(counted)
+        .with(counter_layer)
         .with(console)
         .with(file);
-    let control = Control {
+    let control = LogControlInner {
         spec: Mutex::new(options.spec.clone()),
         filter: Some(handle),
     };
@@ -243,24 +254,26 @@ where
         .with_ansi(false)
         .log_internal_errors(false);
     match layout {
-        Layout::Corda => Box::new(layer.event_format(format::CordaLines)),
+        Layout::Corda => Box::new(layer.event_format(format::CordaFormatter)),
         Layout::Json => Box::new(layer.json()),
         Layout::Fabric(format) => Box::new(
             layer
-                .event_format(fabric::FabricLines(format.clone()))
+                .event_format(fabric::FabricFormatter(format.clone()))
                 .fmt_fields(fabric::LogfmtFields),
         ),
     }
 }
 
-/// Counts the lines that pass the levels. Fabric counts those that are checked and those that are written; what is below
-/// its levels it does not even check, so that both are the same number.
-struct Counted {
+/// Counts the log lines that pass the level filter.
+///
+/// Fabric has separate counters for checked and written entries. It does not check entries below
+/// the active level, so both counters have the same value.
+struct EntryCounterLayer {
     checked: IntCounterVec,
     written: IntCounterVec,
 }
 
-impl Counted {
+impl EntryCounterLayer {
     fn new(metrics: &Metrics) -> Self {
         Self {
             checked: metrics.counter_family(
@@ -277,7 +290,7 @@ impl Counted {
     }
 }
 
-impl<S: Subscriber> Layer<S> for Counted {
+impl<S: Subscriber> Layer<S> for EntryCounterLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let level = match *event.metadata().level() {
             tracing::Level::ERROR => "error",
@@ -304,9 +317,9 @@ mod tests {
     }
 
     #[test]
-    fn lines_look_as_in_cordas_logs_and_cannot_be_forged() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("logs/node-host.log");
+    fn corda_layout_escapes_control_characters() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("logs/node-host.log");
         let options = Options {
             console: None,
             file: Some(FileOptions::new(&path)),
@@ -335,16 +348,17 @@ mod tests {
         );
     }
 
-    /// Libraries speak at the lowest level about every frame that they send: that must cost nothing.
+    /// Libraries emit a trace event for every frame that they send, so disabled events must cost
+    /// nothing.
     #[test]
-    fn what_is_below_the_levels_is_not_asked_about_again() {
+    fn disabled_callsites_are_cached() {
         use tracing::Metadata;
         use tracing::callsite::{Callsite, Identifier};
         use tracing::field::FieldSet;
         use tracing::metadata::Kind;
         use tracing::subscriber::Interest;
 
-        struct Place;
+        struct TestCallsite;
         static METADATA: Metadata<'static> = Metadata::new(
             "a frame",
             "h2::proto",
@@ -352,17 +366,17 @@ mod tests {
             None,
             None,
             None,
-            FieldSet::new(&[], Identifier(&Place)),
+            FieldSet::new(&[], Identifier(&TestCallsite)),
             Kind::EVENT,
         );
-        impl Callsite for Place {
+        impl Callsite for TestCallsite {
             fn set_interest(&self, _: Interest) {}
             fn metadata(&self) -> &Metadata<'_> {
                 &METADATA
             }
         }
 
-        // As the orderer has it: what the levels let through goes to the console.
+        // The orderer's setup: every line that passes the level filter goes to the console.
         let options = Options {
             console: Some(Level::Trace),
             metrics: Some(Metrics::new()),
@@ -375,27 +389,27 @@ mod tests {
     }
 
     #[test]
-    fn levels_change_while_running() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("node.log");
+    fn levels_change_at_run_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.log");
         let options = Options {
             console: None,
             file: Some(FileOptions::new(&path)),
             ..Options::default()
         };
         let (dispatch, control) = build(&options).unwrap();
-        let speak = || {
+        let log_both = || {
             tracing::debug!(target: "quorate_node::vault", "a");
             tracing::debug!(target: "quorate_messaging", "b");
         };
         tracing::dispatcher::with_default(&dispatch, || {
-            speak();
+            log_both();
             assert!(lines(&path).is_empty());
             control.set("node.vault=debug:info".parse().unwrap());
-            speak();
+            log_both();
             assert_eq!(lines(&path).len(), 1);
             control.set("node=error:debug".parse().unwrap());
-            speak();
+            log_both();
         });
         let lines = lines(&path);
         assert!(lines[1].contains("messaging - b"), "{lines:?}");
@@ -403,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn loggers_that_nobody_has_heard_of_are_told() {
+    fn unmatched_loggers_are_reported() {
         let options = Options {
             console: None,
             ..Options::default()
@@ -412,14 +426,14 @@ mod tests {
         tracing::dispatcher::with_default(&dispatch, || {
             tracing::info!(target: "quorate_messaging::bridge", "a");
             control.set("mesaging,messaging.link=debug:info".parse().unwrap());
-            assert_eq!(control.unheard(), ["mesaging"]);
+            assert_eq!(control.unmatched_loggers(), ["mesaging"]);
         });
     }
 
     #[test]
-    fn json_lines_are_json() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("node.log");
+    fn json_layout_writes_valid_json() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.log");
         let options = Options {
             console: None,
             file: Some(FileOptions::new(&path)),
@@ -433,9 +447,9 @@ mod tests {
     }
 
     #[test]
-    fn fabrics_lines_look_as_in_fabrics_logs() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("orderer.log");
+    fn fabric_layout_matches_fabric() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("orderer.log");
         let metrics = Metrics::new();
         let options = Options {
             spec: LogSpec::fabric("orderer.consensus.etcdraft=debug:exact.=debug:info").unwrap(),
@@ -458,7 +472,7 @@ mod tests {
         });
         let lines = lines(&path);
         assert_eq!(lines.len(), 4, "{lines:#?}");
-        // Time and number vary.
+        // The timestamp and the line's sequence number vary between runs.
         let (head, tail) = lines[0].split_at(5);
         assert_eq!(head, "\u{1b}[34m", "{}", lines[0]);
         assert_eq!(&tail[4..5], "-");

@@ -1,12 +1,12 @@
-//! Spans of OpenTelemetry, exported over OTLP (HTTP with protobuf).
+//! Exports OpenTelemetry spans over OTLP (HTTP with protobuf).
 //!
-//! Who measures something makes a [`Span`] when it is over and gives it to [`Traces`], which costs a place in a queue and
-//! never waits: what does not fit is dropped and counted. A task sends what has come together. A collector that is away
-//! costs spans and nothing else. It is reached by plain HTTP; a collector on the same machine, as is usual, takes care of
-//! encryption.
+//! Instrumented code builds a [`Span`] when an operation finishes and passes it to [`Traces`].
+//! Recording never blocks: if the queue is full, the span is dropped and counted. A background task
+//! sends spans in batches. An unreachable collector only causes spans to be lost. The exporter uses
+//! plain HTTP, and relies on a collector on the same host for encryption.
 //!
-//! The few messages of OTLP that are needed are written by hand (`traces.proto` of OpenTelemetry, version 1): the SDK and its
-//! exporters would bring clients and runtimes of their own for that.
+//! The few OTLP messages needed (OpenTelemetry's `traces.proto`, version 1) are encoded by hand,
+//! because the SDK and its exporters would add their own clients and runtimes.
 
 use std::fmt;
 use std::io;
@@ -20,32 +20,32 @@ use tokio::sync::mpsc;
 
 use crate::{Metrics, Shutdown, Tasks};
 
-/// Spans that wait to be sent.
-const QUEUE: usize = 8_192;
+/// The maximum number of spans waiting to be exported.
+const MAX_QUEUED_SPANS: usize = 8_192;
 
-/// Spans in one request.
-const BATCH: usize = 512;
+/// The maximum number of spans in one export request.
+const MAX_BATCH_SPANS: usize = 512;
 
-/// How long spans are gathered before they are sent.
-const GATHER: Duration = Duration::from_millis(500);
+/// How long the exporter waits for more spans before it sends a partial batch.
+const BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// How long one request may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout for one export request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long it may take when the process is asked to stop.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// The time allowed for an export request after shutdown is requested.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Attempts at one request, and the pause between them.
-const ATTEMPTS: u32 = 3;
-const PAUSE: Duration = Duration::from_secs(1);
+/// The maximum number of attempts to send one batch.
+const MAX_ATTEMPTS: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Most bytes of an answer's first line that are read.
-const STATUS_LINE: u64 = 256;
+/// The maximum number of bytes read from the response's status line.
+const MAX_STATUS_LINE_BYTES: u64 = 256;
 
-/// Longest value of an attribute, in characters.
-const MAX_ATTRIBUTE: usize = 256;
+/// Attribute values are truncated to this many characters.
+const MAX_ATTRIBUTE_CHARS: usize = 256;
 
-/// Where spans go.
+/// The address of an OTLP collector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     host: String,
@@ -53,31 +53,34 @@ pub struct Endpoint {
     path: String,
 }
 
-/// An endpoint cannot be used.
+/// The error returned for an invalid collector address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{text}' is not an address of a collector: {reason}; write http://127.0.0.1:4318")]
+#[error(
+    "'{text}' is not a valid collector address: {reason}; use a URL such as \
+     http://127.0.0.1:4318"
+)]
 pub struct EndpointError {
     text: String,
     reason: &'static str,
 }
 
-/// Where collectors expect spans, below their address.
+/// The default URL path at which collectors accept spans.
 const TRACES_PATH: &str = "/v1/traces";
 
-/// The port of OTLP over HTTP.
+/// The default port of OTLP over HTTP.
 const OTLP_HTTP_PORT: u16 = 4318;
 
 impl FromStr for Endpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
-        let wrong = |reason| EndpointError {
+        let invalid = |reason| EndpointError {
             text: text.chars().take(100).collect(),
             reason,
         };
         let Some(rest) = text.strip_prefix("http://") else {
-            return Err(wrong(
-                "only http is spoken, to a collector nearby, which encrypts",
+            return Err(invalid(
+                "only http:// is supported (use a local collector for encryption)",
             ));
         };
         let (authority, path) = match rest.split_once('/') {
@@ -86,14 +89,16 @@ impl FromStr for Endpoint {
         };
         let (host, port) = match authority.rsplit_once(':') {
             Some((host, port)) if !port.ends_with(']') => {
-                let port = port.parse().map_err(|_| wrong("its port is no port"))?;
+                let port = port.parse().map_err(|_| invalid("the port is invalid"))?;
                 (host, port)
             }
             _ => (authority, OTLP_HTTP_PORT),
         };
-        let odd = |c: char| c.is_ascii_whitespace() || c.is_control();
-        if host.is_empty() || host.contains(odd) || path.contains(odd) {
-            return Err(wrong("it names no host"));
+        let is_illegal = |c: char| c.is_ascii_whitespace() || c.is_control();
+        if host.is_empty() || host.contains(is_illegal) || path.contains(is_illegal) {
+            return Err(invalid(
+                "the host is missing, or the URL contains whitespace or control characters",
+            ));
         }
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let path = match path.as_str() {
@@ -114,64 +119,64 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// The side of a conversation that a span tells of.
+/// The OpenTelemetry span kind, which gives the span's role in an exchange between processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpanKind {
-    /// Work within the process.
+    /// An operation within the process.
     Internal = 1,
-    /// The answer to a call.
+    /// The handling of a request from a client.
     Server = 2,
-    /// A message on its way out.
+    /// The sending of a message.
     Producer = 4,
-    /// A message that came in.
+    /// The receipt of a message.
     Consumer = 5,
 }
 
-/// Something that took its time, and is over.
+/// A finished, timed operation in a distributed trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Span {
-    /// The whole that it belongs to.
-    pub trace: [u8; 16],
-    /// Its own id.
-    pub span: [u8; 8],
-    /// What caused it.
-    pub parent: Option<[u8; 8]>,
-    /// What it is called.
+    /// The id of the trace that the span belongs to.
+    pub trace_id: [u8; 16],
+    /// The id of this span.
+    pub span_id: [u8; 8],
+    /// The id of the parent span, or `None` for a root span.
+    pub parent_id: Option<[u8; 8]>,
+    /// The name of the operation.
     pub name: String,
-    /// Its side.
+    /// The span's kind, such as server or producer.
     pub kind: SpanKind,
-    /// When it began and ended, in microseconds since 1970.
+    /// The start and end times, in microseconds since the Unix epoch.
     pub times: (i64, i64),
-    /// What else is known. No secrets.
+    /// Key-value attributes of the operation. They must not contain secrets.
     pub attributes: Vec<(&'static str, String)>,
-    /// What went wrong, if it did.
+    /// The error message, if the operation failed.
     pub error: Option<String>,
 }
 
-/// Takes spans. Cheap to clone; off, it takes nothing.
+/// A handle for recording spans. Cheap to clone. If tracing is disabled, spans are discarded.
 #[derive(Clone)]
-pub struct Traces(Option<Arrivals>);
+pub struct Traces(Option<SpanSender>);
 
 #[derive(Clone)]
-struct Arrivals {
+struct SpanSender {
     queue: mpsc::Sender<Span>,
     dropped: IntCounter,
 }
 
 impl fmt::Debug for Traces {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.is_on() { "on" } else { "off" })
+        f.write_str(if self.is_enabled() { "on" } else { "off" })
     }
 }
 
 impl Traces {
-    /// Nothing is traced.
-    pub fn off() -> Self {
+    /// Returns a handle that discards all spans.
+    pub fn disabled() -> Self {
         Self(None)
     }
 
-    /// Spans are sent to `endpoint` by a task in `tasks`, as those of `resource` (`service.name` and what else describes
-    /// the process).
+    /// Spawns a task in `tasks` that exports spans to `endpoint`. `resource` holds the attributes
+    /// that describe the process, such as `service.name`.
     pub fn start(
         endpoint: Endpoint,
         resource: Vec<(&'static str, String)>,
@@ -180,13 +185,13 @@ impl Traces {
     ) -> Self {
         let dropped = metrics.counter(
             "quorate_traces_dropped_total",
-            "Spans that were not sent: the collector was away or too slow.",
+            "Spans dropped because the collector was unreachable or too slow.",
         );
         let sent = metrics.counter(
             "quorate_traces_sent_total",
-            "Spans that the collector has taken.",
+            "Spans accepted by the collector.",
         );
-        let (queue, spans) = mpsc::channel(QUEUE);
+        let (queue, spans) = mpsc::channel(MAX_QUEUED_SPANS);
         let exporter = Exporter {
             endpoint,
             resource,
@@ -196,20 +201,20 @@ impl Traces {
         };
         let shutdown = tasks.shutdown().clone();
         tasks.spawn("traces", exporter.run(shutdown));
-        Self(Some(Arrivals { queue, dropped }))
+        Self(Some(SpanSender { queue, dropped }))
     }
 
-    /// Whether it is worth the while to make spans.
-    pub fn is_on(&self) -> bool {
+    /// Returns whether tracing is enabled. Callers can skip building spans if it is not.
+    pub fn is_enabled(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Takes a span, or drops it if too many wait.
+    /// Queues a span for export, or drops it if the queue is full.
     pub fn record(&self, span: Span) {
-        if let Some(arrivals) = &self.0
-            && arrivals.queue.try_send(span).is_err()
+        if let Some(sender) = &self.0
+            && sender.queue.try_send(span).is_err()
         {
-            arrivals.dropped.inc();
+            sender.dropped.inc();
         }
     }
 }
@@ -223,22 +228,22 @@ struct Exporter {
 }
 
 impl Exporter {
-    /// Sends until shutdown is requested; then once what is there.
+    /// Exports batches until shutdown is requested, then sends one final batch of queued spans.
     async fn run(mut self, shutdown: Shutdown) {
-        let mut silent = false;
+        let mut outage_logged = false;
         loop {
             let mut batch = Vec::new();
             let stopping = tokio::select! {
                 () = shutdown.requested() => true,
-                taken = self.spans.recv_many(&mut batch, BATCH) => taken == 0,
+                received = self.spans.recv_many(&mut batch, MAX_BATCH_SPANS) => received == 0,
             };
-            if !stopping && batch.len() < BATCH {
+            if !stopping && batch.len() < MAX_BATCH_SPANS {
                 tokio::select! {
                     () = shutdown.requested() => {}
-                    () = tokio::time::sleep(GATHER) => {}
+                    () = tokio::time::sleep(BATCH_DELAY) => {}
                 }
             }
-            while batch.len() < BATCH
+            while batch.len() < MAX_BATCH_SPANS
                 && let Ok(span) = self.spans.try_recv()
             {
                 batch.push(span);
@@ -248,13 +253,13 @@ impl Exporter {
                 match outcome {
                     Ok(()) => {
                         self.sent.inc_by(batch.len() as u64);
-                        silent = false;
+                        outage_logged = false;
                     }
                     Err(error) => {
                         self.dropped.inc_by(batch.len() as u64);
-                        // Once per outage: nothing but traces is lost.
-                        if !std::mem::replace(&mut silent, true) {
-                            tracing::warn!(collector = %self.endpoint, %error, "spans could not be sent and are dropped");
+                        // Warn only once per outage, because only spans are lost.
+                        if !std::mem::replace(&mut outage_logged, true) {
+                            tracing::warn!(collector = %self.endpoint, %error, "cannot export spans; dropping them");
                         }
                     }
                 }
@@ -269,22 +274,22 @@ impl Exporter {
         let body = request(&self.resource, batch);
         let mut attempt = 1;
         loop {
-            let farewell = async {
+            let shutdown_timeout = async {
                 shutdown.requested().await;
-                tokio::time::sleep(FAREWELL).await;
+                tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
             };
-            let posted = tokio::select! {
-                posted = tokio::time::timeout(PATIENCE, self.post(&body)) => posted,
-                () = farewell => Ok(Err(io::ErrorKind::TimedOut.into())),
+            let post_result = tokio::select! {
+                post_result = tokio::time::timeout(REQUEST_TIMEOUT, self.post(&body)) => post_result,
+                () = shutdown_timeout => Ok(Err(io::ErrorKind::TimedOut.into())),
             };
-            let error = match posted {
+            let error = match post_result {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => error,
                 Err(_) => io::ErrorKind::TimedOut.into(),
             };
-            // What the collector does not understand it does not understand the next time either.
+            // Do not retry a request that the collector rejected as invalid.
             if error.kind() == io::ErrorKind::InvalidData
-                || attempt == ATTEMPTS
+                || attempt == MAX_ATTEMPTS
                 || shutdown.is_requested()
             {
                 return Err(error);
@@ -292,12 +297,13 @@ impl Exporter {
             attempt += 1;
             tokio::select! {
                 () = shutdown.requested() => {}
-                () = tokio::time::sleep(PAUSE) => {}
+                () = tokio::time::sleep(RETRY_DELAY) => {}
             }
         }
     }
 
-    /// One request on a connection of its own: there are two in a second at the most.
+    /// Sends one request on a new connection. Requests are infrequent, about two per second, so
+    /// connections are not reused.
     async fn post(&self, body: &[u8]) -> io::Result<()> {
         let Endpoint { host, port, path } = &self.endpoint;
         let mut stream = TcpStream::connect((host.as_str(), *port)).await?;
@@ -309,27 +315,32 @@ impl Exporter {
         stream.write_all(head.as_bytes()).await?;
         stream.write_all(body).await?;
         let mut line = Vec::new();
-        let mut answer = stream.take(STATUS_LINE);
-        while !line.contains(&b'\n') && answer.read_buf(&mut line).await? > 0 {}
+        let mut response = stream.take(MAX_STATUS_LINE_BYTES);
+        while !line.contains(&b'\n') && response.read_buf(&mut line).await? > 0 {}
         let line = String::from_utf8_lossy(&line);
         let status = line.split(' ').nth(1).unwrap_or_default();
         match status.as_bytes().first() {
             Some(b'2') => Ok(()),
-            Some(b'5') => Err(io::Error::other(format!("it answers {status}"))),
-            _ if status == "429" => Err(io::Error::other("it is busy")),
+            Some(b'5') => Err(io::Error::other(format!(
+                "the collector returned HTTP status {status}"
+            ))),
+            _ if status == "429" => Err(io::Error::other("the collector is overloaded")),
             _ => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("it answers '{}'", line.lines().next().unwrap_or_default()),
+                format!(
+                    "unexpected response from the collector: '{}'",
+                    line.lines().next().unwrap_or_default()
+                ),
             )),
         }
     }
 }
 
-/// Protobuf, as far as it is needed.
+/// A minimal protobuf encoder.
 #[derive(Default)]
-struct Message(Vec<u8>);
+struct ProtoWriter(Vec<u8>);
 
-impl Message {
+impl ProtoWriter {
     fn varint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.0.push((value as u8 & 0x7f) | 0x80);
@@ -363,9 +374,9 @@ impl Message {
         self.bytes(field, &inner.0)
     }
 
-    /// A `KeyValue` whose value is text.
+    /// Encodes an OTLP `KeyValue` with a string value.
     fn attribute(&mut self, field: u64, key: &str, value: &str) -> &mut Self {
-        let value: String = value.chars().take(MAX_ATTRIBUTE).collect();
+        let value: String = value.chars().take(MAX_ATTRIBUTE_CHARS).collect();
         self.message(field, |pair| {
             pair.bytes(1, key.as_bytes());
             pair.message(2, |any| {
@@ -375,34 +386,34 @@ impl Message {
     }
 }
 
-/// The status code that says that something went wrong.
+/// The OTLP status code of a failed span.
 const STATUS_ERROR: u64 = 2;
 
-/// `ExportTraceServiceRequest`.
+/// Encodes an OTLP `ExportTraceServiceRequest`.
 fn request(resource: &[(&'static str, String)], spans: &[Span]) -> Vec<u8> {
-    let mut request = Message::default();
-    request.message(1, |of_resource| {
-        of_resource.message(1, |described| {
+    let mut request = ProtoWriter::default();
+    request.message(1, |resource_spans| {
+        resource_spans.message(1, |resource_message| {
             for (key, value) in resource {
-                described.attribute(1, key, value);
+                resource_message.attribute(1, key, value);
             }
         });
-        of_resource.message(2, |of_scope| {
-            of_scope.message(1, |scope| {
+        resource_spans.message(2, |scope_spans| {
+            scope_spans.message(1, |scope| {
                 scope.bytes(1, b"quorate");
             });
             for span in spans {
-                of_scope.message(2, |message| write_span(message, span));
+                scope_spans.message(2, |message| write_span(message, span));
             }
         });
     });
     request.0
 }
 
-fn write_span(message: &mut Message, span: &Span) {
+fn write_span(message: &mut ProtoWriter, span: &Span) {
     let nanos = |micros: i64| u64::try_from(micros).unwrap_or(0).saturating_mul(1_000);
-    message.bytes(1, &span.trace).bytes(2, &span.span);
-    if let Some(parent) = &span.parent {
+    message.bytes(1, &span.trace_id).bytes(2, &span.span_id);
+    if let Some(parent) = &span.parent_id {
         message.bytes(4, parent);
     }
     message
@@ -414,7 +425,7 @@ fn write_span(message: &mut Message, span: &Span) {
         message.attribute(9, key, value);
     }
     if let Some(error) = &span.error {
-        let error: String = error.chars().take(MAX_ATTRIBUTE).collect();
+        let error: String = error.chars().take(MAX_ATTRIBUTE_CHARS).collect();
         message.message(15, |status| {
             status.bytes(2, error.as_bytes()).number(3, STATUS_ERROR);
         });
@@ -426,13 +437,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_read_and_refused() {
-        for (text, shown) in [
+    fn endpoints_are_parsed_and_validated() {
+        for (text, expected) in [
             ("http://127.0.0.1:4318", "http://127.0.0.1:4318/v1/traces"),
             ("http://collector", "http://collector:4318/v1/traces"),
             ("http://c:80/otlp/v1/traces", "http://c:80/otlp/v1/traces"),
         ] {
-            assert_eq!(text.parse::<Endpoint>().unwrap().to_string(), shown);
+            assert_eq!(text.parse::<Endpoint>().unwrap().to_string(), expected);
         }
         for text in ["https://c", "c:4318", "http://", "http://c:x", "http://a b"] {
             assert!(text.parse::<Endpoint>().is_err(), "{text}");

@@ -1,4 +1,4 @@
-//! What many channels cost a cluster of orderers to which nobody sends anything.
+//! Measures the cost of many idle channels in an orderer cluster.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -9,41 +9,42 @@ use futures::future::try_join_all;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::{Arguments, Settings, prepare, print, processes};
-use crate::bench::processes::{Memory, OTHERS};
-use crate::bench::report::{memory, millis, percentile};
+use super::{Arguments, Settings, prepare, print_report, running_processes};
+use crate::bench::processes::{MemoryUsage, OTHERS};
+use crate::bench::report::{format_memory, millis, percentile};
 use crate::local_orderers::{LocalOrderer, LocalOrderers};
 
-/// How long all channels may take to have leaders.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Pause between two looks at an orderer that has not yet.
-const POLL: Duration = Duration::from_millis(20);
+/// Timeout for all channels to elect a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Poll interval while waiting for an orderer to become ready.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What was found.
+/// The result of the idle-channel benchmark.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
     #[serde(flatten)]
     settings: Settings,
     channels: u32,
-    /// Each orderer was asked to join one after the other, all orderers at the same time.
+    /// Time to join all channels. Each orderer joins them sequentially, and the orderers work in
+    /// parallel.
     joined_seconds: f64,
     join_millis_p50: f64,
     join_millis_p99: f64,
-    /// From the last join until every channel had a leader.
+    /// Time from the last join until every channel had a leader.
     led_seconds: f64,
-    /// Over how many seconds the processor time was measured.
+    /// Duration of the idle CPU measurement.
     idle_seconds: f64,
-    /// Cores that each orderer has used of it, and everybody else.
+    /// CPU usage of each process while the cluster is idle, in cores.
     cores: Vec<(String, f64)>,
-    idle: Vec<Memory>,
-    pages: Vec<Page>,
-    restarts: Vec<Restart>,
+    idle: Vec<MemoryUsage>,
+    pages: Vec<PageTiming>,
+    restarts: Vec<RestartTiming>,
 }
 
-/// A page of the operations endpoint.
+/// The size and response time of one page of the operations endpoint.
 #[derive(Serialize)]
-struct Page {
+struct PageTiming {
     path: &'static str,
     bytes: usize,
     millis: f64,
@@ -51,62 +52,67 @@ struct Page {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Restart {
-    what: &'static str,
+struct RestartTiming {
+    scenario: &'static str,
     healthy_seconds: f64,
-    /// Until every channel had a leader that the orderer knows, on all that were started.
+    /// Time until every restarted orderer knew the leader of every channel.
     ready_seconds: f64,
 }
 
 pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     let (mut cluster, settings) = prepare(arguments, 0, arguments.committed).await?;
     let names = (0..count).map(|number| format!("channel-{number:04}"));
-    let blocks = names.map(|name| cluster.genesis_of(&name));
+    let blocks = names.map(|name| cluster.build_genesis(&name));
     let blocks = blocks.collect::<Result<Vec<_>>>()?;
     for orderer in &mut cluster.orderers {
         orderer.spawn()?;
-        orderer.serving().await?;
+        orderer.wait_until_serving().await?;
     }
-    let began = Instant::now();
-    let joining = (0..cluster.orderers.len()).map(|index| join(&cluster, index, &blocks));
+    let started_at = Instant::now();
+    let joining =
+        (0..cluster.orderers.len()).map(|index| join_all_channels(&cluster, index, &blocks));
     let mut joins: Vec<Duration> = try_join_all(joining).await?.into_iter().flatten().collect();
     joins.sort_unstable();
-    let joined = began.elapsed();
-    let led = ready(&cluster.orderers).await?;
+    let joined = started_at.elapsed();
+    let election_time = wait_for_leaders(&cluster.orderers).await?;
 
     sleep(Duration::from_secs(arguments.warmup)).await;
-    let watched = processes(&cluster);
-    let (before, began) = (watched.cpu()?, Instant::now());
+    let monitored = running_processes(&cluster);
+    let (before, started_at) = (monitored.cpu()?, Instant::now());
     sleep(Duration::from_secs(arguments.seconds)).await;
-    let (after, idle_seconds) = (watched.cpu()?, began.elapsed().as_secs_f64());
+    let (after, idle_seconds) = (monitored.cpu()?, started_at.elapsed().as_secs_f64());
     let cores = after.into_iter().zip(before);
     let cores = cores.map(|((name, after), (_, before))| (name, (after - before) / idle_seconds));
     let cores = cores.collect();
-    let idle = watched.memory()?;
+    let idle = monitored.memory()?;
 
     let mut pages = Vec::new();
     for path in ["/metrics", "/readyz", "/healthz/detailed"] {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let (status, body) = cluster.orderers[0].get(path).await?;
         if status != 200 {
-            bail!("{path} answers {status}");
+            bail!("{path} returned HTTP status {status}");
         }
-        pages.push(Page {
+        pages.push(PageTiming {
             path,
             bytes: body.len(),
-            millis: millis(began.elapsed()),
+            millis: millis(started_at.elapsed()),
         });
     }
 
-    let one = 0..1;
+    let first_only = 0..1;
     let all = 0..cluster.orderers.len();
     let mut restarts = Vec::new();
-    for (what, whom, kill) in [
-        ("one, after an orderly end", one.clone(), false),
-        ("one, after kill -9", one, true),
-        ("all, after kill -9", all, true),
+    for (scenario, range, kill) in [
+        (
+            "one orderer, after a graceful shutdown",
+            first_only.clone(),
+            false,
+        ),
+        ("one orderer, after kill -9", first_only, true),
+        ("all orderers, after kill -9", all, true),
     ] {
-        let orderers = &mut cluster.orderers[whom];
+        let orderers = &mut cluster.orderers[range];
         for orderer in orderers.iter_mut() {
             if kill {
                 orderer.kill()?;
@@ -114,19 +120,19 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
                 orderer.stop().await?;
             }
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         for orderer in orderers.iter_mut() {
             orderer.spawn()?;
         }
         for orderer in orderers.iter_mut() {
-            orderer.serving().await?;
+            orderer.wait_until_serving().await?;
         }
-        let healthy_seconds = began.elapsed().as_secs_f64();
-        ready(orderers).await?;
-        restarts.push(Restart {
-            what,
+        let healthy_seconds = started_at.elapsed().as_secs_f64();
+        wait_for_leaders(orderers).await?;
+        restarts.push(RestartTiming {
+            scenario,
             healthy_seconds,
-            ready_seconds: began.elapsed().as_secs_f64(),
+            ready_seconds: started_at.elapsed().as_secs_f64(),
         });
     }
     cluster.stop().await?;
@@ -137,52 +143,58 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
         joined_seconds: joined.as_secs_f64(),
         join_millis_p50: millis(percentile(&joins, 0.50)),
         join_millis_p99: millis(percentile(&joins, 0.99)),
-        led_seconds: led.as_secs_f64(),
+        led_seconds: election_time.as_secs_f64(),
         idle_seconds,
         cores,
         idle,
         pages,
         restarts,
     };
-    print(&report, arguments.json)?;
+    print_report(&report, arguments.json)?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Makes an orderer join all channels, one after the other, as an operator's script does; how long each took.
-async fn join(cluster: &LocalOrderers, index: usize, blocks: &[Vec<u8>]) -> Result<Vec<Duration>> {
+/// Joins an orderer to all channels sequentially, as an operator's script would. Returns the
+/// duration of each join.
+async fn join_all_channels(
+    cluster: &LocalOrderers,
+    index: usize,
+    blocks: &[Vec<u8>],
+) -> Result<Vec<Duration>> {
     let admin = cluster.admin(index)?;
     let mut times = Vec::with_capacity(blocks.len());
     for block in blocks {
-        let began = Instant::now();
+        let started_at = Instant::now();
         admin.join(block).await?;
-        times.push(began.elapsed());
+        times.push(started_at.elapsed());
     }
     Ok(times)
 }
 
-/// Waits until every orderer knows a leader of every channel.
-async fn ready(orderers: &[LocalOrderer]) -> Result<Duration> {
-    let began = Instant::now();
+/// Waits until every orderer knows the leader of every channel. Returns the time waited.
+async fn wait_for_leaders(orderers: &[LocalOrderer]) -> Result<Duration> {
+    let started_at = Instant::now();
     for orderer in orderers {
         while !matches!(orderer.get("/readyz").await, Ok((200, _))) {
-            if began.elapsed() > PATIENCE {
+            if started_at.elapsed() > LEADER_TIMEOUT {
                 bail!(
-                    "not every channel of {} has a leader after {} s",
+                    "some channels of {} still have no leader after {} s",
                     orderer.label,
-                    PATIENCE.as_secs()
+                    LEADER_TIMEOUT.as_secs()
                 );
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
-    Ok(began.elapsed())
+    Ok(started_at.elapsed())
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "Channels    {} on every orderer, joined in {:.1} s (p50 {:.1} ms, p99 {:.1} ms); all led {:.1} s later",
+            "Channels    {} on every orderer, joined in {:.1} s (p50 {:.1} ms, p99 {:.1} \
+             ms); all had a leader {:.1} s later",
             self.channels,
             self.joined_seconds,
             self.join_millis_p50,
@@ -191,7 +203,7 @@ impl fmt::Display for Report {
         )?;
         let cores = self.cores.iter().map(|(name, cores)| {
             let name = if name == OTHERS {
-                "everybody else"
+                "other processes"
             } else {
                 name
             };
@@ -203,8 +215,8 @@ impl fmt::Display for Report {
             cores.collect::<Vec<_>>().join(", "),
             self.idle_seconds
         )?;
-        writeln!(f, "{}", memory("Idle", &self.idle))?;
-        for Page {
+        writeln!(f, "{}", format_memory("Idle", &self.idle))?;
+        for PageTiming {
             path,
             bytes,
             millis,
@@ -213,13 +225,14 @@ impl fmt::Display for Report {
             writeln!(f, "Page        {path}: {bytes} bytes in {millis:.1} ms")?;
         }
         let restarts = self.restarts.iter().map(
-            |Restart {
-                 what,
+            |RestartTiming {
+                 scenario,
                  healthy_seconds,
                  ready_seconds,
              }| {
                 format!(
-                    "Restart     {what}: healthy after {healthy_seconds:.2} s, every channel led after {ready_seconds:.2} s"
+                    "Restart     {scenario}: healthy after {healthy_seconds:.2} s, all \
+                     channels had a leader after {ready_seconds:.2} s"
                 )
             },
         );

@@ -1,4 +1,5 @@
-//! How long clients wait when the leader is killed under a steady load, and whether anything is lost that they were told of.
+//! Measures leader failover under a steady load: how long clients wait, and whether acknowledged
+//! messages are lost.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -8,71 +9,73 @@ use anyhow::{Result, ensure};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::{Arguments, Settings, prepare, print};
-use crate::local_orderers::takeover::{Chain, Takeover};
+use super::{Arguments, Settings, prepare, print_report};
+use crate::local_orderers::takeover::{ChainSummary, FailoverLoad};
 
-/// How long an acknowledged message may take to be in the chain.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Pause between two looks at it.
-const POLL: Duration = Duration::from_millis(200);
-/// Messages per second, unless said otherwise.
-const RATE: u32 = 200;
+/// Timeout for an acknowledged message to appear in the chain.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Poll interval while waiting for acknowledged messages to appear in the chain.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Messages per second if `--rate` is not given.
+const DEFAULT_RATE: u32 = 200;
 
-/// What was found.
+/// The result of the failover benchmark.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
     #[serde(flatten)]
     settings: Settings,
     rate: u32,
-    /// The longest time between two acknowledgements.
+    /// The longest gap between two acknowledgements.
     gap_seconds: f64,
     acknowledged: usize,
-    /// Messages that had no answer, or found no leader. Clients send them again.
+    /// Number of messages that got no response or were rejected for lack of a leader. A client
+    /// would resend them.
     unanswered: usize,
-    /// Acknowledged, and not in the chain.
+    /// Number of acknowledged messages that are missing from the chain.
     lost: usize,
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     ensure!(
         arguments.orderers >= 3,
-        "--kill-leader needs --orderers 3 or more: fewer do not go on without one"
+        "--kill-leader requires --orderers 3 or more: a smaller cluster loses its quorum \
+         when one orderer fails"
     );
     let (mut cluster, settings) = prepare(arguments, 0, arguments.committed).await?;
-    let rate = arguments.rate.unwrap_or(RATE).max(1);
+    let rate = arguments.rate.unwrap_or(DEFAULT_RATE).max(1);
     let messages = rate as usize * arguments.seconds as usize;
-    let load = Takeover {
+    let load = FailoverLoad {
         messages,
         bytes: arguments.bytes as usize,
         in_flight: arguments.in_flight as usize,
-        pause: Some(Duration::from_secs(1) / rate),
+        interval: Some(Duration::from_secs(1) / rate),
         kill_after: (messages / 4).max(1),
     };
     cluster.start().await?;
-    let seen = load.run(&mut cluster, |_, _, _| ()).await?;
-    let successor = cluster.leader().await?;
-    // What was acknowledged last may still be on its way into a block.
-    let deadline = Instant::now() + PATIENCE;
+    let outcome = load.run(&mut cluster, |_, _, _| ()).await?;
+    let new_leader = cluster.leader().await?;
+    // The most recently acknowledged messages may not be in a block yet.
+    let deadline = Instant::now() + COMMIT_TIMEOUT;
     let lost = loop {
-        let height = cluster.orderers[successor].height().await?;
-        let chain = Chain::read(&cluster, successor, height).await?;
-        match seen.lost(&chain) {
+        let height = cluster.orderers[new_leader].height().await?;
+        let chain = ChainSummary::read(&cluster, new_leader, height).await?;
+        match outcome.lost(&chain) {
             0 => break 0,
             lost if Instant::now() > deadline => break lost,
-            _ => sleep(POLL).await,
+            _ => sleep(POLL_INTERVAL).await,
         }
     };
     cluster.stop().await?;
     let report = Report {
         settings,
         rate,
-        gap_seconds: seen.gap.as_secs_f64(),
-        acknowledged: seen.acknowledged(),
-        unanswered: seen.unanswered,
+        gap_seconds: outcome.longest_gap.as_secs_f64(),
+        acknowledged: outcome.acknowledged(),
+        unanswered: outcome.unacknowledged,
         lost,
     };
-    print(&report, arguments.json)?;
+    print_report(&report, arguments.json)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -80,8 +83,8 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "Killed      under {}/s the leader's death was felt for {:.2} s: {} messages acknowledged, {} of them lost, {} to be \
-             sent again",
+            "Killed      at {}/s, leader failover took {:.2} s: {} messages acknowledged, {} \
+             of them lost, {} to be resent",
             self.rate, self.gap_seconds, self.acknowledged, self.lost, self.unanswered
         )
     }

@@ -1,4 +1,5 @@
-//! How fast a new orderer fetches what others have stored, and how soon orderers serve that are started again with it.
+//! Measures how fast a new orderer fetches a large ledger, and how long orderers with that ledger
+//! take to restart.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -17,80 +18,84 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::{Arguments, POOL, Sender, Settings, pool, prepare, print, processes};
+use super::{
+    Arguments, BroadcastSender, POOL_SIZE, Settings, build_pool, prepare, print_report,
+    running_processes,
+};
 use crate::local_orderers::LocalOrderers;
 
-/// How long a new orderer may take to have everything, and one that was started again to serve.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// Pause between two looks at it.
-const POLL: Duration = Duration::from_millis(2);
+/// Timeout for a new orderer to catch up, and for restarted orderers to resume ordering.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
+/// Poll interval while waiting for a catch-up or a restart.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What is written at a time to know how fast the disk is.
+/// The buffer that is written repeatedly to measure disk throughput.
 static CHUNK: [u8; 1 << 20] = [0x51; 1 << 20];
-/// How many times.
-const CHUNKS: u32 = 256;
+/// Number of times that [`CHUNK`] is written.
+const CHUNK_COUNT: u32 = 256;
 
-/// What was found.
+/// The result of the catch-up and restart benchmark.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
     #[serde(flatten)]
     settings: Settings,
-    /// Bytes that the disk takes in a second when many are written and then made durable.
+    /// Disk throughput for a large sequential write followed by one sync.
     disk_bytes_per_second: f64,
     messages: u32,
     blocks: u64,
-    /// From the request to join until the new orderer had all blocks.
+    /// Time from the join request until the new orderer had all blocks.
     fetched_seconds: f64,
     fetched_per_second: f64,
-    /// Seconds of CPU meanwhile.
+    /// CPU seconds used by each process during the catch-up.
     cpu: Vec<(String, f64)>,
-    restarts: Vec<Restart>,
+    restarts: Vec<RestartTiming>,
 }
 
-/// All orderers of the channel were started again.
+/// Timings for a restart of all the channel's orderers.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Restart {
-    what: &'static str,
-    /// From the start of the processes until all were healthy.
+struct RestartTiming {
+    scenario: &'static str,
+    /// Time from starting the processes until all of them were healthy.
     healthy_seconds: f64,
-    /// … until the first message stood in a block.
+    /// Time from starting the processes until the first new message was in a block.
     serving_seconds: f64,
 }
 
 pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
-    // A message that is acknowledged stands in a block: nothing has to be counted.
+    // With committed acknowledgements, every acknowledged message is in a block, so the blocks need
+    // not be read.
     let (mut cluster, settings) = prepare(arguments, 1, true).await?;
-    let disk_bytes_per_second = write(cluster.path())?;
-    let pool = pool(&cluster, POOL.min(count as usize), arguments)?;
+    let disk_bytes_per_second = disk_throughput(cluster.path())?;
+    let pool = build_pool(&cluster, POOL_SIZE.min(count as usize), arguments)?;
     cluster.start().await?;
-    store(&cluster, arguments, &pool, count as usize).await?;
+    order_messages(&cluster, arguments, &pool, count as usize).await?;
     let blocks = cluster.orderers[0].height().await?;
 
     let consenters = usize::from(arguments.orderers);
     let spare = consenters;
     cluster.orderers[spare].spawn()?;
-    cluster.orderers[spare].serving().await?;
-    let watched = processes(&cluster);
-    let (before, began) = (watched.cpu()?, Instant::now());
+    cluster.orderers[spare].wait_until_serving().await?;
+    let monitored = running_processes(&cluster);
+    let (before, started_at) = (monitored.cpu()?, Instant::now());
     cluster.admin(spare)?.join(cluster.genesis()).await?;
     while cluster.orderers[spare].height().await? < blocks {
         ensure!(
-            began.elapsed() < PATIENCE,
-            "the new orderer does not have everything after {} s",
-            PATIENCE.as_secs()
+            started_at.elapsed() < CATCH_UP_TIMEOUT,
+            "the new orderer did not catch up within {} s",
+            CATCH_UP_TIMEOUT.as_secs()
         );
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
-    let fetched_seconds = began.elapsed().as_secs_f64();
-    let cpu = watched.cpu()?.into_iter().zip(before);
+    let fetched_seconds = started_at.elapsed().as_secs_f64();
+    let cpu = monitored.cpu()?.into_iter().zip(before);
     let cpu = cpu.map(|((name, after), (_, before))| (name, after - before));
     let cpu = cpu.collect();
     cluster.orderers[spare].stop().await?;
 
     let mut restarts = Vec::new();
-    for (what, kill) in [("an orderly end", false), ("kill -9", true)] {
+    for (scenario, kill) in [("a graceful shutdown", false), ("kill -9", true)] {
         for orderer in &mut cluster.orderers[..consenters] {
             if kill {
                 orderer.kill()?;
@@ -98,26 +103,26 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
                 orderer.stop().await?;
             }
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         for orderer in &mut cluster.orderers[..consenters] {
             orderer.spawn()?;
         }
         for orderer in &mut cluster.orderers[..consenters] {
-            orderer.serving().await?;
+            orderer.wait_until_serving().await?;
         }
-        let healthy_seconds = began.elapsed().as_secs_f64();
-        while !taken(&cluster, &pool[0]).await {
+        let healthy_seconds = started_at.elapsed().as_secs_f64();
+        while !try_order(&cluster, &pool[0]).await {
             ensure!(
-                began.elapsed() < PATIENCE,
-                "nothing is ordered {} s after a restart",
-                PATIENCE.as_secs()
+                started_at.elapsed() < CATCH_UP_TIMEOUT,
+                "ordering did not resume within {} s of the restart",
+                CATCH_UP_TIMEOUT.as_secs()
             );
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
-        restarts.push(Restart {
-            what,
+        restarts.push(RestartTiming {
+            scenario,
             healthy_seconds,
-            serving_seconds: began.elapsed().as_secs_f64(),
+            serving_seconds: started_at.elapsed().as_secs_f64(),
         });
     }
     cluster.stop().await?;
@@ -132,28 +137,28 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
         cpu,
         restarts,
     };
-    print(&report, arguments.json)?;
+    print_report(&report, arguments.json)?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn write(directory: &Path) -> Result<f64> {
+fn disk_throughput(directory: &Path) -> Result<f64> {
     let path = directory.join("limit-measurement");
     let measured = (|| {
         let mut file = File::create(&path)?;
-        let began = Instant::now();
-        for _ in 0..CHUNKS {
+        let started_at = Instant::now();
+        for _ in 0..CHUNK_COUNT {
             file.write_all(&CHUNK)?;
         }
         file.sync_data()?;
-        let bytes = f64::from(CHUNKS) * CHUNK.len() as f64;
-        Ok::<_, std::io::Error>(bytes / began.elapsed().as_secs_f64())
+        let bytes = f64::from(CHUNK_COUNT) * CHUNK.len() as f64;
+        Ok::<_, std::io::Error>(bytes / started_at.elapsed().as_secs_f64())
     })();
     let _ = fs::remove_file(&path);
-    measured.context("measuring the disk")
+    measured.context("cannot measure disk throughput")
 }
 
-/// Has `count` messages ordered.
-async fn store(
+/// Broadcasts `count` messages and waits until all are acknowledged.
+async fn order_messages(
     cluster: &LocalOrderers,
     arguments: &Arguments,
     pool: &Arc<Vec<RawEnvelope>>,
@@ -165,15 +170,15 @@ async fn store(
         let client = cluster
             .connect(index % usize::from(arguments.orderers))
             .await?;
-        let sender = Sender {
+        let sender = BroadcastSender {
             pool: pool.clone(),
-            sent: Arc::new((0..pool.len()).map(|_| Default::default()).collect()),
+            send_times: Arc::new((0..pool.len()).map(|_| Default::default()).collect()),
             stop: Arc::new(AtomicBool::new(false)),
             limit: (count + index) / connections,
             first: index % pool.len(),
             step: connections,
             in_flight: (arguments.in_flight as usize / connections).max(1),
-            pause: None,
+            interval: None,
         };
         senders.spawn(sender.run(client));
     }
@@ -183,19 +188,19 @@ async fn store(
     Ok(())
 }
 
-/// Whether the first orderer takes a message and has it ordered.
-async fn taken(cluster: &LocalOrderers, message: &RawEnvelope) -> bool {
+/// Broadcasts `message` to the first orderer and returns whether it was ordered.
+async fn try_order(cluster: &LocalOrderers, message: &RawEnvelope) -> bool {
     let exchange = async {
         let mut client = cluster.connect(0).await?;
-        // The request stream stays open: its end would be the end of the call.
+        // Keep the request stream open, because closing it would end the call.
         let requests = futures::stream::iter([message.clone()]).chain(futures::stream::pending());
-        let mut answers = client.broadcast(requests).await?;
-        match answers.message().await? {
-            Some(answer) if answer.status() == Status::Success => Ok(()),
-            _ => bail!("not taken"),
+        let mut responses = client.broadcast(requests).await?;
+        match responses.message().await? {
+            Some(response) if response.status() == Status::Success => Ok(()),
+            _ => bail!("the orderer did not accept the message"),
         }
     };
-    matches!(timeout(PATIENCE, exchange).await, Ok(Ok(())))
+    matches!(timeout(CATCH_UP_TIMEOUT, exchange).await, Ok(Ok(())))
 }
 
 impl fmt::Display for Report {
@@ -206,7 +211,7 @@ impl fmt::Display for Report {
             .collect();
         writeln!(
             f,
-            "Disk        {:.0} MB/s written and made durable",
+            "Disk        {:.0} MB/s written and synced",
             self.disk_bytes_per_second / 1e6
         )?;
         writeln!(
@@ -219,13 +224,13 @@ impl fmt::Display for Report {
             cpu.join(", ")
         )?;
         let restarts = self.restarts.iter().map(
-            |Restart {
-                 what,
+            |RestartTiming {
+                 scenario,
                  healthy_seconds,
                  serving_seconds,
              }| {
                 format!(
-                    "Restart     after {what}: healthy after {healthy_seconds:.2} s, first message in a block after {serving_seconds:.2} s"
+                    "Restart     after {scenario}: healthy after {healthy_seconds:.2} s, first message in a block after {serving_seconds:.2} s"
                 )
             },
         );

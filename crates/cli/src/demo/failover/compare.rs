@@ -1,4 +1,4 @@
-//! The end of the demonstration: what everybody has and has heard is compared.
+//! The final step of the failover demo: cross-checks the lease history, the ledgers and the vaults.
 
 use std::time::Instant;
 
@@ -7,112 +7,124 @@ use quorate_ledger::TxId;
 use quorate_storage::lease;
 use tokio::time::sleep;
 
-use super::{Failover, ISSUED, RESOURCE, Serving, instance, other};
-use crate::demo::{POLL, SETTLING, Took, unfinished};
+use super::{ActiveInstance, FailoverDemo, ISSUED, LEASE_RESOURCE, instance_label, other_instance};
+use crate::demo::{HumanDuration, POLL_INTERVAL, SETTLE_TIMEOUT, count_unfinished_flows};
 use crate::holdings;
 
-impl Failover {
+impl FailoverDemo {
     pub(super) async fn compare(&mut self) -> Result<()> {
-        self.line.title("Everything compared");
-        self.terms().await?;
-        self.ledgers().await?;
-        self.vaults().await
+        self.timeline.start_step("Final consistency checks");
+        self.check_lease_history().await?;
+        self.check_ledgers().await?;
+        self.check_vaults().await
     }
 
-    /// Who served when: by the witness, by the database, and as it should have been.
-    async fn terms(&mut self) -> Result<()> {
-        let terms = self.witness.terms();
-        let history = lease::history(&self.store, RESOURCE, u32::MAX).await?;
-        self.line
-            .row("lease  holder    because               gap      transactions");
-        let mut right = terms.len() == self.changes.len() && history.len() == self.changes.len();
-        // The database tells the newest first.
+    /// Prints which instance was active in each lease generation. Checks that the RPC observations
+    /// and the database match the expected sequence.
+    async fn check_lease_history(&mut self) -> Result<()> {
+        let terms = self.monitor.terms();
+        let history = lease::history(&self.store, LEASE_RESOURCE, u32::MAX).await?;
+        self.timeline
+            .print_row("lease  holder    cause                 gap      transactions");
+        let mut is_correct =
+            terms.len() == self.changes.len() && history.len() == self.changes.len();
+        // The database returns the newest lease first.
         let lines = self.changes.iter().zip(&terms).zip(history.iter().rev());
         for (number, ((change, term), lease)) in lines.enumerate() {
-            let serving = Serving {
-                label: change.heir,
+            let active = ActiveInstance {
+                label: change.new_holder,
                 generation: number as u64 + 1,
             };
-            right &= term.generation == serving.generation;
-            right &= lease.generation == serving.generation;
-            right &= instance(&term.instance)? == serving.label;
-            right &= instance(&lease.holder.instance())? == serving.label;
+            is_correct &= term.generation == active.generation;
+            is_correct &= lease.generation == active.generation;
+            is_correct &= instance_label(&term.instance)? == active.label;
+            is_correct &= instance_label(&lease.holder.instance())? == active.label;
             let (because, gap) = match number.checked_sub(1) {
-                None => (change.why.to_owned(), "-".to_owned()),
+                None => (change.reason.to_owned(), "-".to_owned()),
                 Some(before) => (
-                    format!("{} {}", other(change.heir), change.why),
-                    Took(term.first.saturating_duration_since(terms[before].last)).to_string(),
+                    format!("{} {}", other_instance(change.new_holder), change.reason),
+                    HumanDuration(
+                        term.first_response
+                            .saturating_duration_since(terms[before].last_response),
+                    )
+                    .to_string(),
                 ),
             };
-            let letters: Vec<&str> = (self.done.iter())
-                .filter(|done| done.served == [serving; 2])
-                .filter_map(|done| done.letter)
+            let letters: Vec<&str> = (self.completed.iter())
+                .filter(|payment| payment.served_by == [active; 2])
+                .filter_map(|payment| payment.letter)
                 .collect();
-            self.line.row(&format!(
+            self.timeline.print_row(&format!(
                 "{:<6} {:<9} {because:<21} {gap:<8} {}",
-                serving.generation,
-                serving.label,
+                active.generation,
+                active.label,
                 letters.join(", ")
             ));
         }
-        self.line.judge(
-            right,
-            "the clients, the database and what was done do not agree",
+        self.timeline.check(
+            is_correct,
+            "the lease history seen by the clients or stored in the database differs from \
+             the expected one",
         );
         Ok(())
     }
 
-    /// Both parties have every transaction, final, and PartyB's client was told of each once.
-    async fn ledgers(&mut self) -> Result<()> {
-        let mut wanted: Vec<TxId> = self.done.iter().map(|done| done.tx).collect();
-        let mut right = true;
-        for tx in wanted.iter().chain(&self.issued) {
-            for client in [&self.a, &self.b] {
+    /// Checks that every transaction is final at both parties, and that PartyB's client received
+    /// exactly one vault update for each payment.
+    async fn check_ledgers(&mut self) -> Result<()> {
+        let mut expected: Vec<TxId> = self.completed.iter().map(|payment| payment.tx).collect();
+        let mut is_correct = true;
+        for tx in expected.iter().chain(&self.issued) {
+            for client in [&self.client_a, &self.client_b] {
                 let transaction = client.transaction(*tx).await?;
-                right &= transaction.is_final
+                is_correct &= transaction.is_final
                     && transaction.signed.id() == *tx
                     && transaction.signed.verify_required_signatures().is_ok();
             }
         }
-        self.line.note(
+        self.timeline.print_note(
             "ledgers",
             &format!(
-                "{} transactions, final at both; PartyB's client heard of each payment once",
-                wanted.len() + 1
+                "{} transactions, final at both parties; PartyB's client was notified of \
+                 each payment once",
+                expected.len() + 1
             ),
         );
-        self.line
-            .judge(right, "a transaction is not final at both parties");
-        let mut told = self.ledger.transactions();
-        told.sort_unstable();
-        wanted.sort_unstable();
-        self.line.judge(
-            told == wanted,
-            "PartyB's client missed a transaction, or was told twice",
+        self.timeline
+            .check(is_correct, "a transaction is not final at both parties");
+        let mut notified = self.vault_tracker.transactions();
+        notified.sort_unstable();
+        expected.sort_unstable();
+        self.timeline.check(
+            notified == expected,
+            "PartyB's client missed a transaction or received a duplicate",
         );
         Ok(())
     }
 
-    async fn vaults(&mut self) -> Result<()> {
-        let began = Instant::now();
-        let mut left = unfinished(&self.a).await? + unfinished(&self.b).await?;
-        while left > 0 && began.elapsed() < SETTLING {
-            sleep(POLL).await;
-            left = unfinished(&self.a).await? + unfinished(&self.b).await?;
+    async fn check_vaults(&mut self) -> Result<()> {
+        let started_at = Instant::now();
+        let mut remaining = count_unfinished_flows(&self.client_a).await?
+            + count_unfinished_flows(&self.client_b).await?;
+        while remaining > 0 && started_at.elapsed() < SETTLE_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
+            remaining = count_unfinished_flows(&self.client_a).await?
+                + count_unfinished_flows(&self.client_b).await?;
         }
-        self.balances().await?;
-        let a = holdings::of(&self.a, self.currency).await?;
-        let b = holdings::of(&self.b, self.currency).await?;
-        let shared = a.states.intersection(&b.states).count();
-        let total = a.quantity + b.quantity;
+        self.check_balances().await?;
+        let holdings_a = holdings::query_cash(&self.client_a, self.currency).await?;
+        let holdings_b = holdings::query_cash(&self.client_b, self.currency).await?;
+        let shared = holdings_a.states.intersection(&holdings_b.states).count();
+        let total = holdings_a.quantity + holdings_b.quantity;
         let text = format!(
-            "{} of {} issued; {shared} states claimed by both; {left} flows unfinished",
+            "{} of {} issued; {shared} states claimed by both; {remaining} flows unfinished",
             self.amount(total),
             self.amount(ISSUED)
         );
-        self.line.note("in all", &text);
-        let right = shared == 0 && left == 0 && total == ISSUED;
-        self.line.judge(right, "the vaults do not agree");
+        self.timeline.print_note("total", &text);
+        let is_correct = shared == 0 && remaining == 0 && total == ISSUED;
+        self.timeline
+            .check(is_correct, "the vaults are inconsistent");
         Ok(())
     }
 }

@@ -1,35 +1,35 @@
-//! Backups, and what must not become of them.
+//! Backup and restore, including fork detection.
 
 use std::fs;
 
 use quorate_testkit::tier;
 
-use super::{channel, command, done, serves, text};
+use super::{channel, command, run_ok, text, wait_until_voting};
+use crate::support::checker::check_ledgers;
 use crate::support::client::Load;
-use crate::support::judge::judge;
-use crate::support::network::{CHANNEL, Network, Rules};
+use crate::support::network::{CHANNEL, ChannelSettings, Network};
 use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_orderer_comes_back_from_its_backup_without_being_asked_to_join() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn restored_orderer_needs_no_join() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 51);
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
     let lost = (leader + 1) % 3;
     let backup = tempfile::tempdir().unwrap();
     let to = text(backup.path());
-    // While it runs, and again: what is new is added.
-    done(&network.orderers[lost], &["backup", "--to", to]);
-    load.progress(100).await;
-    done(&network.orderers[lost], &["backup", "--to", to]);
-    let said = done(&network.orderers[lost], &["verify", "--ledger", to]);
-    assert!(said.contains("intact"), "{said}");
-    // A ledger that cannot be read does not keep the others out of a backup, or from being looked at.
+    // Back up the running orderer twice. The second backup is incremental.
+    run_ok(&network.orderers[lost], &["backup", "--to", to]);
+    load.wait_for_progress(100).await;
+    run_ok(&network.orderers[lost], &["backup", "--to", to]);
+    let output = run_ok(&network.orderers[lost], &["verify", "--ledger", to]);
+    assert!(output.contains("intact"), "{output}");
+    // An unreadable ledger does not prevent the backup or verification of other channels.
     let (several, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, copy) = (text(several.path()), text(copy.path()));
-    done(&network.orderers[lost], &["backup", "--to", from]);
+    run_ok(&network.orderers[lost], &["backup", "--to", from]);
     let broken = several.path().join("chains/a-broken-one");
     fs::create_dir(&broken).unwrap();
     fs::write(broken.join("blockfile_000001"), "").unwrap();
@@ -45,69 +45,69 @@ async fn a_lost_orderer_comes_back_from_its_backup_without_being_asked_to_join()
             "channel books: intact",
         ),
     ] {
-        let ended = command(&network.orderers[lost], arguments);
-        assert_eq!(ended.code, code);
+        let outcome = command(&network.orderers[lost], arguments);
+        assert_eq!(outcome.code, code);
         for words in [good, "a-broken-one", "the file is missing"] {
-            assert!(ended.said.contains(words), "{}", ended.said);
+            assert!(outcome.text.contains(words), "{}", outcome.text);
         }
     }
-    // Nor is a channel well that is not there.
+    // `status` fails for an unknown channel.
     let absent = command(&network.orderers[lost], &["status", "-c", "boks"]);
     assert_eq!(absent.code, 1);
     assert!(
-        absent.said.contains("does not have channel boks"),
+        absent.text.contains("does not have channel boks"),
         "{}",
-        absent.said
+        absent.text
     );
     // A ledger in use is not restored.
-    let refused = command(&network.orderers[lost], &["restore", "--from", to]);
-    assert_eq!(refused.code, 1);
+    let rejected = command(&network.orderers[lost], &["restore", "--from", to]);
+    assert_eq!(rejected.code, 1);
     assert!(
-        refused.said.contains("used by another process"),
+        rejected.text.contains("in use by another process"),
         "{}",
-        refused.said
+        rejected.text
     );
 
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
     network.orderers[lost].kill();
-    network.orderers[lost].lose("");
-    let said = done(&network.orderers[lost], &["restore", "--from", to]);
-    assert!(said.contains("votes in no election"), "{said}");
+    network.orderers[lost].delete_data("");
+    let output = run_ok(&network.orderers[lost], &["restore", "--from", to]);
+    assert!(output.contains("will not vote until a leader"), "{output}");
     network.run(lost).await;
-    serves(&network, lost).await;
+    wait_until_voting(&network, lost).await;
     let log = network.orderers[lost].log();
     assert!(log.contains("takes no part in elections"), "{log}");
-    network.level(&all).await;
-    // It counts again.
+    network.wait_for_sync(&all).await;
+    // The restored orderer counts towards the quorum again.
     network.orderers[leader].kill();
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     network.run(leader).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_channel_whose_consenters_have_all_lost_their_logs_goes_on_from_the_longest_ledger() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn channel_restarts_from_longest_ledger_after_losing_all_wals() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 54);
-    load.progress(150).await;
+    load.wait_for_progress(150).await;
     for number in all {
         network.orderers[number].kill();
-        network.orderers[number].lose("wal");
+        network.orderers[number].delete_data("wal");
     }
-    let mut books = load.stop().await;
+    let mut submissions = load.stop().await;
 
-    // Nobody can be elected, and everybody says why.
+    // No leader can be elected, and every orderer logs why.
     for number in all {
         network.run(number).await;
     }
-    tokio::time::sleep(tier::scale(1, 4) * Rules::default().takeover()).await;
+    tokio::time::sleep(tier::scale(1, 4) * ChannelSettings::default().failover_limit()).await;
     let mut longest = (0, 0);
     for number in all {
         let status = command(&network.orderers[number], &["status"]);
-        assert!(status.said.contains("NO LEADER"), "{}", status.said);
+        assert!(status.text.contains("NO LEADER"), "{}", status.text);
         let log = network.orderers[number].log();
         assert!(
             log.contains("`quorate orderer restore --begin-at`"),
@@ -119,8 +119,8 @@ async fn a_channel_whose_consenters_have_all_lost_their_logs_goes_on_from_the_lo
     let (_, longest) = longest;
     let backup = tempfile::tempdir().unwrap();
     let at = text(backup.path());
-    let said = done(&network.orderers[longest], &["backup", "--to", at]);
-    let hash = said.split("newest hash ").nth(1).unwrap();
+    let output = run_ok(&network.orderers[longest], &["backup", "--to", at]);
+    let hash = output.split("newest hash ").nth(1).unwrap();
     let hash = &hash[..64];
 
     let wrong = command(
@@ -134,19 +134,19 @@ async fn a_channel_whose_consenters_have_all_lost_their_logs_goes_on_from_the_lo
         ],
     );
     assert_eq!(wrong.code, 1);
-    // The first two begin; the last one finds the channel going on, and follows.
+    // Two orderers restart the channel. The third finds it running and catches up.
     let (last, first): (usize, Vec<usize>) = (all[2], all[..2].to_vec());
     for number in &first {
         let ledger = network.orderers[*number].data("ledger");
         std::fs::remove_dir_all(ledger.join("chains")).unwrap();
-        let begin = ["restore", "--from", at, "--begin-at", hash];
-        // Nobody answers, and nobody said that this is known.
-        let refused = command(&network.orderers[*number], &begin);
-        assert_eq!(refused.code, 1);
-        assert!(refused.said.contains("--offline"), "{}", refused.said);
-        done(
+        let start = ["restore", "--from", at, "--begin-at", hash];
+        // No orderer is reachable, so `--offline` is required.
+        let rejected = command(&network.orderers[*number], &start);
+        assert_eq!(rejected.code, 1);
+        assert!(rejected.text.contains("--offline"), "{}", rejected.text);
+        run_ok(
             &network.orderers[*number],
-            &[&begin[..], &["--offline"]].concat(),
+            &[&start[..], &["--offline"]].concat(),
         );
     }
     for number in &first {
@@ -154,39 +154,43 @@ async fn a_channel_whose_consenters_have_all_lost_their_logs_goes_on_from_the_lo
     }
     network.leader(&first).await;
     let load = Load::start(&network, &first, 4, 55);
-    load.progress(50).await;
-    let refused = command(
+    load.wait_for_progress(50).await;
+    let rejected = command(
         &network.orderers[last],
         &["restore", "--from", at, "--begin-at", hash],
     );
-    assert_eq!(refused.code, 1);
-    assert!(refused.said.contains("goes on already"), "{}", refused.said);
+    assert_eq!(rejected.code, 1);
+    assert!(
+        rejected.text.contains("is already running"),
+        "{}",
+        rejected.text
+    );
     network.run(last).await;
-    network.level(&all).await;
-    serves(&network, last).await;
-    // It counts again.
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, last).await;
+    // The third orderer counts towards the quorum again.
     network.orderers[first[0]].kill();
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     network.run(first[0]).await;
-    network.level(&all).await;
-    books.extend(load.stop().await);
-    judge(&network, &all, &books).await;
+    network.wait_for_sync(&all).await;
+    submissions.extend(load.stop().await);
+    check_ledgers(&network, &all, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_orderer_alone_goes_on_without_its_log() {
-    let mut network = Network::start(1, 1, &Rules::default()).await;
+async fn single_orderer_recovers_from_wal_loss() {
+    let mut network = Network::start(1, 1, &ChannelSettings::default()).await;
     network.leader(&[0]).await;
     let load = Load::start(&network, &[0], 4, 56);
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
     network.orderers[0].kill();
-    network.orderers[0].lose("wal");
-    let mut books = load.stop().await;
+    network.orderers[0].delete_data("wal");
+    let mut submissions = load.stop().await;
     let backup = tempfile::tempdir().unwrap();
     let at = text(backup.path());
-    let said = done(&network.orderers[0], &["backup", "--to", at]);
-    let hash = said.split("newest hash ").nth(1).unwrap();
-    done(
+    let output = run_ok(&network.orderers[0], &["backup", "--to", at]);
+    let hash = output.split("newest hash ").nth(1).unwrap();
+    run_ok(
         &network.orderers[0],
         &[
             "restore",
@@ -200,124 +204,132 @@ async fn one_orderer_alone_goes_on_without_its_log() {
     for _ in 0..2 {
         network.run(0).await;
         network.leader(&[0]).await;
-        let load = Load::start(&network, &[0], 4, 57 + books.len() as u64);
-        load.progress(50).await;
-        books.extend(load.stop().await);
+        let load = Load::start(&network, &[0], 4, 57 + submissions.len() as u64);
+        load.wait_for_progress(50).await;
+        submissions.extend(load.stop().await);
         network.orderers[0].kill();
     }
     network.run(0).await;
     network.leader(&[0]).await;
-    judge(&network, &[0], &books).await;
+    check_ledgers(&network, &[0], &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_of_another_history_is_refused() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn forked_backup_is_rejected() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 52);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     load.stop().await;
-    let backup_height = network.level(&all).await;
+    let backup_height = network.wait_for_sync(&all).await;
     let (backup, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, other) = (text(backup.path()), text(other.path()));
-    done(&network.orderers[0], &["backup", "--to", from]);
+    run_ok(&network.orderers[0], &["backup", "--to", from]);
 
-    // Everybody forgets, and the same channel begins again.
+    // Wipe all orderers and restart the channel from its genesis block.
     for number in all {
         network.orderers[number].kill();
-        network.orderers[number].lose("");
+        network.orderers[number].delete_data("");
     }
-    // Nobody can be asked, and nobody said that this is known.
-    let refused = command(&network.orderers[0], &["restore", "--from", from]);
-    assert_eq!(refused.code, 1);
-    assert!(refused.said.contains("--offline"), "{}", refused.said);
+    // No orderer is reachable, so `--offline` is required.
+    let rejected = command(&network.orderers[0], &["restore", "--from", from]);
+    assert_eq!(rejected.code, 1);
+    assert!(rejected.text.contains("--offline"), "{}", rejected.text);
     for number in all {
         network.run(number).await;
         network.orderers[number].join(&network.genesis).await;
     }
     network.leader(&all).await;
-    // As long as they have nothing but the first block, nothing differs; but they lack what the backup has.
+    // With only the genesis block, the orderers do not conflict with the backup but are behind it.
     network.orderers[0].kill();
-    until("they are found to have begun again", async || {
-        let refused = command(&network.orderers[0], &["restore", "--from", from]);
-        assert_eq!(refused.code, 1);
-        refused
-            .said
-            .contains("has begun again without")
-            .then_some(())
-    })
+    until(
+        "restore detects that the channel was restarted",
+        async || {
+            let rejected = command(&network.orderers[0], &["restore", "--from", from]);
+            assert_eq!(rejected.code, 1);
+            rejected
+                .text
+                .contains("was restarted from an earlier block")
+                .then_some(())
+        },
+    )
     .await;
     network.run(0).await;
     let load = Load::start(&network, &all, 4, 53);
-    // Only a chain that is at least as long as the backup differs from it as a fork.
-    while network.level(&all).await <= backup_height {
-        load.progress(100).await;
+    // A fork is reported only once the new chain is at least as long as the backup.
+    while network.wait_for_sync(&all).await <= backup_height {
+        load.wait_for_progress(100).await;
     }
-    done(&network.orderers[1], &["backup", "--to", other]);
+    run_ok(&network.orderers[1], &["backup", "--to", other]);
 
     network.orderers[0].kill();
-    network.orderers[0].lose("");
+    network.orderers[0].delete_data("");
     for how in [
         &["restore", "--from", from][..],
         &["restore", "--from", from, "--offline", "--compare", other],
     ] {
-        let refused = command(&network.orderers[0], how);
-        assert_eq!(refused.code, 1);
-        assert!(refused.said.contains("two forks"), "{}", refused.said);
+        let rejected = command(&network.orderers[0], how);
+        assert_eq!(rejected.code, 1);
+        assert!(
+            rejected.text.contains("fork detected in channel"),
+            "{}",
+            rejected.text
+        );
         assert!(!network.orderers[0].data("ledger/chains/books").exists());
     }
-    let said = done(
+    let output = run_ok(
         &network.orderers[0],
         &["restore", "--from", other, "--compare", other],
     );
-    assert!(said.contains("are the same"), "{said}");
+    assert!(output.contains("common blocks are identical"), "{output}");
     network.run(0).await;
-    network.level(&all).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
-/// All have lost their logs, and two their ledgers as well: these begin the channel again without what the third one has.
+/// All orderers lose their WALs. Two also lose their ledgers and restart the channel without the
+/// third orderer's blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orderer_with_another_history_than_the_others_says_so_and_joins_them_again() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn forked_orderer_reports_fork_and_rejoins() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let (all, others, forked) = ([0, 1, 2], [0, 1], 2);
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 58);
-    load.order(tier::scale(20, 60)).await;
+    load.wait_for_acks(tier::scale(20, 60)).await;
     load.stop().await;
-    network.level(&all).await;
+    network.wait_for_sync(&all).await;
     for number in all {
         network.orderers[number].kill();
     }
-    network.orderers[forked].lose("wal");
+    network.orderers[forked].delete_data("wal");
     for number in others {
-        network.orderers[number].lose("");
+        network.orderers[number].delete_data("");
         network.run(number).await;
         network.orderers[number].join(&network.genesis).await;
     }
     network.leader(&others).await;
-    // Fewer blocks than the third one has, and others.
+    // Create a different chain that is shorter than the third orderer's.
     let load = Load::start(&network, &others, 1, 59);
-    load.progress(5).await;
-    let mut books = load.stop().await;
+    load.wait_for_progress(5).await;
+    let mut submissions = load.stop().await;
 
     network.run(forked).await;
     let orderer = &network.orderers[forked];
-    orderer.becomes("consenter", "failed").await;
+    orderer.wait_for_status("consenter", "failed").await;
     let log = orderer.log();
     assert!(log.contains("these are two forks"), "{log}");
     let status = command(orderer, &["status"]);
     assert!(
-        status.said.contains("these are two forks"),
+        status.text.contains("these are two forks"),
         "{}",
-        status.said
+        status.text
     );
 
-    // Its chain is kept elsewhere, and makes way for that of the others.
+    // Back up the forked chain, then replace it with the majority's chain.
     let kept = tempfile::tempdir().unwrap();
-    done(orderer, &["backup", "--to", text(kept.path())]);
+    run_ok(orderer, &["backup", "--to", text(kept.path())]);
     let genesis = network.path().join("genesis.block");
     fs::write(&genesis, &network.genesis).unwrap();
     let admin = orderer.admin_options();
@@ -330,13 +342,13 @@ async fn an_orderer_with_another_history_than_the_others_says_so_and_joins_them_
     .await;
     let join = ["join", "-b", text(&genesis)];
     channel(&network, &[&join[..], &admin[..]].concat());
-    network.level(&all).await;
-    serves(&network, forked).await;
-    // It counts again.
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, forked).await;
+    // The rejoined orderer counts towards the quorum again.
     network.orderers[0].kill();
     let load = Load::start(&network, &all, 4, 60);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     network.run(0).await;
-    books.extend(load.stop().await);
-    judge(&network, &all, &books).await;
+    submissions.extend(load.stop().await);
+    check_ledgers(&network, &all, &submissions).await;
 }

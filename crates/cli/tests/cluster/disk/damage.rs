@@ -1,46 +1,49 @@
-//! Disks that rot.
+//! Bit flips in block files, the block index and the WAL.
 
 use std::fs;
 
 use quorate_testkit::tier;
 
-use super::{block_file, chain, command, done, rot, rot_end, segment, serves, text};
+use super::{
+    block_file, chain_dir, command, flip_bit, flip_last_bit, run_ok, segment, text,
+    wait_until_voting,
+};
+use crate::support::checker::check_ledgers;
 use crate::support::client::Load;
-use crate::support::judge::judge;
-use crate::support::network::{CHANNEL, Network, Rules};
+use crate::support::network::{CHANNEL, ChannelSettings, Network};
 use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bit_that_flips_in_an_old_block_is_found_and_mended_from_a_backup() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn corrupt_old_block_is_restored_from_backup() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 31);
     // Enough that the middle of the block file is behind the genesis block.
-    load.order(tier::scale(30, 300)).await;
-    network.level(&all).await;
-    let rotten = (leader + 1) % 3;
-    let said = done(&network.orderers[rotten], &["verify"]);
-    assert!(said.contains("intact"), "{said}");
+    load.wait_for_acks(tier::scale(30, 300)).await;
+    network.wait_for_sync(&all).await;
+    let corrupted = (leader + 1) % 3;
+    let output = run_ok(&network.orderers[corrupted], &["verify"]);
+    assert!(output.contains("intact"), "{output}");
     let backup = tempfile::tempdir().unwrap();
     let to = text(backup.path());
-    done(&network.orderers[rotten], &["backup", "--to", to]);
+    run_ok(&network.orderers[corrupted], &["backup", "--to", to]);
 
-    network.orderers[rotten].kill();
-    let file = block_file(&network.orderers[rotten], 0);
-    let at = rot(&file, 1, 2);
-    let found = command(&network.orderers[rotten], &["verify"]);
-    assert_eq!(found.code, 1, "{}", found.said);
+    network.orderers[corrupted].kill();
+    let file = block_file(&network.orderers[corrupted], 0);
+    let at = flip_bit(&file, 1, 2);
+    let found = command(&network.orderers[corrupted], &["verify"]);
+    assert_eq!(found.code, 1, "{}", found.text);
     assert!(
         found
-            .said
+            .text
             .contains(&format!("{} at offset", file.display())),
         "{}",
-        found.said
+        found.text
     );
-    let json = command(&network.orderers[rotten], &["verify", "--json"]);
+    let json = command(&network.orderers[corrupted], &["verify", "--json"]);
     let reports: serde_json::Value = serde_json::from_str(
-        &json.said[json.said.find('[').unwrap()..=json.said.rfind(']').unwrap()],
+        &json.text[json.text.find('[').unwrap()..=json.text.rfind(']').unwrap()],
     )
     .unwrap();
     let finding = &reports[0]["findings"][0];
@@ -50,164 +53,168 @@ async fn a_bit_that_flips_in_an_old_block_is_found_and_mended_from_a_backup() {
     );
     assert!(offset <= at as u64 && block > 0, "{finding}");
 
-    // It serves what is whole, and refuses what is not.
-    network.run(rotten).await;
-    serves(&network, rotten).await;
-    let line = network.orderers[rotten].line();
-    let height = network.orderers[rotten].height().await;
-    assert!(line.chain(block, &network.admin).await.is_ok());
-    let refused = line.chain(height, &network.admin).await.unwrap_err();
-    assert!(refused.contains("ServiceUnavailable"), "{refused}");
-    let log = network.orderers[rotten].log();
+    // The orderer delivers intact blocks and fails at the corrupt block.
+    network.run(corrupted).await;
+    wait_until_voting(&network, corrupted).await;
+    let client = network.orderers[corrupted].client();
+    let height = network.orderers[corrupted].height().await;
+    assert!(client.fetch_chain(block, &network.admin).await.is_ok());
+    let rejected = client
+        .fetch_chain(height, &network.admin)
+        .await
+        .unwrap_err();
+    assert!(rejected.contains("ServiceUnavailable"), "{rejected}");
+    let log = network.orderers[corrupted].log();
     assert!(
         log.contains(&format!(
-            "block file {} is damaged at offset",
+            "block file {} is corrupt at offset",
             file.display()
         )),
         "{log}"
     );
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
     // A damaged ledger does not get into a backup.
-    let refused = command(&network.orderers[rotten], &["backup", "--to", to]);
-    assert_eq!(refused.code, 1, "{}", refused.said);
-    // Nor is a backup written over it.
-    network.orderers[rotten].kill();
-    let refused = command(&network.orderers[rotten], &["restore", "--from", to]);
-    assert_eq!(refused.code, 1, "{}", refused.said);
+    let rejected = command(&network.orderers[corrupted], &["backup", "--to", to]);
+    assert_eq!(rejected.code, 1, "{}", rejected.text);
+    // Restore does not overwrite the corrupt ledger.
+    network.orderers[corrupted].kill();
+    let rejected = command(&network.orderers[corrupted], &["restore", "--from", to]);
+    assert_eq!(rejected.code, 1, "{}", rejected.text);
     assert!(
-        refused.said.contains("move one of them away"),
+        rejected
+            .text
+            .contains("run `quorate orderer verify` to find out which"),
         "{}",
-        refused.said
+        rejected.text
     );
 
-    // The way out.
-    let folder = chain(&network.orderers[rotten]);
-    fs::rename(&folder, backup.path().join("damaged")).unwrap();
-    let said = done(&network.orderers[rotten], &["restore", "--from", to]);
-    assert!(said.contains("are the same"), "{said}");
-    assert!(said.contains("are in the ledger"), "{said}");
-    network.run(rotten).await;
-    network.level(&all).await;
-    done(&network.orderers[rotten], &["verify"]);
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    // Remedy: move the ledger away and restore the backup.
+    let dir = chain_dir(&network.orderers[corrupted]);
+    fs::rename(&dir, backup.path().join("damaged")).unwrap();
+    let output = run_ok(&network.orderers[corrupted], &["restore", "--from", to]);
+    assert!(output.contains("common blocks are identical"), "{output}");
+    assert!(output.contains("are in the ledger"), "{output}");
+    network.run(corrupted).await;
+    network.wait_for_sync(&all).await;
+    run_ok(&network.orderers[corrupted], &["verify"]);
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bit_that_flips_in_the_newest_block_keeps_one_channel_from_starting_until_it_is_joined_again()
- {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn corrupt_newest_block_fails_channel_until_rejoin() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 32);
-    load.progress(100).await;
-    network.level(&all).await;
-    let rotten = (leader + 1) % 3;
-    network.orderers[rotten].stop().await;
-    let file = block_file(&network.orderers[rotten], 0);
-    rot_end(&file);
-    let ledger = network.orderers[rotten].data("ledger");
+    load.wait_for_progress(100).await;
+    network.wait_for_sync(&all).await;
+    let corrupted = (leader + 1) % 3;
+    network.orderers[corrupted].stop().await;
+    let file = block_file(&network.orderers[corrupted], 0);
+    flip_last_bit(&file);
+    let ledger = network.orderers[corrupted].data("ledger");
     let incarnation = ledger.join(format!("incarnation/{CHANNEL}.incarnation"));
-    rot(&incarnation, 0, 1);
+    flip_bit(&incarnation, 0, 1);
 
-    network.run(rotten).await;
-    let described = network.orderers[rotten].describe().await.unwrap();
+    network.run(corrupted).await;
+    let described = network.orderers[corrupted].describe().await.unwrap();
     assert_eq!(described.status, "failed");
-    let log = network.orderers[rotten].log();
+    let log = network.orderers[corrupted].log();
     assert!(
         log.contains(&format!("Channel {CHANNEL} cannot be served")),
         "{log}"
     );
     assert!(
-        log.contains(&format!("{} is damaged at offset", file.display())),
+        log.contains(&format!("{} is corrupt at offset", file.display())),
         "{log}"
     );
     assert!(log.contains("join the channel again"), "{log}");
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
-    // Mended in its place, as by copies of the files: nothing that it had promised was forgotten meanwhile.
-    network.orderers[rotten].stop().await;
-    rot_end(&file);
-    rot(&incarnation, 0, 1);
-    network.run(rotten).await;
-    serves(&network, rotten).await;
-    let log = network.orderers[rotten].log();
+    // Repair the files in place. The WAL must have survived the failed start.
+    network.orderers[corrupted].stop().await;
+    flip_last_bit(&file);
+    flip_bit(&incarnation, 0, 1);
+    network.run(corrupted).await;
+    wait_until_voting(&network, corrupted).await;
+    let log = network.orderers[corrupted].log();
     assert!(!log.contains("is lost"), "{log}");
-    network.level(&all).await;
+    network.wait_for_sync(&all).await;
 
-    // The other way out: leave, and join again.
-    network.orderers[rotten].stop().await;
-    rot_end(&file);
-    network.run(rotten).await;
-    let participation = network.orderers[rotten].participation();
+    // Alternative remedy: remove the channel and join it again.
+    network.orderers[corrupted].stop().await;
+    flip_last_bit(&file);
+    network.run(corrupted).await;
+    let participation = network.orderers[corrupted].participation();
     participation.remove(CHANNEL).await.unwrap();
     until("the channel is gone", async || {
-        let gone = network.orderers[rotten].describe().await.is_none();
+        let gone = network.orderers[corrupted].describe().await.is_none();
         gone.then_some(())
     })
     .await;
-    network.orderers[rotten].join(&network.genesis).await;
-    network.level(&all).await;
-    serves(&network, rotten).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    network.orderers[corrupted].join(&network.genesis).await;
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, corrupted).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rotten_index_mends_itself() {
-    let mut network = Network::start(1, 1, &Rules::default()).await;
+async fn corrupt_index_is_rebuilt() {
+    let mut network = Network::start(1, 1, &ChannelSettings::default()).await;
     network.leader(&[0]).await;
     let load = Load::start(&network, &[0], 4, 33);
-    load.order(tier::scale(30, 300)).await;
-    let index = chain(&network.orderers[0]).join("index.quorate");
+    load.wait_for_acks(tier::scale(30, 300)).await;
+    let index = chain_dir(&network.orderers[0]).join("index.quorate");
     for (numerator, denominator) in [(1, 3), (2, 3), (1, 1000)] {
         network.orderers[0].kill();
-        rot(&index, numerator, denominator);
+        flip_bit(&index, numerator, denominator);
         network.run(0).await;
-        load.progress(20).await;
+        load.wait_for_progress(20).await;
         let height = network.orderers[0].height().await;
-        let line = network.orderers[0].line();
-        line.chain(height, &network.admin).await.unwrap();
+        let client = network.orderers[0].client();
+        client.fetch_chain(height, &network.admin).await.unwrap();
     }
-    done(&network.orderers[0], &["verify"]);
-    let books = load.stop().await;
-    judge(&network, &[0], &books).await;
+    run_ok(&network.orderers[0], &["verify"]);
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0], &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rotten_consensus_log_is_refused_and_can_be_moved_away() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn corrupt_wal_prevents_startup_until_moved() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 34);
-    load.order(tier::scale(20, 150)).await;
-    network.level(&all).await;
-    let rotten = (leader + 1) % 3;
-    network.orderers[rotten].kill();
-    let file = segment(&network.orderers[rotten], true);
-    rot(&file, 1, 2);
+    load.wait_for_acks(tier::scale(20, 150)).await;
+    network.wait_for_sync(&all).await;
+    let corrupted = (leader + 1) % 3;
+    network.orderers[corrupted].kill();
+    let file = segment(&network.orderers[corrupted], true);
+    flip_bit(&file, 1, 2);
 
-    network.spawn(rotten);
-    let log = network.orderers[rotten].ends().await;
+    network.spawn(corrupted);
+    let log = network.orderers[corrupted].wait_for_exit().await;
     assert!(
         log.contains(&format!("{} is damaged at offset", file.display())),
         "{log}"
     );
-    assert!(log.contains("move the folder"), "{log}");
-    load.progress(50).await;
+    assert!(log.contains("move the directory"), "{log}");
+    load.wait_for_progress(50).await;
 
-    // The way out.
-    let folder = file.parent().unwrap();
-    fs::rename(folder, folder.with_file_name("_log.damaged")).unwrap();
-    network.run(rotten).await;
-    network.level(&all).await;
-    serves(&network, rotten).await;
-    // Once it has caught up it counts again.
+    // Remedy: move the WAL away.
+    let dir = file.parent().unwrap();
+    fs::rename(dir, dir.with_file_name("_log.damaged")).unwrap();
+    network.run(corrupted).await;
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, corrupted).await;
+    // After catching up, the orderer counts towards the quorum again.
     network.orderers[leader].kill();
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     network.run(leader).await;
-    network.level(&all).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }

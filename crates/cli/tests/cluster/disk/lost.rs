@@ -1,189 +1,197 @@
-//! Disks that are lost, or come back as they were.
+//! Disks that are lost or rolled back to an earlier state.
 
 use std::fs;
 use std::ops::Range;
 
 use prost::Message as _;
-use quorate_testkit::folder;
+use quorate_testkit::directory;
 use quorate_testkit::tier;
 use tokio::time::sleep;
 
-use super::{command, serves};
-use crate::support::client::{Books, Load};
-use crate::support::judge::judge;
-use crate::support::network::{CHANNEL, Network, Rules};
+use super::{command, wait_until_voting};
+use crate::support::checker::check_ledgers;
+use crate::support::client::{Load, Submissions};
+use crate::support::network::{CHANNEL, ChannelSettings, Network};
 use crate::support::switch::Interruption;
-use crate::support::{Dice, until};
+use crate::support::{SeededRng, until};
 
 const BUFFER: &str = "GENERAL_CLUSTER_REPLICATIONBUFFERSIZE";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_disk_is_filled_by_joining_again() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn wiped_orderer_recovers_by_rejoining() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 21);
-    load.progress(150).await;
+    load.wait_for_progress(150).await;
     let wiped = (leader + 1) % 3;
     network.orderers[wiped].kill();
-    network.orderers[wiped].lose("");
-    load.progress(50).await;
+    network.orderers[wiped].delete_data("");
+    load.wait_for_progress(50).await;
     network.run(wiped).await;
     assert!(network.orderers[wiped].describe().await.is_none());
     let height = network.orderers[leader].height().await;
-    let line = network.orderers[leader].line();
-    let chain = line.chain(height, &network.admin).await.unwrap();
+    let client = network.orderers[leader].client();
+    let chain = client.fetch_chain(height, &network.admin).await.unwrap();
     let config = &chain[usize::try_from(chain.last().unwrap().last_config().unwrap()).unwrap()];
     network.orderers[wiped]
         .join(&config.block().encode_to_vec())
         .await;
-    network.level(&all).await;
-    serves(&network, wiped).await;
-    // It counts again: with it, another one may be away.
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, wiped).await;
+    // The rejoined orderer counts towards the quorum, so another may fail.
     network.orderers[leader].kill();
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     network.run(leader).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
-/// Ledger, log, mark: everything is as it was an hour ago, as after the roll-back of a virtual machine. Who leads can prove
-/// to it that it has forgotten.
+/// The whole disk is rolled back, as with a virtual machine snapshot. The leader can prove to the
+/// orderer that it has lost entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_comes_back_old_is_put_right_by_the_leader() {
-    // The leader is alone for a moment. If it stepped down, it would forget what the old disk had acknowledged.
-    let mut network = Network::start(3, 3, &Rules::stable_leader()).await;
+async fn leader_repairs_rolled_back_disk() {
+    // The leader is alone for a moment. If it stepped down, it would forget what the old disk had
+    // acknowledged.
+    let mut network = Network::start(3, 3, &ChannelSettings::stable_leader()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 22);
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
     let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let image = tempfile::tempdir().unwrap();
     network.orderers[old].kill();
-    folder::copy(&network.orderers[old].data(""), image.path()).unwrap();
+    directory::copy(&network.orderers[old].data(""), image.path()).unwrap();
     network.run(old).await;
-    network.level(&all).await;
-    load.progress(100).await;
-    // The third is away: what is acknowledged now is on the leader, and was on the one that forgets.
+    network.wait_for_sync(&all).await;
+    load.wait_for_progress(100).await;
+    // With the third orderer down, new entries exist only on the leader and on the disk that will
+    // be rolled back.
     network.orderers[other].kill();
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
     network.orderers[old].kill();
-    network.orderers[old].lose("");
-    folder::copy(image.path(), &network.orderers[old].data("")).unwrap();
+    network.orderers[old].delete_data("");
+    directory::copy(image.path(), &network.orderers[old].data("")).unwrap();
     network.run(old).await;
-    // For all it knows, it has elected the third since.
-    until("it says whom it waits for", async || {
-        let waits = format!("which term it is, and [{}] have not", other + 1);
-        network.orderers[old].log().contains(&waits).then_some(())
-    })
+    // The orderer cannot rule out that it voted for the third orderer in a later term.
+    until(
+        "the orderer logs which consenters it is waiting for",
+        async || {
+            let waits = format!(
+                "have reported their term, and consenters [{}] have not",
+                other + 1
+            );
+            network.orderers[old].log().contains(&waits).then_some(())
+        },
+    )
     .await;
     network.run(other).await;
-    load.progress(50).await;
-    network.level(&all).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    load.wait_for_progress(50).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
-/// The same while nobody is there who knows better. Its old log would let it elect, together with one that was away, a
-/// leader without what was acknowledged; so the log is deleted, as the guide says, and the mark beside the ledgers tells it
-/// that it has forgotten.
+/// A disk is rolled back while the leader is paused. With its old WAL, the orderer could elect a
+/// leader that lacks acknowledged entries. The guide therefore says to delete the WAL, and the
+/// marker next to the ledgers tells the orderer that it is recovering.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_disk_without_its_log_elects_nobody_while_those_who_know_are_away() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn rolled_back_orderer_without_wal_does_not_vote() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 24);
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
     let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let image = tempfile::tempdir().unwrap();
     network.orderers[old].kill();
-    folder::copy(&network.orderers[old].data(""), image.path()).unwrap();
+    directory::copy(&network.orderers[old].data(""), image.path()).unwrap();
     network.run(old).await;
-    network.level(&all).await;
+    network.wait_for_sync(&all).await;
     network.orderers[other].kill();
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
     network.orderers[old].kill();
     network.orderers[leader].pause();
-    network.orderers[old].lose("");
-    folder::copy(image.path(), &network.orderers[old].data("")).unwrap();
-    network.orderers[old].lose("wal/_log");
+    network.orderers[old].delete_data("");
+    directory::copy(image.path(), &network.orderers[old].data("")).unwrap();
+    network.orderers[old].delete_data("wal/_log");
     network.run(old).await;
     network.run(other).await;
     let before = load.acknowledged();
-    let window = tier::scale(2, 4) * Rules::default().takeover();
+    let window = tier::scale(2, 4) * ChannelSettings::default().failover_limit();
     load.at_high_rate(sleep(window)).await;
     assert_eq!(
         load.acknowledged(),
         before,
-        "two that do not know ordered anew"
+        "two outdated consenters formed a quorum"
     );
     let status = command(&network.orderers[old], &["status"]);
     assert_eq!(status.code, 1);
     assert!(
-        status.said.contains("takes no part in elections"),
+        status.text.contains("does not vote until a leader"),
         "{}",
-        status.said
+        status.text
     );
-    assert!(status.said.contains("NO LEADER"), "{}", status.said);
+    assert!(status.text.contains("NO LEADER"), "{}", status.text);
 
     network.orderers[leader].resume();
-    load.progress(50).await;
-    network.level(&all).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    load.wait_for_progress(50).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshot_folders_and_logs_that_are_gone_do_no_harm() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn lost_snapshots_and_wal_lose_no_data() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 23);
-    load.progress(100).await;
-    // Snapshots of all, one after the other; then of all at once.
+    load.wait_for_progress(100).await;
+    // Delete the snapshots of each orderer in turn, then of all at once.
     for number in all {
         network.orderers[number].kill();
-        network.orderers[number].lose("snap");
+        network.orderers[number].delete_data("snap");
         network.run(number).await;
-        load.progress(30).await;
+        load.wait_for_progress(30).await;
     }
     for number in all {
         network.orderers[number].kill();
-        network.orderers[number].lose("snap");
+        network.orderers[number].delete_data("snap");
     }
     for number in all {
         network.run(number).await;
     }
-    load.progress(30).await;
-    // The log of one, which says so and is given back what it may have forgotten.
+    load.wait_for_progress(30).await;
+    // Delete one orderer's WAL. The orderer logs the loss and recovers from the leader.
     network.orderers[1].kill();
-    network.orderers[1].lose("wal");
+    network.orderers[1].delete_data("wal");
     network.run(1).await;
     let log = network.orderers[1].log();
     assert!(
         log.contains("is lost: this orderer takes no part in elections"),
         "{log}"
     );
-    load.progress(30).await;
-    network.level(&all).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    load.wait_for_progress(30).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
-/// Submits transactions with these numbers, one after the other, of which each is enough for a block of its own.
-async fn fill(network: &Network, through: usize, numbers: Range<usize>) -> Books {
-    let line = network.orderers[through].line();
-    line.fill(numbers, 70_000, &network.admin).await
+/// Submits one transaction per number, each large enough to fill a block.
+async fn fill(network: &Network, through: usize, numbers: Range<usize>) -> Submissions {
+    let client = network.orderers[through].client();
+    client.submit_large(numbers, 70_000, &network.admin).await
 }
 
-/// Blocks that are missing are handed over in pieces, each of which has to follow the one before.
+/// Missing blocks are transferred in batches, and each batch must link to the previous one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consenter_that_has_missed_hundreds_of_blocks_fetches_them() {
+async fn lagging_consenter_fetches_missing_blocks() {
     let (missed, again, kills) = tier::scale((16, 8, 2), (250, 60, 5));
     // The log keeps the last blocks only.
-    let rules = Rules {
+    let rules = ChannelSettings {
         snapshot_bytes: 1,
-        ..Rules::stable_leader()
+        ..ChannelSettings::stable_leader()
     };
     let mut network = Network::start(3, 3, &rules).await;
     let all = [0, 1, 2];
@@ -194,15 +202,16 @@ async fn a_consenter_that_has_missed_hundreds_of_blocks_fetches_them() {
         // A small buffer splits even a few blocks into several batches.
         network.orderers[away].set(BUFFER, "256 KB");
     }
-    let mut books = fill(&network, leader, 0..missed).await;
+    let mut submissions = fill(&network, leader, 0..missed).await;
     network.run(away).await;
-    network.level(&all).await;
+    network.wait_for_sync(&all).await;
     let log = network.orderers[away].log();
     assert!(log.contains("Catching up with snapshot taken at block ["));
-    // A folder for each channel, in it one file for each snapshot, and nothing else: scripts count them.
-    let count = |number: usize, folder: &str| {
-        let folder = network.orderers[number].data("snap").join(folder);
-        fs::read_dir(folder).unwrap().count()
+    // Scripts count these files: one directory per channel, one file per snapshot, and nothing
+    // else.
+    let count = |number: usize, dir: &str| {
+        let dir = network.orderers[number].data("snap").join(dir);
+        fs::read_dir(dir).unwrap().count()
     };
     until(
         "the leader has five snapshot files and the follower has one",
@@ -210,70 +219,75 @@ async fn a_consenter_that_has_missed_hundreds_of_blocks_fetches_them() {
     )
     .await;
     assert_eq!((count(leader, ""), count(away, "")), (1, 1));
-    serves(&network, away).await;
+    wait_until_voting(&network, away).await;
 
-    // Killed on its way, it goes on where it was.
+    // Catch-up resumes after a kill.
     network.orderers[away].kill();
-    books.extend(fill(&network, leader, missed..missed + again).await);
-    let mut dice = Dice::new(tier::seed());
+    submissions.extend(fill(&network, leader, missed..missed + again).await);
+    let mut rng = SeededRng::new(tier::seed());
     for _ in 0..kills {
         network.run(away).await;
-        sleep(dice.millis(100)).await;
+        sleep(rng.millis(100)).await;
         network.orderers[away].kill();
     }
     network.run(away).await;
-    serves(&network, away).await;
-    judge(&network, &all, &books).await;
+    wait_until_voting(&network, away).await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
-/// Somebody who joins, and is killed again and again before it has all blocks. On its way it tells how far it is.
+/// A joining orderer reports its progress and is killed repeatedly before it has all blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newcomer_that_is_killed_on_its_way_goes_on_where_it_was() {
+async fn replication_resumes_after_kill() {
     let (blocks, kills) = tier::scale((60, 3), (300, 12));
-    let mut network = Network::start(2, 1, &Rules::default()).await;
+    let mut network = Network::start(2, 1, &ChannelSettings::default()).await;
     network.leader(&[0]).await;
-    let books = fill(&network, 0, 0..blocks).await;
-    let wanted = network.orderers[0].height().await;
+    let submissions = fill(&network, 0, 0..blocks).await;
+    let expected = network.orderers[0].height().await;
 
     // At first slowly, and block by block: 14 blocks per second leave time to observe the progress.
-    network.switch.part([1], Interruption::Slow);
+    network.switch.isolate([1], Interruption::Slow);
     network.orderers[1].set(BUFFER, "64 KB");
     network.run(1).await;
     network.orderers[1].join(&network.genesis).await;
-    let newcomer = &network.orderers[1];
-    let shown = until("it tells how far it is", async || {
-        newcomer.describe().await?.replication
+    let joiner = &network.orderers[1];
+    let shown = until("the orderer reports replication progress", async || {
+        joiner.describe().await?.replication
     })
     .await;
     // Freeze the transfer, so that it cannot finish before the checks below.
-    network.switch.part([1], Interruption::Silent);
+    network.switch.isolate([1], Interruption::Silent);
     assert!(
-        shown.height < wanted && shown.target >= wanted,
-        "{shown:?} of {wanted}"
+        shown.height < expected && shown.target >= expected,
+        "{shown:?} of {expected}"
     );
     let metric = format!("quorate_replication_target_height{{channel=\"{CHANNEL}\"}}");
-    let target = until("a metric tells it", async || newcomer.metric(&metric).await).await;
+    let target = until("the metric reports the target height", async || {
+        joiner.metric(&metric).await
+    })
+    .await;
     assert_eq!(target, shown.target);
-    let status = command(newcomer, &["status"]).said;
-    let told = format!(" of {target} blocks, ");
-    assert!(status.contains(&told), "{status}");
+    let status = command(joiner, &["status"]).text;
+    let expected_text = format!(" of {target} blocks, ");
+    assert!(status.contains(&expected_text), "{status}");
     network.orderers[1].kill();
     network.orderers[1].unset(BUFFER);
     network.switch.heal();
     network.run(1).await;
 
-    let mut dice = Dice::new(tier::seed());
+    let mut rng = SeededRng::new(tier::seed());
     let mut heights = vec![shown.height];
     for _ in 1..kills {
-        sleep(dice.millis(60)).await;
+        sleep(rng.millis(60)).await;
         heights.push(network.orderers[1].height().await);
         network.orderers[1].kill();
         network.run(1).await;
     }
-    println!("killed with {heights:?} of {wanted} blocks");
-    // What it had it has kept.
+    println!("killed with {heights:?} of {expected} blocks");
+    // No restart lost any blocks.
     assert!(heights.is_sorted(), "{heights:?}");
-    network.orderers[1].becomes("follower", "active").await;
-    network.level(&[0, 1]).await;
-    judge(&network, &[0], &books).await;
+    network.orderers[1]
+        .wait_for_status("follower", "active")
+        .await;
+    network.wait_for_sync(&[0, 1]).await;
+    check_ledgers(&network, &[0], &submissions).await;
 }

@@ -1,5 +1,5 @@
-//! What becomes of real `quorate orderer` processes and their clients when disks are lost, come back old, rot or are full,
-//! and whether the ways out that are named lead out: `quorate orderer verify`, `backup`, `restore` and `prune`.
+//! Tests orderers with lost, rolled-back, corrupt and full disks, and the recovery commands
+//! `quorate orderer verify`, `backup`, `restore` and `prune`.
 
 mod backup;
 mod damage;
@@ -14,39 +14,39 @@ use std::process::Command;
 
 use crate::support::network::{CHANNEL, Network, Orderer};
 
-/// How a command of the program ended.
+/// The exit code and output of a command.
 #[derive(Debug)]
-struct Ended {
+struct CommandOutput {
     code: i32,
-    /// What it said, errors included.
-    said: String,
+    /// Standard output followed by standard error.
+    text: String,
 }
 
 /// Runs `quorate orderer <arguments>` with the configuration of an orderer.
-fn command(orderer: &Orderer, arguments: &[&str]) -> Ended {
+fn command(orderer: &Orderer, arguments: &[&str]) -> CommandOutput {
     let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .arg("orderer")
         .args(arguments)
         .env("FABRIC_CFG_PATH", orderer.directory())
         .output()
         .unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    let ended = Ended {
+    let bytes = [output.stdout, output.stderr].concat();
+    let outcome = CommandOutput {
         code: output.status.code().unwrap(),
-        said: String::from_utf8(said).unwrap(),
+        text: String::from_utf8(bytes).unwrap(),
     };
-    println!("quorate orderer {arguments:?}: {ended:?}");
-    ended
+    println!("quorate orderer {arguments:?}: {outcome:?}");
+    outcome
 }
 
-/// The same, and it has to succeed.
-fn done(orderer: &Orderer, arguments: &[&str]) -> String {
-    let ended = command(orderer, arguments);
-    assert_eq!(ended.code, 0, "{}", ended.said);
-    ended.said
+/// Runs `quorate orderer <arguments>`, asserts success and returns the output.
+fn run_ok(orderer: &Orderer, arguments: &[&str]) -> String {
+    let outcome = command(orderer, arguments);
+    assert_eq!(outcome.code, 0, "{}", outcome.text);
+    outcome.text
 }
 
-/// Runs `quorate channel <arguments>` where the cluster's `configtx.yaml` is; it has to succeed.
+/// Runs `quorate channel <arguments>` in the cluster's root directory and asserts success.
 fn channel(network: &Network, arguments: &[&str]) {
     let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .arg("channel")
@@ -62,17 +62,17 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// The folder of the channel's chain.
-fn chain(orderer: &Orderer) -> PathBuf {
+/// Returns the directory of the channel's block files.
+fn chain_dir(orderer: &Orderer) -> PathBuf {
     orderer.data("ledger").join("chains").join(CHANNEL)
 }
 
 fn block_file(orderer: &Orderer, number: u32) -> PathBuf {
-    chain(orderer).join(format!("blockfile_{number:06}"))
+    chain_dir(orderer).join(format!("blockfile_{number:06}"))
 }
 
-/// Changes one bit of a file, at this part of its length, and says where.
-fn rot(path: &Path, numerator: usize, denominator: usize) -> usize {
+/// Flips one bit at the given fraction of a file's length. Returns the byte offset.
+fn flip_bit(path: &Path, numerator: usize, denominator: usize) -> usize {
     let mut bytes = fs::read(path).unwrap();
     let at = bytes.len() * numerator / denominator;
     bytes[at] ^= 0x20;
@@ -81,13 +81,13 @@ fn rot(path: &Path, numerator: usize, denominator: usize) -> usize {
 }
 
 /// Flips a bit in the last byte: the length of the newest block's last metadata.
-fn rot_end(path: &Path) {
+fn flip_last_bit(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
     *bytes.last_mut().unwrap() ^= 0x20;
     fs::write(path, bytes).unwrap();
 }
 
-/// The segment of the consensus log that is being written, or the oldest one.
+/// Returns the newest or the oldest WAL segment.
 fn segment(orderer: &Orderer, newest: bool) -> PathBuf {
     let mut segments: Vec<PathBuf> = fs::read_dir(orderer.data("wal").join("_log"))
         .unwrap()
@@ -102,12 +102,11 @@ fn segment(orderer: &Orderer, newest: bool) -> PathBuf {
     }
 }
 
-/// Waits until the orderer can be asked for the chain again, as a consenter.
-///
-/// Also waits until it votes. A consenter that lost its log can be active and have all blocks before that.
-async fn serves(network: &Network, number: usize) {
+/// Waits until the orderer is an active consenter and votes. A consenter that lost its WAL can be
+/// active and have all blocks before it votes again.
+async fn wait_until_voting(network: &Network, number: usize) {
     network.orderers[number]
-        .becomes("consenter", "active")
+        .wait_for_status("consenter", "active")
         .await;
-    network.orderers[number].takes_clients().await;
+    network.orderers[number].wait_until_ready().await;
 }

@@ -1,31 +1,34 @@
-//! Old blocks that were moved to an archive.
+//! Pruning old blocks into an archive.
 
 use std::fs;
 use std::path::Path;
 
-use super::{block_file, chain, command, done, serves, text};
-use crate::support::client::{Books, Load};
-use crate::support::judge::judge;
-use crate::support::network::{Network, Rules};
+use super::{block_file, chain_dir, command, run_ok, text, wait_until_voting};
+use crate::support::checker::check_ledgers;
+use crate::support::client::{Load, Submissions};
+use crate::support::network::{ChannelSettings, Network};
 
-/// One envelope of nearly 1 MB makes a block of its own; so many fill more than one block file of 64 MiB.
+/// The number of 900 KB envelopes needed to fill more than one 64 MiB block file.
 const ENVELOPES: usize = 80;
 
 /// Starts `count` orderers and fills the first block file of each.
-async fn filled_network(count: usize) -> (Network, Books) {
-    let rules = Rules {
+async fn filled_network(count: usize) -> (Network, Submissions) {
+    let rules = ChannelSettings {
         snapshot_bytes: 4_000_000,
-        ..Rules::default()
+        ..ChannelSettings::default()
     };
     let network = Network::start(count, count, &rules).await;
     let all: Vec<usize> = (0..count).collect();
-    let line = network.orderers[network.leader(&all).await].line();
-    let books = line.fill(0..ENVELOPES, 900_000, &network.admin).await;
-    network.level(&all).await;
-    (network, books)
+    let client = network.orderers[network.leader(&all).await].client();
+    let submissions = client
+        .submit_large(0..ENVELOPES, 900_000, &network.admin)
+        .await;
+    network.wait_for_sync(&all).await;
+    (network, submissions)
 }
 
-/// Moves the first block file of the running orderer `pruned` to `archive`, and restarts that orderer.
+/// Moves the first block file of the running orderer `pruned` to `archive`, and restarts that
+/// orderer.
 async fn prune_running(network: &mut Network, load: &Load, pruned: usize, archive: &Path) {
     let height = network.orderers[pruned].height().await;
     let to = text(archive);
@@ -38,13 +41,17 @@ async fn prune_running(network: &mut Network, load: &Load, pruned: usize, archiv
         }
         command(orderer, &arguments)
     };
-    let one = &network.orderers[pruned];
-    // The orderer runs, and nobody said where.
-    let refused = prune(one, false, &["--keep-blocks", "5"]);
-    assert_eq!(refused.code, 1);
-    assert!(refused.said.contains("admin endpoint"), "{}", refused.said);
-    // What would be removed is not there a second time.
-    let ledger = one.data("ledger");
+    let target = &network.orderers[pruned];
+    // Pruning a running orderer requires its admin endpoint.
+    let rejected = prune(target, false, &["--keep-blocks", "5"]);
+    assert_eq!(rejected.code, 1);
+    assert!(
+        rejected.text.contains("admin endpoint"),
+        "{}",
+        rejected.text
+    );
+    // The archive must not be the ledger itself.
+    let ledger = target.data("ledger");
     let itself = [
         "prune",
         "-c",
@@ -54,44 +61,40 @@ async fn prune_running(network: &mut Network, load: &Load, pruned: usize, archiv
         "--keep-blocks",
         "5",
     ];
-    let refused = command(one, &itself);
-    assert_eq!(refused.code, 1);
+    let rejected = command(target, &itself);
+    assert_eq!(rejected.code, 1);
     assert!(
-        refused.said.contains("choose another folder"),
+        rejected.text.contains("choose another directory"),
         "{}",
-        refused.said
+        rejected.text
     );
-    assert!(block_file(one, 0).exists());
+    assert!(block_file(target, 0).exists());
 
-    let said = prune(one, true, &["--keep-blocks", "5"]);
-    assert_eq!(said.code, 0);
-    assert!(said.said.contains("1 block file(s)"), "{}", said.said);
-    assert!(!block_file(one, 0).exists());
+    let output = prune(target, true, &["--keep-blocks", "5"]);
+    assert_eq!(output.code, 0);
+    assert!(output.text.contains("1 block file(s)"), "{}", output.text);
+    assert!(!block_file(target, 0).exists());
     assert!(archive.join("chains/books/blockfile_000000").exists());
-    // Again, and less.
+    // Pruning again with the same or a lower limit removes nothing.
     for more in [["--keep-blocks", "5"], ["--below", "3"]] {
-        let again = prune(one, true, &more);
+        let again = prune(target, true, &more);
         assert_eq!(again.code, 0);
-        assert!(
-            again.said.contains("nothing to be removed"),
-            "{}",
-            again.said
-        );
+        assert!(again.text.contains("nothing to remove"), "{}", again.text);
     }
-    done(one, &["verify", "--ledger", to]);
-    let said = done(one, &["verify"]);
-    assert!(said.contains("older ones were pruned"), "{said}");
-    let line = one.line();
-    let blocks = line.chain(height, &network.admin).await.unwrap();
+    run_ok(target, &["verify", "--ledger", to]);
+    let output = run_ok(target, &["verify"]);
+    assert!(output.contains("older blocks were pruned"), "{output}");
+    let client = target.client();
+    let blocks = client.fetch_chain(height, &network.admin).await.unwrap();
     let first = blocks[0].number();
     assert!(first > 50, "{first}");
-    load.progress(30).await;
+    load.wait_for_progress(30).await;
 
-    // It starts again, stopped ones can be pruned too, and it is elected.
+    // The pruned orderer restarts and serves again.
     network.orderers[pruned].kill();
     network.run(pruned).await;
-    serves(network, pruned).await;
-    load.progress(30).await;
+    wait_until_voting(network, pruned).await;
+    load.wait_for_progress(30).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,11 +107,11 @@ async fn running_orderer_moves_old_blocks_to_the_archive() {
 
     let orderer = &mut network.orderers[0];
     orderer.kill();
-    let output = done(orderer, &["verify"]);
+    let output = run_ok(orderer, &["verify"]);
     assert!(output.contains("intact"), "{output}");
 
-    orderer.lose("");
-    done(
+    orderer.delete_data("");
+    run_ok(
         orderer,
         &["restore", "--offline", "--from", text(archive.path())],
     );
@@ -117,8 +120,8 @@ async fn running_orderer_moves_old_blocks_to_the_archive() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: writes and verifies a 64 MiB block file many times"]
-async fn old_blocks_go_to_the_archive_and_the_channel_goes_on() {
-    let (mut network, mut books) = filled_network(3).await;
+async fn channel_keeps_ordering_after_pruning() {
+    let (mut network, mut submissions) = filled_network(3).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let (pruned, whole) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -126,22 +129,22 @@ async fn old_blocks_go_to_the_archive_and_the_channel_goes_on() {
     let to = text(archive.path());
     let load = Load::start(&network, &all, 2, 61);
     prune_running(&mut network, &load, pruned, archive.path()).await;
-    network.level(&all).await;
+    network.wait_for_sync(&all).await;
 
-    // A lost one finds the orderer that still has everything.
+    // A wiped orderer replicates from the orderer that still has all blocks.
     network.orderers[leader].kill();
-    network.orderers[leader].lose("");
+    network.orderers[leader].delete_data("");
     network.run(leader).await;
     network.orderers[leader].join(&network.genesis).await;
-    network.level(&all).await;
-    serves(&network, leader).await;
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, leader).await;
     assert!(block_file(&network.orderers[leader], 0).exists());
 
-    // When nobody has them any more, the archive has.
+    // Once no orderer has the old blocks, they are restored from the archive.
     let others = tempfile::tempdir().unwrap();
     let elsewhere = text(others.path());
     network.orderers[whole].kill();
-    let said = command(
+    let output = command(
         &network.orderers[whole],
         &[
             "prune",
@@ -153,30 +156,30 @@ async fn old_blocks_go_to_the_archive_and_the_channel_goes_on() {
             "5",
         ],
     );
-    assert_eq!(said.code, 0);
-    assert!(said.said.contains("1 block file(s)"), "{}", said.said);
+    assert_eq!(output.code, 0);
+    assert!(output.text.contains("1 block file(s)"), "{}", output.text);
     network.run(whole).await;
-    serves(&network, whole).await;
+    wait_until_voting(&network, whole).await;
     network.orderers[leader].kill();
-    network.orderers[leader].lose("");
-    let said = done(&network.orderers[leader], &["restore", "--from", to]);
-    assert!(said.contains("are the same"), "{said}");
+    network.orderers[leader].delete_data("");
+    let output = run_ok(&network.orderers[leader], &["restore", "--from", to]);
+    assert!(output.contains("common blocks are identical"), "{output}");
     network.run(leader).await;
-    network.level(&all).await;
-    serves(&network, leader).await;
-    load.progress(30).await;
-    books.extend(load.stop().await);
-    network.level(&all).await;
-    // It alone has the whole chain.
-    let blocks = judge(&network, &[leader], &books).await;
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, leader).await;
+    load.wait_for_progress(30).await;
+    submissions.extend(load.stop().await);
+    network.wait_for_sync(&all).await;
+    // Only the restored orderer has the whole chain.
+    let blocks = check_ledgers(&network, &[leader], &submissions).await;
     assert_eq!(blocks[0].number(), 0);
     for number in all {
         network.orderers[number].kill();
-        let said = done(&network.orderers[number], &["verify"]);
-        assert!(said.contains("intact"), "{said}");
+        let output = run_ok(&network.orderers[number], &["verify"]);
+        assert!(output.contains("intact"), "{output}");
     }
     assert!(
-        fs::read_dir(chain(&network.orderers[leader]))
+        fs::read_dir(chain_dir(&network.orderers[leader]))
             .unwrap()
             .count()
             > 2

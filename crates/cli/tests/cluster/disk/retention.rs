@@ -1,37 +1,37 @@
-//! How much of the disk the consensus log takes.
+//! The limit on the WAL's disk usage.
 
 use std::fs;
 
 use quorate_testkit::tier;
 
 use super::{channel, text};
-use crate::support::client::{Answer, transaction, transaction_in};
-use crate::support::judge::judge;
-use crate::support::network::{CHANNEL, Network, Rules};
+use crate::support::checker::check_ledgers;
+use crate::support::client::{SubmitOutcome, transaction, transaction_in};
+use crate::support::network::{CHANNEL, ChannelSettings, Network};
 
-/// `Quorate.ConsensusLogSize`, the smallest there is.
+/// The minimum value of `Quorate.WALSize`.
 const LIMIT: u64 = 64 << 20;
 const MESSAGE: usize = 900_000;
-/// More than half of what two channels may keep of such a log.
+/// Messages for the idle channel: more than half of what two channels may retain in the WAL.
 const RESTING: usize = 12;
 
-fn size(folder: &std::path::Path) -> u64 {
-    let lengths = fs::read_dir(folder)
+fn size(dir: &std::path::Path) -> u64 {
+    let lengths = fs::read_dir(dir)
         .unwrap()
-        // One may go while it is looked at.
+        // A segment may be deleted during the scan.
         .filter_map(|entry| entry.unwrap().metadata().ok());
     lengths.map(|metadata| metadata.len()).sum()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_keeps_to_its_size_whatever_channels_ask_for() {
-    // The channels' own settings would let it grow for ever.
-    let rules = Rules {
+async fn wal_size_limit_overrides_channel_settings() {
+    // With this snapshot interval alone, the WAL would keep growing.
+    let rules = ChannelSettings {
         snapshot_bytes: 1 << 30,
-        ..Rules::default()
+        ..ChannelSettings::default()
     };
-    let mut network = Network::draw_up(1, 1, &rules, |_| ()).await;
-    network.orderers[0].set("QUORATE_CONSENSUSLOGSIZE", "64 MB");
+    let mut network = Network::create(1, 1, &rules, |_| ()).await;
+    network.orderers[0].set("QUORATE_WALSIZE", "64 MB");
     network.run(0).await;
     network.orderers[0].join(&network.genesis).await;
     let first = network.path().join("resting.block");
@@ -51,8 +51,9 @@ async fn the_log_keeps_to_its_size_whatever_channels_ask_for() {
     network.leader(&[0]).await;
     network.leader_in("resting", &[0]).await;
 
-    // One channel orders something, and then nothing more: it alone would keep its segments for ever.
-    let line = network.orderers[0].line();
+    // One channel orders some messages and goes idle. It would otherwise retain its segments
+    // forever.
+    let line = network.orderers[0].client();
     let mut resting = 0;
     for number in 0.. {
         assert!(number < 10 * RESTING, "nothing is ordered");
@@ -69,32 +70,32 @@ async fn the_log_keeps_to_its_size_whatever_channels_ask_for() {
     for number in 0..tier::scale(70, 140) {
         let words = format!("{number} {}", "b".repeat(MESSAGE));
         let message = transaction(&words, &network.admin);
-        let answer = match line.submit(message).await {
-            Ok(()) => Answer::Acknowledged,
-            // A busy machine takes its time; what becomes of it is looked up in the end.
-            Err(_) => Answer::Unknown,
+        let response = match line.submit(message).await {
+            Ok(()) => SubmitOutcome::Acknowledged,
+            // A loaded host may time out. The final ledger check covers these envelopes.
+            Err(_) => SubmitOutcome::Unknown,
         };
-        books.push((words, answer));
+        books.push((words, response));
         longest = longest.max(size(&log));
     }
     println!("the log had {} MB at most", longest >> 20);
     assert!(longest < LIMIT, "{longest}");
-    let said = network.orderers[0].log();
+    let output = network.orderers[0].log();
     for name in [CHANNEL, "resting"] {
-        let words = "The consensus log is too long, taking snapshot at block [";
-        let taken = said
+        let words = "The WAL is too large, taking snapshot at block [";
+        let taken = output
             .lines()
             .any(|line| line.contains(words) && line.contains(&format!("channel={name} ")));
         assert!(taken, "{name} took no snapshot");
     }
     let metrics = network.orderers[0].operations("/metrics").await.unwrap();
-    assert!(metrics.contains("\nquorate_consensus_log_bytes "));
+    assert!(metrics.contains("\nquorate_wal_bytes "));
 
-    // Nothing that was acknowledged was only there.
+    // No acknowledged envelope depended on a deleted segment.
     network.orderers[0].kill();
     network.run(0).await;
     network.leader(&[0]).await;
     let resting = network.orderers[0].participation().info("resting").await;
     assert!(resting.unwrap().height > RESTING as u64);
-    judge(&network, &[0], &books).await;
+    check_ledgers(&network, &[0], &books).await;
 }

@@ -1,4 +1,4 @@
-//! TLS certificates are exchanged, one orderer after the other, while clients submit.
+//! Rolling rotation of TLS certificates under load.
 
 use std::fs;
 use std::path::Path;
@@ -9,12 +9,12 @@ use tokio::time::Instant;
 
 use super::system_channel::genesis;
 use super::tool::Operator;
+use crate::support::checker::check_ledgers;
 use crate::support::client::Load;
-use crate::support::judge::judge;
-use crate::support::network::{Network, Rules};
+use crate::support::network::{ChannelSettings, Network};
 
-/// Waits for the end of `work`, and measures the longest time meanwhile in which nothing was acknowledged.
-async fn longest_silence<T>(load: &Load, work: impl Future<Output = T>) -> (T, Duration) {
+/// Runs `work` and measures the longest interval without an acknowledgement.
+async fn longest_ack_gap<T>(load: &Load, work: impl Future<Output = T>) -> (T, Duration) {
     let mut work = std::pin::pin!(work);
     let (mut last, mut since, mut longest) = (load.acknowledged(), Instant::now(), Duration::ZERO);
     loop {
@@ -31,8 +31,8 @@ async fn longest_silence<T>(load: &Load, work: impl Future<Output = T>) -> (T, D
     }
 }
 
-/// Gives an orderer that has ended its next certificate, and starts it.
-pub(crate) async fn come_back(network: &mut Network, number: usize, next: &Path) {
+/// Installs a new certificate on a stopped orderer and starts it.
+pub(crate) async fn start_with_certificate(network: &mut Network, number: usize, next: &Path) {
     for file in ["server.crt", "server.key"] {
         fs::copy(next.join(file), network.orderers[number].tls(file)).unwrap();
     }
@@ -40,20 +40,20 @@ pub(crate) async fn come_back(network: &mut Network, number: usize, next: &Path)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_orderers_certificate_is_rotated_under_load() {
-    // With Fabric's ticks an election is long enough to be told from the breaks that a busy machine makes.
-    let rules = Rules {
+async fn certificates_rotate_under_load() {
+    // With Fabric's tick interval, an election is distinguishable from delays on a loaded host.
+    let rules = ChannelSettings {
         tick: 500,
-        ..Rules::default()
+        ..ChannelSettings::default()
     };
     let mut network = Network::start(3, 3, &rules).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 31);
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
     let mut silences = Vec::new();
     for number in tier::scale(vec![leader], all.to_vec()) {
-        let operator = Operator::of(&network, (number + 1) % 3);
+        let operator = Operator::new(&network, (number + 1) % 3);
         let address = operator.address(number).to_owned();
         let next = network.next_tls(number);
         let certificate = next.join("server.crt").display().to_string();
@@ -69,53 +69,53 @@ async fn every_orderers_certificate_is_rotated_under_load() {
                     "--wait",
                 ])
                 .await
-                .well(&[
+                .assert_success(&[
                     &format!("- {address}, "),
                     &format!("+ {address}, "),
-                    "in force on all consenters that stay",
-                    "start it again",
+                    "in effect on all remaining consenters",
+                    "restart it",
                 ]);
-            // Until it is back with the new one, no other one may be touched: should all be started again now, it would be
-            // missing.
+            // Until the orderer restarts with its new certificate, changes to other consenters are
+            // rejected, because it would be missing after a restart of the whole cluster.
             let other = operator.address((number + 2) % 3).to_owned();
             operator
                 .channel(&["consenter", "remove", &other])
                 .await
-                .refused(&[
+                .assert_failure(&[
                     "would lose its quorum",
-                    &format!("{address}: shows another TLS certificate"),
+                    &format!("{address}: its TLS certificate differs"),
                 ]);
             network.orderers[number].stop().await;
             operator
                 .channel(&["consenter", "remove", &other])
                 .await
-                .refused(&["would lose its quorum", &address]);
-            come_back(network, number, &next).await;
+                .assert_failure(&["would lose its quorum", &address]);
+            start_with_certificate(network, number, &next).await;
             network.orderers[number]
-                .becomes("consenter", "active")
+                .wait_for_status("consenter", "active")
                 .await;
-            network.level(&all).await;
+            network.wait_for_sync(&all).await;
         };
-        let ((), silence) = longest_silence(&load, rotated).await;
+        let ((), silence) = longest_ack_gap(&load, rotated).await;
         silences.push(silence);
-        load.progress(50).await;
+        load.wait_for_progress(50).await;
     }
     println!("clients waited {silences:.2?} at most, for each orderer");
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
     for silence in &silences {
-        assert!(*silence <= rules.takeover(), "{silences:?}");
+        assert!(*silence <= rules.failover_limit(), "{silences:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn between_update_and_restart_a_rotated_consenter_still_counts() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn rotated_consenter_votes_before_restart() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     let rotated = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 33);
-    load.progress(50).await;
-    let operator = Operator::of(&network, rotated);
+    load.wait_for_progress(50).await;
+    let operator = Operator::new(&network, rotated);
     let address = operator.address(rotated).to_owned();
     let next = network.next_tls(rotated);
     let certificate = next.join("server.crt").display().to_string();
@@ -129,78 +129,81 @@ async fn between_update_and_restart_a_rotated_consenter_still_counts() {
             "--wait",
         ])
         .await
-        .well(&["in force on all consenters that stay"]);
-    // It has not been started again, and another one fails: two of three are enough if it is one of them.
+        .assert_success(&["in effect on all remaining consenters"]);
+    // Another orderer fails before the rotated one restarts. The quorum needs the rotated orderer.
     let failing = (rotated + 1) % 3;
     network.orderers[failing].kill();
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
     network.run(failing).await;
-    load.progress(50).await;
-    // That one has not forgotten it over its restart, so the third may fail as well.
+    load.wait_for_progress(50).await;
+    // The restarted orderer still accepts the old certificate, so the third may fail too.
     network.orderers[failing]
-        .becomes("consenter", "active")
+        .wait_for_status("consenter", "active")
         .await;
-    network.level(&all).await;
+    network.wait_for_sync(&all).await;
     let third = (rotated + 2) % 3;
     network.orderers[third].kill();
-    load.progress(100).await;
+    load.wait_for_progress(100).await;
     network.run(third).await;
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
     network.orderers[rotated].stop().await;
-    come_back(&mut network, rotated, &next).await;
+    start_with_certificate(&mut network, rotated, &next).await;
     network.orderers[rotated]
-        .becomes("consenter", "active")
+        .wait_for_status("consenter", "active")
         .await;
-    network.level(&all).await;
-    // Everybody knows it by its new certificate.
+    network.wait_for_sync(&all).await;
+    // All orderers accept the new certificate.
     network.orderers[failing].kill();
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     network.run(failing).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sole_orderer_is_rotated_and_comes_back() {
-    let mut network = Network::start(1, 1, &Rules::default()).await;
+async fn single_orderer_rotates_certificate() {
+    let mut network = Network::start(1, 1, &ChannelSettings::default()).await;
     network.leader(&[0]).await;
-    let operator = Operator::of(&network, 0);
+    let operator = Operator::new(&network, 0);
     let address = operator.address(0).to_owned();
     let next = network.next_tls(0);
     let certificate = next.join("server.crt").display().to_string();
     operator
         .channel(&["consenter", "rotate", &address, "--tls-cert", &certificate])
         .await
-        .well(&["in force since block 1"]);
-    // Started again as it was, it cannot order, and says what is missing.
+        .assert_success(&["in effect since block 1"]);
+    // Restarted with the old certificate, the orderer cannot order and logs why.
     network.orderers[0].stop().await;
     network.run(0).await;
-    network.orderers[0].becomes("follower", "active").await;
+    network.orderers[0]
+        .wait_for_status("follower", "active")
+        .await;
     let log = network.orderers[0].log();
-    let told = format!("the channel has another TLS certificate for {address}");
-    assert!(log.contains(&told), "{log}");
-    // Whoever starts orderers again one after the other does not go on here.
+    let expected_text = format!("the channel has another TLS certificate for {address}");
+    assert!(log.contains(&expected_text), "{log}");
+    // The readiness check halts a rolling restart here.
     let ready = network.orderers[0].operations("/readyz").await.unwrap();
     assert!(ready.contains(" 503 "), "{ready}");
     network.orderers[0].stop().await;
-    // With the new one as a server alone it orders, and others would not know it any more before long.
-    let former = operator.file("former");
-    fs::create_dir(&former).unwrap();
+    // With the new server certificate but the old client certificate, the orderer orders but
+    // reports the mismatch.
+    let previous = operator.file("former");
+    fs::create_dir(&previous).unwrap();
     let client = [
         ("server.crt", "GENERAL_CLUSTER_CLIENTCERTIFICATE"),
         ("server.key", "GENERAL_CLUSTER_CLIENTPRIVATEKEY"),
     ];
     for (file, key) in client {
-        let kept = former.join(file);
+        let kept = previous.join(file);
         fs::copy(network.orderers[0].tls(file), &kept).unwrap();
         network.orderers[0].set(key, &kept.display().to_string());
     }
-    come_back(&mut network, 0, &next).await;
+    start_with_certificate(&mut network, 0, &next).await;
     network.leader(&[0]).await;
     let page = "/healthz/detailed";
     let status = network.orderers[0].operations(page).await.unwrap();
-    assert!(status.contains(&told), "{status}");
+    assert!(status.contains(&expected_text), "{status}");
     network.orderers[0].stop().await;
     for (_, key) in client {
         network.orderers[0].unset(key);
@@ -208,24 +211,24 @@ async fn a_sole_orderer_is_rotated_and_comes_back() {
     network.run(0).await;
     network.leader(&[0]).await;
     let status = network.orderers[0].operations(page).await.unwrap();
-    assert!(!status.contains(&told), "{status}");
+    assert!(!status.contains(&expected_text), "{status}");
     let load = Load::start(&network, &[0], 2, 32);
-    load.progress(20).await;
-    let books = load.stop().await;
-    judge(&network, &[0], &books).await;
+    load.wait_for_progress(20).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0], &submissions).await;
 }
 
-/// The files were exchanged before the channel was told.
+/// The certificate files are replaced before the channel is updated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_a_new_certificate_too_early_says_so() {
-    let mut network = Network::start(1, 1, &Rules::default()).await;
+async fn early_certificate_swap_is_reported() {
+    let mut network = Network::start(1, 1, &ChannelSettings::default()).await;
     network.leader(&[0]).await;
     network.orderers[0].stop().await;
-    let operator = Operator::of(&network, 0);
+    let operator = Operator::new(&network, 0);
     let own = network.orderers[0].tls("");
     let own = own.parent().unwrap().to_owned();
-    let former = operator.file("former");
-    fs::rename(&own, &former).unwrap();
+    let previous = operator.file("former");
+    fs::rename(&own, &previous).unwrap();
     let crypto = "OrdererOrgs:\n  - Name: OrdererOrg\n    Domain: orderer.test\n    EnableNodeOUs: true\n    Specs:\n      - Hostname: orderer0\n        SANS: [localhost, 127.0.0.1]\n";
     fs::write(operator.file("crypto.yaml"), crypto).unwrap();
     operator
@@ -238,29 +241,31 @@ async fn who_has_a_new_certificate_too_early_says_so() {
             "crypto",
         ])
         .await
-        .well(&["orderer0.orderer.test"]);
+        .assert_success(&["orderer0.orderer.test"]);
     network.run(0).await;
-    network.orderers[0].becomes("follower", "active").await;
+    network.orderers[0]
+        .wait_for_status("follower", "active")
+        .await;
     let log = network.orderers[0].log();
-    let told = format!(
+    let expected_text = format!(
         "the channel has another TLS certificate for {}",
         operator.address(0)
     );
-    assert!(log.contains(&told), "{log}");
+    assert!(log.contains(&expected_text), "{log}");
 
     network.orderers[0].stop().await;
     fs::remove_dir_all(&own).unwrap();
-    fs::rename(&former, &own).unwrap();
+    fs::rename(&previous, &own).unwrap();
     network.run(0).await;
     network.leader(&[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_command_rotates_in_every_channel_and_one_takes_it_back() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn rotation_covers_all_channels_and_is_reversible() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
-    let operator = Operator::of(&network, 0).on("books,next");
+    let operator = Operator::new(&network, 0).for_channel("books,next");
     genesis(&operator, "Books", "next").await;
     let first = fs::read(operator.file("next.block")).unwrap();
     for number in all {
@@ -268,7 +273,7 @@ async fn one_command_rotates_in_every_channel_and_one_takes_it_back() {
     }
     network.leader_in("next", &all).await;
     let load = Load::start(&network, &all, 4, 34);
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
 
     let address = operator.address(2).to_owned();
     let (next, kept) = (network.next_tls(2), operator.file("kept"));
@@ -276,24 +281,26 @@ async fn one_command_rotates_in_every_channel_and_one_takes_it_back() {
     for file in ["server.crt", "server.key"] {
         fs::copy(network.orderers[2].tls(file), kept.join(file)).unwrap();
     }
-    // There, and back again.
+    // Rotate, then revert.
     for tls in [&next, &kept] {
         let certificate = tls.join("server.crt").display().to_string();
         let rotate = ["consenter", "rotate", &address, "--tls-cert", &certificate];
         operator
             .channel(&[&rotate[..], &["--wait"]].concat())
             .await
-            .well(&["channel books", "channel next", "start it again"]);
+            .assert_success(&["channel books", "channel next", "restart it"]);
         network.orderers[2].stop().await;
-        come_back(&mut network, 2, tls).await;
-        network.orderers[2].becomes("consenter", "active").await;
+        start_with_certificate(&mut network, 2, tls).await;
         network.orderers[2]
-            .becomes_in("next", "consenter", "active")
+            .wait_for_status("consenter", "active")
             .await;
-        network.level(&all).await;
+        network.orderers[2]
+            .wait_for_status_in("next", "consenter", "active")
+            .await;
+        network.wait_for_sync(&all).await;
         network.leader_in("next", &all).await;
-        load.progress(20).await;
+        load.wait_for_progress(20).await;
     }
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }

@@ -1,22 +1,22 @@
-//! Consenters come and go, one at a time.
+//! Adding and removing consenters, one at a time.
 
 use std::fs;
 
 use quorate_fabric::config::ChannelConfig;
-use quorate_testkit::folder;
+use quorate_testkit::directory;
 
 use super::tool::Operator;
+use crate::support::checker::check_ledgers;
 use crate::support::client::Load;
-use crate::support::judge::judge;
-use crate::support::network::{CHANNEL, Network, Rules};
+use crate::support::network::{CHANNEL, ChannelSettings, Network};
 use crate::support::until;
 
-/// The addresses of consenters and of orderers for clients, as an orderer has them.
+/// Returns the consenter addresses and the client endpoints in an orderer's configuration.
 async fn addresses(network: &Network, from: usize) -> (Vec<String>, Vec<String>) {
     let height = network.orderers[from].height().await;
     let chain = network.orderers[from]
-        .line()
-        .chain(height, &network.admin)
+        .client()
+        .fetch_chain(height, &network.admin)
         .await
         .unwrap();
     let number = chain.last().unwrap().last_config().unwrap();
@@ -26,7 +26,7 @@ async fn addresses(network: &Network, from: usize) -> (Vec<String>, Vec<String>)
     (
         consenters
             .iter()
-            .map(|one| format!("{}:{}", one.host, one.port))
+            .map(|consenter| format!("{}:{}", consenter.host, consenter.port))
             .collect(),
         config
             .orderer_endpoints()
@@ -37,59 +37,62 @@ async fn addresses(network: &Network, from: usize) -> (Vec<String>, Vec<String>)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_channel_grows_to_five_and_shrinks_to_three_under_load() {
-    let mut network = Network::start(5, 3, &Rules::default()).await;
+async fn channel_grows_and_shrinks_under_load() {
+    let mut network = Network::start(5, 3, &ChannelSettings::default()).await;
     network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 21);
-    load.progress(100).await;
-    let operator = Operator::of(&network, 0);
+    load.wait_for_progress(100).await;
+    let operator = Operator::new(&network, 0);
 
-    for newcomer in [3, 4] {
-        network.run(newcomer).await;
-        let address = operator.address(newcomer).to_owned();
-        let added = operator.add(&network, newcomer).await;
-        added.well(&["+ /Channel/Orderer/Admins", "Endpoints"]);
-        // It has the blocks before it counts, and counts before clients are sent to it.
+    for joiner in [3, 4] {
+        network.run(joiner).await;
+        let address = operator.address(joiner).to_owned();
+        let added = operator.add(&network, joiner).await;
+        added.assert_success(&["+ /Channel/Orderer/Admins", "Endpoints"]);
+        // The orderer replicates the blocks, then becomes a consenter, then is published to
+        // clients.
         let mut rest = added.out.as_str();
         for words in [
             &format!("{address} joined with block"),
             &format!("{address} has "),
             &format!("+ {address}, "),
-            "in force on all consenters that stay",
-            &format!("{address} orders, with "),
+            "in effect on all remaining consenters",
+            &format!("{address} is an active consenter with "),
         ] {
             let found = rest.split_once(words);
             (_, rest) = found.unwrap_or_else(|| panic!("no {words:?} in its place: {}", added.out));
         }
-        let (consenters, endpoints) = addresses(&network, newcomer).await;
-        assert_eq!(consenters.len(), newcomer + 1);
+        let (consenters, endpoints) = addresses(&network, joiner).await;
+        assert_eq!(consenters.len(), joiner + 1);
         assert_eq!(endpoints, consenters);
-        load.progress(50).await;
-        // Again is no change.
-        operator
-            .add(&network, newcomer)
-            .await
-            .well(&["the channel is so already", "was in the channel already"]);
+        load.wait_for_progress(50).await;
+        // The command is idempotent.
+        operator.add(&network, joiner).await.assert_success(&[
+            "the channel already has this configuration",
+            "has already joined the channel",
+        ]);
     }
     let all = [0, 1, 2, 3, 4];
-    network.level(&all).await;
+    network.wait_for_sync(&all).await;
 
-    // First one that follows, then whoever leads; the operator asks an orderer that is going.
+    // Remove a follower, then the leader, each through the orderer being removed.
     let leader = network.leader(&all).await;
     let follower = (leader + 1) % 5;
     for leaver in [follower, leader] {
-        let operator = Operator::of(&network, leaver);
+        let operator = Operator::new(&network, leaver);
         let address = operator.address(leaver).to_owned();
-        operator.remove(leaver).await.well(&[
+        operator.remove(leaver).await.assert_success(&[
             &format!("- {address}, "),
-            "in force on all consenters that stay",
+            "in effect on all remaining consenters",
         ]);
-        network.orderers[leaver].becomes("follower", "active").await;
-        load.progress(50).await;
-        Operator::of(&network, (leaver + 2) % 5)
+        network.orderers[leaver]
+            .wait_for_status("follower", "active")
+            .await;
+        load.wait_for_progress(50).await;
+        Operator::new(&network, (leaver + 2) % 5)
             .remove(leaver)
             .await
-            .refused(&[&format!("{address} is no consenter of channel")]);
+            .assert_failure(&[&format!("{address} is not a consenter of channel")]);
     }
     let rest: Vec<usize> = all
         .into_iter()
@@ -98,24 +101,24 @@ async fn a_channel_grows_to_five_and_shrinks_to_three_under_load() {
     let (consenters, endpoints) = addresses(&network, rest[0]).await;
     assert_eq!(consenters.len(), 3);
     assert_eq!(endpoints, consenters);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
-    let books = load.stop().await;
+    let submissions = load.stop().await;
     // Those that were removed follow, and have the same chain.
-    judge(&network, &rest, &books).await;
-    network.level(&all).await;
+    check_ledgers(&network, &rest, &submissions).await;
+    network.wait_for_sync(&all).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_is_added_while_a_consenter_is_down() {
-    let mut network = Network::start(4, 3, &Rules::default()).await;
+async fn unsafe_membership_changes_are_rejected() {
+    let mut network = Network::start(4, 3, &ChannelSettings::default()).await;
     let leader = network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 22);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     network.run(3).await;
-    let operator = Operator::of(&network, leader);
+    let operator = Operator::new(&network, leader);
 
-    // Neither one that is not where the others would look for it, nor one that they would not recognise.
+    // A wrong address or a wrong certificate is rejected.
     let (own, other) = (
         network.orderers[3].tls("server.crt"),
         network.next_tls(3).join("server.crt"),
@@ -123,12 +126,13 @@ async fn nobody_is_added_while_a_consenter_is_down() {
     operator
         .add_as(3, "127.0.0.1:1", &own)
         .await
-        .refused(&["at 127.0.0.1:1", "it is not there"]);
+        .assert_failure(&["cannot reach the new orderer at its cluster address 127.0.0.1:1"]);
     operator
         .add_as(3, operator.address(3), &other)
         .await
-        .refused(&["shows another TLS certificate than"]);
-    // Nor do several show the others something else at once: each would be lost to them until it is started again.
+        .assert_failure(&["the TLS certificate of the orderer at", "differs from"]);
+    // Changing several server certificates at once is rejected: each orderer would be unreachable
+    // until restarted.
     let consenters: String = [0, 1]
         .map(|number| {
             format!(
@@ -139,43 +143,43 @@ async fn nobody_is_added_while_a_consenter_is_down() {
             )
         })
         .concat();
-    let wanted = format!("Orderer:\n  EtcdRaft:\n    Consenters:\n{consenters}");
-    fs::write(operator.file("wanted.yaml"), wanted).unwrap();
+    let expected = format!("Orderer:\n  EtcdRaft:\n    Consenters:\n{consenters}");
+    fs::write(operator.file("wanted.yaml"), expected).unwrap();
     operator
         .channel(&["update", "wanted.yaml"])
         .await
-        .refused(&[
+        .assert_failure(&[
             operator.address(0),
             operator.address(1),
-            "several consenters would change at once",
+            "changes several consenters at once",
         ]);
 
     let away = (leader + 1) % 3;
     network.orderers[away].kill();
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
 
-    // With two of then four the channel would stand still until the third comes back.
+    // With two of four consenters healthy, the channel would have no quorum.
     let dead = operator.address(away).to_owned();
-    operator.add(&network, 3).await.refused(&[
+    operator.add(&network, 3).await.assert_failure(&[
         "would lose its quorum",
-        "2 of then 4 consenters would work",
-        "3 are needed",
+        "only 2 of 4 consenters would be healthy",
+        "a quorum needs 3",
         &format!("{dead}: "),
     ]);
-    // Neither can one that works be removed or given another certificate, by force or not.
-    let works = (leader + 2) % 3;
-    let present = network.orderers[works].tls("server.crt");
+    // A healthy consenter cannot be removed or rotated either, even with `--force`.
+    let healthy = (leader + 2) % 3;
+    let present = network.orderers[healthy].tls("server.crt");
     let present = present.display().to_string();
-    let certificate = network.next_tls(works).join("server.crt");
+    let certificate = network.next_tls(healthy).join("server.crt");
     let certificate = certificate.display().to_string();
-    let works = operator.address(works).to_owned();
+    let healthy = operator.address(healthy).to_owned();
     for command in [
-        &["remove", &works][..],
-        &["rotate", &works, "--tls-cert", &certificate],
-        // The others call it, too: it matters as much what it shows as a server.
+        &["remove", &healthy][..],
+        &["rotate", &healthy, "--tls-cert", &certificate],
+        // Changing only the server certificate is just as unsafe.
         &[
             "rotate",
-            &works,
+            &healthy,
             "--tls-cert",
             &certificate,
             "--client-tls-cert",
@@ -187,34 +191,37 @@ async fn nobody_is_added_while_a_consenter_is_down() {
             operator
                 .channel(&command)
                 .await
-                .refused(&["would lose its quorum", &dead]);
+                .assert_failure(&["would lose its quorum", &dead]);
         }
     }
     assert_eq!(addresses(&network, leader).await.0.len(), 3);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
-    // When it is back there is nothing in the way.
+    // Once the consenter is back, the addition succeeds.
     network.run(away).await;
-    network.level(&[0, 1, 2]).await;
-    operator.add(&network, 3).await.well(&["orders, with"]);
-    load.progress(50).await;
-    let books = load.stop().await;
-    judge(&network, &[0, 1, 2, 3], &books).await;
+    network.wait_for_sync(&[0, 1, 2]).await;
+    operator
+        .add(&network, 3)
+        .await
+        .assert_success(&["is an active consenter with"]);
+    load.wait_for_progress(50).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0, 1, 2, 3], &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orderer_that_others_call_elsewhere_than_clients_comes_and_goes_with_both_addresses() {
-    let mut network = Network::start(4, 3, &Rules::default()).await;
+async fn consenter_with_separate_listener_is_added_and_removed() {
+    let mut network = Network::start(4, 3, &ChannelSettings::default()).await;
     let old = [0, 1, 2];
     let leader = network.leader(&old).await;
     let load = Load::start(&network, &old, 4, 25);
-    load.progress(50).await;
-    // With a certificate as server of that listener, and another one as client.
+    load.wait_for_progress(50).await;
+    // Use different server and client certificates for cluster traffic.
     let server = network.next_tls(3);
-    let clients = network.orderers[3].serve_apart(&server);
+    let clients = network.orderers[3].use_cluster_listener(&server);
     let client = network.orderers[3].tls("server.crt").display().to_string();
     network.run(3).await;
-    let operator = Operator::of(&network, leader);
+    let operator = Operator::new(&network, leader);
     let address = format!("localhost:{}", network.orderers[3].cluster);
     let endpoint = format!("localhost:{clients}");
     let certificate = server.join("server.crt");
@@ -223,62 +230,63 @@ async fn an_orderer_that_others_call_elsewhere_than_clients_comes_and_goes_with_
     operator
         .add_with(3, &address, &certificate, &options)
         .await
-        .refused(&["it does not serve them there", "--endpoint"]);
+        .assert_failure(&["does not serve clients at", "--endpoint"]);
     options.extend(["--endpoint", &endpoint]);
     operator
         .add_with(3, &address, &certificate, &options)
         .await
-        .well(&["orders, with"]);
+        .assert_success(&["is an active consenter with"]);
     let (consenters, endpoints) = addresses(&network, leader).await;
     assert!(consenters.contains(&address), "{consenters:?}");
     assert!(endpoints.contains(&endpoint), "{endpoints:?}");
-    // It counts: with it another one may be away.
+    // The new consenter counts towards the quorum, so another may fail.
     let away = (leader + 1) % 3;
     network.orderers[away].kill();
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     network.run(away).await;
-    network.level(&[0, 1, 2, 3]).await;
+    network.wait_for_sync(&[0, 1, 2, 3]).await;
 
     operator
         .channel(&["consenter", "remove", &address, "--wait"])
         .await
-        .well(&["in force"]);
+        .assert_success(&["in effect"]);
     let (consenters, endpoints) = addresses(&network, leader).await;
     assert_eq!(consenters.len(), 3);
-    assert_eq!(endpoints, consenters, "its endpoint went with it");
-    let books = load.stop().await;
-    judge(&network, &old, &books).await;
+    assert_eq!(endpoints, consenters, "the client endpoint was not removed");
+    let submissions = load.stop().await;
+    check_ledgers(&network, &old, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a slower variant of `an_orderer_that_others_call_elsewhere_*`"]
-async fn orderers_that_others_call_elsewhere_are_told_apart_on_one_host() {
-    let mut network = Network::start(5, 3, &Rules::default()).await;
+#[ignore = "full tier: a slower variant of `consenter_with_separate_listener_*`"]
+async fn separate_listeners_on_one_host_are_distinguished() {
+    let mut network = Network::start(5, 3, &ChannelSettings::default()).await;
     let old = [0, 1, 2];
     network.leader(&old).await;
     let load = Load::start(&network, &old, 4, 26);
-    load.progress(20).await;
-    let operator = Operator::of(&network, 0);
-    let mut places = Vec::new();
-    for newcomer in [3, 4] {
-        let server = network.next_tls(newcomer);
-        let clients = network.orderers[newcomer].serve_apart(&server);
-        network.run(newcomer).await;
-        let orderer = &network.orderers[newcomer];
+    load.wait_for_progress(20).await;
+    let operator = Operator::new(&network, 0);
+    let mut added = Vec::new();
+    for joiner in [3, 4] {
+        let server = network.next_tls(joiner);
+        let clients = network.orderers[joiner].use_cluster_listener(&server);
+        network.run(joiner).await;
+        let orderer = &network.orderers[joiner];
         let client = orderer.tls("server.crt").display().to_string();
         let address = format!("localhost:{}", orderer.cluster);
         let endpoint = format!("localhost:{clients}");
         let options = ["--client-tls-cert", &client, "--endpoint", &endpoint];
         operator
-            .add_with(newcomer, &address, &server.join("server.crt"), &options)
+            .add_with(joiner, &address, &server.join("server.crt"), &options)
             .await
-            .well(&["orders, with"]);
-        places.push((address, endpoint));
+            .assert_success(&["is an active consenter with"]);
+        added.push((address, endpoint));
     }
 
-    // The second one gets one certificate for everything. All must work for that, and say so at their own endpoints.
-    let [(gone, gone_endpoint), (rotated, endpoint)] = &places[..] else {
-        panic!("{places:?}");
+    // Rotate the second orderer to a single certificate. Each consenter is probed at its own client
+    // endpoint.
+    let [(gone, gone_endpoint), (rotated, endpoint)] = &added[..] else {
+        panic!("{added:?}");
     };
     let own = ["server.crt", "server.key"].map(|file| {
         let path = network.orderers[4].tls(file);
@@ -296,36 +304,38 @@ async fn orderers_that_others_call_elsewhere_are_told_apart_on_one_host() {
             "--wait",
         ])
         .await
-        .well(&[
-            &format!("{rotated} (asked at {endpoint}): works"),
-            &format!("{gone} (asked at {gone_endpoint}): works"),
-            "in force on all consenters that stay",
+        .assert_success(&[
+            &format!("{rotated} (probed at {endpoint}): healthy"),
+            &format!("{gone} (probed at {gone_endpoint}): healthy"),
+            "in effect on all remaining consenters",
         ]);
     network.orderers[4].stop().await;
     network.orderers[4].set("GENERAL_CLUSTER_SERVERCERTIFICATE", &own[0]);
     network.orderers[4].set("GENERAL_CLUSTER_SERVERPRIVATEKEY", &own[1]);
     network.run(4).await;
-    network.orderers[4].becomes("consenter", "active").await;
-    load.progress(50).await;
-    network.level(&[0, 1, 2, 3, 4]).await;
+    network.orderers[4]
+        .wait_for_status("consenter", "active")
+        .await;
+    load.wait_for_progress(50).await;
+    network.wait_for_sync(&[0, 1, 2, 3, 4]).await;
 
-    // The first one goes, and takes its own endpoint with it.
+    // Removing the first orderer also removes its endpoint.
     operator
         .channel(&["consenter", "remove", gone, "--wait"])
         .await
-        .well(&["in force on all consenters that stay"]);
+        .assert_success(&["in effect on all remaining consenters"]);
     let (_, endpoints) = addresses(&network, 0).await;
     assert!(endpoints.contains(endpoint), "{endpoints:?}");
     assert!(!endpoints.contains(gone_endpoint), "{endpoints:?}");
-    let books = load.stop().await;
-    judge(&network, &old, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &old, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_needs_signatures_of_two_organisations_follows_until_they_are_there() {
-    let mut network = Network::start(4, 3, &Rules::default()).await;
+async fn new_orderer_follows_until_update_is_signed() {
+    let mut network = Network::start(4, 3, &ChannelSettings::default()).await;
     network.leader(&[0, 1, 2]).await;
-    let operator = Operator::of(&network, 0);
+    let operator = Operator::new(&network, 0);
     // The second organisation of the orderers is Org1 by another name.
     let org1 = "crypto/peerOrganizations/org1.test";
     operator
@@ -340,7 +350,7 @@ async fn who_needs_signatures_of_two_organisations_follows_until_they_are_there(
             "--wait",
         ])
         .await
-        .well(&["in force"]);
+        .assert_success(&["in effect"]);
 
     network.run(3).await;
     let certificate = network.orderers[3].tls("server.crt");
@@ -349,28 +359,30 @@ async fn who_needs_signatures_of_two_organisations_follows_until_they_are_there(
         let options = [&["--org", "OrdererOrg"], options].concat();
         operator.add_with(3, address, &certificate, &options).await
     };
-    // Nothing is begun that this command could not end.
+    // The command changes nothing if it lacks the signatures to finish.
     add(&[])
         .await
-        .refused(&["SecondMSP.admin", "signatures are missing", "--output FILE"]);
+        .assert_failure(&["SecondMSP.admin", "signatures are missing", "--output FILE"]);
     assert_eq!(network.orderers[3].describe().await, None);
 
     let output = ["--output", "update.pb"];
-    add(&output).await.well(&[
+    add(&output).await.assert_success(&[
         &format!("{address} joined with block"),
         &format!("{address} has "),
         "written to update.pb; signatures are missing",
-        "signatures of SecondMSP.admin (",
+        "signatures from SecondMSP.admin (",
         "quorate channel sign update.pb ",
         "quorate channel update update.pb SIGNED -c books -o 127.0.0.1:",
         "without --output",
     ]);
-    network.orderers[3].becomes("follower", "active").await;
+    network.orderers[3]
+        .wait_for_status("follower", "active")
+        .await;
     assert_eq!(addresses(&network, 0).await.0.len(), 3);
-    // Again does no harm, least of all to signatures that are there.
+    // Repeating the command does not overwrite the update file.
     add(&output)
         .await
-        .refused(&["was in the channel already", "update.pb is there already"]);
+        .assert_failure(&["has already joined the channel", "update.pb already exists"]);
 
     operator
         .run(&[
@@ -385,72 +397,74 @@ async fn who_needs_signatures_of_two_organisations_follows_until_they_are_there(
             "second.pb",
         ])
         .await
-        .well(&["written to second.pb"]);
+        .assert_success(&["written to second.pb"]);
     operator
         .channel(&["update", "update.pb", "second.pb", "--wait"])
         .await
-        .well(&["in force on all consenters that stay"]);
+        .assert_success(&["in effect on all remaining consenters"]);
 
-    // The endpoint is the business of one organisation.
-    add(&[])
-        .await
-        .well(&["was in the channel already", "orders, with", "in force"]);
+    // Publishing the endpoint needs only one organisation's signature.
+    add(&[]).await.assert_success(&[
+        "has already joined the channel",
+        "is an active consenter with",
+        "in effect",
+    ]);
     let (consenters, endpoints) = addresses(&network, 3).await;
     assert_eq!(consenters.len(), 4);
     assert_eq!(endpoints, consenters);
 }
 
-/// As somebody leaves it who was interrupted right after the request to join.
+/// Simulates an orderer that crashed right after the join request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_a_join_block_only_joins_when_it_starts() {
-    let mut network = Network::start(3, 1, &Rules::default()).await;
+async fn pending_join_resumes_at_startup() {
+    let mut network = Network::start(3, 1, &ChannelSettings::default()).await;
     network.leader(&[0]).await;
-    for newcomer in [1, 2] {
-        let ledger = network.orderers[newcomer].data("ledger");
+    for joiner in [1, 2] {
+        let ledger = network.orderers[joiner].data("ledger");
         let joins = ledger.join("pendingops/join");
         fs::create_dir_all(&joins).unwrap();
         fs::write(joins.join(format!("{CHANNEL}.join")), &network.genesis).unwrap();
-        if newcomer == 2 {
+        if joiner == 2 {
             fs::create_dir_all(ledger.join("chains").join(CHANNEL)).unwrap();
         }
-        network.run(newcomer).await;
-        network.orderers[newcomer]
-            .becomes("follower", "active")
+        network.run(joiner).await;
+        network.orderers[joiner]
+            .wait_for_status("follower", "active")
             .await;
-        // Nobody asks it for anything, and whoever watches over it sees that it has arrived.
-        network.orderers[newcomer].shows(2, 1).await;
+        // The metrics report the finished join without any request to the orderer.
+        network.orderers[joiner].wait_for_status_metrics(2, 1).await;
     }
-    network.level(&[0, 1, 2]).await;
+    network.wait_for_sync(&[0, 1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a slower variant of `who_has_a_join_block_only_*`"]
-async fn who_has_the_first_blocks_only_goes_on_with_the_orderers_of_its_join_block() {
-    let mut network = Network::start(4, 1, &Rules::default()).await;
+#[ignore = "full tier: a slower variant of `pending_join_resumes_at_startup`"]
+async fn interrupted_join_uses_join_block_endpoints() {
+    let mut network = Network::start(4, 1, &ChannelSettings::default()).await;
     network.leader(&[0]).await;
-    // The ledger of somebody who was interrupted after the first block.
+    // Simulate a join that was interrupted after the genesis block.
     network.orderers[0].stop().await;
     let ledger = network.orderers[3].data("ledger");
-    folder::copy(&network.orderers[0].data("ledger"), &ledger).unwrap();
+    directory::copy(&network.orderers[0].data("ledger"), &ledger).unwrap();
     network.run(0).await;
     network.leader(&[0]).await;
 
-    // Whom the first block names is gone since.
-    let operator = Operator::of(&network, 0);
-    for newcomer in [1, 2] {
-        network.run(newcomer).await;
+    // Remove the only consenter that the genesis block lists.
+    let operator = Operator::new(&network, 0);
+    for joiner in [1, 2] {
+        network.run(joiner).await;
         operator
-            .add(&network, newcomer)
+            .add(&network, joiner)
             .await
-            .well(&["orders, with"]);
+            .assert_success(&["is an active consenter with"]);
     }
-    let operator = Operator::of(&network, 1);
-    operator.remove(0).await.well(&["in force"]);
+    let operator = Operator::new(&network, 1);
+    operator.remove(0).await.assert_success(&["in effect"]);
     network.orderers[0].kill();
     operator
         .channel(&["fetch", "config", "newest.block"])
         .await
-        .well(&[]);
+        .assert_success(&[]);
     let joins = ledger.join("pendingops/join");
     fs::create_dir_all(&joins).unwrap();
     fs::copy(
@@ -460,32 +474,39 @@ async fn who_has_the_first_blocks_only_goes_on_with_the_orderers_of_its_join_blo
     .unwrap();
 
     network.run(3).await;
-    network.orderers[3].becomes("follower", "active").await;
-    network.level(&[1, 2, 3]).await;
-    operator.add(&network, 3).await.well(&["orders, with"]);
+    network.orderers[3]
+        .wait_for_status("follower", "active")
+        .await;
+    network.wait_for_sync(&[1, 2, 3]).await;
+    operator
+        .add(&network, 3)
+        .await
+        .assert_success(&["is an active consenter with"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a slower variant of `who_knows_no_consenter_any_more_*`"]
-async fn a_consenter_that_was_removed_while_it_was_down_comes_back_and_is_added_again() {
-    let mut network = Network::start(4, 4, &Rules::default()).await;
+#[ignore = "full tier: a slower variant of `evicted_orderer_learns_*`"]
+async fn consenter_removed_while_down_can_be_re_added() {
+    let mut network = Network::start(4, 4, &ChannelSettings::default()).await;
     let all = [0, 1, 2, 3];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 23);
-    load.progress(50).await;
-    let operator = Operator::of(&network, leader);
+    load.wait_for_progress(50).await;
+    let operator = Operator::new(&network, leader);
     let away = (leader + 1) % 4;
     network.orderers[away].kill();
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
 
     operator
         .remove(away)
         .await
-        .well(&["in force on all consenters that stay"]);
-    load.progress(100).await;
-    // It does not know, and finds out from the blocks of others.
+        .assert_success(&["in effect on all remaining consenters"]);
+    load.wait_for_progress(100).await;
+    // The orderer learns of its removal from the other orderers' blocks.
     network.run(away).await;
-    network.orderers[away].becomes("follower", "active").await;
+    network.orderers[away]
+        .wait_for_status("follower", "active")
+        .await;
     // Scripts look for these lines, in this order.
     let log = network.orderers[away].log();
     let mut rest = log.as_str();
@@ -499,23 +520,23 @@ async fn a_consenter_that_was_removed_while_it_was_down_comes_back_and_is_added_
             .unwrap_or_else(|| panic!("`{line}` is missing: {log}"))
             .1;
     }
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
-    operator
-        .add(&network, away)
-        .await
-        .well(&["was in the channel already", "orders, with"]);
-    // It counts again: with it another one may be away.
+    operator.add(&network, away).await.assert_success(&[
+        "has already joined the channel",
+        "is an active consenter with",
+    ]);
+    // The orderer counts towards the quorum again, so another may fail.
     let other = (leader + 2) % 4;
     network.orderers[other].kill();
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     network.run(other).await;
 
-    // Removed and added again while it is down, it goes on as the new consenter that it is.
-    network.level(&all).await;
+    // If removed and added again while down, the orderer resumes with its new id.
+    network.wait_for_sync(&all).await;
     network.orderers[away].kill();
-    operator.remove(away).await.well(&["in force"]);
-    load.progress(20).await;
+    operator.remove(away).await.assert_success(&["in effect"]);
+    load.wait_for_progress(20).await;
     let certificate = network.orderers[away].tls("server.crt");
     let certificate = certificate.display().to_string();
     let address = operator.address(away).to_owned();
@@ -529,73 +550,79 @@ async fn a_consenter_that_was_removed_while_it_was_down_comes_back_and_is_added_
             "--wait",
         ])
         .await
-        .well(&["in force", "quorate channel join"]);
-    load.progress(20).await;
+        .assert_success(&["in effect", "quorate channel join"]);
+    load.wait_for_progress(20).await;
     network.run(away).await;
-    network.orderers[away].becomes("consenter", "active").await;
-    load.progress(50).await;
-    network.level(&all).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    network.orderers[away]
+        .wait_for_status("consenter", "active")
+        .await;
+    load.wait_for_progress(50).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_knows_no_consenter_any_more_is_told_of_its_removal_by_a_former_one() {
-    let mut network = Network::start(4, 3, &Rules::default()).await;
+async fn evicted_orderer_learns_of_removal_from_former_consenter() {
+    let mut network = Network::start(4, 3, &ChannelSettings::default()).await;
     let leader = network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 26);
-    load.progress(50).await;
-    let books = load.stop().await;
-    let (away, newcomer) = ((leader + 1) % 3, 3);
-    let former = [leader, (leader + 2) % 3];
+    load.wait_for_progress(50).await;
+    let submissions = load.stop().await;
+    let (away, joiner) = ((leader + 1) % 3, 3);
+    let previous = [leader, (leader + 2) % 3];
     network.orderers[away].kill();
-    let operator = Operator::of(&network, leader);
-    operator.remove(away).await.well(&["in force"]);
-    network.run(newcomer).await;
+    let operator = Operator::new(&network, leader);
+    operator.remove(away).await.assert_success(&["in effect"]);
+    network.run(joiner).await;
     operator
-        .add(&network, newcomer)
+        .add(&network, joiner)
         .await
-        .well(&["orders, with"]);
-    let operator = Operator::of(&network, newcomer);
-    for leaver in former {
-        operator.remove(leaver).await.well(&["in force"]);
-        network.orderers[leaver].becomes("follower", "active").await;
+        .assert_success(&["is an active consenter with"]);
+    let operator = Operator::new(&network, joiner);
+    for leaver in previous {
+        operator.remove(leaver).await.assert_success(&["in effect"]);
+        network.orderers[leaver]
+            .wait_for_status("follower", "active")
+            .await;
     }
 
-    // Clients get nothing there, though they belong to the orderers' organisation.
-    let [told_by, other] = former;
-    Operator::of(&network, told_by)
+    // A former consenter serves no clients, even those of the orderer organisation.
+    let [source, other] = previous;
+    Operator::new(&network, source)
         .channel(&["fetch", "newest", "none.block"])
         .await
-        .refused(&["NOT_FOUND"]);
-    // One of them is enough, also if it has only the channel to tell it whose TLS certificates are good.
+        .assert_failure(&["NOT_FOUND"]);
+    // One former consenter is enough, even if it takes its TLS roots only from the channel.
     network.orderers[other].kill();
-    network.orderers[told_by].stop().await;
-    network.orderers[told_by].set("GENERAL_TLS_CLIENTAUTHREQUIRED", "true");
-    network.run(told_by).await;
+    network.orderers[source].stop().await;
+    network.orderers[source].set("GENERAL_TLS_CLIENTAUTHREQUIRED", "true");
+    network.run(source).await;
     network.orderers[away].set("CONSENSUS_EVICTIONSUSPICION", "2s");
     network.run(away).await;
-    network.orderers[away].becomes("follower", "active").await;
-    network.level(&[away, newcomer]).await;
+    network.orderers[away]
+        .wait_for_status("follower", "active")
+        .await;
+    network.wait_for_sync(&[away, joiner]).await;
 
-    // It has learnt who orders now, and needs the former one no more.
-    network.orderers[told_by].kill();
+    // The orderer now knows the current consenters and no longer needs the former one.
+    network.orderers[source].kill();
     operator
         .channel(&["set", "--batch-timeout", "80ms", "--wait"])
         .await
-        .well(&["in force"]);
-    network.level(&[away, newcomer]).await;
-    judge(&network, &[newcomer], &books).await;
+        .assert_success(&["in effect"]);
+    network.wait_for_sync(&[away, joiner]).await;
+    check_ledgers(&network, &[joiner], &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_done_to_one_channel_does_not_disturb_another() {
+async fn reconfiguration_does_not_affect_other_channels() {
     const OTHER: &str = "other";
-    let network = Network::start(3, 3, &Rules::stable_leader()).await;
+    let network = Network::start(3, 3, &ChannelSettings::stable_leader()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
     // A second channel of the same orderers, from the same profile.
-    let operator = Operator::of(&network, 0);
+    let operator = Operator::new(&network, 0);
     operator
         .run(&[
             "channel",
@@ -608,14 +635,14 @@ async fn what_is_done_to_one_channel_does_not_disturb_another() {
             "other.block",
         ])
         .await
-        .well(&["genesis block of channel other"]);
+        .assert_success(&["genesis block of channel other"]);
     let genesis = fs::read(operator.file("other.block")).unwrap();
     for orderer in &network.orderers {
         orderer.participation().join(&genesis).await.unwrap();
     }
     let leader = network.leader_in(OTHER, &all).await;
     let load = Load::start(&network, &all, 4, 24);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     let changes = async || {
         let mut changes = Vec::new();
         for orderer in &network.orderers {
@@ -625,63 +652,68 @@ async fn what_is_done_to_one_channel_does_not_disturb_another() {
     };
     let before = changes().await;
 
-    // Out of the other channel goes its leader, and comes again.
-    let operator = Operator::of(&network, (leader + 1) % 3).on(OTHER);
+    // Remove the leader of the other channel, then add it again.
+    let operator = Operator::new(&network, (leader + 1) % 3).for_channel(OTHER);
     let is = async |relation: &str| {
         let orderer = &network.orderers[leader];
-        orderer.becomes_in(OTHER, relation, "active").await;
+        orderer.wait_for_status_in(OTHER, relation, "active").await;
     };
-    operator.remove(leader).await.well(&["in force"]);
+    operator.remove(leader).await.assert_success(&["in effect"]);
     is("follower").await;
-    load.progress(50).await;
-    operator.add(&network, leader).await.well(&["orders, with"]);
+    load.wait_for_progress(50).await;
+    operator
+        .add(&network, leader)
+        .await
+        .assert_success(&["is an active consenter with"]);
     is("consenter").await;
     operator
         .channel(&["set", "--batch-timeout", "80ms", "--wait"])
         .await
-        .well(&["in force"]);
-    load.progress(50).await;
-    // And it leaves for good, with what it had.
-    operator.remove(leader).await.well(&["in force"]);
+        .assert_success(&["in effect"]);
+    load.wait_for_progress(50).await;
+    // Remove it permanently, together with its ledger.
+    operator.remove(leader).await.assert_success(&["in effect"]);
     is("follower").await;
     network.orderers[leader]
         .participation()
         .remove(OTHER)
         .await
         .unwrap();
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
     assert_eq!(changes().await, before, "leaders changed in {CHANNEL}");
     for orderer in &network.orderers {
         let described = orderer.describe().await.unwrap();
         assert_eq!(described.consensus_relation, "consenter");
     }
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
-    // Out of all channels at once. It has left one of them already.
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+    // Remove the orderer from both channels at once. It has already left one.
     let both = format!("{OTHER},{CHANNEL}");
-    let operator = Operator::of(&network, (leader + 1) % 3).on(&both);
-    operator.remove(leader).await.refused(&[
-        "is no consenter of channel other",
-        "done in 1 of 2 channels, and not in other",
+    let operator = Operator::new(&network, (leader + 1) % 3).for_channel(&both);
+    operator.remove(leader).await.assert_failure(&[
+        "is not a consenter of channel other",
+        "succeeded in 1 of 2 channels; failed in other",
     ]);
-    network.orderers[leader].becomes("follower", "active").await;
+    network.orderers[leader]
+        .wait_for_status("follower", "active")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_leader_nothing_is_changed_and_it_is_said_why() {
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+async fn update_without_leader_fails_with_reason() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
     network.leader(&[0, 1, 2]).await;
-    let operator = Operator::of(&network, 0);
+    let operator = Operator::new(&network, 0);
     for away in [1, 2] {
         network.orderers[away].kill();
     }
-    let once = Operator::of(&network, 0).without_retries();
-    // It takes a while until the last one knows that it is alone.
+    let once = Operator::new(&network, 0).without_retries();
+    // The remaining orderer takes a while to notice that it has no quorum.
     until("the last one has no leader", async || {
-        let ended = once.remove(1).await;
-        assert_eq!(ended.code, 1, "{}{}", ended.out, ended.err);
-        ended
+        let outcome = once.remove(1).await;
+        assert_eq!(outcome.code, 1, "{}{}", outcome.out, outcome.err);
+        outcome
             .err
             .contains("a channel without a leader cannot be changed")
             .then_some(())
@@ -689,5 +721,5 @@ async fn without_a_leader_nothing_is_changed_and_it_is_said_why() {
     .await;
     network.run(1).await;
     network.leader(&[0, 1]).await;
-    operator.remove(2).await.well(&["in force"]);
+    operator.remove(2).await.assert_success(&["in effect"]);
 }

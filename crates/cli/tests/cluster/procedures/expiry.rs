@@ -1,8 +1,8 @@
-//! Certificates expire: what is said a week before, who is refused afterwards and with what reason, and whether the ways of the
-//! guide's section "Expired certificates" lead out.
+//! Certificate expiry: warnings, rejections, and the remedies in the guide's section "Expired
+//! certificates".
 //!
-//! Certificates that live for a month are issued by openssl, as an authority's administrator would; the clocks of orderers and
-//! operators are set ahead. The clients under load keep the present time: to them no orderer has expired.
+//! The tests issue 30-day certificates with openssl and shift the clocks of orderers and operators
+//! forward. The load clients keep the real time.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,25 +11,25 @@ use std::process::Command;
 use quorate_testkit::tier;
 
 use super::tool::Operator;
+use crate::support::checker::check_ledgers;
 use crate::support::client::{Load, transaction};
-use crate::support::judge::judge;
-use crate::support::network::{CHANNEL, Network, Orderer, Rules};
+use crate::support::network::{CHANNEL, ChannelSettings, Network, Orderer};
 use crate::support::until;
 
 /// How long the certificates of these tests are valid, in days.
-const LIFE: u32 = 30;
-/// Less than a week before their end.
+const VALIDITY_DAYS: u32 = 30;
+/// A clock offset in the last week before expiry.
 const BEFORE: &str = "+25d";
-/// After it.
+/// A clock offset after expiry.
 const AFTER: &str = "+31d";
-/// What reaches back from there: two days, in seconds.
+/// A TLS handshake time shift of two days, in seconds.
 const TWO_DAYS: &str = "172800";
 
 const ORDERERS: &str = "ordererOrganizations/orderer.test";
 
-/// Issues a certificate anew over the same key, valid from now on for so many days.
-fn renew(certificate: &Path, key: &Path, authority: &Path, days: u32) {
-    let root = fs::read_dir(authority)
+/// Reissues a certificate for the same key, valid for `days` days from now.
+fn renew(certificate: &Path, key: &Path, ca: &Path, days: u32) {
+    let root = fs::read_dir(ca)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .find(|path| path.extension().is_some_and(|kind| kind == "pem"))
@@ -56,20 +56,20 @@ fn renew(certificate: &Path, key: &Path, authority: &Path, days: u32) {
         &[
             ("-in", &request),
             ("-CA", &root),
-            ("-CAkey", &authority.join("priv_sk")),
+            ("-CAkey", &ca.join("priv_sk")),
             ("-out", certificate),
         ],
     );
     fs::remove_file(request).unwrap();
 }
 
-/// The certificate in an MSP folder that its owner signs with.
+/// Returns the path of the signing certificate in an MSP directory.
 fn signing(msp: &Path) -> PathBuf {
     let mut found = fs::read_dir(msp.join("signcerts")).unwrap();
     found.next().unwrap().unwrap().path()
 }
 
-/// Gives orderers' TLS certificates so many days.
+/// Reissues the orderers' TLS certificates for `days` days.
 fn renew_tls(crypto: &Path, orderers: std::ops::Range<usize>, days: u32) {
     for number in orderers {
         let own = format!("{ORDERERS}/orderers/orderer{number}.orderer.test/tls");
@@ -83,9 +83,9 @@ fn renew_tls(crypto: &Path, orderers: std::ops::Range<usize>, days: u32) {
     }
 }
 
-/// Gives somebody of the orderers' organisation so many days.
-fn renew_identity(crypto: &Path, who: &str, days: u32) {
-    let msp = crypto.join(ORDERERS).join(who).join("msp");
+/// Reissues an identity of the orderer organisation for `days` days.
+fn renew_identity(crypto: &Path, owner: &str, days: u32) {
+    let msp = crypto.join(ORDERERS).join(owner).join("msp");
     renew(
         &signing(&msp),
         &msp.join("keystore/priv_sk"),
@@ -94,10 +94,11 @@ fn renew_identity(crypto: &Path, who: &str, days: u32) {
     );
 }
 
-/// Ends an orderer and starts it with another clock. What clients of the present sign may be that much older.
+/// Restarts an orderer with a clock offset, and widens the time window so that unshifted clients
+/// are accepted.
 async fn restart_at(network: &mut Network, number: usize, ahead: &'static str) {
     let orderer = &mut network.orderers[number];
-    if orderer.runs() {
+    if orderer.is_running() {
         orderer.stop().await;
     }
     orderer.set("GENERAL_AUTHENTICATION_TIMEWINDOW", "8760h");
@@ -105,30 +106,30 @@ async fn restart_at(network: &mut Network, number: usize, ahead: &'static str) {
     network.run(number).await;
 }
 
-/// What `quorate orderer status` says.
+/// Returns the output of `quorate orderer status`.
 async fn status(operator: &Operator, orderer: &Orderer) -> String {
     let directory = orderer.directory().display().to_string();
-    let ended = operator
+    let outcome = operator
         .run(&["orderer", "--config-path", &directory, "status"])
         .await;
-    ended.out + &ended.err
+    outcome.out + &outcome.err
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_whose_tls_certificates_have_all_expired_is_brought_back() {
+async fn cluster_recovers_from_expired_tls_certificates() {
     let all = [0, 1, 2];
-    let mut network = Network::start_with(3, 3, &Rules::default(), |crypto| {
-        renew_tls(crypto, 0..3, LIFE);
+    let mut network = Network::start_with(3, 3, &ChannelSettings::default(), |crypto| {
+        renew_tls(crypto, 0..3, VALIDITY_DAYS);
     })
     .await;
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 51);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
-    // In the last week everybody who looks is told.
+    // In the last week, the log, status and metrics warn of the expiry.
     restart_at(&mut network, 0, BEFORE).await;
-    load.progress(50).await;
-    let operator = Operator::of(&network, 0).at(BEFORE);
+    load.wait_for_progress(50).await;
+    let operator = Operator::new(&network, 0).with_clock_offset(BEFORE);
     let orderer = &network.orderers[0];
     let log = orderer.log();
     assert!(
@@ -137,15 +138,15 @@ async fn a_cluster_whose_tls_certificates_have_all_expired_is_brought_back() {
     );
     until("the others' certificates are warned of", async || {
         let log = orderer.log();
-        // Followers have nothing to say to each other: it is the leader's that it sees.
+        // Followers do not connect to each other, so a follower sees only the leader's certificate.
         let of = |number| format!("Certificate of orderer{number}.orderer.test from");
         (1..3).any(|number| log.contains(&of(number))).then_some(())
     })
     .await;
-    let said = status(&operator, orderer).await;
+    let output = status(&operator, orderer).await;
     assert!(
-        said.contains("server TLS certificate EXPIRES SOON"),
-        "{said}"
+        output.contains("server TLS certificate EXPIRES SOON"),
+        "{output}"
     );
     let metrics = orderer.operations("/metrics").await.unwrap();
     let metric = "quorate_certificate_expiration_timestamp{role=\"server TLS\"} ";
@@ -158,12 +159,12 @@ async fn a_cluster_whose_tls_certificates_have_all_expired_is_brought_back() {
     let left = end - crate::support::now_micros() / 1_000_000;
     assert!((29 * 86_400..=30 * 86_400).contains(&left), "{left}");
 
-    // Nobody has done anything.
+    // The certificates expire without being renewed.
     network.stop_all().await;
     for number in all {
         restart_at(&mut network, number, AFTER).await;
     }
-    let operator = Operator::of(&network, 0).at(AFTER);
+    let operator = Operator::new(&network, 0).with_clock_offset(AFTER);
     for number in all {
         let orderer = &network.orderers[number];
         until("the reason is in the log", async || {
@@ -175,24 +176,24 @@ async fn a_cluster_whose_tls_certificates_have_all_expired_is_brought_back() {
         })
         .await;
     }
-    let said = status(&operator, &network.orderers[0]).await;
+    let output = status(&operator, &network.orderers[0]).await;
     for words in ["server TLS certificate EXPIRED", "NO LEADER", "NOT READY"] {
-        assert!(said.contains(words), "{said}");
+        assert!(output.contains(words), "{output}");
     }
     operator
         .channel(&["fetch", "config", "config.block"])
         .await
-        .refused(&["certificate has expired", "--tls-handshake-time-shift"]);
+        .assert_failure(&["certificate has expired", "--tls-handshake-time-shift"]);
 
-    // The way out: expired certificates count once more, each orderer gets its next one, and the exception goes.
+    // Remedy: enable the time shift, rotate each certificate, then disable the time shift.
     network.stop_all().await;
     for number in all {
         network.orderers[number].set("GENERAL_TLS_TLSHANDSHAKETIMESHIFT", "48h");
         restart_at(&mut network, number, AFTER).await;
     }
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     for number in all {
-        let operator = Operator::of(&network, (number + 1) % 3).at(AFTER);
+        let operator = Operator::new(&network, (number + 1) % 3).with_clock_offset(AFTER);
         let address = operator.address(number).to_owned();
         let next = network.next_tls(number);
         let certificate = next.join("server.crt").display().to_string();
@@ -208,54 +209,55 @@ async fn a_cluster_whose_tls_certificates_have_all_expired_is_brought_back() {
                 "--wait",
             ])
             .await
-            .well(&["in force on all consenters that stay", "start it again"]);
+            .assert_success(&["in effect on all remaining consenters", "restart it"]);
         network.orderers[number].stop().await;
         for file in ["server.crt", "server.key"] {
             fs::copy(next.join(file), network.orderers[number].tls(file)).unwrap();
         }
         network.run(number).await;
         network.orderers[number]
-            .becomes("consenter", "active")
+            .wait_for_status("consenter", "active")
             .await;
         network.leader(&all).await;
-        load.progress(20).await;
+        load.wait_for_progress(20).await;
     }
     for number in all {
         network.orderers[number].unset("GENERAL_TLS_TLSHANDSHAKETIMESHIFT");
         restart_at(&mut network, number, AFTER).await;
         network.leader(&all).await;
     }
-    load.progress(50).await;
-    network.level(&all).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    load.wait_for_progress(50).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
-/// What orderers show each other is judged by a setting of its own where they have a listener of its own.
+/// A separate cluster listener has its own time shift setting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_with_separate_listeners_whose_certificates_have_all_expired_is_brought_back() {
+async fn separate_listeners_recover_from_expired_certificates() {
     const SHIFT: &str = "GENERAL_CLUSTER_TLSHANDSHAKETIMESHIFT";
     let all = [0, 1, 2];
-    // The log keeps everything: the channel does not name the ports for clients, so nobody could fetch blocks there.
-    let rules = Rules {
+    // Disable WAL compaction: the channel does not list the client ports, so blocks cannot be
+    // fetched.
+    let rules = ChannelSettings {
         snapshot_bytes: 1 << 30,
-        ..Rules::default()
+        ..ChannelSettings::default()
     };
-    let mut network = Network::draw_up(3, 3, &rules, |crypto| {
-        renew_tls(crypto, 0..3, LIFE);
+    let mut network = Network::create(3, 3, &rules, |crypto| {
+        renew_tls(crypto, 0..3, VALIDITY_DAYS);
     })
     .await;
     for number in all {
         let own = network.orderers[number].tls("");
-        network.orderers[number].serve_apart(&own);
+        network.orderers[number].use_cluster_listener(&own);
         network.run(number).await;
         network.orderers[number].join(&network.genesis).await;
     }
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 54);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
-    // Two have the setting and order; the third one has not, and is left alone.
+    // Two orderers have the time shift and form a quorum. The third cannot connect.
     for number in all {
         network.orderers[number].kill();
     }
@@ -266,7 +268,7 @@ async fn a_cluster_with_separate_listeners_whose_certificates_have_all_expired_i
         restart_at(&mut network, number, AFTER).await;
     }
     network.leader(&[0, 1]).await;
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     let (with, without) = (&network.orderers[0], &network.orderers[2]);
     until("both sides give the reason in the log", async || {
         let refuses = without.log();
@@ -275,74 +277,74 @@ async fn a_cluster_with_separate_listeners_whose_certificates_have_all_expired_i
     })
     .await;
     // Orderer 1 may have acknowledged the envelopes before orderer 0 wrote their block.
-    network.level(&[0, 1]).await;
+    network.wait_for_sync(&[0, 1]).await;
     assert!(without.height().await < with.height().await);
     network.orderers[2].set(SHIFT, "48h");
     restart_at(&mut network, 2, AFTER).await;
-    network.level(&all).await;
+    network.wait_for_sync(&all).await;
 
     // In the default tier, the test of an expired TLS CA covers renewal.
     if tier::is_full() {
-        // Renewed over the same keys; and when all are, the exception goes.
-        renew_tls(&network.path().join("crypto"), 0..3, 2 * LIFE);
-        for round in ["renewed certificates", "no exception any more"] {
+        // Renew the certificates with the same keys, then disable the time shift.
+        renew_tls(&network.path().join("crypto"), 0..3, 2 * VALIDITY_DAYS);
+        for round in ["renewed certificates", "time shift removed"] {
             for number in all {
                 restart_at(&mut network, number, AFTER).await;
-                network.level(&all).await;
-                load.progress(20).await;
+                network.wait_for_sync(&all).await;
+                load.wait_for_progress(20).await;
                 network.orderers[number].unset(SHIFT);
             }
             println!("{round}");
         }
     }
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
-/// Issues an authority's certificate anew over its own key, and puts it wherever the former one is.
-fn renew_authority(crypto: &Path, days: u32) {
-    let authority = crypto.join(ORDERERS).join("tlsca");
-    let certificate = fs::read_dir(&authority)
+/// Reissues the TLS CA certificate for the same key and replaces all copies of it.
+fn renew_ca(crypto: &Path, days: u32) {
+    let ca = crypto.join(ORDERERS).join("tlsca");
+    let certificate = fs::read_dir(&ca)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .find(|path| path.extension().is_some_and(|kind| kind == "pem"))
         .unwrap();
-    let former = fs::read(&certificate).unwrap();
+    let previous = fs::read(&certificate).unwrap();
     let output = Command::new("openssl")
         .args(["x509", "-days", &days.to_string(), "-in"])
         .arg(&certificate)
         .arg("-signkey")
-        .arg(authority.join("priv_sk"))
+        .arg(ca.join("priv_sk"))
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    replace(crypto, &former, &output.stdout);
+    replace(crypto, &previous, &output.stdout);
 }
 
-/// Gives all files with these contents others.
-fn replace(folder: &Path, former: &[u8], next: &[u8]) {
-    for entry in fs::read_dir(folder).unwrap() {
+/// Overwrites every file under the directory that has the old contents.
+fn replace(dir: &Path, previous: &[u8], next: &[u8]) {
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            replace(&path, former, next);
-        } else if fs::read(&path).unwrap() == former {
+            replace(&path, previous, next);
+        } else if fs::read(&path).unwrap() == previous {
             fs::write(&path, next).unwrap();
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_whose_tls_authority_has_expired_is_brought_back() {
+async fn cluster_recovers_from_expired_tls_ca() {
     let count = tier::scale(1, 3);
     let all: Vec<usize> = (0..count).collect();
-    let mut network = Network::start_with(count, count, &Rules::default(), |crypto| {
-        renew_authority(crypto, LIFE);
-        renew_tls(crypto, 0..count, LIFE);
+    let mut network = Network::start_with(count, count, &ChannelSettings::default(), |crypto| {
+        renew_ca(crypto, VALIDITY_DAYS);
+        renew_tls(crypto, 0..count, VALIDITY_DAYS);
     })
     .await;
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 53);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
     network.stop_all().await;
     for number in 0..count {
@@ -350,39 +352,39 @@ async fn a_cluster_whose_tls_authority_has_expired_is_brought_back() {
         restart_at(&mut network, number, AFTER).await;
     }
     network.leader(&all).await;
-    load.progress(50).await;
-    let operator = Operator::of(&network, 0).at(AFTER);
-    let said = status(&operator, &network.orderers[0]).await;
-    assert!(said.contains("TLS authority certificate EXPIRED"), "{said}");
+    load.wait_for_progress(50).await;
+    let operator = Operator::new(&network, 0).with_clock_offset(AFTER);
+    let output = status(&operator, &network.orderers[0]).await;
+    assert!(output.contains("TLS CA certificate EXPIRED"), "{output}");
 
-    // No other certificate of that authority helps.
+    // Another certificate from the expired CA is rejected.
     let address = operator.address(0).to_owned();
     let next = network.next_tls(0).join("server.crt").display().to_string();
-    let reach_back = ["--tls-handshake-time-shift", TWO_DAYS];
+    let time_shift = ["--tls-handshake-time-shift", TWO_DAYS];
     let rotate = ["consenter", "rotate", &address, "--tls-cert", &next];
     operator
-        .channel(&[&rotate[..], &reach_back].concat())
+        .channel(&[&rotate[..], &time_shift].concat())
         .await
-        .refused(&["has expired", "quorate channel set --org orderer/NAME"]);
+        .assert_failure(&["has expired", "quorate channel set --org orderer/NAME"]);
 
-    // The authority is renewed, the channel told, and then the orderers' certificates, over the same keys.
+    // Renew the CA, update the channel, then renew the orderers' certificates with the same keys.
     let crypto = network.path().join("crypto");
-    renew_authority(&crypto, 10 * LIFE);
+    renew_ca(&crypto, 10 * VALIDITY_DAYS);
     let msp = format!("crypto/{ORDERERS}/msp");
     let give = ["set", "--org", "orderer/OrdererOrg", "--org-msp-dir", &msp];
     operator
-        .channel(&[&give[..], &reach_back, &["--wait"]].concat())
+        .channel(&[&give[..], &time_shift, &["--wait"]].concat())
         .await
-        .well(&["in force on all consenters that stay"]);
-    renew_tls(&crypto, 0..count, 2 * LIFE);
-    for round in ["renewed certificates", "no exception any more"] {
+        .assert_success(&["in effect on all remaining consenters"]);
+    renew_tls(&crypto, 0..count, 2 * VALIDITY_DAYS);
+    for round in ["renewed certificates", "time shift removed"] {
         for number in 0..count {
             restart_at(&mut network, number, AFTER).await;
             network.orderers[number]
-                .becomes("consenter", "active")
+                .wait_for_status("consenter", "active")
                 .await;
             network.leader(&all).await;
-            load.progress(20).await;
+            load.wait_for_progress(20).await;
             network.orderers[number].unset("GENERAL_TLS_TLSHANDSHAKETIMESHIFT");
         }
         println!("{round}");
@@ -390,64 +392,64 @@ async fn a_cluster_whose_tls_authority_has_expired_is_brought_back() {
     operator
         .channel(&["fetch", "newest", "newest.block"])
         .await
-        .well(&["Received block"]);
-    network.level(&all).await;
-    // The channel still has the former certificates, and that is nothing to worry about.
+        .assert_success(&["Received block"]);
+    network.wait_for_sync(&all).await;
+    // The old certificates that remain in the channel configuration are not reported as expired.
     let leader = network.leader(&all).await;
-    let said = status(&operator, &network.orderers[leader]).await;
-    assert!(!said.contains("EXPIRED"), "{said}");
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let output = status(&operator, &network.orderers[leader]).await;
+    assert!(!output.contains("EXPIRED"), "{output}");
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sole_orderer_whose_certificates_have_expired_is_brought_back() {
-    let mut network = Network::start_with(1, 1, &Rules::default(), |crypto| {
-        renew_tls(crypto, 0..1, LIFE);
-        renew_identity(crypto, "orderers/orderer0.orderer.test", LIFE);
+async fn single_orderer_recovers_from_expired_certificates() {
+    let mut network = Network::start_with(1, 1, &ChannelSettings::default(), |crypto| {
+        renew_tls(crypto, 0..1, VALIDITY_DAYS);
+        renew_identity(crypto, "orderers/orderer0.orderer.test", VALIDITY_DAYS);
         let admin = crypto.join(ORDERERS).join("users/Admin@orderer.test/tls");
-        let authority = crypto.join(ORDERERS).join("tlsca");
+        let ca = crypto.join(ORDERERS).join("tlsca");
         renew(
             &admin.join("client.crt"),
             &admin.join("client.key"),
-            &authority,
-            LIFE,
+            &ca,
+            VALIDITY_DAYS,
         );
     })
     .await;
     network.leader(&[0]).await;
     let load = Load::start(&network, &[0], 2, 52);
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
 
-    // It does not start, and says what to do.
+    // The orderer fails to start and logs the remedy.
     network.orderers[0].stop().await;
     network.orderers[0].set_clock(Some(AFTER));
     network.spawn(0);
-    let said = network.orderers[0].ends().await;
+    let output = network.orderers[0].wait_for_exit().await;
     for words in [
         "the signing identity expired 1 day(s) ago",
         "General.LocalMSPDir",
         "General.Authentication.NoExpirationChecks",
     ] {
-        assert!(said.contains(words), "{said}");
+        assert!(output.contains(words), "{output}");
     }
-    // Until somebody has renewed it, it serves all the same.
+    // With expiry checks disabled, the orderer serves until its identity is renewed.
     network.orderers[0].set("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS", "true");
     restart_at(&mut network, 0, AFTER).await;
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
 
     // The administrator's TLS certificate has expired as well.
-    let operator = Operator::of(&network, 0).at(AFTER);
-    let reach_back = ["--tls-handshake-time-shift", TWO_DAYS];
+    let operator = Operator::new(&network, 0).with_clock_offset(AFTER);
+    let time_shift = ["--tls-handshake-time-shift", TWO_DAYS];
     let admin = network.orderers[0].admin_options();
     let admin: Vec<&str> = admin.iter().map(String::as_str).collect();
-    let list = [&["channel", "list"], &admin[..], &reach_back].concat();
-    operator.run(&list).await.refused(&[]);
+    let list = [&["channel", "list"], &admin[..], &time_shift].concat();
+    operator.run(&list).await.assert_failure(&[]);
     network.orderers[0].set("ADMIN_TLS_TLSHANDSHAKETIMESHIFT", "48h");
     restart_at(&mut network, 0, AFTER).await;
-    operator.run(&list).await.well(&[CHANNEL]);
+    operator.run(&list).await.assert_success(&[CHANNEL]);
 
-    // TLS with another key, by an update; the identity over the same one, without.
+    // A new TLS key needs a channel update. Renewing the identity with the same key does not.
     let address = operator.address(0).to_owned();
     let next = network.next_tls(0);
     let certificate = next.join("server.crt").display().to_string();
@@ -455,62 +457,63 @@ async fn a_sole_orderer_whose_certificates_have_expired_is_brought_back() {
     operator
         .channel(&rotate)
         .await
-        .refused(&["certificate has expired", "--tls-handshake-time-shift"]);
+        .assert_failure(&["certificate has expired", "--tls-handshake-time-shift"]);
     operator
-        .channel(&[&rotate[..], &reach_back].concat())
+        .channel(&[&rotate[..], &time_shift].concat())
         .await
-        .well(&["in force since block"]);
+        .assert_success(&["in effect since block"]);
     for file in ["server.crt", "server.key"] {
         fs::copy(next.join(file), network.orderers[0].tls(file)).unwrap();
     }
     let crypto = network.path().join("crypto");
-    renew_identity(&crypto, "orderers/orderer0.orderer.test", 2 * LIFE);
+    renew_identity(&crypto, "orderers/orderer0.orderer.test", 2 * VALIDITY_DAYS);
     network.orderers[0].unset("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS");
     restart_at(&mut network, 0, AFTER).await;
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
     operator
         .channel(&["fetch", "newest", "newest.block"])
         .await
-        .well(&["Received block"]);
-    let books = load.stop().await;
-    judge(&network, &[0], &books).await;
+        .assert_success(&["Received block"]);
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0], &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_and_administrators_who_have_expired_are_refused_and_have_their_ways() {
-    let mut network = Network::start_with(1, 1, &Rules::default(), |crypto| {
-        renew_identity(crypto, "users/Admin@orderer.test", LIFE);
+async fn expired_identities_are_rejected_with_workarounds() {
+    let mut network = Network::start_with(1, 1, &ChannelSettings::default(), |crypto| {
+        renew_identity(crypto, "users/Admin@orderer.test", VALIDITY_DAYS);
     })
     .await;
     network.leader(&[0]).await;
-    let line = network.orderers[0].line();
-    line.submit(transaction("in time", &network.admin))
+    let client = network.orderers[0].client();
+    client
+        .submit(transaction("in time", &network.admin))
         .await
         .unwrap();
     restart_at(&mut network, 0, AFTER).await;
     network.leader(&[0]).await;
 
-    // A client: what it sends, and what it wants to read.
-    let late = line.submit(transaction("too late", &network.admin)).await;
+    // Both Broadcast and Deliver reject the expired client.
+    let late = client.submit(transaction("too late", &network.admin)).await;
     assert_eq!(
         late,
         Err("400 broadcast client identity expired".to_owned())
     );
-    let operator = Operator::of(&network, 0).at(AFTER);
+    let operator = Operator::new(&network, 0).with_clock_offset(AFTER);
     operator
         .channel(&["fetch", "newest", "newest.block"])
         .await
-        .refused(&["FORBIDDEN", "Admin@orderer.test", "expired at"]);
+        .assert_failure(&["FORBIDDEN", "Admin@orderer.test", "expired at"]);
     let log = network.orderers[0].log();
     assert!(log.contains("deliver client identity expired"), "{log}");
 
-    // An administrator's signature still counts: somebody else writes the update down and submits it.
+    // An expired administrator can still sign an update that another identity creates and submits.
     let set = ["set", "--batch-timeout", "60ms"];
-    operator.channel(&set).await.refused(&["FORBIDDEN"]);
+    operator.channel(&set).await.assert_failure(&["FORBIDDEN"]);
     operator
         .channel_as_org1(&[&set[..], &["--output", "update.pb"]].concat())
         .await
-        .well(&["signatures are missing"]);
+        .assert_success(&["signatures are missing"]);
     operator
         .run(&[
             "channel",
@@ -524,27 +527,28 @@ async fn clients_and_administrators_who_have_expired_are_refused_and_have_their_
             "signed.pb",
         ])
         .await
-        .well(&["written to signed.pb"]);
+        .assert_success(&["written to signed.pb"]);
     operator
         .channel_as_org1(&["update", "signed.pb", "--wait"])
         .await
-        .well(&["timeout: 50ms -> 60ms", "in force"]);
+        .assert_success(&["timeout: 50ms -> 60ms", "in effect"]);
 
-    // Where everybody has expired, the orderers look away for as long as it takes.
+    // If all identities have expired, the expiry checks can be disabled temporarily.
     network.orderers[0].set("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS", "true");
     restart_at(&mut network, 0, AFTER).await;
     network.leader(&[0]).await;
     operator
         .channel(&["set", "--batch-timeout", "70ms", "--wait"])
         .await
-        .well(&["timeout: 60ms -> 70ms", "in force"]);
-    line.submit(transaction("looked away", &network.admin))
+        .assert_success(&["timeout: 60ms -> 70ms", "in effect"]);
+    client
+        .submit(transaction("expiry checks disabled", &network.admin))
         .await
         .unwrap();
     network.orderers[0].unset("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS");
     restart_at(&mut network, 0, AFTER).await;
     network.leader(&[0]).await;
-    let late = line.submit(transaction("again", &network.admin)).await;
+    let late = client.submit(transaction("again", &network.admin)).await;
     assert_eq!(
         late,
         Err("400 broadcast client identity expired".to_owned())

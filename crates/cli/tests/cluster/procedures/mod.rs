@@ -1,6 +1,6 @@
-//! The procedures of `docs/how-to/reconfigure-a-channel.md`, in its order and by its commands, on clusters of real `quorate orderer`
-//! processes while clients submit in *committed* mode: nothing that was acknowledged may be lost, all chains must be the
-//! same, and what is dangerous must be refused before anything is sent.
+//! Runs the procedures of `docs/how-to/reconfigure-a-channel.md` on real clusters under load. No acknowledged
+//! envelope may be lost, all chains must be equal, and unsafe changes must be rejected before they
+//! are submitted.
 
 mod certificates;
 mod consenters;

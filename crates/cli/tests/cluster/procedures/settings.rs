@@ -1,36 +1,36 @@
-//! Settings of a channel, and updates that travel by file.
+//! Changing channel settings, and signing updates offline.
 
 use std::fs;
 
 use super::system_channel::genesis;
 use super::tool::Operator;
+use crate::support::checker::check_ledgers;
 use crate::support::client::{Load, transaction};
-use crate::support::judge::judge;
-use crate::support::network::{CHANNEL, Network, Rules};
+use crate::support::network::{CHANNEL, ChannelSettings, Network};
 use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn settings_are_changed_by_options_and_by_a_file() {
-    let network = Network::start(1, 1, &Rules::default()).await;
+async fn settings_change_by_flags_and_by_file() {
+    let network = Network::start(1, 1, &ChannelSettings::default()).await;
     network.leader(&[0]).await;
-    let operator = Operator::of(&network, 0);
+    let operator = Operator::new(&network, 0);
     let set = async |arguments: &[&str]| operator.channel(&[&["set"], arguments].concat()).await;
 
-    // Who does not answer has a reason, which is not always the want of a leader.
-    let lost = Operator::of(&network, 0)
-        .on("boks")
+    // An unknown channel is not misreported as a missing leader.
+    let lost = Operator::new(&network, 0)
+        .for_channel("boks")
         .channel(&["set", "--batch-timeout", "70ms"])
         .await;
-    lost.refused(&["NOT_FOUND", "it does not have channel boks"]);
+    lost.assert_failure(&["NOT_FOUND", "the orderer does not have channel boks"]);
     assert!(!lost.err.contains("without a leader"), "{}", lost.err);
-    // Of two consenters both are needed, so a second one is there before it counts.
+    // A quorum of two needs both consenters, so the second must be reachable before it is added.
     let second = network.next_tls(0).join("server.crt").display().to_string();
     operator
         .channel(&["consenter", "add", "127.0.0.1:1", "--tls-cert", &second])
         .await
-        .refused(&["at 127.0.0.1:1", "it is not there"]);
+        .assert_failure(&["cannot reach the new orderer at its cluster address 127.0.0.1:1"]);
 
-    // To look at it changes nothing.
+    // A dry run changes nothing.
     set(&[
         "--batch-timeout",
         "70ms",
@@ -39,16 +39,16 @@ async fn settings_are_changed_by_options_and_by_a_file() {
         "--dry-run",
     ])
     .await
-    .well(&[
+    .assert_success(&[
         "channel books, config sequence 0 -> 1",
         "BatchTimeout\n      timeout: 50ms -> 70ms",
         "max_message_count: 10 -> 20",
-        "- /Channel/Orderer/Admins: 1 of 1, there are 0",
+        "- /Channel/Orderer/Admins: 1 of 1 required, 0 satisfied",
         "- /Channel/Orderer/OrdererOrg/Admins: a signature of OrdererOrgMSP.admin",
-        "signed by nobody yet",
+        "no signatures yet",
         "nothing was changed",
     ]);
-    // The first orderer that is named is not there: the next one is asked.
+    // The first orderer given is unreachable, so the command uses the next.
     set(&[
         "--batch-timeout",
         "70ms",
@@ -59,20 +59,20 @@ async fn settings_are_changed_by_options_and_by_a_file() {
         "127.0.0.1:1",
     ])
     .await
-    .well(&[
+    .assert_success(&[
         "timeout: 50ms -> 70ms",
         "snapshot_interval_size: 20000 -> 30720",
-        "+ /Channel/Orderer/Admins: 1 of 1, there are 1",
-        "in force since block 1",
+        "+ /Channel/Orderer/Admins: 1 of 1 required, 1 satisfied",
+        "in effect since block 1",
     ]);
     set(&["--batch-timeout", "70ms"])
         .await
-        .well(&["the channel is so already"]);
+        .assert_success(&["the channel already has this configuration"]);
 
-    // What may cost the channel its leader is refused.
+    // Settings that could leave the channel without a leader are rejected.
     set(&["--tick-interval", "1ms"])
         .await
-        .refused(&["an election begins after 10ms", "--force"]);
+        .assert_failure(&["the election timeout is 10ms", "--force"]);
     set(&[
         "--tick-interval",
         "2562047h",
@@ -80,20 +80,21 @@ async fn settings_are_changed_by_options_and_by_a_file() {
         "4294967295",
     ])
     .await
-    .refused(&["use at most 60s"]);
+    .assert_failure(&["use at most 60s"]);
     set(&["--election-tick", "1"])
         .await
-        .refused(&["ElectionTick (1) must be greater than HeartbeatTick (1)"]);
+        .assert_failure(&["ElectionTick (1) must be greater than HeartbeatTick (1)"]);
     set(&["--tick-interval", "110ms", "--election-tick", "12"])
         .await
-        .well(&["take effect at an orderer when it is started again"]);
-    // Or it is done all the same, as with other tools, and the orderers say so before it is too late.
+        .assert_success(&["applies new tick settings only when it restarts"]);
+    // `--force` applies them anyway, and the orderers log a warning.
     set(&["--tick-interval", "1ms", "--force"])
         .await
-        .well(&["warning: an election begins after 12ms", "in force"]);
+        .assert_success(&["warning: the election timeout is 12ms", "in effect"]);
     for warning in [
-        "When others have been started again, and this one has not, this orderer gives a sign of life every 100ms",
-        "When the orderers are started again, an election begins after 12ms",
+        "If the other orderers restart before this one, this orderer sends a heartbeat every \
+         100ms",
+        "After the orderers restart, the election timeout is 12ms",
     ] {
         until("the orderer warns", async || {
             let log = network.orderers[0].log();
@@ -101,50 +102,55 @@ async fn settings_are_changed_by_options_and_by_a_file() {
         })
         .await;
     }
-    set(&["--tick-interval", "110ms"]).await.well(&["in force"]);
-    // Where clients find the orderers of an organisation.
+    set(&["--tick-interval", "110ms"])
+        .await
+        .assert_success(&["in effect"]);
+    // An organisation's orderer endpoints.
     set(&["--endpoint", "OrdererOrg=localhost:7", "--dry-run"])
         .await
-        .well(&["Endpoints", "localhost:7", "nothing was changed"]);
+        .assert_success(&["Endpoints", "localhost:7", "nothing was changed"]);
     set(&["--preferred-max-bytes", "2 MB"])
         .await
-        .refused(&["preferred max bytes (2097152) greater than the absolute max bytes"]);
+        .assert_failure(&["preferred max bytes (2097152) greater than the absolute max bytes"]);
     set(&["--max-message-count", "many"])
         .await
-        .refused(&["Orderer.BatchSize.MaxMessageCount", "many"]);
+        .assert_failure(&["Orderer.BatchSize.MaxMessageCount", "many"]);
 
-    // Maintenance, in which clients have to wait.
+    // Enter and leave maintenance mode.
     set(&["--state", "maintenance", "--wait"])
         .await
-        .well(&["state: STATE_NORMAL -> STATE_MAINTENANCE"]);
+        .assert_success(&["state: STATE_NORMAL -> STATE_MAINTENANCE"]);
     set(&["--state", "normal", "--wait"])
         .await
-        .well(&["in force"]);
+        .assert_success(&["in effect"]);
 
-    // The same in the words of configtx.yaml, for whoever keeps channels in a repository.
-    let wanted = operator.file("wanted.yaml");
+    // Settings can also be given in `configtx.yaml` syntax.
+    let expected = operator.file("wanted.yaml");
     fs::write(
-        &wanted,
+        &expected,
         "Orderer:\n  BatchSize: {MaxMessageCount: 25}\n  Capabilities: {V2_0: true}\n",
     )
     .unwrap();
     operator
         .channel(&["update", "wanted.yaml", "--wait"])
         .await
-        .well(&["max_message_count: 10 -> 25", "in force on all consenters"]);
+        .assert_success(&[
+            "max_message_count: 10 -> 25",
+            "in effect on all remaining consenters",
+        ]);
     operator
         .channel(&["update", "wanted.yaml"])
         .await
-        .well(&["the channel is so already"]);
-    fs::write(&wanted, "Orderer:\n  BatchSizes: {}\n").unwrap();
+        .assert_success(&["the channel already has this configuration"]);
+    fs::write(&expected, "Orderer:\n  BatchSizes: {}\n").unwrap();
     operator
         .channel(&["update", "wanted.yaml"])
         .await
-        .refused(&["wanted.yaml", "line 2", "BatchSizes"]);
-    // It is longer than the new SnapshotIntervalSize, which nobody was started again for.
+        .assert_failure(&["wanted.yaml", "line 2", "BatchSizes"]);
+    // The envelope exceeds the new `SnapshotIntervalSize`, which applies without a restart.
     let afterwards = "afterwards ".repeat(3000);
     network.orderers[0]
-        .line()
+        .client()
         .submit(transaction(&afterwards, &network.admin))
         .await
         .unwrap();
@@ -156,27 +162,28 @@ async fn settings_are_changed_by_options_and_by_a_file() {
     .await;
 }
 
-/// Meanwhile some orderers have the former ticks, and some the new ones.
+/// During the rolling restart, orderers run with different tick settings.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_ticks_come_with_a_restart_of_one_orderer_after_the_other() {
-    const FORMER: &str = "In this channel an election begins after 900ms";
-    // A little less than is advisable, so that the log tells which ticks an orderer has.
-    let rules = Rules {
+async fn tick_settings_apply_after_rolling_restart() {
+    const FORMER: &str = "In this channel the election timeout is 900ms";
+    // Slightly below the recommended minimum, so that a log warning shows which settings an orderer
+    // uses.
+    let rules = ChannelSettings {
         tick: 90,
-        ..Rules::default()
+        ..ChannelSettings::default()
     };
     let mut network = Network::start(3, 3, &rules).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 42);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
     let ticks = ["--tick-interval", "110ms", "--election-tick", "12"];
-    Operator::of(&network, 0)
+    Operator::new(&network, 0)
         .channel(&[&["set", "--wait"], &ticks[..]].concat())
         .await
-        .well(&[
-            "restart one after the other, each when the one before it works",
-            "in force on all consenters that stay",
+        .assert_success(&[
+            "restart the orderers one at a time, waiting for each to become healthy",
+            "in effect on all remaining consenters",
         ]);
     for number in all {
         let log = network.orderers[number].log();
@@ -185,36 +192,36 @@ async fn other_ticks_come_with_a_restart_of_one_orderer_after_the_other() {
         network.run(number).await;
         let log = network.orderers[number].log();
         assert!(!log.contains(FORMER), "{log}");
-        network.level(&all).await;
-        load.progress(50).await;
+        network.wait_for_sync(&all).await;
+        load.wait_for_progress(50).await;
     }
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
-/// Somebody has mistaken the unit, and an hour passes between two ticks. When all orderers are started again at once, none of them
-/// stands for election.
+/// With a tick interval of one hour, no orderer starts an election after a restart of the whole
+/// cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_channel_whose_ticks_allow_no_leader_is_brought_back() {
+async fn tick_override_recovers_leaderless_channel() {
     const OVERRIDE: &str = "CONSENSUS_TICKINTERVALOVERRIDE";
-    const DANGER: &str = "In this channel an election begins after";
-    // With few ticks to an election the one under the override does not take long.
-    let rules = Rules {
+    const DANGER: &str = "In this channel the election timeout is";
+    // A small `ElectionTick` keeps the election under the override short.
+    let rules = ChannelSettings {
         tick: 200,
         election_tick: 5,
-        ..Rules::default()
+        ..ChannelSettings::default()
     };
     let mut network = Network::start(3, 3, &rules).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 43);
-    load.progress(50).await;
-    let operator = Operator::of(&network, 0);
+    load.wait_for_progress(50).await;
+    let operator = Operator::new(&network, 0);
     operator
         .channel(&["set", "--tick-interval", "1h", "--force", "--wait"])
         .await
-        .well(&["use at most 60s", "in force on all consenters that stay"]);
-    load.progress(20).await;
+        .assert_success(&["use at most 60s", "in effect on all remaining consenters"]);
+    load.wait_for_progress(20).await;
     for number in all {
         network.orderers[number].kill();
     }
@@ -223,64 +230,64 @@ async fn a_channel_whose_ticks_allow_no_leader_is_brought_back() {
         let log = network.orderers[number].log();
         assert!(log.contains(DANGER), "{log}");
     }
-    let mend = ["set", "--tick-interval", "500ms", "--wait"];
-    Operator::of(&network, 0)
+    let repair = ["set", "--tick-interval", "500ms", "--wait"];
+    Operator::new(&network, 0)
         .without_retries()
-        .channel(&mend)
+        .channel(&repair)
         .await
-        .refused(&["a channel without a leader cannot be changed"]);
+        .assert_failure(&["a channel without a leader cannot be changed"]);
 
-    // The way out: the orderers' own ticks, other ones for the channel, and the exception goes.
+    // Remedy: override the tick interval, update the channel, then remove the override.
     network.stop_all().await;
     for number in all {
         network.orderers[number].set(OVERRIDE, "500ms");
         network.run(number).await;
     }
     network.leader(&all).await;
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
     operator
-        .channel(&mend)
+        .channel(&repair)
         .await
-        .well(&["in force on all consenters that stay"]);
+        .assert_success(&["in effect on all remaining consenters"]);
     for number in all {
         network.orderers[number].stop().await;
         network.orderers[number].unset(OVERRIDE);
         network.run(number).await;
         let log = network.orderers[number].log();
         assert!(!log.contains(DANGER), "{log}");
-        network.level(&all).await;
-        load.progress(20).await;
+        network.wait_for_sync(&all).await;
+        load.wait_for_progress(20).await;
     }
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_update_travels_from_organisation_to_organisation() {
-    let network = Network::start(1, 1, &Rules::default()).await;
+async fn update_collects_signatures_from_several_organisations() {
+    let network = Network::start(1, 1, &ChannelSettings::default()).await;
     network.leader(&[0]).await;
     let load = Load::start(&network, &[0], 2, 41);
-    let operator = Operator::of(&network, 0);
+    let operator = Operator::new(&network, 0);
 
-    // A capability of the whole channel takes the orderers and the applications.
+    // A channel capability needs signatures from both orderer and application administrators.
     let capability = ["set", "--capability", "channel=V1_4_3"];
     operator
         .channel(&capability)
         .await
-        .refused(&["signatures are missing", "- /Channel/Application/Admins"]);
+        .assert_failure(&["signatures are missing", "- /Channel/Application/Admins"]);
     operator
         .channel(&[&capability[..], &["--output", "update.pb"]].concat())
         .await
-        .well(&["written to update.pb; signatures are missing"]);
+        .assert_success(&["written to update.pb; signatures are missing"]);
     operator
         .channel(&[&capability[..], &["--output", "update.pb"]].concat())
         .await
-        .refused(&["update.pb is there already"]);
-    // Org1 looks at it and signs a copy.
+        .assert_failure(&["update.pb already exists"]);
+    // Org1 reviews the update and signs a copy.
     operator
         .channel(&["fetch", "config", "config.block"])
         .await
-        .well(&["Received block: 0"]);
+        .assert_success(&["Received block: 0"]);
     let org1 = operator.org1();
     let org1: Vec<&str> = org1.iter().map(String::as_str).collect();
     let sign = [
@@ -289,24 +296,27 @@ async fn an_update_travels_from_organisation_to_organisation() {
         &["--output", "org1.pb", "--config-block", "config.block"],
     ]
     .concat();
-    operator.run(&sign).await.well(&[
-        "an update of channel books",
+    operator.run(&sign).await.assert_success(&[
+        "configuration update for channel books",
         "+ V1_4_3",
         "- /Channel/Application/Org1/Admins: a signature of Org1MSP.admin",
         "written to org1.pb",
     ]);
     let again = [&["channel", "sign", "org1.pb"], &org1[..]].concat();
-    operator.run(&again).await.well(&["has signed already"]);
-    // Neither copy alone is enough; whoever submits adds its own signature, so Org1 alone has too few.
+    operator
+        .run(&again)
+        .await
+        .assert_success(&["has already signed"]);
+    // The submitter adds its own signature, which completes only the other organisation's copy.
     operator
         .channel(&["update", "update.pb"])
         .await
-        .refused(&["signatures are missing"]);
+        .assert_failure(&["signatures are missing"]);
     operator
         .channel_as_org1(&["update", "org1.pb", "--dry-run"])
         .await
-        .well(&[
-            "+ /Channel/Admins: 2 of 2, there are 2",
+        .assert_success(&[
+            "+ /Channel/Admins: 2 of 2 required, 2 satisfied",
             "OrdererOrgMSP: ",
             "Org1MSP: ",
             "nothing was changed",
@@ -314,22 +324,22 @@ async fn an_update_travels_from_organisation_to_organisation() {
     operator
         .channel(&["update", "update.pb", "org1.pb", "--wait"])
         .await
-        .well(&[
-            "+ /Channel/Admins: 2 of 2, there are 2",
-            "in force since block",
+        .assert_success(&[
+            "+ /Channel/Admins: 2 of 2 required, 2 satisfied",
+            "in effect since block",
         ]);
-    // Once is enough.
+    // The same update cannot be applied twice.
     operator
         .channel(&["update", "org1.pb"])
         .await
-        .refused(&["make it anew", "but key is at version 1"]);
+        .assert_failure(&["create the update again", "but key is at version 1"]);
     operator
         .channel(&["update", "config.block"])
         .await
-        .refused(&["config.block holds no update but a block"]);
+        .assert_failure(&["config.block contains a block, not a configuration update"]);
 
-    // An organisation comes with its peers, and goes.
-    let folder = operator.file("crypto/peerOrganizations/org1.test/msp");
+    // Add an organisation with an anchor peer, then remove it.
+    let dir = operator.file("crypto/peerOrganizations/org1.test/msp");
     let org = "application/Org9";
     operator
         .channel_as_org1(&[
@@ -339,14 +349,14 @@ async fn an_update_travels_from_organisation_to_organisation() {
             "--org-msp-id",
             "Org9MSP",
             "--org-msp-dir",
-            &folder.display().to_string(),
+            &dir.display().to_string(),
             "--anchor-peer",
             "Org9=peer0.org9.test:7051",
             "--wait",
         ])
         .await
-        .well(&["+ Org9", "peer0.org9.test:7051", "in force"]);
-    // Two now: a majority is both, and Org9's administrator is Org1's by another name.
+        .assert_success(&["+ Org9", "peer0.org9.test:7051", "in effect"]);
+    // A majority now needs both organisations. Org9 reuses the administrator of Org1.
     let as_org9 = format!(
         "Org9MSP={}",
         operator
@@ -361,38 +371,38 @@ async fn an_update_travels_from_organisation_to_organisation() {
     operator
         .channel_as_org1(&acl)
         .await
-        .refused(&["- /Channel/Application/Org9/Admins"]);
+        .assert_failure(&["- /Channel/Application/Org9/Admins"]);
     operator
         .channel_as_org1(&[&acl[..], &["--sign-as", &as_org9]].concat())
         .await
-        .well(&["in force"]);
+        .assert_success(&["in effect"]);
     operator
         .channel_as_org1(&["set", "--remove-org", org, "--sign-as", &as_org9])
         .await
-        .well(&["- Org9", "in force"]);
+        .assert_success(&["- Org9", "in effect"]);
 
-    load.progress(20).await;
-    let books = load.stop().await;
-    judge(&network, &[0], &books).await;
+    load.wait_for_progress(20).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0], &submissions).await;
 }
 
-/// As where something before them ends TLS. Blocks are fetched there as well.
+/// Simulates TLS termination in front of the orderers. Replication also uses the plaintext port.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_do_without_tls_where_orderers_have_a_listener_of_their_own() {
-    let mut network = Network::draw_up(4, 3, &Rules::default(), |_| ()).await;
+async fn separate_cluster_listener_allows_plaintext_clients() {
+    let mut network = Network::create(4, 3, &ChannelSettings::default(), |_| ()).await;
     let configtx = network.path().join("configtx.yaml");
     let mut profile = fs::read_to_string(&configtx).unwrap();
     let endpoint = |port: u16| format!("- 127.0.0.1:{port}\n");
     let mut ports = Vec::new();
     for orderer in &mut network.orderers {
         let own = orderer.tls("");
-        let clients = orderer.serve_apart(&own);
+        let clients = orderer.use_cluster_listener(&own);
         orderer.set("GENERAL_TLS_ENABLED", "false");
         profile = profile.replace(&endpoint(orderer.cluster), &endpoint(clients));
         ports.push(clients);
     }
     fs::write(&configtx, profile).unwrap();
-    let operator = Operator::of(&network, 0);
+    let operator = Operator::new(&network, 0);
     genesis(&operator, "Books", CHANNEL).await;
     let first = fs::read(operator.file(&format!("{CHANNEL}.block"))).unwrap();
     let members = [0, 1, 2];
@@ -418,9 +428,11 @@ async fn clients_do_without_tls_where_orderers_have_a_listener_of_their_own() {
             "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp",
         ])
         .await
-        .well(&["timeout: 50ms -> 70ms", "in force since block 1"]);
+        .assert_success(&["timeout: 50ms -> 70ms", "in effect since block 1"]);
     network.run(3).await;
     network.orderers[3].join(&first).await;
-    network.level(&[0, 1, 2, 3]).await;
-    network.orderers[3].becomes("follower", "active").await;
+    network.wait_for_sync(&[0, 1, 2, 3]).await;
+    network.orderers[3]
+        .wait_for_status("follower", "active")
+        .await;
 }

@@ -1,4 +1,4 @@
-//! From a system channel to channel participation, in the guide's steps, while clients submit to an application channel.
+//! Networks with a system channel, and their migration to channel participation under load.
 
 use std::fs;
 
@@ -10,19 +10,19 @@ use quorate_fabric::proto::common::{
     ChannelHeader, ConfigUpdate, ConfigUpdateEnvelope, HeaderType,
 };
 
-use super::certificates::come_back;
-use super::tool::{Ended, Operator};
+use super::certificates::start_with_certificate;
+use super::tool::{CommandOutput, Operator};
+use crate::support::checker::check_ledgers;
 use crate::support::client::Load;
-use crate::support::judge::judge;
-use crate::support::network::{CHANNEL, Network, Rules};
+use crate::support::network::{CHANNEL, ChannelSettings, Network};
 use crate::support::until;
 
 const SYSTEM: &str = "syschannel";
 
-/// As older guides for Fabric have it: three orderers begin with a system channel's first block, and know the participation API or
-/// do not. There are `total`; the others have begun with nothing, and do not run.
+/// Creates `total` orderers and bootstraps three from a system channel genesis block.
+/// `participation` enables the channel participation API.
 async fn old_network(total: usize, participation: bool) -> Network {
-    let mut network = Network::draw_up(total, 3, &Rules::default(), |_| ()).await;
+    let mut network = Network::create(total, 3, &ChannelSettings::default(), |_| ()).await;
     let here = network.path().to_owned();
     // The organisations of the channel's applications become a consortium.
     let profile = fs::read_to_string(here.join("configtx.yaml")).unwrap();
@@ -30,14 +30,14 @@ async fn old_network(total: usize, participation: bool) -> Network {
     let (_, organizations) = applications.split_once("      Organizations:\n").unwrap();
     let organizations: String = organizations
         .lines()
-        .map(|line| format!("    {line}\n"))
+        .map(|client| format!("    {client}\n"))
         .collect();
     let orderers = orderers.replace("Profiles:\n  Books:", "  System:");
     let both = format!(
         "{profile}{orderers}    Consortiums:\n      FixtureConsortium:\n        Organizations:\n{organizations}"
     );
     fs::write(here.join("configtx.yaml"), both).unwrap();
-    genesis(&Operator::of(&network, 0), "System", SYSTEM).await;
+    genesis(&Operator::new(&network, 0), "System", SYSTEM).await;
     let file = here.join(format!("{SYSTEM}.block"));
     for orderer in &mut network.orderers[..3] {
         orderer.set("GENERAL_BOOTSTRAPMETHOD", "file");
@@ -52,20 +52,20 @@ async fn old_network(total: usize, participation: bool) -> Network {
     network
 }
 
-/// Has a channel created through an orderer.
+/// Creates a channel through the given orderer.
 async fn create(network: &Network, channel: &str, through: usize) {
     until("the system channel creates another", async || {
-        let line = network.orderers[through].line();
-        match line.submit(creation(network, channel)).await {
-            // The answer to an earlier request came too late.
+        let client = network.orderers[through].client();
+        match client.submit(creation(network, channel)).await {
+            // An earlier attempt succeeded, but its response was lost.
             Err(reason) if reason.contains("to existing channel") => Some(()),
-            answer => answer.ok(),
+            result => result.ok(),
         }
     })
     .await;
 }
 
-/// Makes a channel's first block, `<channel>.block`.
+/// Writes a channel's genesis block to `<channel>.block`.
 pub(crate) async fn genesis(operator: &Operator, profile: &str, channel: &str) {
     let file = format!("{channel}.block");
     operator
@@ -80,13 +80,13 @@ pub(crate) async fn genesis(operator: &Operator, profile: &str, channel: &str) {
             &file,
         ])
         .await
-        .well(&[&format!("genesis block of channel {channel}")]);
+        .assert_success(&[&format!("genesis block of channel {channel}")]);
 }
 
-/// What `configtxgen` writes for a new channel of the consortium, signed and sent as `peer channel create` does.
+/// Builds a channel creation request as `configtxgen` and `peer channel create` do.
 fn creation(network: &Network, channel: &str) -> RawEnvelope {
-    let folder = "crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp";
-    let org1 = LocalMsp::load(&network.path().join(folder), "Org1MSP").unwrap();
+    let dir = "crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp";
+    let org1 = LocalMsp::load(&network.path().join(dir), "Org1MSP").unwrap();
     let recorded = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../fixtures/fabric/genesis/fixturetx.pb"
@@ -110,69 +110,79 @@ fn creation(network: &Network, channel: &str) -> RawEnvelope {
     sign(&header, signed.encode_to_vec(), &[8; 24], &org1).unwrap()
 }
 
-/// `quorate channel <what>` at an orderer's admin endpoint.
-async fn admin(operator: &Operator, network: &Network, number: usize, what: &[&str]) -> Ended {
+/// Runs `quorate channel <arguments>` against an orderer's admin endpoint.
+async fn admin(
+    operator: &Operator,
+    network: &Network,
+    number: usize,
+    arguments: &[&str],
+) -> CommandOutput {
     let options = network.orderers[number].admin_options();
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
-    operator.run(&[&["channel"], what, &options].concat()).await
+    operator
+        .run(&[&["channel"], arguments, &options].concat())
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_added_to_the_system_channel_gets_the_others_by_itself() {
+async fn system_channel_consenter_joins_channels_automatically() {
     let mut network = old_network(4, true).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 62);
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
     network.run(3).await;
-    let system = Operator::of(&network, 0).on(SYSTEM);
-    system.add(&network, 3).await.refused(&[
+    let system = Operator::new(&network, 0).for_channel(SYSTEM);
+    system.add(&network, 3).await.assert_failure(&[
         "joined with block",
-        "serves it when it has been started again",
-        "the same command goes on from here",
+        "must be restarted to serve it",
+        "run the same command to continue",
     ]);
     network.orderers[3].stop().await;
     network.run(3).await;
-    system
+    system.add(&network, 3).await.assert_success(&[
+        "has already joined the channel",
+        "is an active consenter with",
+    ]);
+    Operator::new(&network, 0)
         .add(&network, 3)
         .await
-        .well(&["was in the channel already", "orders, with"]);
-    Operator::of(&network, 0)
-        .add(&network, 3)
-        .await
-        .well(&["gets this one by itself", "orders, with"]);
-    load.progress(20).await;
-    let books = load.stop().await;
-    judge(&network, &[0, 1, 2, 3], &books).await;
+        .assert_success(&[
+            "will join this channel automatically",
+            "is an active consenter with",
+        ]);
+    load.wait_for_progress(20).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0, 1, 2, 3], &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: slow; `system_network` in the orderer tests covers removal and return"]
-async fn who_is_removed_leaves_the_channels_to_others_until_it_is_added_again() {
+async fn removed_orderer_is_inactive_until_re_added() {
     let mut network = old_network(3, true).await;
     let all = [0, 1, 2];
     let load = Load::start(&network, &all, 4, 63);
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
 
-    // Whoever leads the system channel goes, and is the one that the operator asks.
+    // Remove the system channel's leader, through that same orderer.
     let leaver = network.leader_in(SYSTEM, &all).await;
-    let others: Vec<usize> = all.into_iter().filter(|one| *one != leaver).collect();
+    let others: Vec<usize> = all.into_iter().filter(|number| *number != leaver).collect();
     let both = format!("{SYSTEM},{CHANNEL}");
     let leaves_both = async |network: &Network| {
         for channel in [SYSTEM, CHANNEL] {
             network.orderers[leaver]
-                .becomes_in(channel, "config-tracker", "inactive")
+                .wait_for_status_in(channel, "config-tracker", "inactive")
                 .await;
         }
     };
-    let operator = Operator::of(&network, leaver).on(&both);
-    operator.remove(leaver).await.well(&[
+    let operator = Operator::new(&network, leaver).for_channel(&both);
+    operator.remove(leaver).await.assert_success(&[
         &format!("channel {SYSTEM}, "),
         &format!("channel {CHANNEL}, "),
-        "in force on all consenters that stay",
+        "in effect on all remaining consenters",
     ]);
     leaves_both(&network).await;
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
 
-    // What is created now does not name it, and its bootstrap file does not bring it back.
+    // New channels exclude the removed orderer, even after it restarts with its bootstrap file.
     create(&network, "next", others[0]).await;
     network.leader_in("next", &others).await;
     network.orderers[leaver].stop().await;
@@ -180,39 +190,39 @@ async fn who_is_removed_leaves_the_channels_to_others_until_it_is_added_again() 
     leaves_both(&network).await;
     let next = network.orderers[leaver].participation().info("next").await;
     assert!(next.is_err(), "{next:?}");
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
 
-    // Added again, it needs neither a restart nor a block, and hears of what was created without it.
-    let operator = Operator::of(&network, others[0]).on(&both);
-    operator.add(&network, leaver).await.well(&[
-        "was in the channel already",
-        "gets this one by itself",
-        "orders, with",
+    // When added again, the orderer needs no restart or join block, and discovers the new channel.
+    let operator = Operator::new(&network, others[0]).for_channel(&both);
+    operator.add(&network, leaver).await.assert_success(&[
+        "has already joined the channel",
+        "will join this channel automatically",
+        "is an active consenter with",
     ]);
     network.orderers[leaver]
-        .becomes_in("next", "config-tracker", "inactive")
+        .wait_for_status_in("next", "config-tracker", "inactive")
         .await;
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
 
-    // Removed while it is away, it finds out.
+    // The orderer detects a removal that happened while it was down.
     network.orderers[leaver].kill();
     network.leader_in(SYSTEM, &others).await;
-    load.progress(20).await;
+    load.wait_for_progress(20).await;
     operator
         .remove(leaver)
         .await
-        .well(&["in force on all consenters that stay"]);
+        .assert_success(&["in effect on all remaining consenters"]);
     network.run(leaver).await;
     leaves_both(&network).await;
-    load.progress(20).await;
-    let books = load.stop().await;
-    judge(&network, &others, &books).await;
+    load.wait_for_progress(20).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &others, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_started_again_without_its_new_certificate_says_so() {
+async fn restart_with_old_certificate_is_reported() {
     let mut network = old_network(3, true).await;
-    let operator = Operator::of(&network, 0).on(&format!("{SYSTEM},{CHANNEL}"));
+    let operator = Operator::new(&network, 0).for_channel(&format!("{SYSTEM},{CHANNEL}"));
     let address = operator.address(2).to_owned();
     let next = network.next_tls(2);
     let certificate = next.join("server.crt").display().to_string();
@@ -220,38 +230,39 @@ async fn who_is_started_again_without_its_new_certificate_says_so() {
     operator
         .channel(&[&rotate[..], &["--wait"]].concat())
         .await
-        .well(&["start it again"]);
-    // `--wait` does not wait for the rotated consenter. Without the config block it would restart as a consenter.
+        .assert_success(&["restart it"]);
+    // `--wait` does not wait for the rotated consenter. Without the config block it would restart
+    // as a consenter.
     for channel in [SYSTEM, CHANNEL] {
-        network.level_in(channel, &[0, 1, 2]).await;
+        network.wait_for_sync_in(channel, &[0, 1, 2]).await;
     }
     network.orderers[2].stop().await;
     network.run(2).await;
     for channel in [SYSTEM, CHANNEL] {
         network.orderers[2]
-            .becomes_in(channel, "config-tracker", "inactive")
+            .wait_for_status_in(channel, "config-tracker", "inactive")
             .await;
     }
     let status = network.orderers[2].operations("/healthz/detailed").await;
     let status = status.unwrap();
-    let told = format!("the channel has another TLS certificate for {address}");
-    assert_eq!(status.matches(&told).count(), 2, "{status}");
+    let expected_text = format!("the channel has another TLS certificate for {address}");
+    assert_eq!(status.matches(&expected_text).count(), 2, "{status}");
 
     network.orderers[2].stop().await;
-    come_back(&mut network, 2, &next).await;
+    start_with_certificate(&mut network, 2, &next).await;
     for channel in [SYSTEM, CHANNEL] {
         network.orderers[2]
-            .becomes_in(channel, "consenter", "active")
+            .wait_for_status_in(channel, "consenter", "active")
             .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_network_leaves_its_system_channel_behind_under_load() {
+async fn system_channel_is_removed_under_load() {
     let mut network = old_network(3, false).await;
     let all = [0, 1, 2];
     let load = Load::start(&network, &all, 4, 61);
-    load.progress(50).await;
+    load.wait_for_progress(50).await;
 
     // 1. The participation API is enabled, one orderer after the other.
     for number in all {
@@ -259,47 +270,47 @@ async fn a_network_leaves_its_system_channel_behind_under_load() {
         network.orderers[number].unset("CHANNELPARTICIPATION_ENABLED");
         network.run(number).await;
         network.orderers[number]
-            .becomes("consenter", "active")
+            .wait_for_status("consenter", "active")
             .await;
-        load.progress(20).await;
+        load.wait_for_progress(20).await;
     }
-    let operator = Operator::of(&network, 0);
+    let operator = Operator::new(&network, 0);
     admin(&operator, &network, 0, &["list"])
         .await
-        .well(&[SYSTEM, CHANNEL]);
+        .assert_success(&[SYSTEM, CHANNEL]);
     admin(&operator, &network, 0, &["remove", "-c", CHANNEL])
         .await
-        .refused(&["system channel exists"]);
+        .assert_failure(&["system channel exists"]);
 
-    // 2. Nobody creates channels any more.
-    let system = Operator::of(&network, 0).on(SYSTEM);
+    // 2. Maintenance mode stops channel creation.
+    let system = Operator::new(&network, 0).for_channel(SYSTEM);
     system
         .channel(&["set", "--state", "maintenance", "--wait"])
         .await
-        .well(&["in force on all consenters"]);
-    load.progress(20).await;
+        .assert_success(&["in effect on all remaining consenters"]);
+    load.wait_for_progress(20).await;
 
-    // 3. The system channel goes, on one orderer after the other.
+    // 3. Remove the system channel from each orderer in turn.
     for number in all {
         admin(&operator, &network, number, &["remove", "-c", SYSTEM])
             .await
-            .well(&[SYSTEM]);
+            .assert_success(&[SYSTEM]);
         let left = admin(&operator, &network, number, &["list"]).await;
-        left.well(&[CHANNEL]);
+        left.assert_success(&[CHANNEL]);
         assert!(!left.out.contains(SYSTEM), "{left:?}");
-        load.progress(20).await;
+        load.wait_for_progress(20).await;
     }
 
-    // 4. And does not come back with the next start.
+    // 4. The system channel does not return after a restart.
     for number in all {
         network.orderers[number].unset("GENERAL_BOOTSTRAPMETHOD");
         network.orderers[number].unset("GENERAL_BOOTSTRAPFILE");
         network.orderers[number].stop().await;
         network.run(number).await;
         network.orderers[number]
-            .becomes("consenter", "active")
+            .wait_for_status("consenter", "active")
             .await;
-        load.progress(20).await;
+        load.wait_for_progress(20).await;
         let log = network.orderers[number].log();
         assert!(
             log.contains(
@@ -314,16 +325,16 @@ async fn a_network_leaves_its_system_channel_behind_under_load() {
     for number in all {
         admin(&operator, &network, number, &["join", "-b", "next.block"])
             .await
-            .well(&["joined channel next: consenter, active, height 1"]);
+            .assert_success(&["joined channel next: consenter, active, height 1"]);
     }
     until("the new channel is ordered", async || {
-        let operator = Operator::of(&network, 1).on("next");
+        let operator = Operator::new(&network, 1).for_channel("next");
         let fetched = operator.channel(&["fetch", "newest", "newest.block"]).await;
         (fetched.code == 0).then_some(())
     })
     .await;
 
-    load.progress(20).await;
-    let books = load.stop().await;
-    judge(&network, &all, &books).await;
+    load.wait_for_progress(20).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
 }

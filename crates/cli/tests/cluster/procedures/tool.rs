@@ -1,4 +1,4 @@
-//! An operator at a shell.
+//! Runs `quorate` commands as an operator would.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -9,35 +9,35 @@ use tokio::process::Command;
 use crate::support::network::{CHANNEL, Network};
 use crate::support::until;
 
-/// How a run of the program ended.
+/// The exit code and output of a command.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct CommandOutput {
     pub(crate) code: i32,
     pub(crate) out: String,
     pub(crate) err: String,
 }
 
-impl Ended {
-    /// It went well, and says all of this.
-    pub(crate) fn well(&self, words: &[&str]) -> &Self {
+impl CommandOutput {
+    /// Asserts that the command succeeded and printed all the given strings.
+    pub(crate) fn assert_success(&self, words: &[&str]) -> &Self {
         assert_eq!(self.code, 0, "{}{}", self.out, self.err);
-        self.says(words)
+        self.assert_contains(words)
     }
 
-    /// It was refused, and says all of this.
-    pub(crate) fn refused(&self, words: &[&str]) -> &Self {
+    /// Asserts that the command exited with code 1 and printed all the given strings.
+    pub(crate) fn assert_failure(&self, words: &[&str]) -> &Self {
         assert_eq!(self.code, 1, "{}{}", self.out, self.err);
-        self.says(words)
+        self.assert_contains(words)
     }
 
     /// Whether the command failed because an orderer knew no leader.
     fn failed_without_leader(&self) -> bool {
-        let no_block = self.err.contains("no orderer gives a block")
+        let no_block = self.err.contains("cannot fetch a block from any orderer")
             && self.err.contains("SERVICE_UNAVAILABLE");
         self.code == 1 && (no_block || self.err.contains("knows no leader"))
     }
 
-    fn says(&self, words: &[&str]) -> &Self {
+    fn assert_contains(&self, words: &[&str]) -> &Self {
         for word in words {
             assert!(
                 self.out.contains(word) || self.err.contains(word),
@@ -50,10 +50,10 @@ impl Ended {
     }
 }
 
-/// The administrator of the orderers, who asks one of them first.
+/// Runs commands as the orderer administrator against a chosen orderer.
 pub(crate) struct Operator {
-    folder: PathBuf,
-    /// Where others reach each orderer.
+    dir: PathBuf,
+    /// The cluster address of each orderer.
     addresses: Vec<String>,
     admins: Vec<String>,
     first: usize,
@@ -67,10 +67,10 @@ const ORDERER_ORG: &str = "crypto/ordererOrganizations/orderer.test";
 const ORG1: &str = "crypto/peerOrganizations/org1.test";
 
 impl Operator {
-    pub(crate) fn of(network: &Network, first: usize) -> Self {
+    pub(crate) fn new(network: &Network, first: usize) -> Self {
         let orderers = network.orderers.iter();
         Self {
-            folder: network.path().to_owned(),
+            dir: network.path().to_owned(),
             addresses: orderers
                 .clone()
                 .map(|orderer| format!("127.0.0.1:{}", orderer.cluster))
@@ -85,16 +85,16 @@ impl Operator {
         }
     }
 
-    /// Sits at a machine whose clock is ahead by that much.
-    pub(crate) fn at(self, ahead: &'static str) -> Self {
+    /// Runs commands with the clock shifted by the given offset.
+    pub(crate) fn with_clock_offset(self, ahead: &'static str) -> Self {
         Self {
             clock: Some(ahead),
             ..self
         }
     }
 
-    /// Looks after another channel.
-    pub(crate) fn on(self, channel: &str) -> Self {
+    /// Selects the channel that commands apply to.
+    pub(crate) fn for_channel(self, channel: &str) -> Self {
         Self {
             channel: channel.to_owned(),
             ..self
@@ -109,25 +109,25 @@ impl Operator {
         }
     }
 
-    /// Where others reach an orderer.
+    /// Returns the cluster address of an orderer.
     pub(crate) fn address(&self, number: usize) -> &str {
         &self.addresses[number]
     }
 
-    /// A file beside the others.
+    /// Returns the path of a file in the working directory.
     pub(crate) fn file(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+        self.dir.join(name)
     }
 
-    /// Runs a command as it is.
-    pub(crate) async fn run(&self, arguments: &[&str]) -> Ended {
+    /// Runs `quorate` with exactly the given arguments.
+    pub(crate) async fn run(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
         if let Some(offset) = self.clock {
             clock::shift(command.as_std_mut(), offset);
         }
         let output = command
             .args(arguments)
-            .current_dir(&self.folder)
+            .current_dir(&self.dir)
             .env_remove("FABRIC_CFG_PATH")
             .env_remove("CORE_PEER_MSPCONFIGPATH")
             .env_remove("CORE_PEER_LOCALMSPID")
@@ -136,32 +136,32 @@ impl Operator {
             .output()
             .await
             .unwrap();
-        Ended {
+        CommandOutput {
             code: output.status.code().unwrap(),
             out: String::from_utf8(output.stdout).unwrap(),
             err: String::from_utf8(output.stderr).unwrap(),
         }
     }
 
-    /// Runs a command that talks to the orderers, as their administrator.
-    pub(crate) async fn channel(&self, arguments: &[&str]) -> Ended {
-        let who = [
+    /// Runs a `quorate channel` command as the orderer administrator.
+    pub(crate) async fn channel(&self, arguments: &[&str]) -> CommandOutput {
+        let identity = [
             "--msp-id",
             "OrdererOrgMSP",
             "--msp-dir",
             &format!("{ORDERER_ORG}/users/Admin@orderer.test/msp"),
         ];
-        self.channel_as(arguments, &who).await
+        self.channel_as(arguments, &identity).await
     }
 
-    /// The same as the administrator of Org1.
-    pub(crate) async fn channel_as_org1(&self, arguments: &[&str]) -> Ended {
-        let who = self.org1();
-        let who: Vec<&str> = who.iter().map(String::as_str).collect();
-        self.channel_as(arguments, &who).await
+    /// Runs a `quorate channel` command as the Org1 administrator.
+    pub(crate) async fn channel_as_org1(&self, arguments: &[&str]) -> CommandOutput {
+        let identity = self.org1();
+        let identity: Vec<&str> = identity.iter().map(String::as_str).collect();
+        self.channel_as(arguments, &identity).await
     }
 
-    /// The options that make somebody the administrator of Org1.
+    /// Returns the options that select the Org1 administrator's identity.
     pub(crate) fn org1(&self) -> [String; 4] {
         [
             "--msp-id".to_owned(),
@@ -171,49 +171,55 @@ impl Operator {
         ]
     }
 
-    /// The commands fail at once if an orderer knows no leader, as after a restart or during an election. Such a command is
-    /// repeated. It continues where it stopped, so the result includes the standard output of all attempts.
-    async fn channel_as(&self, arguments: &[&str], who: &[&str]) -> Ended {
+    /// The commands fail at once if an orderer knows no leader, as after a restart or during an
+    /// election. Such a command is repeated. It continues where it stopped, so the result includes
+    /// the standard output of all attempts.
+    async fn channel_as(&self, arguments: &[&str], identity: &[&str]) -> CommandOutput {
         let roots = format!("{ORDERER_ORG}/users/Admin@orderer.test/tls/ca.crt");
         let mut all = vec!["channel"];
         all.extend(arguments);
         all.extend(["-c", &self.channel, "-o", self.address(self.first)]);
         all.extend(["--tls-ca", &roots]);
-        all.extend(who);
+        all.extend(identity);
         let mut out = String::new();
         let last = until("the orderers know a leader", async || {
-            let ended = self.run(&all).await;
-            out.push_str(&ended.out);
-            if self.waits_for_leader && ended.failed_without_leader() {
-                println!("retrying {arguments:?}: {}", ended.err);
+            let outcome = self.run(&all).await;
+            out.push_str(&outcome.out);
+            if self.waits_for_leader && outcome.failed_without_leader() {
+                println!("retrying {arguments:?}: {}", outcome.err);
                 return None;
             }
-            Some(ended)
+            Some(outcome)
         })
         .await;
-        Ended { out, ..last }
+        CommandOutput { out, ..last }
     }
 
-    /// Adds an orderer, lets it join and waits until it orders.
-    pub(crate) async fn add(&self, network: &Network, number: usize) -> Ended {
+    /// Joins an orderer to the channel, adds it as a consenter and waits until it is active.
+    pub(crate) async fn add(&self, network: &Network, number: usize) -> CommandOutput {
         let certificate = network.orderers[number].tls("server.crt");
         self.add_as(number, self.address(number), &certificate)
             .await
     }
 
-    /// The same, with whatever address and certificate the operator believes it to have.
-    pub(crate) async fn add_as(&self, number: usize, address: &str, certificate: &Path) -> Ended {
+    /// Like [`Self::add`], with an explicit address and certificate.
+    pub(crate) async fn add_as(
+        &self,
+        number: usize,
+        address: &str,
+        certificate: &Path,
+    ) -> CommandOutput {
         self.add_with(number, address, certificate, &[]).await
     }
 
-    /// The same, with more options.
+    /// Like [`Self::add_as`], with additional options.
     pub(crate) async fn add_with(
         &self,
         number: usize,
         address: &str,
         certificate: &Path,
         options: &[&str],
-    ) -> Ended {
+    ) -> CommandOutput {
         let certificate = certificate.display().to_string();
         let admin = format!("{ORDERER_ORG}/users/Admin@orderer.test/tls");
         let files = ["ca.crt", "client.crt", "client.key"].map(|file| format!("{admin}/{file}"));
@@ -237,7 +243,7 @@ impl Operator {
     }
 
     /// Removes an orderer.
-    pub(crate) async fn remove(&self, number: usize) -> Ended {
+    pub(crate) async fn remove(&self, number: usize) -> CommandOutput {
         self.channel(&["consenter", "remove", self.address(number), "--wait"])
             .await
     }

@@ -1,4 +1,4 @@
-//! Clients: envelopes in, and what they were told.
+//! Test clients that submit envelopes and record the responses.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use quorate_fabric::msp::{LocalMsp, Signer};
 use quorate_fabric::proto::common::{
     ChannelHeader, Config, ConfigUpdateEnvelope, HeaderType, Payload, Status,
 };
-use quorate_orderer::grpc::{AtomicBroadcastClient, DeliverResponse, Position, SeekRequest};
+use quorate_orderer::grpc::{AtomicBroadcastClient, DeliverResponse, SeekRequest, SeekTarget};
 use quorate_orderer::store::StoredBlock;
 use quorate_testkit::tier;
 use tokio::sync::watch;
@@ -22,35 +22,35 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 
 use super::network::{CHANNEL, Network};
-use super::{Dice, now_micros, until};
+use super::{SeededRng, now_micros, until};
 
-/// Longest message that is taken, in bytes.
+/// Maximum gRPC message size, in bytes.
 const MAX_MESSAGE_BYTES: usize = 100 * 1024 * 1024;
-/// How long a client of a [`Load`] waits for an answer before it tries another orderer.
-const ANSWER: Duration = Duration::from_secs(2);
-/// How long a client rests between two envelopes.
-const PAUSE: Duration = Duration::from_millis(15);
+/// How long a [`Load`] client waits for a response before it tries another orderer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay between two envelopes from the same client.
+const SUBMIT_INTERVAL: Duration = Duration::from_millis(15);
 /// Backoff after an envelope that was not acknowledged.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// Interval between envelopes at [`Rate::Low`].
 const LOW_RATE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What becomes of an envelope, as far as its client knows.
+/// The outcome of a submitted envelope, as seen by the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Answer {
-    /// It is ordered.
+pub(crate) enum SubmitOutcome {
+    /// The orderer confirmed that the envelope is committed.
     Acknowledged,
-    /// Refused, or no answer: it may be ordered or not.
+    /// The envelope was rejected or got no response. It may still have been ordered.
     Unknown,
 }
 
-/// A way for clients to one orderer. It connects when it is used.
+/// A Broadcast and Deliver client for one orderer. Connects on first use.
 #[derive(Clone)]
-pub(crate) struct Line {
+pub(crate) struct OrdererClient {
     client: AtomicBroadcastClient<Channel>,
 }
 
-impl Line {
+impl OrdererClient {
     pub(crate) fn new(port: u16, roots: &[u8]) -> Self {
         let tls = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(roots))
@@ -63,49 +63,50 @@ impl Line {
         }
     }
 
-    /// Has one envelope ordered; in words why not.
+    /// Submits one envelope. Returns the reason as text if it is not acknowledged.
     pub(crate) async fn submit(&self, envelope: RawEnvelope) -> Result<(), String> {
         let mut client = self.client.clone();
         let work = async {
             let requests = stream::iter([envelope]).chain(stream::pending());
-            let mut answers = client.broadcast(requests).await?;
-            answers.message().await
+            let mut responses = client.broadcast(requests).await?;
+            responses.message().await
         };
-        match timeout(super::PATIENCE, work).await {
-            Err(_) => Err("no answer".to_owned()),
+        match timeout(super::TIMEOUT, work).await {
+            Err(_) => Err("no response".to_owned()),
             Ok(Err(status)) => Err(status.to_string()),
             Ok(Ok(None)) => Err("the call ended".to_owned()),
-            Ok(Ok(Some(answer))) if answer.status == Status::Success as i32 => Ok(()),
-            Ok(Ok(Some(answer))) => Err(format!("{} {}", answer.status, answer.info)),
+            Ok(Ok(Some(response))) if response.status == Status::Success as i32 => Ok(()),
+            Ok(Ok(Some(response))) => Err(format!("{} {}", response.status, response.info)),
         }
     }
 
-    /// Submits one transaction of `bytes` bytes for each number, in sequence. Above 64 KB each gets its own block.
-    pub(crate) async fn fill(
+    /// Submits one transaction of `bytes` bytes for each number, in sequence. Above 64 KB each gets
+    /// its own block.
+    pub(crate) async fn submit_large(
         &self,
         numbers: Range<usize>,
         bytes: usize,
         signer: &LocalMsp,
-    ) -> Books {
-        let mut books = Books::new();
+    ) -> Submissions {
+        let mut submissions = Submissions::new();
         for number in numbers {
             // An envelope is never repeated, so a retry during an election needs a new name.
             until("a large transaction is acknowledged", async || {
-                let name = format!("{number}.{} {}", books.len(), "x".repeat(bytes));
+                let name = format!("{number}.{} {}", submissions.len(), "x".repeat(bytes));
                 let result = self.submit(transaction(&name, signer)).await;
-                let answer = result
+                let response = result
                     .as_ref()
-                    .map_or(Answer::Unknown, |()| Answer::Acknowledged);
-                books.push((name, answer));
+                    .map_or(SubmitOutcome::Unknown, |()| SubmitOutcome::Acknowledged);
+                submissions.push((name, response));
                 result.ok()
             })
             .await;
         }
-        books
+        submissions
     }
 
-    /// All blocks below `height`.
-    pub(crate) async fn chain(
+    /// Fetches all blocks below `height`.
+    pub(crate) async fn fetch_chain(
         &self,
         height: u64,
         reader: &LocalMsp,
@@ -113,20 +114,20 @@ impl Line {
         let request = SeekRequest {
             fail_if_not_ready: true,
             best_effort: true,
-            ..SeekRequest::new(CHANNEL, Position::Oldest, Position::Number(height - 1))
+            ..SeekRequest::new(CHANNEL, SeekTarget::Oldest, SeekTarget::Number(height - 1))
         }
         .sign(reader, &nonce(), now_micros())
         .unwrap();
         let mut client = self.client.clone();
         let work = async {
             let requests = stream::iter([request]).chain(stream::pending());
-            let mut answers = client
+            let mut responses = client
                 .deliver(requests)
                 .await
                 .map_err(|status| status.to_string())?;
             let mut blocks = Vec::new();
             loop {
-                match answers.message().await {
+                match responses.message().await {
                     Ok(Some(DeliverResponse::Block(bytes))) => {
                         blocks.push(StoredBlock::decode(bytes).map_err(|error| error.to_string())?);
                     }
@@ -135,13 +136,13 @@ impl Line {
                 }
             }
         };
-        timeout(super::PATIENCE, work)
+        timeout(super::TIMEOUT, work)
             .await
-            .map_err(|_| "no answer".to_owned())?
+            .map_err(|_| "no response".to_owned())?
     }
 }
 
-/// One that was never used before.
+/// Returns a unique nonce.
 fn nonce() -> [u8; 24] {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let mut nonce = [0; 24];
@@ -150,7 +151,7 @@ fn nonce() -> [u8; 24] {
     nonce
 }
 
-/// A message of a channel.
+/// Builds a signed envelope for `channel`.
 fn envelope(channel: &str, kind: HeaderType, data: Vec<u8>, signer: &LocalMsp) -> RawEnvelope {
     let nonce = nonce();
     let now = now_micros();
@@ -167,29 +168,29 @@ fn envelope(channel: &str, kind: HeaderType, data: Vec<u8>, signer: &LocalMsp) -
     sign(&header, data, &nonce, signer).unwrap()
 }
 
-/// A transaction, named by its words.
-pub(crate) fn transaction(words: &str, signer: &LocalMsp) -> RawEnvelope {
-    transaction_in(CHANNEL, words, signer)
+/// Builds a transaction for the default channel, with `name` as its payload.
+pub(crate) fn transaction(name: &str, signer: &LocalMsp) -> RawEnvelope {
+    transaction_in(CHANNEL, name, signer)
 }
 
-/// The same in another channel.
-pub(crate) fn transaction_in(channel: &str, words: &str, signer: &LocalMsp) -> RawEnvelope {
+/// Builds a transaction for `channel`, with `name` as its payload.
+pub(crate) fn transaction_in(channel: &str, name: &str, signer: &LocalMsp) -> RawEnvelope {
     envelope(
         channel,
         HeaderType::EndorserTransaction,
-        words.as_bytes().to_vec(),
+        name.as_bytes().to_vec(),
         signer,
     )
 }
 
-/// The message that changes the channel's configuration.
-pub(crate) fn update(current: &ChannelConfig, wanted: &Config, admin: &LocalMsp) -> RawEnvelope {
-    let update = compute_update(CHANNEL, current.proto(), wanted)
+/// Builds a signed update from the current to the desired channel configuration.
+pub(crate) fn update(current: &ChannelConfig, expected: &Config, admin: &LocalMsp) -> RawEnvelope {
+    let config_update = compute_update(CHANNEL, current.proto(), expected)
         .unwrap()
         .encode_to_vec();
-    let signature = sign_update(&update, &nonce(), admin).unwrap();
+    let signature = sign_update(&config_update, &nonce(), admin).unwrap();
     let signed = ConfigUpdateEnvelope {
-        config_update: update,
+        config_update,
         signatures: vec![signature],
     };
     envelope(
@@ -200,7 +201,7 @@ pub(crate) fn update(current: &ChannelConfig, wanted: &Config, admin: &LocalMsp)
     )
 }
 
-/// The words of a transaction in a block; `None` for configurations.
+/// Returns the name of a transaction, or `None` for a configuration envelope.
 pub(crate) fn words(payload: &Payload) -> Option<String> {
     let header = payload.header.as_ref()?;
     let header = ChannelHeader::decode(header.channel_header.as_slice()).unwrap();
@@ -208,8 +209,8 @@ pub(crate) fn words(payload: &Payload) -> Option<String> {
         .then(|| String::from_utf8(payload.data.clone()).unwrap())
 }
 
-/// What all clients were told.
-pub(crate) type Books = Vec<(String, Answer)>;
+/// The name and outcome of every submitted transaction.
+pub(crate) type Submissions = Vec<(String, SubmitOutcome)>;
 
 /// How fast the clients of a [`Load`] submit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -221,70 +222,76 @@ enum Rate {
     Stopped,
 }
 
-/// Clients that submit, each through an orderer of its choice at a time, until they are stopped. None repeats an envelope.
+/// Background clients that submit envelopes to randomly chosen orderers until stopped. No envelope
+/// is submitted twice.
 ///
-/// Ordering is most of a test's CPU time. So in the default tier the rate is high only while the test waits for progress or
-/// is inside [`Load::at_high_rate`]. In the full tier it is always high.
+/// Ordering takes most of a test's CPU time. In the default tier, the rate is therefore high only
+/// while the test waits for progress or is inside [`Load::at_high_rate`]. In the full tier it is
+/// always high.
 pub(crate) struct Load {
     rate: watch::Sender<Rate>,
     /// When each acknowledged envelope was submitted.
     acknowledged: watch::Sender<Vec<Instant>>,
-    /// Why the last ones were not.
-    refusals: Arc<Mutex<Vec<String>>>,
-    clients: Vec<JoinHandle<Books>>,
+    /// The errors of the submissions that were not acknowledged.
+    errors: Arc<Mutex<Vec<String>>>,
+    clients: Vec<JoinHandle<Submissions>>,
 }
 
 impl Load {
     pub(crate) fn start(network: &Network, among: &[usize], clients: usize, seed: u64) -> Self {
         let rate = watch::Sender::new(tier::scale(Rate::Low, Rate::High));
         let acknowledged = watch::Sender::new(Vec::new());
-        let refusals = Arc::new(Mutex::new(Vec::new()));
-        let lines: Vec<Line> = among
+        let errors = Arc::new(Mutex::new(Vec::new()));
+        let connections: Vec<OrdererClient> = among
             .iter()
-            .map(|number| network.orderers[*number].line())
+            .map(|number| network.orderers[*number].client())
             .collect();
         let start = |client: usize| {
             let (mut rate, acknowledged) = (rate.subscribe(), acknowledged.clone());
-            let refusals = refusals.clone();
-            let (lines, signer) = (lines.clone(), network.admin.clone());
-            let mut dice = Dice::new(seed ^ (client as u64) << 32);
+            let errors = errors.clone();
+            let (connections, signer) = (connections.clone(), network.admin.clone());
+            let mut rng = SeededRng::new(seed ^ (client as u64) << 32);
             tokio::spawn(async move {
-                let mut books = Books::new();
-                let mut line = dice.below(lines.len());
+                let mut submissions = Submissions::new();
+                let mut current = rng.below(connections.len());
                 while next_turn(&mut rate, client).await {
-                    let name = format!("client {client} envelope {} seed {seed}", books.len());
+                    let name =
+                        format!("client {client} envelope {} seed {seed}", submissions.len());
                     let submitted = Instant::now();
-                    let result =
-                        timeout(ANSWER, lines[line].submit(transaction(&name, &signer))).await;
-                    match result.unwrap_or_else(|_| Err("no answer".to_owned())) {
+                    let result = timeout(
+                        RESPONSE_TIMEOUT,
+                        connections[current].submit(transaction(&name, &signer)),
+                    )
+                    .await;
+                    match result.unwrap_or_else(|_| Err("no response".to_owned())) {
                         Ok(()) => {
                             acknowledged.send_modify(|times| times.push(submitted));
-                            if dice.below(10) == 0 {
-                                line = dice.below(lines.len());
+                            if rng.below(10) == 0 {
+                                current = rng.below(connections.len());
                             }
-                            books.push((name, Answer::Acknowledged));
-                            sleep(PAUSE).await;
+                            submissions.push((name, SubmitOutcome::Acknowledged));
+                            sleep(SUBMIT_INTERVAL).await;
                         }
                         Err(reason) => {
-                            refusals.lock().unwrap().push(reason);
-                            line = dice.below(lines.len());
-                            books.push((name, Answer::Unknown));
+                            errors.lock().unwrap().push(reason);
+                            current = rng.below(connections.len());
+                            submissions.push((name, SubmitOutcome::Unknown));
                             sleep(BACKOFF).await;
                         }
                     }
                 }
-                books
+                submissions
             })
         };
         Self {
             clients: (0..clients).map(start).collect(),
             rate,
             acknowledged,
-            refusals,
+            errors,
         }
     }
 
-    /// How many envelopes were acknowledged.
+    /// Returns the number of acknowledged envelopes.
     pub(crate) fn acknowledged(&self) -> usize {
         self.acknowledged.borrow().len()
     }
@@ -297,27 +304,29 @@ impl Load {
         output
     }
 
-    /// Checks that the channel orders: waits for `count` new envelopes in the full tier, and for a few in the default tier.
-    pub(crate) async fn progress(&self, count: usize) -> Duration {
-        self.order(tier::scale(count.min(self.clients.len()), count))
+    /// Checks that the channel orders: waits for `count` new envelopes in the full tier, and for a
+    /// few in the default tier.
+    pub(crate) async fn wait_for_progress(&self, count: usize) -> Duration {
+        self.wait_for_acks(tier::scale(count.min(self.clients.len()), count))
             .await
     }
 
-    /// Waits until `count` envelopes that were submitted after this call are acknowledged, in either tier. Returns the time taken.
-    pub(crate) async fn order(&self, count: usize) -> Duration {
-        let begin = Instant::now();
+    /// Waits until `count` envelopes that were submitted after this call are acknowledged, in
+    /// either tier. Returns the time taken.
+    pub(crate) async fn wait_for_acks(&self, count: usize) -> Duration {
+        let start = Instant::now();
         let mut acknowledged = self.acknowledged.subscribe();
         let enough = async {
             let is_enough =
-                |times: &Vec<Instant>| times.iter().filter(|time| **time >= begin).count() >= count;
+                |times: &Vec<Instant>| times.iter().filter(|time| **time >= start).count() >= count;
             acknowledged.wait_for(is_enough).await.unwrap();
         };
-        let result = self.at_high_rate(timeout(super::PATIENCE, enough)).await;
+        let result = self.at_high_rate(timeout(super::TIMEOUT, enough)).await;
         assert!(
             result.is_ok(),
-            "{count} more envelopes are not acknowledged within {:?}; the last refusals: {:?}",
-            super::PATIENCE,
-            self.refusals
+            "{count} more envelopes were not acknowledged within {:?}; latest errors: {:?}",
+            super::TIMEOUT,
+            self.errors
                 .lock()
                 .unwrap()
                 .iter()
@@ -325,23 +334,26 @@ impl Load {
                 .take(10)
                 .collect::<Vec<_>>()
         );
-        begin.elapsed()
+        start.elapsed()
     }
 
-    /// Orders so many blocks that an absent orderer cannot catch up from the Raft log, with the default `Rules`.
+    /// Orders so many blocks that an absent orderer cannot catch up from the Raft log, with the
+    /// default `Rules`.
     pub(crate) async fn compact_logs(&self) {
-        // A block has at most one envelope per client. The log keeps four entries before a snapshot.
-        self.order(tier::scale(10 * self.clients.len(), 200)).await;
+        // A block has at most one envelope per client. The log keeps four entries before a
+        // snapshot.
+        self.wait_for_acks(tier::scale(10 * self.clients.len(), 200))
+            .await;
     }
 
-    /// Ends the load.
-    pub(crate) async fn stop(self) -> Books {
+    /// Stops the clients and returns their submissions.
+    pub(crate) async fn stop(self) -> Submissions {
         self.rate.send_replace(Rate::Stopped);
-        let mut books = Books::new();
+        let mut submissions = Submissions::new();
         for client in self.clients {
-            books.extend(client.await.unwrap());
+            submissions.extend(client.await.unwrap());
         }
-        books
+        submissions
     }
 }
 

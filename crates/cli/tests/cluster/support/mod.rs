@@ -1,7 +1,7 @@
-//! Clusters, clients and the judge.
+//! Test harness: orderer clusters, clients and the ledger checker.
 
+pub(crate) mod checker;
 pub(crate) mod client;
-pub(crate) mod judge;
 pub(crate) mod network;
 pub(crate) mod switch;
 
@@ -9,21 +9,28 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, sleep};
 
-/// How long anything may take before the test gives up.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+/// Maximum duration of any wait before the test fails.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(30);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Waits for a condition. The poll interval grows with the time waited, because a poll can cost a TLS handshake or a process.
-pub(crate) async fn until<T>(what: &str, mut condition: impl AsyncFnMut() -> Option<T>) -> T {
+/// Waits for a condition. The poll interval grows with the time waited, because a poll can cost a
+/// TLS handshake or a process.
+pub(crate) async fn until<T>(
+    description: &str,
+    mut condition: impl AsyncFnMut() -> Option<T>,
+) -> T {
     let started = Instant::now();
     loop {
         if let Some(value) = condition().await {
             return value;
         }
         let waited = started.elapsed();
-        assert!(waited < PATIENCE, "not within {PATIENCE:?}: {what}");
+        assert!(
+            waited < TIMEOUT,
+            "timed out after {TIMEOUT:?} waiting until {description}"
+        );
         sleep((waited / 3).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
     }
 }
@@ -34,15 +41,15 @@ pub(crate) fn now_micros() -> i64 {
     i64::try_from(now).unwrap()
 }
 
-/// Draws from a seed.
-pub(crate) struct Dice(u64);
+/// A seeded pseudo-random number generator.
+pub(crate) struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// A number below `end`.
+    /// Returns a random number below `end`.
     pub(crate) fn below(&mut self, end: usize) -> usize {
         // SplitMix64.
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
@@ -52,7 +59,7 @@ impl Dice {
         usize::try_from((z ^ (z >> 31)) % end as u64).unwrap()
     }
 
-    /// As a number of milliseconds below `end`.
+    /// Returns a random duration of less than `end` milliseconds.
     pub(crate) fn millis(&mut self, end: usize) -> Duration {
         Duration::from_millis(self.below(end) as u64)
     }

@@ -1,4 +1,4 @@
-//! Orderers and the channel that they order.
+//! Runs a cluster of orderer processes with one channel.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,11 +12,11 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_fabric::crypto_material;
 use quorate_fabric::envelope::ChannelId;
-use quorate_fabric::genesis::{BesideConfigtx, Profile};
+use quorate_fabric::genesis::{DiskFiles, Profile};
 use quorate_fabric::msp::LocalMsp;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
-use quorate_orderer::admin_client::{AdminClient, Described};
+use quorate_orderer::admin_client::{AdminClient, ChannelInfoResponse};
 use quorate_testkit::clock;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::test_dir::{TestDir, create_log};
@@ -25,29 +25,30 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::client::Line;
+use super::client::OrdererClient;
 use super::switch::Switch;
 use super::until;
 
-/// The channel of all tests.
+/// The default test channel.
 pub(crate) const CHANNEL: &str = "books";
 /// The orderers' MSP.
 const MSP: &str = "OrdererOrgMSP";
-/// The text that says that every listener accepts.
+/// The log message that shows that all listeners accept connections.
 const READY: &str = "Beginning to serve requests";
 
-/// How the channel is configured.
-pub(crate) struct Rules {
+/// The Raft settings of the test channel.
+pub(crate) struct ChannelSettings {
     /// `TickInterval`, in milliseconds.
     pub(crate) tick: u64,
     pub(crate) election_tick: u64,
-    /// Small, so that the log is compacted under everybody's feet.
+    /// `SnapshotIntervalSize`. The default is small, so that the Raft log is compacted often.
     pub(crate) snapshot_bytes: u64,
 }
 
-impl Rules {
-    /// An election timeout that a loaded machine does not reach. A leader that is killed or stopped is still replaced at once,
-    /// but an election after a pause, a partition or a restart of all orderers takes 5 to 10 seconds.
+impl ChannelSettings {
+    /// An election timeout that a loaded machine does not reach. A leader that is killed or stopped
+    /// is still replaced at once, but an election after a pause, a partition or a restart of all
+    /// orderers takes 5 to 10 seconds.
     pub(crate) fn stable_leader() -> Self {
         Self {
             election_tick: 50,
@@ -56,12 +57,12 @@ impl Rules {
     }
 
     /// A new leader must serve within this time.
-    pub(crate) fn takeover(&self) -> Duration {
+    pub(crate) fn failover_limit(&self) -> Duration {
         Duration::from_millis(2 * self.tick * self.election_tick)
     }
 }
 
-impl Default for Rules {
+impl Default for ChannelSettings {
     fn default() -> Self {
         Self {
             tick: 100,
@@ -71,7 +72,7 @@ impl Default for Rules {
     }
 }
 
-/// A cluster: its material, its orderers and what is between them.
+/// An orderer cluster with its crypto material and the proxy that connects the orderers.
 pub(crate) struct Network {
     pub(crate) switch: Switch,
     pub(crate) orderers: Vec<Orderer>,
@@ -81,39 +82,40 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// `total` orderers, of which the first `members` are consenters of the channel. All of these run and have joined.
-    pub(crate) async fn start(total: usize, members: usize, rules: &Rules) -> Self {
+    /// Creates `total` orderers. The first `members` are consenters, and are started and joined to
+    /// the channel.
+    pub(crate) async fn start(total: usize, members: usize, rules: &ChannelSettings) -> Self {
         Self::start_with(total, members, rules, |_| ()).await
     }
 
-    /// The same, after something was done to the folder with all keys and certificates.
+    /// Like [`Self::start`], but first lets `prepare` modify the crypto material directory.
     pub(crate) async fn start_with(
         total: usize,
         members: usize,
-        rules: &Rules,
+        rules: &ChannelSettings,
         prepare: impl FnOnce(&Path),
     ) -> Self {
-        let mut network = Self::draw_up(total, members, rules, prepare).await;
+        let mut network = Self::create(total, members, rules, prepare).await;
         for number in 0..members {
             network.spawn(number);
         }
         for number in 0..members {
-            network.orderers[number].ready().await;
+            network.orderers[number].wait_until_listening().await;
             network.orderers[number].join(&network.genesis).await;
         }
         network
     }
 
-    /// The same, but nobody runs.
-    pub(crate) async fn draw_up(
+    /// Like [`Self::start_with`], but starts no orderer.
+    pub(crate) async fn create(
         total: usize,
         members: usize,
-        rules: &Rules,
+        rules: &ChannelSettings,
         prepare: impl FnOnce(&Path),
     ) -> Self {
         let directory = TestDir::new().unwrap();
-        let here = directory.path();
-        // Twice as many, for each one's next certificate.
+        let root = directory.path();
+        // Generate twice as many hosts, so that each orderer has a spare certificate.
         let hosts: String = (0..2 * total)
             .map(|number| {
                 format!("      - Hostname: orderer{number}\n        SANS: [localhost, 127.0.0.1]\n")
@@ -124,27 +126,27 @@ impl Network {
         );
         crypto_material::generate(&crypto, SystemTime::now().into())
             .unwrap()
-            .write(&here.join("crypto"))
+            .write(&root.join("crypto"))
             .unwrap();
-        prepare(&here.join("crypto"));
+        prepare(&root.join("crypto"));
         let mut switch = Switch::new();
         let mut orderers = Vec::new();
         for number in 0..total {
-            orderers.push(Orderer::new(number, here, &mut switch).await);
+            orderers.push(Orderer::new(number, root, &mut switch).await);
         }
         let profile = configtx(&orderers[..members], rules);
-        fs::write(here.join("configtx.yaml"), &profile).unwrap();
-        let block = Profile::read(&profile, "Books")
+        fs::write(root.join("configtx.yaml"), &profile).unwrap();
+        let block = Profile::from_yaml(&profile, "Books")
             .unwrap()
             .genesis_block(
                 &ChannelId::new(CHANNEL).unwrap(),
-                &BesideConfigtx(here.to_owned()),
+                &DiskFiles(root.to_owned()),
                 super::now_micros() / 1_000_000,
                 &[5; 24],
             )
             .unwrap();
         let admin =
-            here.join("crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp");
+            root.join("crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp");
         Self {
             switch,
             orderers,
@@ -154,12 +156,12 @@ impl Network {
         }
     }
 
-    /// Where everything is.
+    /// Returns the cluster's root directory.
     pub(crate) fn path(&self) -> &Path {
         self.directory.path()
     }
 
-    /// The TLS folder with another certificate for an orderer, of the same authority.
+    /// Returns the directory of an orderer's spare TLS certificate, issued by the same CA.
     pub(crate) fn next_tls(&self, number: usize) -> PathBuf {
         let spare = number + self.orderers.len();
         let orderers = "crypto/ordererOrganizations/orderer.test/orderers";
@@ -167,48 +169,52 @@ impl Network {
             .join(format!("{orderers}/orderer{spare}.orderer.test/tls"))
     }
 
-    /// Starts an orderer and waits until it accepts.
+    /// Starts an orderer and waits until it accepts connections.
     pub(crate) async fn run(&mut self, number: usize) {
         self.spawn(number);
-        self.orderers[number].ready().await;
+        self.orderers[number].wait_until_listening().await;
     }
 
     /// Stops all running orderers concurrently.
     pub(crate) async fn stop_all(&mut self) {
-        let running = self.orderers.iter_mut().filter(|orderer| orderer.runs());
+        let running = self
+            .orderers
+            .iter_mut()
+            .filter(|orderer| orderer.is_running());
         futures::future::join_all(running.map(Orderer::stop)).await;
     }
 
     /// Starts an orderer.
     pub(crate) fn spawn(&mut self, number: usize) {
         let process = self.orderers[number].spawn();
-        self.switch.runs(number, process);
+        self.switch.register_process(number, process);
     }
 
-    /// Waits until one of these orderers is the leader and all that are running know it. Returns the leader's number.
+    /// Waits until one of these orderers is the leader and all that are running know it. Returns
+    /// the leader's number.
     ///
-    /// A restarted orderer learns of the leader only when the leader reconnects. Until then it rejects requests, although
-    /// the channel has a leader.
+    /// A restarted orderer learns of the leader only when the leader reconnects. Until then it
+    /// rejects requests, although the channel has a leader.
     pub(crate) async fn leader(&self, among: &[usize]) -> usize {
         self.leader_in(CHANNEL, among).await
     }
 
     /// [`Self::leader`] for another channel.
     pub(crate) async fn leader_in(&self, channel: &str, among: &[usize]) -> usize {
-        let what = format!("orderers {among:?} agree on the leader of {channel}");
-        until(&what, async || {
+        let description = format!("orderers {among:?} agree on the leader of {channel}");
+        until(&description, async || {
             let mut leader = None;
             let mut known = Vec::new();
             for &number in among {
                 let orderer = &self.orderers[number];
-                if !orderer.runs() {
+                if !orderer.is_running() {
                     continue;
                 }
                 // Only Quorate reports the leader in `/readyz`.
                 if orderer.program.is_none() {
                     known.push(orderer.known_leader(channel).await?);
                 }
-                if orderer.leads_in(channel).await {
+                if orderer.is_leader_in(channel).await {
                     leader = Some(number);
                 }
             }
@@ -218,13 +224,14 @@ impl Network {
         .await
     }
 
-    /// Waits until all of these have as many blocks as the one with the most has now; that number.
-    pub(crate) async fn level(&self, among: &[usize]) -> u64 {
-        self.level_in(CHANNEL, among).await
+    /// Waits until all the given orderers reach the greatest height that any of them has now.
+    /// Returns that height.
+    pub(crate) async fn wait_for_sync(&self, among: &[usize]) -> u64 {
+        self.wait_for_sync_in(CHANNEL, among).await
     }
 
-    /// [`Self::level`] for another channel.
-    pub(crate) async fn level_in(&self, channel: &str, among: &[usize]) -> u64 {
+    /// [`Self::wait_for_sync`] for another channel.
+    pub(crate) async fn wait_for_sync_in(&self, channel: &str, among: &[usize]) -> u64 {
         let mut heights = Vec::new();
         for number in among {
             heights.push(self.orderers[*number].height_in(channel).await);
@@ -246,7 +253,7 @@ impl Network {
     }
 }
 
-fn configtx(members: &[Orderer], rules: &Rules) -> String {
+fn configtx(members: &[Orderer], rules: &ChannelSettings) -> String {
     let consenters: String = members
         .iter()
         .map(|orderer| {
@@ -261,7 +268,7 @@ fn configtx(members: &[Orderer], rules: &Rules) -> String {
         .iter()
         .map(|orderer| format!("          - 127.0.0.1:{}\n", orderer.cluster))
         .collect();
-    let Rules {
+    let ChannelSettings {
         tick,
         election_tick,
         snapshot_bytes,
@@ -312,10 +319,10 @@ fn configtx(members: &[Orderer], rules: &Rules) -> String {
     )
 }
 
-/// One orderer: its directory, and its process when it runs.
+/// An orderer's directory and, while it is running, its process.
 pub(crate) struct Orderer {
     pub(crate) number: usize,
-    /// Where other orderers call: a port of the switch.
+    /// The proxy port that other orderers connect to.
     pub(crate) cluster: u16,
     general: u16,
     operations: u16,
@@ -323,14 +330,14 @@ pub(crate) struct Orderer {
     crypto: PathBuf,
     directory: PathBuf,
     child: Option<Child>,
-    line: Line,
-    /// Another program than ours.
+    client: OrdererClient,
+    /// A binary to run instead of `quorate`.
     program: Option<PathBuf>,
-    /// How many KiB each file of its may have.
+    /// The file size limit of the process, in KiB.
     file_limit: Option<u64>,
-    /// Keys of `orderer.yaml` as the environment has them.
+    /// Environment variables that override keys of `orderer.yaml`.
     variables: BTreeMap<String, String>,
-    /// By how much its clock is ahead, as libfaketime writes it.
+    /// The clock offset, in libfaketime syntax.
     clock: Option<&'static str>,
 }
 
@@ -350,7 +357,7 @@ impl Orderer {
             crypto,
             directory,
             child: None,
-            line: Line::new(general, &roots),
+            client: OrdererClient::new(general, &roots),
             program: None,
             file_limit: None,
             variables: BTreeMap::new(),
@@ -358,30 +365,30 @@ impl Orderer {
         }
     }
 
-    fn own(&self) -> PathBuf {
+    fn crypto_dir(&self) -> PathBuf {
         let number = self.number;
         self.crypto
             .join(format!("orderers/orderer{number}.orderer.test"))
     }
 
-    /// A file of its TLS folder.
+    /// Returns the path of a file in the orderer's TLS directory.
     pub(crate) fn tls(&self, file: &str) -> PathBuf {
-        self.own().join("tls").join(file)
+        self.crypto_dir().join("tls").join(file)
     }
 
     fn configuration(&self) -> String {
         let (certificate, key) = (self.tls("server.crt"), self.tls("server.key"));
         let roots = self.tls("ca.crt");
         let (certificate, key, roots) = (certificate.display(), key.display(), roots.display());
-        let msp = self.own().join("msp");
-        let (msp, here) = (msp.display(), self.directory.display());
+        let msp = self.crypto_dir().join("msp");
+        let (msp, root) = (msp.display(), self.directory.display());
         let Self {
             general,
             admin,
             operations,
             ..
         } = self;
-        // Nobody else knows this section.
+        // Only Quorate understands this section.
         let ours = match self.program {
             None => "Quorate:\n  Ack: committed\n",
             Some(_) => "",
@@ -409,10 +416,10 @@ General:
   LocalMSPDir: {msp}
   LocalMSPID: {MSP}
 FileLedger:
-  Location: {here}/data/ledger
+  Location: {root}/data/ledger
 Consensus:
-  WALDir: {here}/data/wal
-  SnapDir: {here}/data/snap
+  WALDir: {root}/data/wal
+  SnapDir: {root}/data/snap
 Operations:
   ListenAddress: 127.0.0.1:{operations}
 Metrics:
@@ -469,26 +476,26 @@ ChannelParticipation:
         process
     }
 
-    /// From its next process on it is another program, which is started as Fabric's orderer is; or ours again.
+    /// Sets the binary for later starts: a Fabric-compatible orderer, or `None` for Quorate.
     pub(crate) fn run_as(&mut self, program: Option<&Path>) {
         self.program = program.map(Path::to_owned);
     }
 
-    /// Waits until `/readyz` says that clients may come.
-    pub(crate) async fn takes_clients(&self) {
-        until("it is ready", async || {
-            let answer = self.operations("/readyz").await.ok()?;
-            answer.starts_with("HTTP/1.1 200").then_some(())
+    /// Waits until `/readyz` reports that the orderer is ready.
+    pub(crate) async fn wait_until_ready(&self) {
+        until("the orderer is ready", async || {
+            let response = self.operations("/readyz").await.ok()?;
+            response.starts_with("HTTP/1.1 200").then_some(())
         })
         .await;
     }
 
-    /// Waits until it accepts.
-    pub(crate) async fn ready(&mut self) {
+    /// Waits until the orderer accepts connections.
+    pub(crate) async fn wait_until_listening(&mut self) {
         until("the orderer serves", async || {
-            let ended = self.child.as_mut().unwrap().try_wait().unwrap();
+            let outcome = self.child.as_mut().unwrap().try_wait().unwrap();
             assert!(
-                ended.is_none(),
+                outcome.is_none(),
                 "orderer{} ended: {}",
                 self.number,
                 self.log()
@@ -502,12 +509,12 @@ ChannelParticipation:
         self.directory.join("log")
     }
 
-    /// What it has written since its start.
+    /// Returns the orderer's log since its last start.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.log_file()).unwrap_or_default()
     }
 
-    /// The logs of all its processes, in no particular order.
+    /// Returns the logs of all runs of this orderer, in no particular order.
     pub(crate) fn all_logs(&self) -> String {
         let files = fs::read_dir(&self.directory).unwrap().map(Result::unwrap);
         files
@@ -516,7 +523,7 @@ ChannelParticipation:
             .collect()
     }
 
-    pub(crate) fn runs(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
@@ -525,7 +532,7 @@ ChannelParticipation:
         kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
     }
 
-    /// Kills it, as a power cut would.
+    /// Kills the orderer with SIGKILL.
     pub(crate) fn kill(&mut self) {
         let mut child = self.child.take().unwrap();
         assert_eq!(
@@ -539,11 +546,11 @@ ChannelParticipation:
         child.wait().unwrap();
     }
 
-    /// Ends it in an orderly way.
+    /// Stops the orderer gracefully with SIGTERM.
     pub(crate) async fn stop(&mut self) {
         self.signal(Signal::TERM);
         let mut child = self.child.take().unwrap();
-        until("the orderer ends", async || child.try_wait().unwrap()).await;
+        until("the orderer exits", async || child.try_wait().unwrap()).await;
     }
 
     pub(crate) fn pause(&self) {
@@ -554,18 +561,18 @@ ChannelParticipation:
         self.signal(Signal::CONT);
     }
 
-    /// Deletes a part of what it has kept: `ledger`, `wal`, `snap`, or everything.
-    pub(crate) fn lose(&self, part: &str) {
-        assert!(!self.runs(), "it does not run");
+    /// Deletes a data directory: `ledger`, `wal`, `snap`, or all of them if `part` is empty.
+    pub(crate) fn delete_data(&self, part: &str) {
+        assert!(!self.is_running(), "the orderer must be stopped");
         fs::remove_dir_all(self.directory.join("data").join(part)).unwrap();
     }
 
-    /// How clients talk to it.
-    pub(crate) fn line(&self) -> Line {
-        self.line.clone()
+    /// Returns a Broadcast and Deliver client for this orderer.
+    pub(crate) fn client(&self) -> OrdererClient {
+        self.client.clone()
     }
 
-    /// Its participation API.
+    /// Returns a client for the channel participation API.
     pub(crate) fn participation(&self) -> AdminClient {
         let user = self.crypto.join("users/Admin@orderer.test/tls");
         let read = |file: &str| fs::read(user.join(file)).unwrap();
@@ -587,12 +594,12 @@ ChannelParticipation:
         self.participation().join(block).await.unwrap();
     }
 
-    /// What it says of the channel.
-    pub(crate) async fn describe(&self) -> Option<Described> {
+    /// Returns the channel's status from the participation API.
+    pub(crate) async fn describe(&self) -> Option<ChannelInfoResponse> {
         self.participation().info(CHANNEL).await.ok()
     }
 
-    /// How many blocks it has.
+    /// Returns the height of the channel's ledger.
     pub(crate) async fn height(&self) -> u64 {
         self.height_in(CHANNEL).await
     }
@@ -603,29 +610,30 @@ ChannelParticipation:
         described.map_or(0, |described| described.height)
     }
 
-    /// Waits until it is this to the channel, with this status.
-    pub(crate) async fn becomes(&self, relation: &str, status: &str) {
-        self.becomes_in(CHANNEL, relation, status).await;
+    /// Waits until the orderer has the given consensus relation and status in the default channel.
+    pub(crate) async fn wait_for_status(&self, relation: &str, status: &str) {
+        self.wait_for_status_in(CHANNEL, relation, status).await;
     }
 
-    /// The same of another channel.
-    pub(crate) async fn becomes_in(&self, channel: &str, relation: &str, status: &str) {
+    /// [`Self::wait_for_status`] for another channel.
+    pub(crate) async fn wait_for_status_in(&self, channel: &str, relation: &str, status: &str) {
         let number = self.number;
-        let what = format!("orderer{number} is {relation}, {status} in {channel}");
-        until(&what, async || {
+        let description = format!("orderer{number} is {relation}, {status} in {channel}");
+        until(&description, async || {
             let now = self.participation().info(channel).await.ok()?;
             (now.consensus_relation == relation && now.status == status).then_some(())
         })
         .await;
     }
 
-    /// Whether its metrics say that it is the leader of a channel.
-    pub(crate) async fn leads_in(&self, channel: &str) -> bool {
+    /// Returns whether the orderer's metrics report it as the leader of `channel`.
+    pub(crate) async fn is_leader_in(&self, channel: &str) -> bool {
         let metric = format!("consensus_etcdraft_is_leader{{channel=\"{channel}\"}}");
         self.metric(&metric).await == Some(1)
     }
 
-    /// The Raft id of the channel's leader according to this orderer, or `None` if it knows no leader.
+    /// The Raft id of the channel's leader according to this orderer, or `None` if it knows no
+    /// leader.
     pub(crate) async fn known_leader(&self, channel: &str) -> Option<u64> {
         let response = timeout(Duration::from_secs(5), self.operations("/readyz")).await;
         let response = response.ok()?.ok()?;
@@ -635,28 +643,30 @@ ChannelParticipation:
         (leader != 0).then_some(leader)
     }
 
-    /// How often the leader of a channel has changed, as it has seen it.
+    /// Returns the number of leader changes that the orderer has seen in `channel`.
     pub(crate) async fn leader_changes(&self, channel: &str) -> Option<u64> {
         let metric = format!("consensus_etcdraft_leader_changes{{channel=\"{channel}\"}}");
         self.metric(&metric).await
     }
 
-    /// A metric, named with its labels; `None` while it is not shown.
+    /// Returns the value of a metric, given its name and labels, or `None` if it is unavailable.
     pub(crate) async fn metric(&self, metric: &str) -> Option<u64> {
-        if !self.runs() {
+        if !self.is_running() {
             return None;
         }
         let asked = timeout(Duration::from_secs(5), self.metrics()).await;
         let text = asked.ok()?.ok()?;
-        let line = text.lines().find_map(|line| line.strip_prefix(metric))?;
-        line.trim().parse().ok()
+        let client = text
+            .lines()
+            .find_map(|client| client.strip_prefix(metric))?;
+        client.trim().parse().ok()
     }
 
     async fn metrics(&self) -> std::io::Result<String> {
         self.operations("/metrics").await
     }
 
-    /// Head and body of a page of its operations endpoint.
+    /// Fetches a page of the operations endpoint and returns the raw HTTP response.
     pub(crate) async fn operations(&self, page: &str) -> std::io::Result<String> {
         let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, self.operations)).await?;
         let request =
@@ -667,18 +677,18 @@ ChannelParticipation:
         Ok(text)
     }
 
-    /// Its next process has this setting: `GENERAL_TLS_…`, as Fabric's variables have it after `ORDERER_`.
+    /// Sets the environment variable `ORDERER_<key>` for later starts.
     pub(crate) fn set(&mut self, key: &str, value: &str) {
         self.variables
             .insert(format!("ORDERER_{key}"), value.to_owned());
     }
 
-    /// Waits until its metrics have these values for its relation to the channel and for its status there.
-    pub(crate) async fn shows(&self, relation: u64, status: u64) {
+    /// Waits until the participation metrics report the given consensus relation and status.
+    pub(crate) async fn wait_for_status_metrics(&self, relation: u64, status: u64) {
         let metric = |name: &str| format!("participation_{name}{{channel=\"{CHANNEL}\"}}");
         let (relation_metric, status_metric) = (metric("consensus_relation"), metric("status"));
-        let what = format!("orderer{} shows {relation} and {status}", self.number);
-        until(&what, async || {
+        let description = format!("orderer{} shows {relation} and {status}", self.number);
+        until(&description, async || {
             let shown = (
                 self.metric(&relation_metric).await?,
                 self.metric(&status_metric).await?,
@@ -688,20 +698,20 @@ ChannelParticipation:
         .await;
     }
 
-    /// Its next process logs what this specification says, as `FABRIC_LOGGING_SPEC` has it.
+    /// Sets `FABRIC_LOGGING_SPEC` for later starts.
     pub(crate) fn log_level(&mut self, specification: &str) {
         let key = "FABRIC_LOGGING_SPEC".to_owned();
         self.variables.insert(key, specification.to_owned());
     }
 
-    /// Its next process has that setting no more.
+    /// Removes the environment variable `ORDERER_<key>` for later starts.
     pub(crate) fn unset(&mut self, key: &str) {
         self.variables.remove(&format!("ORDERER_{key}"));
     }
 
-    /// Its next process has a listener of its own for other orderers, which shows the certificate of this TLS folder. The
-    /// port where clients find it, to which its line leads from now on.
-    pub(crate) fn serve_apart(&mut self, tls: &Path) -> u16 {
+    /// Configures a separate cluster listener with the certificate in the directory `tls`, for
+    /// later starts. Returns the new client port, which the orderer's test client uses from now on.
+    pub(crate) fn use_cluster_listener(&mut self, tls: &Path) -> u16 {
         let clients = quorate_testkit::ports::free_port();
         let file = |name: &str| tls.join(name).display().to_string();
         for (key, value) in [
@@ -714,23 +724,23 @@ ChannelParticipation:
             self.set(&format!("GENERAL_{key}"), &value);
         }
         let roots = fs::read(self.tls("ca.crt")).unwrap();
-        self.line = Line::new(clients, &roots);
+        self.client = OrdererClient::new(clients, &roots);
         clients
     }
 
-    /// The clock of its next process is ahead by that much.
+    /// Sets the clock offset for later starts.
     pub(crate) fn set_clock(&mut self, ahead: Option<&'static str>) {
         self.clock = ahead;
     }
 
-    /// No file of its next process can be longer than so many KiB.
+    /// Sets the file size limit in KiB for later starts.
     pub(crate) fn limit_files(&mut self, kibibytes: Option<u64>) {
         self.file_limit = kibibytes;
     }
 
-    /// Waits until it has ended by itself; what it has written.
-    pub(crate) async fn ends(&mut self) -> String {
-        until("the orderer ends", async || {
+    /// Waits for the orderer to exit and returns its log.
+    pub(crate) async fn wait_for_exit(&mut self) -> String {
+        until("the orderer exits", async || {
             self.child.as_mut().unwrap().try_wait().unwrap().map(drop)
         })
         .await;
@@ -738,29 +748,29 @@ ChannelParticipation:
         self.log()
     }
 
-    /// Whether it has ended by itself.
-    pub(crate) fn has_ended(&mut self) -> bool {
-        let ended = match &mut self.child {
+    /// Returns whether the orderer has exited.
+    pub(crate) fn has_exited(&mut self) -> bool {
+        let outcome = match &mut self.child {
             Some(child) => child.try_wait().unwrap().is_some(),
             None => true,
         };
-        if ended {
+        if outcome {
             self.child = None;
         }
-        ended
+        outcome
     }
 
-    /// Where it keeps something: `ledger`, `wal`, `snap`.
+    /// Returns the path of a data directory: `ledger`, `wal` or `snap`.
     pub(crate) fn data(&self, part: &str) -> PathBuf {
         self.directory.join("data").join(part)
     }
 
-    /// The directory of its `orderer.yaml`.
+    /// Returns the directory that contains `orderer.yaml`.
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// The options by which a command reaches its admin endpoint.
+    /// Returns the command-line options for connecting to the admin endpoint.
     pub(crate) fn admin_options(&self) -> Vec<String> {
         let user = self.crypto.join("users/Admin@orderer.test/tls");
         let file = |name: &str| user.join(name).display().to_string();
@@ -781,7 +791,7 @@ ChannelParticipation:
 impl Drop for Orderer {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
-            // It may be stopped; SIGKILL ends it all the same.
+            // SIGKILL also terminates a paused process.
             let _ = child.kill();
             let _ = child.wait();
         }

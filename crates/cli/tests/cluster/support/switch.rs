@@ -1,5 +1,5 @@
-//! The network between orderers: each orderer is reached through a port of the switch, which sees by the caller's process
-//! who calls, and lets through only what may pass between the two.
+//! A TCP proxy between orderers that injects network partitions. It identifies the source orderer
+//! of a connection by its process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,34 +14,34 @@ use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// What an interruption is like.
+/// The kind of network fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Interruption {
-    /// Nothing passes and nobody is told; what was sent meanwhile arrives afterwards.
+    /// Traffic stalls without an error and is delivered when the fault ends.
     Silent,
     /// Connections are cut, and new ones closed at once.
     Cut,
-    /// Everything passes, on each connection a megabyte a second.
+    /// Each connection is throttled to 1 MB/s.
     Slow,
 }
 
-/// Who is apart from the others, and how.
+/// The isolated orderers and the fault that separates them from the rest.
 #[derive(Debug, Clone, Default)]
-struct Rift {
-    apart: BTreeSet<usize>,
-    how: Option<Interruption>,
+struct Partition {
+    isolated: BTreeSet<usize>,
+    kind: Option<Interruption>,
 }
 
-impl Rift {
+impl Partition {
     fn between(&self, from: Option<usize>, to: usize) -> Option<Interruption> {
-        let apart = |of: Option<usize>| of.is_some_and(|of| self.apart.contains(&of));
-        (apart(from) != apart(Some(to))).then_some(self.how)?
+        let isolated = |of: Option<usize>| of.is_some_and(|of| self.isolated.contains(&of));
+        (isolated(from) != isolated(Some(to))).then_some(self.kind)?
     }
 }
 
-/// Ends with the value.
+/// The fault-injecting proxy. Stops accepting connections when dropped.
 pub(crate) struct Switch {
-    rift: watch::Sender<Rift>,
+    partition: watch::Sender<Partition>,
     processes: Arc<Mutex<BTreeMap<usize, u32>>>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -57,60 +57,60 @@ impl Drop for Switch {
 impl Switch {
     pub(crate) fn new() -> Self {
         Self {
-            rift: watch::Sender::default(),
+            partition: watch::Sender::default(),
             processes: Arc::default(),
             tasks: Vec::new(),
         }
     }
 
-    /// A port that leads to `target`, where orderer `to` listens.
+    /// Opens a proxy port that forwards to `target`, the port of orderer `to`.
     pub(crate) async fn port(&mut self, to: usize, target: u16) -> u16 {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let rift = self.rift.subscribe();
+        let partition = self.partition.subscribe();
         let processes = self.processes.clone();
         self.tasks.push(tokio::spawn(async move {
             loop {
                 let Ok((caller, address)) = listener.accept().await else {
                     continue;
                 };
-                let way = Way {
+                let link = Link {
                     caller: address.port(),
                     port,
                     processes: processes.clone(),
                     from: Arc::default(),
                     to,
-                    rift: rift.clone(),
+                    partition: partition.clone(),
                 };
                 tokio::spawn(async move {
-                    // An end of a connection is what this is for.
-                    let _ = lead(caller, target, way).await;
+                    // Connection errors are expected.
+                    let _ = proxy_connection(caller, target, link).await;
                 });
             }
         }));
         port
     }
 
-    /// Orderer `number` is this process now.
-    pub(crate) fn runs(&self, number: usize, process: u32) {
+    /// Records the process id of orderer `number`.
+    pub(crate) fn register_process(&self, number: usize, process: u32) {
         self.processes.lock().unwrap().insert(number, process);
     }
 
     /// Separates these orderers from the others, not from each other.
-    pub(crate) fn part(&self, apart: impl IntoIterator<Item = usize>, how: Interruption) {
-        self.rift.send_replace(Rift {
-            apart: apart.into_iter().collect(),
-            how: Some(how),
+    pub(crate) fn isolate(&self, isolated: impl IntoIterator<Item = usize>, kind: Interruption) {
+        self.partition.send_replace(Partition {
+            isolated: isolated.into_iter().collect(),
+            kind: Some(kind),
         });
     }
 
-    /// Everything passes again.
+    /// Ends the current fault.
     pub(crate) fn heal(&self) {
-        self.rift.send_replace(Rift::default());
+        self.partition.send_replace(Partition::default());
     }
 }
 
-/// Which of the processes has the socket at the other end.
+/// Returns the orderer whose process owns the client end of a connection.
 fn owner(caller: u16, port: u16, processes: &BTreeMap<usize, u32>) -> Option<usize> {
     // Both ends must match: connections to different destinations can share a local port.
     let [local, remote] = [caller, port].map(|port| format!("0100007F:{port:04X}"));
@@ -133,48 +133,49 @@ fn owner(caller: u16, port: u16, processes: &BTreeMap<usize, u32>) -> Option<usi
 }
 
 #[derive(Clone)]
-struct Way {
+struct Link {
     /// The source port of the connection.
     caller: u16,
     /// The switch port that accepted the connection.
     port: u16,
     processes: Arc<Mutex<BTreeMap<usize, u32>>>,
-    /// The calling orderer. It is looked up at the first interruption, because reading `/proc/net/tcp` is expensive.
+    /// The calling orderer. It is looked up at the first interruption, because reading
+    /// `/proc/net/tcp` is expensive.
     from: Arc<OnceCell<Option<usize>>>,
     to: usize,
-    rift: watch::Receiver<Rift>,
+    partition: watch::Receiver<Partition>,
 }
 
-impl Way {
+impl Link {
     /// The interruption that applies to this connection now.
     async fn interruption(&mut self) -> Option<Interruption> {
-        let rift = self.rift.borrow_and_update().clone();
-        rift.how?;
+        let partition = self.partition.borrow_and_update().clone();
+        partition.kind?;
         let from = self.from.get_or_init(|| async {
             let (caller, port) = (self.caller, self.port);
             let processes = self.processes.lock().unwrap().clone();
             let lookup = tokio::task::spawn_blocking(move || owner(caller, port, &processes));
             lookup.await.ok().flatten()
         });
-        rift.between(*from.await, self.to)
+        partition.between(*from.await, self.to)
     }
 
-    /// Waits while it is silent; whether it is open then.
+    /// Waits while traffic is stalled. Returns false if the connection is cut.
     async fn may_pass(&mut self) -> bool {
         loop {
             let interruption = self.interruption().await;
             if interruption != Some(Interruption::Silent) {
                 return interruption != Some(Interruption::Cut);
             }
-            if self.rift.changed().await.is_err() {
+            if self.partition.changed().await.is_err() {
                 return false;
             }
         }
     }
 }
 
-async fn lead(caller: TcpStream, target: u16, mut way: Way) -> io::Result<()> {
-    if !way.may_pass().await {
+async fn proxy_connection(caller: TcpStream, target: u16, mut link: Link) -> io::Result<()> {
+    if !link.may_pass().await {
         return Ok(());
     }
     let called = TcpStream::connect((Ipv4Addr::LOCALHOST, target)).await?;
@@ -182,33 +183,33 @@ async fn lead(caller: TcpStream, target: u16, mut way: Way) -> io::Result<()> {
     called.set_nodelay(true)?;
     let (from_caller, to_caller) = caller.into_split();
     let (from_called, to_called) = called.into_split();
-    // Whichever way ends first takes the other with it, unless it was only its own half that was closed.
+    // An error in either direction ends both. A half-close ends only its own direction.
     tokio::try_join!(
-        carry(from_caller, to_called, way.clone()),
-        carry(from_called, to_caller, way)
+        forward(from_caller, to_called, link.clone()),
+        forward(from_called, to_caller, link)
     )?;
     Ok(())
 }
 
-async fn carry(
+async fn forward(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
-    mut way: Way,
+    mut link: Link,
 ) -> io::Result<()> {
     let cut = || io::Error::from(io::ErrorKind::ConnectionReset);
     let mut buffer = vec![0; 64 * 1024];
     loop {
-        if !way.may_pass().await {
+        if !link.may_pass().await {
             return Err(cut());
         }
         let read = tokio::select! {
             read = from.read(&mut buffer) => read?,
-            _ = way.rift.changed() => continue,
+            _ = link.partition.changed() => continue,
         };
-        if way.interruption().await == Some(Interruption::Slow) {
+        if link.interruption().await == Some(Interruption::Slow) {
             sleep(Duration::from_micros(read as u64)).await;
         }
-        if !way.may_pass().await {
+        if !link.may_pass().await {
             return Err(cut());
         }
         if read == 0 {

@@ -1,5 +1,4 @@
-//! A TCP proxy with a gate: what a firewall or a broken switch does to one connection of one process, without touching
-//! anybody else.
+//! A TCP proxy that simulates a network fault for the connections of one process.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,68 +9,65 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// How the gate stands.
+/// How the proxy treats traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Passage {
-    /// Everything passes.
+pub(crate) enum ProxyMode {
+    /// All traffic is forwarded.
     Open,
-    /// Nothing passes and nobody is told; what was sent meanwhile arrives when the gate opens, late.
-    Silent,
-    /// Connections are cut, and new ones closed at once.
+    /// Traffic stalls without an error, and is delivered when the proxy opens again.
+    Stalled,
+    /// Existing connections are dropped, and new ones are closed immediately.
     Cut,
 }
 
-/// A listening port that leads to another one on this machine. Ends with the value.
+/// A proxy from one local port to another. It stops listening when dropped.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct FaultProxy {
     pub(crate) port: u16,
-    passage: watch::Sender<Passage>,
+    mode: watch::Sender<ProxyMode>,
     task: JoinHandle<()>,
 }
 
-impl Drop for Gate {
+impl Drop for FaultProxy {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Gate {
-    pub(crate) async fn to(port: u16, target: u16) -> Result<Self> {
+impl FaultProxy {
+    pub(crate) async fn start(port: u16, target: u16) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
         let port = listener.local_addr()?.port();
         let target = SocketAddr::from((Ipv4Addr::LOCALHOST, target));
-        let (passage, state) = watch::channel(Passage::Open);
+        let (mode, state) = watch::channel(ProxyMode::Open);
         let task = tokio::spawn(async move {
             loop {
-                // Out of file descriptors, or the caller was gone already: neither is the gate's end.
+                // Accept errors are transient: no file descriptors are left, or the client has
+                // disconnected.
                 let Ok((caller, _)) = listener.accept().await else {
                     continue;
                 };
                 let state = state.clone();
                 tokio::spawn(async move {
-                    // An end of a connection is what this is for.
-                    let _ = lead(caller, target, state).await;
+                    // Connection failures are expected.
+                    let _ = proxy_connection(caller, target, state).await;
                 });
             }
         });
-        Ok(Self {
-            port,
-            passage,
-            task,
-        })
+        Ok(Self { port, mode, task })
     }
 
-    pub(crate) fn set(&self, passage: Passage) {
-        self.passage.send_replace(passage);
+    pub(crate) fn set(&self, mode: ProxyMode) {
+        self.mode.send_replace(mode);
     }
 }
 
-async fn lead(
+async fn proxy_connection(
     caller: TcpStream,
     target: SocketAddr,
-    mut state: watch::Receiver<Passage>,
+    mut state: watch::Receiver<ProxyMode>,
 ) -> io::Result<()> {
-    if !may_pass(&mut state).await {
+    if !wait_until_open(&mut state).await {
         return Ok(());
     }
     let called = TcpStream::connect(target).await?;
@@ -79,30 +75,30 @@ async fn lead(
     called.set_nodelay(true)?;
     let (from_caller, to_caller) = caller.into_split();
     let (from_called, to_called) = called.into_split();
-    // Whichever way ends first takes the other with it, unless it was only its own half that was closed.
+    // An error in either direction closes both. A half-close does not.
     tokio::try_join!(
-        carry(from_caller, to_called, state.clone()),
-        carry(from_called, to_caller, state)
+        forward(from_caller, to_called, state.clone()),
+        forward(from_called, to_caller, state)
     )?;
     Ok(())
 }
 
-async fn carry(
+async fn forward(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
-    mut state: watch::Receiver<Passage>,
+    mut state: watch::Receiver<ProxyMode>,
 ) -> io::Result<()> {
     let cut = || io::Error::from(io::ErrorKind::ConnectionReset);
     let mut buffer = vec![0; 64 * 1024];
     loop {
-        if !may_pass(&mut state).await {
+        if !wait_until_open(&mut state).await {
             return Err(cut());
         }
         let read = tokio::select! {
             read = from.read(&mut buffer) => read?,
             _ = state.changed() => continue,
         };
-        if !may_pass(&mut state).await {
+        if !wait_until_open(&mut state).await {
             return Err(cut());
         }
         if read == 0 {
@@ -112,8 +108,8 @@ async fn carry(
     }
 }
 
-/// Waits while the gate is silent; whether it is open then.
-async fn may_pass(state: &mut watch::Receiver<Passage>) -> bool {
-    let settled = state.wait_for(|passage| *passage != Passage::Silent).await;
-    settled.is_ok_and(|passage| *passage == Passage::Open)
+/// Waits while the proxy is stalled. Returns whether it is then open.
+async fn wait_until_open(state: &mut watch::Receiver<ProxyMode>) -> bool {
+    let settled = state.wait_for(|mode| *mode != ProxyMode::Stalled).await;
+    settled.is_ok_and(|mode| *mode == ProxyMode::Open)
 }

@@ -1,11 +1,11 @@
-//! Networks of real processes, and means to hurt them.
+//! Networks of real processes, and fault injection for them.
 //!
-//! [`network`] makes and runs the processes, [`gate`] stands between a process and what it talks to, [`payments`] is the
-//! load and remembers what was promised, [`books`] reads what the databases hold in the end and judges it. Start reading
-//! at [`network::Network`].
+//! [`network`] configures and runs the processes, [`gate`] proxies their connections, [`payments`]
+//! generates load and records its results, and [`ledger_dump`] checks the databases afterwards. Start
+//! reading at [`network::Network`].
 
-pub(crate) mod books;
 pub(crate) mod gate;
+pub(crate) mod ledger_dump;
 pub(crate) mod network;
 pub(crate) mod payments;
 
@@ -15,22 +15,21 @@ use anyhow::{Result, bail};
 use quorate_testkit::tier;
 use tokio::time::{Instant, sleep};
 
-/// Pause between two looks at a condition.
-pub(crate) const POLL: Duration = Duration::from_millis(50);
-/// How long a condition may take that has no bound of its own.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Default timeout for waiting on a condition.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Repeatable chance: SplitMix64.
+/// A seeded random number generator (SplitMix64).
 #[derive(Debug)]
-pub(crate) struct Chance(u64);
+pub(crate) struct SeededRng(u64);
 
-impl Chance {
+impl SeededRng {
     /// Starts from the seed of this test run.
     pub(crate) fn seeded() -> Self {
         Self(tier::seed())
     }
 
-    pub(crate) fn draw(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -39,10 +38,11 @@ impl Chance {
     }
 
     pub(crate) fn below(&mut self, bound: usize) -> usize {
-        (self.draw() % bound as u64) as usize
+        (self.next_u64() % bound as u64) as usize
     }
 
-    /// Chooses one of `count` victims for fault number `round`: first each of them in turn, then at random.
+    /// Chooses one of `count` victims for fault number `round`: first each of them in turn, then at
+    /// random.
     pub(crate) fn victim(&mut self, round: usize, count: usize) -> usize {
         if round < count {
             round
@@ -51,30 +51,31 @@ impl Chance {
         }
     }
 
-    pub(crate) fn between(&mut self, least: Duration, most: Duration) -> Duration {
-        least + (most - least).mul_f64(self.below(1_001) as f64 / 1_000.0)
+    pub(crate) fn between(&mut self, min: Duration, max: Duration) -> Duration {
+        min + (max - min).mul_f64(self.below(1_001) as f64 / 1_000.0)
     }
 }
 
-/// Looks again and again until `condition` is true; how long that took. What it says last is in the error.
+/// Polls `condition` until it succeeds, and returns the time waited. The timeout error includes the
+/// condition's last message.
 pub(crate) async fn until(
-    what: &str,
-    patience: Duration,
+    description: &str,
+    timeout: Duration,
     mut condition: impl AsyncFnMut() -> Result<Result<(), String>>,
 ) -> Result<Duration> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         match condition().await? {
-            Ok(()) => return Ok(began.elapsed()),
-            Err(yet) if began.elapsed() > patience => {
-                bail!("{what}: not within {patience:?}: {yet}")
+            Ok(()) => return Ok(started.elapsed()),
+            Err(state) if started.elapsed() > timeout => {
+                bail!("{description}: not within {timeout:?}: {state}")
             }
-            Err(_) => sleep(POLL).await,
+            Err(_) => sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-/// A duration for people.
+/// Formats a duration in milliseconds.
 pub(crate) fn millis(duration: Duration) -> String {
     format!("{} ms", duration.as_millis())
 }

@@ -1,10 +1,9 @@
-//! Nodes as processes, several of them for one node if wanted.
+//! Runs nodes as processes, optionally with several instances per node.
 //!
-//! [`Network::make`] writes configurations, has `quorate network bootstrap` make the network of them, and gives every
-//! further machine of a node a copy of the first one's directory, as the guides tell operators to do. A [`Machine`] is
-//! one process, and can be killed, stopped, continued and asked for its role.
-//!
-//! Unlike the network of the demonstration, this one has several machines to a node, and gates in the way of any of them.
+//! [`Network::new`] writes the configurations, runs `quorate network bootstrap`, and copies the
+//! first instance's directory for each further instance. A [`Machine`] is one instance on a
+//! simulated host. Unlike the demo network, this one can put a fault proxy in front of any
+//! instance.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -18,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use quorate_identity::X500Name;
 use quorate_rpc::{Client, Options, Password};
-use quorate_testkit::folder;
+use quorate_testkit::directory;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::{Postgres, PostgresOptions};
 use quorate_testkit::test_dir::TestDir;
@@ -28,55 +27,57 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::gate::Gate;
-use super::{PATIENCE, POLL};
+use super::gate::FaultProxy;
+use super::{POLL_INTERVAL, TIMEOUT};
 
-/// User and password of every node's RPC; the ports are this machine's only.
+/// The RPC user name and password of every node. The ports are bound to loopback only.
 pub(crate) const USER: &str = "tester";
 /// The name of the notary that has workers.
 pub(crate) const SERVICE: &str = "O=Notary Service, L=Zurich, C=CH";
-/// Largest answer that is read over HTTP, in bytes.
+/// Maximum size of an HTTP response, in bytes.
 const MAX_HTTP_BYTES: u64 = 1024 * 1024;
 
 /// How often the holder renews its lease.
-pub(crate) const UPDATE: Duration = Duration::from_millis(500);
+pub(crate) const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// When a short lease expires. A holder that cannot renew it for about two seconds steps down.
-pub(crate) const WAIT: Duration = Duration::from_secs(3);
-/// When any other lease expires: later than every timeout of a test, so that a takeover always has another cause.
-pub(crate) const LONG_WAIT: Duration = Duration::from_secs(120);
-/// How long after the interval a takeover must be over.
-pub(crate) const TAKEOVER: Duration = Duration::from_secs(10);
-/// The typical value of that delay. Only a test that holds `machine::exclusive` may require it of every takeover.
+pub(crate) const SHORT_WAIT_INTERVAL: Duration = Duration::from_secs(3);
+/// When a normal lease expires. Longer than every test timeout, so a takeover never results from
+/// expiry.
+pub(crate) const LONG_WAIT_INTERVAL: Duration = Duration::from_secs(120);
+/// Maximum time from lease expiry to the end of the takeover.
+pub(crate) const TAKEOVER_LIMIT: Duration = Duration::from_secs(10);
+/// Typical time from lease expiry to the end of the takeover. Only a test that holds
+/// `machine::exclusive` may require it of every takeover.
 pub(crate) const PROMPT_TAKEOVER: Duration = Duration::from_secs(4);
 
-/// Where the nodes keep what is durable.
+/// The database engine of the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Engine {
     Sqlite,
     Postgres,
 }
 
-/// A node of the network that is to be made.
+/// The specification of one node of a test network.
 #[derive(Debug, Clone)]
 pub(crate) struct NodePlan {
     pub(crate) organisation: &'static str,
     pub(crate) notary: bool,
-    /// What each of its machines has in its `mutualExclusionConfiguration` besides the intervals; one entry per machine.
-    /// A node with one machine has no mutual exclusion if this is empty text.
+    /// Extra `mutualExclusionConfiguration` settings, one entry per instance. A single empty entry
+    /// disables mutual exclusion.
     pub(crate) machines: Vec<&'static str>,
     pub(crate) intervals: (Duration, Duration),
-    /// A gate between each machine and the database.
-    pub(crate) database_gate: bool,
-    /// A gate between the peers and the node's first machine.
-    pub(crate) peer_gate: bool,
-    /// A worker of the notary service, with a database that all of them share.
+    /// Whether each instance reaches the database through a fault proxy.
+    pub(crate) database_proxy: bool,
+    /// Whether peers reach the first instance through a fault proxy.
+    pub(crate) peer_proxy: bool,
+    /// Whether the node is a notary worker. All workers share one database.
     pub(crate) worker: bool,
-    /// What its configuration says besides.
-    pub(crate) more: &'static str,
-    /// The one port on which peers reach all machines, if there is a load balancer.
+    /// Text appended to the node's configuration.
+    pub(crate) extra_config: &'static str,
+    /// The P2P port of the load balancer, if there is one.
     pub(crate) front: Option<u16>,
-    /// The ports on which peers reach the node's floats, if it is behind a firewall, and what it has in
-    /// `enterpriseConfiguration` for that.
+    /// For a node behind a firewall: the P2P ports of its floats, and its extra
+    /// `enterpriseConfiguration` settings.
     pub(crate) firewall: Option<(Vec<u16>, String)>,
 }
 
@@ -90,11 +91,11 @@ impl NodePlan {
             organisation,
             notary: organisation == "Notary",
             machines: machines.to_vec(),
-            intervals: (UPDATE, LONG_WAIT),
-            database_gate: false,
-            peer_gate: false,
+            intervals: (UPDATE_INTERVAL, LONG_WAIT_INTERVAL),
+            database_proxy: false,
+            peer_proxy: false,
             worker: false,
-            more: "",
+            extra_config: "",
             front: None,
             firewall: None,
         }
@@ -107,28 +108,31 @@ impl NodePlan {
         }
     }
 
-    pub(crate) fn with(self, more: &'static str) -> Self {
-        Self { more, ..self }
+    pub(crate) fn with_config(self, extra_config: &'static str) -> Self {
+        Self {
+            extra_config,
+            ..self
+        }
     }
 
     /// For tests in which a lease must expire.
     pub(crate) fn with_short_lease(self) -> Self {
         Self {
-            intervals: (UPDATE, WAIT),
+            intervals: (UPDATE_INTERVAL, SHORT_WAIT_INTERVAL),
             ..self
         }
     }
 
-    pub(crate) fn with_database_gate(self) -> Self {
+    pub(crate) fn with_database_proxy(self) -> Self {
         Self {
-            database_gate: true,
+            database_proxy: true,
             ..self
         }
     }
 
-    pub(crate) fn with_peer_gate(self) -> Self {
+    pub(crate) fn with_peer_proxy(self) -> Self {
         Self {
-            peer_gate: true,
+            peer_proxy: true,
             ..self
         }
     }
@@ -139,23 +143,24 @@ impl NodePlan {
 pub(crate) struct Network {
     // Dropped in this order.
     pub(crate) machines: Vec<Machine>,
-    pub(crate) peer_gates: BTreeMap<&'static str, Gate>,
+    pub(crate) peer_proxies: BTreeMap<&'static str, FaultProxy>,
     pub(crate) postgres: Option<Arc<Postgres>>,
     /// The database that the workers of the notary share, if it has workers.
-    pub(crate) notary_log: Option<DatabasePlace>,
+    pub(crate) notary_log: Option<DatabaseLocation>,
     directory: TestDir,
 }
 
 impl Network {
-    /// Makes everything that the processes need to start; starts none of them.
-    pub(crate) async fn make(engine: Engine, nodes: &[NodePlan]) -> Result<Self> {
+    /// Creates the configurations, keys and databases. Starts no node.
+    pub(crate) async fn new(engine: Engine, nodes: &[NodePlan]) -> Result<Self> {
         let mut directory = TestDir::new()?;
-        // Until `finish`: these tests fail by returning an error, not by panicking.
+        // Keep the directory until `finish`, because these tests fail by returning an error instead
+        // of panicking.
         directory.set_keep(true);
         let postgres = match engine {
             Engine::Sqlite => None,
             Engine::Postgres => {
-                // A lost machine is not under test here, so nobody needs to wait for the disk.
+                // Host crashes are not tested here, so fsync is unnecessary.
                 let options = PostgresOptions {
                     durable: false,
                     settings: Vec::new(),
@@ -165,13 +170,13 @@ impl Network {
         };
         let mut network = Self {
             machines: Vec::new(),
-            peer_gates: BTreeMap::new(),
+            peer_proxies: BTreeMap::new(),
             postgres,
             notary_log: None,
             directory,
         };
         for node in nodes {
-            network.plan(node).await?;
+            network.add_node(node).await?;
         }
         let path = network.path().to_owned();
         let mut bootstrap = quorate();
@@ -179,30 +184,30 @@ impl Network {
         for machine in &network.machines {
             let first = path.join(machine.organisation);
             if machine.directory != first {
-                folder::copy(&first, &machine.directory)?;
+                directory::copy(&first, &machine.directory)?;
                 machine.configure(&machine.configuration)?;
             }
         }
         Ok(network)
     }
 
-    async fn plan(&mut self, node: &NodePlan) -> Result<()> {
-        let place = match node.organisation {
+    async fn add_node(&mut self, node: &NodePlan) -> Result<()> {
+        let location = match node.organisation {
             "Notary" => "L=Zurich, C=CH",
             "PartyA" => "L=London, C=GB",
             _ => "L=New York, C=US",
         };
-        let name: X500Name = format!("O={}, {place}", node.organisation).parse()?;
+        let name: X500Name = format!("O={}, {location}", node.organisation).parse()?;
         let database = self.new_database(node.organisation)?;
         if node.worker && self.notary_log.is_none() {
             self.notary_log = Some(self.new_database("Shared")?);
         }
         let ports: Vec<Ports> = node.machines.iter().map(|_| Ports::free()).collect();
         let mut advertised: Vec<u16> = ports.iter().map(|ports| ports.p2p).collect();
-        if node.peer_gate {
-            let gate = Gate::to(free_port(), advertised[0]).await?;
+        if node.peer_proxy {
+            let gate = FaultProxy::start(free_port(), advertised[0]).await?;
             advertised[0] = gate.port;
-            self.peer_gates.insert(node.organisation, gate);
+            self.peer_proxies.insert(node.organisation, gate);
         }
         if let Some(front) = node.front {
             advertised = vec![front];
@@ -212,19 +217,20 @@ impl Network {
         }
         for (index, (exclusion, ports)) in node.machines.iter().zip(ports).enumerate() {
             let number = index + 1;
-            let mut database_gate = None;
-            if let (true, DatabasePlace::Postgres { server, .. }) = (node.database_gate, &database)
+            let mut database_proxy = None;
+            if let (true, DatabaseLocation::Postgres { server, .. }) =
+                (node.database_proxy, &database)
             {
-                database_gate = Some(Gate::to(free_port(), server.port()).await?);
+                database_proxy = Some(FaultProxy::start(free_port(), server.port()).await?);
             }
-            let database_port = database_gate.as_ref().map(|gate| gate.port);
+            let database_port = database_proxy.as_ref().map(|gate| gate.port);
             let directory = match index {
                 0 => self.path().join(node.organisation),
                 _ => self.path().join(format!("{}-{number}", node.organisation)),
             };
             let mut configuration = configuration(&name, &ports, &advertised, node.notary);
             configuration.push_str(&database.configuration(database_port));
-            configuration.push_str(node.more);
+            configuration.push_str(node.extra_config);
             if let (true, Some(log)) = (node.worker, &self.notary_log) {
                 let _ = writeln!(
                     configuration,
@@ -243,8 +249,11 @@ impl Network {
                     wait.as_millis(),
                 );
             }
-            if let Some((_, more)) = &node.firewall {
-                let _ = writeln!(configuration, "enterpriseConfiguration {{ {more} }}");
+            if let Some((_, extra_config)) = &node.firewall {
+                let _ = writeln!(
+                    configuration,
+                    "enterpriseConfiguration {{ {extra_config} }}"
+                );
             }
             let machine = Machine {
                 organisation: node.organisation,
@@ -255,7 +264,7 @@ impl Network {
                 directory,
                 configuration,
                 database: database.clone(),
-                database_gate,
+                database_proxy,
                 clock: None,
                 child: None,
                 stopped: false,
@@ -269,14 +278,14 @@ impl Network {
         Ok(())
     }
 
-    fn new_database(&self, name: &str) -> Result<DatabasePlace> {
+    fn new_database(&self, name: &str) -> Result<DatabaseLocation> {
         let Some(postgres) = &self.postgres else {
             let file = self.path().join(format!("{name}.db"));
-            return Ok(DatabasePlace::Sqlite(file));
+            return Ok(DatabaseLocation::Sqlite(file));
         };
         let database = name.to_ascii_lowercase();
         postgres.create_database(&database)?;
-        Ok(DatabasePlace::Postgres {
+        Ok(DatabaseLocation::Postgres {
             database,
             server: Arc::clone(postgres),
         })
@@ -286,15 +295,16 @@ impl Network {
         self.directory.path()
     }
 
-    /// A machine by its label, such as `PartyB/2`; the first one of a node by the organisation alone.
+    /// Returns the instance with a label such as `PartyB/2`. An organisation name alone selects the
+    /// node's first instance.
     pub(crate) fn machine(&mut self, label: &str) -> &mut Machine {
         self.machines
             .iter_mut()
             .find(|machine| machine.label == label || machine.organisation == label)
-            .expect("only machines of the plan are asked for")
+            .expect("the label names an instance of this network")
     }
 
-    pub(crate) fn of<'a>(
+    pub(crate) fn machines_of<'a>(
         &'a self,
         organisation: &'a str,
     ) -> impl Iterator<Item = &'a Machine> + 'a {
@@ -303,7 +313,8 @@ impl Network {
             .filter(move |machine| machine.organisation == organisation)
     }
 
-    /// Starts every process that does not run. The first machine of each node serves before the others start.
+    /// Starts every instance that is not running. The first instance of each node becomes active
+    /// before the others start.
     pub(crate) async fn start(&mut self) -> Result<()> {
         for machine in &mut self.machines {
             if machine.label.ends_with("/1") {
@@ -312,10 +323,10 @@ impl Network {
         }
         for machine in &mut self.machines {
             if machine.label.ends_with("/1") {
-                machine.serving().await?;
+                machine.wait_until_active().await?;
             } else {
                 machine.spawn()?;
-                machine.in_role("standby").await?;
+                machine.wait_for_role("standby").await?;
             }
         }
         Ok(())
@@ -323,12 +334,12 @@ impl Network {
 
     fn rpc_addresses(&self, organisation: &str) -> Vec<String> {
         let address = |machine: &Machine| format!("127.0.0.1:{}", machine.ports.rpc);
-        self.of(organisation).map(address).collect()
+        self.machines_of(organisation).map(address).collect()
     }
 
     /// A client with the addresses of all machines of a node.
     pub(crate) fn client(&self, organisation: &str) -> Result<Client> {
-        client_of(self.rpc_addresses(organisation))
+        client_for(self.rpc_addresses(organisation))
     }
 
     /// Like [`Self::client`], but gives up on an unresponsive machine within a second.
@@ -340,7 +351,7 @@ impl Network {
         Ok(Client::new(options)?)
     }
 
-    /// Stops every process in an orderly way.
+    /// Shuts down every process gracefully.
     pub(crate) async fn stop(&mut self) -> Result<()> {
         for machine in &mut self.machines {
             machine.signal(Signal::CONT)?;
@@ -348,13 +359,14 @@ impl Network {
         }
         for machine in &mut self.machines {
             if machine.is_running()? {
-                machine.ended().await?;
+                machine.wait_for_exit().await?;
             }
         }
         Ok(())
     }
 
-    /// Stops every process in an orderly way, at the end of a test.
+    /// Shuts down every process and discards the test directory. Call it at the end of a successful
+    /// test.
     pub(crate) async fn finish(mut self) -> Result<()> {
         self.stop().await?;
         self.directory.set_keep(false);
@@ -369,11 +381,11 @@ fn client_options(addresses: impl IntoIterator<Item = String>) -> Options {
 }
 
 /// A client with the default timeouts, which keeps its connection on a busy machine.
-pub(crate) fn client_of(addresses: impl IntoIterator<Item = String>) -> Result<Client> {
+pub(crate) fn client_for(addresses: impl IntoIterator<Item = String>) -> Result<Client> {
     Ok(Client::new(client_options(addresses))?)
 }
 
-/// Where one machine listens, on 127.0.0.1.
+/// The ports of one instance, on 127.0.0.1.
 #[derive(Debug, Clone)]
 pub(crate) struct Ports {
     pub(crate) p2p: u16,
@@ -395,7 +407,7 @@ impl Ports {
 
 /// Where a node's database is.
 #[derive(Debug, Clone)]
-pub(crate) enum DatabasePlace {
+pub(crate) enum DatabaseLocation {
     Sqlite(PathBuf),
     Postgres {
         server: Arc<Postgres>,
@@ -403,8 +415,8 @@ pub(crate) enum DatabasePlace {
     },
 }
 
-impl DatabasePlace {
-    /// The URL for whoever reads it past all gates.
+impl DatabaseLocation {
+    /// Returns a URL that bypasses the fault proxies.
     pub(crate) fn url(&self) -> String {
         match self {
             Self::Sqlite(path) => format!("sqlite://{}", path.display()),
@@ -466,7 +478,7 @@ database {{ runMigration = true }}
     text
 }
 
-/// The program under test, without variables that it would take for configuration.
+/// Returns a command for the `quorate` binary, without any `QUORATE_` environment variables.
 pub(crate) fn quorate() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     for (name, _) in std::env::vars_os() {
@@ -477,7 +489,7 @@ pub(crate) fn quorate() -> Command {
     command
 }
 
-/// Runs a command to its end; what it printed.
+/// Runs a command that must succeed, and returns its output.
 pub(crate) fn run(command: &mut Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).output()?;
     let text = text_of(&output);
@@ -485,27 +497,27 @@ pub(crate) fn run(command: &mut Command) -> Result<String> {
     Ok(text)
 }
 
-/// Both outputs of a command.
+/// Returns standard output followed by standard error.
 fn text_of(output: &Output) -> String {
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
     text.push_str(&String::from_utf8_lossy(&output.stderr));
     text
 }
 
-/// One process that serves a node, running or not.
+/// One instance of a node on a simulated host. Its process may or may not be running.
 #[derive(Debug)]
 pub(crate) struct Machine {
     pub(crate) organisation: &'static str,
     pub(crate) label: String,
-    /// As the lease names it.
+    /// The instance's name in the lease.
     pub(crate) instance: String,
     pub(crate) name: X500Name,
     pub(crate) ports: Ports,
     pub(crate) directory: PathBuf,
     pub(crate) configuration: String,
-    pub(crate) database: DatabasePlace,
-    pub(crate) database_gate: Option<Gate>,
-    /// By how much this machine's clock is ahead (`+1h`) or behind (`-1h`), as libfaketime writes it.
+    pub(crate) database: DatabaseLocation,
+    pub(crate) database_proxy: Option<FaultProxy>,
+    /// The offset of the instance's clock in libfaketime syntax, such as `+1h` or `-1h`.
     pub(crate) clock: Option<&'static str>,
     child: Option<Child>,
     stopped: bool,
@@ -513,7 +525,7 @@ pub(crate) struct Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // Nobody is left who could be told.
+        // Errors cannot be reported from `drop`.
         let _ = self.kill();
     }
 }
@@ -538,7 +550,7 @@ impl Machine {
         command
     }
 
-    /// Runs a command about this machine's directory, which comes last; what it printed.
+    /// Runs `quorate` with this instance's directory as the last argument, and returns the output.
     pub(crate) fn run(&self, arguments: &[&str]) -> Result<String> {
         run(quorate().args(arguments).arg(&self.directory))
     }
@@ -571,7 +583,7 @@ impl Machine {
         })
     }
 
-    /// Ends the process as `kill -9` does.
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(&mut self) -> Result<()> {
         if let Some(mut child) = self.child.take() {
             child.kill()?;
@@ -597,42 +609,40 @@ impl Machine {
         Ok(())
     }
 
-    /// Waits for the process's end.
-    pub(crate) async fn ended(&mut self) -> Result<ExitStatus> {
-        let began = Instant::now();
+    pub(crate) async fn wait_for_exit(&mut self) -> Result<ExitStatus> {
+        let started = Instant::now();
         let Some(child) = &mut self.child else {
             bail!("{} was not started", self.label)
         };
-        while began.elapsed() < PATIENCE {
+        while started.elapsed() < TIMEOUT {
             if let Some(status) = child.try_wait()? {
                 self.child = None;
                 return Ok(status);
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
-        bail!("{} did not end in time:\n{}", self.label, self.tail())
+        bail!("{} did not exit in time:\n{}", self.label, self.tail())
     }
 
-    /// Waits until this machine serves.
-    pub(crate) async fn serving(&mut self) -> Result<Duration> {
-        self.in_role("active").await
+    pub(crate) async fn wait_until_active(&mut self) -> Result<Duration> {
+        self.wait_for_role("active").await
     }
 
-    /// Waits until the process says that it has this role.
-    pub(crate) async fn in_role(&mut self, role: &str) -> Result<Duration> {
-        let began = Instant::now();
+    /// Waits until `/readyz` reports `role`.
+    pub(crate) async fn wait_for_role(&mut self, role: &str) -> Result<Duration> {
+        let started = Instant::now();
         let mut last = String::new();
-        while began.elapsed() < PATIENCE {
+        while started.elapsed() < TIMEOUT {
             if let Some(child) = &mut self.child
                 && let Some(status) = child.try_wait()?
             {
                 bail!("{} ended with {status}:\n{}", self.label, self.tail());
             }
             match self.role().await {
-                Some(now) if now == role => return Ok(began.elapsed()),
+                Some(now) if now == role => return Ok(started.elapsed()),
                 now => last = now.unwrap_or_default(),
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         bail!(
             "{} did not become {role} in time; it is '{last}':\n{}",
@@ -641,7 +651,7 @@ impl Machine {
         )
     }
 
-    /// What the process says that it is, if it says anything.
+    /// Returns the role that `/readyz` reports, or `None` if the instance does not respond.
     pub(crate) async fn role(&self) -> Option<String> {
         if self.child.is_none() || self.stopped {
             return None;
@@ -661,12 +671,12 @@ impl Machine {
         get(self.ports.operations, page).await
     }
 
-    /// What the process has printed.
+    /// Returns the path of the file that holds the process's output.
     pub(crate) fn console(&self) -> PathBuf {
         self.directory.join("console.log")
     }
 
-    /// The node's log, all files of it.
+    /// Returns the contents of all of the node's log files.
     pub(crate) fn log(&self) -> String {
         let mut text = String::new();
         if let Ok(logs) = fs::read_dir(self.directory.join("logs")) {
@@ -677,7 +687,7 @@ impl Machine {
         text
     }
 
-    /// The ends of the process's output and of the node's log.
+    /// Returns the last lines of the console output and of the log.
     pub(crate) fn tail(&self) -> String {
         let console = fs::read_to_string(self.console()).unwrap_or_default();
         let end = |text: &str| {
@@ -692,23 +702,29 @@ impl Machine {
     }
 }
 
-/// A page by HTTP. Version 1.0, so that the answer comes in one piece and ends with the connection.
+/// Fetches a page and returns its status and body. Uses HTTP/1.0 to avoid chunked encoding.
 pub(crate) async fn get(port: u16, page: &str) -> Result<(u16, String)> {
     let exchange = async {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let mut stream = TcpStream::connect(address).await?;
         let request = format!("GET {page} HTTP/1.0\r\nHost: {address}\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.take(MAX_HTTP_BYTES).read_to_end(&mut answer).await?;
-        let answer = String::from_utf8(answer)?;
-        let (head, body) = answer
+        let mut response = Vec::new();
+        stream
+            .take(MAX_HTTP_BYTES)
+            .read_to_end(&mut response)
+            .await?;
+        let response = String::from_utf8(response)?;
+        let (head, body) = response
             .split_once("\r\n\r\n")
-            .context("the answer is not HTTP")?;
+            .context("the response is not valid HTTP")?;
         let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-        Ok((status.context("the answer is not HTTP")?, body.to_owned()))
+        Ok((
+            status.context("the response is not valid HTTP")?,
+            body.to_owned(),
+        ))
     };
-    timeout(PATIENCE, exchange)
+    timeout(TIMEOUT, exchange)
         .await
-        .with_context(|| format!("{page} did not answer"))?
+        .with_context(|| format!("timed out fetching {page}"))?
 }

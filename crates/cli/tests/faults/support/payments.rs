@@ -1,14 +1,14 @@
-//! The load: payments under client ids, and what their flows answered.
+//! Generates payments with client ids and records their results.
 //!
-//! A payment is asked for until the node has taken it, and its result until there is one: who pays does not know what
-//! happens to the machines. A payment that ends without a result is lost, and a test fails.
+//! The client retries starting a flow and fetching its result, unaware of the injected faults. A
+//! payment without a result fails the test.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use quorate_cash::{Issue, Paid, Payment};
+use quorate_cash::{Issue, Payment, PaymentResult};
 use quorate_flow::Flow;
 use quorate_identity::X500Name;
 use quorate_ledger::TxId;
@@ -19,40 +19,37 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 /// How long a payment may take, all faults included.
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Pause before a node that did not answer is asked again.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Issues under way at a time.
-const ISSUES: usize = 8;
+const PAYMENT_TIMEOUT: Duration = Duration::from_secs(90);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_CONCURRENT_ISSUES: usize = 8;
 
-/// What is paid with.
 pub(crate) const CURRENCY: &str = "GBP";
 
-/// A payment whose flow has ended well.
+/// A payment whose flow succeeded.
 #[derive(Debug, Clone)]
 pub(crate) struct Settled {
     pub(crate) client_id: String,
     pub(crate) tx: TxId,
-    /// In minor units.
+    /// The amount in minor units.
     pub(crate) quantity: i64,
-    /// From the first question to the result.
-    pub(crate) took: Duration,
+    /// Time from the first request to the result.
+    pub(crate) elapsed: Duration,
 }
 
-/// Who pays whom.
+/// A paying client and its recipient.
 #[derive(Debug, Clone)]
 pub(crate) struct Payer {
     pub(crate) client: Client,
     pub(crate) recipient: X500Name,
-    /// Begins the client ids.
+    /// The prefix of the client ids.
     pub(crate) prefix: &'static str,
 }
 
-/// Cash in `coins` states of this many minor units each, so that many payments can be under way at once.
+/// Issues `coins` states of `each` minor units, so that many payments can run concurrently.
 pub(crate) async fn issue(client: &Client, coins: usize, each: i64) -> Result<()> {
     let mut issues = JoinSet::new();
     for number in 0..coins {
-        if issues.len() >= ISSUES {
+        if issues.len() >= MAX_CONCURRENT_ISSUES {
             issues.join_next().await.transpose()?.transpose()?;
         }
         let client = client.clone();
@@ -60,7 +57,7 @@ pub(crate) async fn issue(client: &Client, coins: usize, each: i64) -> Result<()
         issues.spawn(async move {
             let id = ClientId::new(format!("issue {number}"))?;
             let started = client.start_flow_with_client_id(id, Issue::NAME, arguments);
-            started.await?.result(PATIENCE).await?;
+            started.await?.result(PAYMENT_TIMEOUT).await?;
             anyhow::Ok(())
         });
     }
@@ -79,20 +76,20 @@ impl Payer {
         format!("{} {number}", self.prefix)
     }
 
-    /// Pays under the client id of this number.
+    /// Makes a payment whose client id is derived from `number`.
     pub(crate) async fn pay(&self, number: u64, quantity: i64) -> Result<Settled> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let client_id = self.client_id(number);
         let payment = async {
-            let flow = self.start(&client_id, quantity, began).await?;
+            let flow = self.start(&client_id, quantity, started_at).await?;
             loop {
-                match flow.result(PATIENCE).await {
-                    Ok(result) => return Ok(serde_json::from_value::<Paid>(result)?),
-                    Err(error) => again(error, began).await?,
+                match flow.result(PAYMENT_TIMEOUT).await {
+                    Ok(result) => return Ok(serde_json::from_value::<PaymentResult>(result)?),
+                    Err(error) => wait_before_retry(error, started_at).await?,
                 }
             }
         };
-        let paid: Result<Paid> = payment.await;
+        let paid: Result<PaymentResult> = payment.await;
         let paid = match paid {
             Ok(paid) => paid,
             Err(error) => {
@@ -112,11 +109,11 @@ impl Payer {
             client_id,
             tx: paid.tx,
             quantity,
-            took: began.elapsed(),
+            elapsed: started_at.elapsed(),
         })
     }
 
-    async fn start(&self, id: &str, quantity: i64, began: Instant) -> Result<RunningFlow> {
+    async fn start(&self, id: &str, quantity: i64, started_at: Instant) -> Result<RunningFlow> {
         let arguments = json!({
             "amount": decimal(quantity), "currency": CURRENCY, "recipient": self.recipient
         });
@@ -127,20 +124,20 @@ impl Payer {
                     .start_flow_with_client_id(id, Payment::NAME, arguments.clone());
             match started.await {
                 Ok(flow) => return Ok(flow),
-                Err(error) => again(error, began).await?,
+                Err(error) => wait_before_retry(error, started_at).await?,
             }
         }
     }
 
-    /// Asks once more for every payment: each must be known, and must give the same answer.
-    pub(crate) async fn ask_again(&self, settled: &[Settled]) -> Result<()> {
+    /// Reattaches to every payment and checks that it returns the same transaction.
+    pub(crate) async fn verify_results(&self, settled: &[Settled]) -> Result<()> {
         for payment in settled {
             let id = ClientId::new(payment.client_id.clone())?;
             let flow = self.client.reattach_flow_with_client_id(id).await?;
-            let paid: Paid = serde_json::from_value(flow.result(PATIENCE).await?)?;
+            let paid: PaymentResult = serde_json::from_value(flow.result(PAYMENT_TIMEOUT).await?)?;
             if paid.tx != payment.tx {
                 bail!(
-                    "'{}' was answered with transaction {} first and with {} later",
+                    "'{}' returned transaction {} first and {} later",
                     payment.client_id,
                     payment.tx,
                     paid.tx
@@ -151,16 +148,16 @@ impl Payer {
     }
 }
 
-/// Whether to ask again after this error.
-async fn again(error: ClientError, began: Instant) -> Result<()> {
-    if !error.retryable() || began.elapsed() > PATIENCE {
+/// Sleeps before a retry. Returns `error` if it is not retryable or the payment has timed out.
+async fn wait_before_retry(error: ClientError, started_at: Instant) -> Result<()> {
+    if !error.is_retryable() || started_at.elapsed() > PAYMENT_TIMEOUT {
         return Err(error.into());
     }
-    sleep(PAUSE).await;
+    sleep(RETRY_DELAY).await;
     Ok(())
 }
 
-/// Payments that keep beginning until they are told to stop, at a fixed rate or so many at a time.
+/// A background task that starts payments at a fixed rate or a fixed concurrency.
 #[derive(Debug)]
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
@@ -175,25 +172,25 @@ impl Drop for Load {
 }
 
 impl Load {
-    /// Begins a payment every `pause`, while fewer than `under_way` have not ended. Without that limit, a backlog would
-    /// build up during a fault and overload the node afterwards.
-    pub(crate) fn at_rate(payer: Payer, under_way: usize, pause: Duration) -> Self {
-        Self::new(payer, under_way, pause, u64::MAX)
+    /// Starts a payment every `delay` while fewer than `in_flight` are running. Without that limit,
+    /// a backlog would build up during a fault and overload the node afterwards.
+    pub(crate) fn at_rate(payer: Payer, in_flight: usize, delay: Duration) -> Self {
+        Self::new(payer, in_flight, delay, u64::MAX)
     }
 
-    /// Keeps so many payments under way until `total` have been made.
-    pub(crate) fn closed(payer: Payer, under_way: usize, total: u64) -> Self {
-        Self::new(payer, under_way, Duration::from_millis(1), total)
+    /// Keeps `in_flight` payments running until `total` have been made (a closed-loop load).
+    pub(crate) fn closed(payer: Payer, in_flight: usize, total: u64) -> Self {
+        Self::new(payer, in_flight, Duration::from_millis(1), total)
     }
 
-    fn new(payer: Payer, under_way: usize, pause: Duration, total: u64) -> Self {
+    fn new(payer: Payer, in_flight: usize, delay: Duration, total: u64) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let count = Arc::new(AtomicU64::new(0));
         let (stopped, counted) = (Arc::clone(&stop), Arc::clone(&count));
         let task = tokio::spawn(async move {
             let mut payments: JoinSet<Result<Settled>> = JoinSet::new();
             let mut settled = Vec::new();
-            let mut tick = interval(pause);
+            let mut tick = interval(delay);
             tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let mut number = 0;
             loop {
@@ -207,11 +204,11 @@ impl Load {
                         settled.push(payment);
                         counted.fetch_add(1, Ordering::Relaxed);
                     }
-                    _ = tick.tick(), if more && payments.len() < under_way => {
+                    _ = tick.tick(), if more && payments.len() < in_flight => {
                         number += 1;
                         let payer = payer.clone();
-                        // Amounts that differ, so that a payment that is lost and one that is doubled do not make up
-                        // for each other, and so that there is change.
+                        // Vary the amounts, so that a lost and a duplicated payment do not cancel
+                        // out, and so that payments produce change.
                         let quantity = 100 + (number % 97) as i64;
                         payments.spawn(async move { payer.pay(number, quantity).await });
                     }
@@ -225,16 +222,16 @@ impl Load {
         }
     }
 
-    /// How many payments have ended well until now.
+    /// Returns the number of payments settled so far.
     pub(crate) fn count(&self) -> u64 {
         self.settled.load(Ordering::Relaxed)
     }
 
     /// Waits until `more` further payments have settled.
-    pub(crate) async fn progress(&self, more: u64) -> Result<()> {
+    pub(crate) async fn wait_for_payments(&self, more: u64) -> Result<()> {
         let from = self.count();
-        let waited = super::until("payments", super::PATIENCE, async || {
-            ensure!(!self.is_over(), "the load has ended early");
+        let waited = super::until("payments", super::TIMEOUT, async || {
+            ensure!(!self.is_finished(), "the load has ended early");
             let made = self.count() - from;
             Ok(if made >= more {
                 Ok(())
@@ -245,19 +242,19 @@ impl Load {
         waited.await.map(drop)
     }
 
-    /// Whether all payments have been made, or one has been lost.
-    pub(crate) fn is_over(&self) -> bool {
+    /// Returns whether all payments have settled or one has failed.
+    pub(crate) fn is_finished(&self) -> bool {
         self.task.is_finished()
     }
 
-    /// Begins no more payments and waits for those under way.
+    /// Stops starting payments and waits for the running ones.
     pub(crate) async fn stop(mut self) -> Result<Vec<Settled>> {
         self.stop.store(true, Ordering::Relaxed);
         (&mut self.task).await?
     }
 
-    /// Waits until all have been made.
-    pub(crate) async fn all(mut self) -> Result<Vec<Settled>> {
+    /// Waits until all payments have settled.
+    pub(crate) async fn join(mut self) -> Result<Vec<Settled>> {
         (&mut self.task).await?
     }
 }

@@ -1,4 +1,4 @@
-//! Floods of frames that cost the sender next to nothing.
+//! Floods of HTTP/2 frames that are cheap to send.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -17,7 +17,8 @@ use crate::support::bytes;
 const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
 const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
 
-/// Sends until everything is sent, the other side has closed the connection, or time is up; reads nothing.
+/// Sends all rounds without reading, then drains the connection. Stops early if the connection
+/// closes or the timeout expires.
 async fn flood(victim: &Victim, rounds: usize, mut content: impl FnMut(usize) -> Vec<u8>) {
     let mut connection = victim.connect(None).await.unwrap();
     let sending = async {
@@ -30,15 +31,15 @@ async fn flood(victim: &Victim, rounds: usize, mut content: impl FnMut(usize) ->
             }
         }
         let _ = connection.flush().await;
-        // Whatever comes, until it closes.
+        // Discard responses until the connection closes.
         let mut ignored = [0; 4096];
         while matches!(connection.read(&mut ignored).await, Ok(read) if read > 0) {}
     };
     let _ = timeout(Duration::from_millis(tier::scale(500, 5_000)), sending).await;
 }
 
-/// Floods until somebody else has been served all the same.
-async fn flood_beside_others(
+/// Floods the orderer until legitimate clients have been served.
+async fn flood_while_serving(
     victim: &Victim,
     what: &str,
     rounds: usize,
@@ -51,7 +52,7 @@ async fn flood_beside_others(
         }
     };
     let others = async {
-        victim.serves_others(what).await;
+        victim.assert_serving(what).await;
         served.set(true);
     };
     tokio::join!(floods, others);
@@ -62,11 +63,11 @@ fn streams(round: usize, each: usize) -> impl Iterator<Item = u32> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn floods_of_frames_harm_nobody() {
+async fn frame_floods_do_not_block_clients() {
     let victim = Victim::start().await;
 
-    // Streams that are opened and given up at once.
-    flood_beside_others(&victim, "rapid resets", 500, |round| {
+    // Streams that are reset immediately (rapid reset attack).
+    flood_while_serving(&victim, "rapid resets", 500, |round| {
         let mut out = Vec::new();
         for stream in streams(round, 100) {
             out.extend(frame(HEADERS, END_HEADERS, stream, &call(BROADCAST)));
@@ -76,8 +77,8 @@ async fn floods_of_frames_harm_nobody() {
     })
     .await;
 
-    // More streams than anybody needs, all of them open.
-    flood_beside_others(&victim, "many streams", 400, |round| {
+    // Too many open streams.
+    flood_while_serving(&victim, "many streams", 400, |round| {
         let mut out = Vec::new();
         for stream in streams(round, 100) {
             out.extend(frame(HEADERS, END_HEADERS, stream, &call(DELIVER)));
@@ -85,10 +86,10 @@ async fn floods_of_frames_harm_nobody() {
         out
     })
     .await;
-    victim.serves_others("after many streams").await;
+    victim.assert_serving("after many streams").await;
 
-    // Headers without end.
-    flood_beside_others(&victim, "endless headers", 2_000, |round| {
+    // A CONTINUATION flood.
+    flood_while_serving(&victim, "endless headers", 2_000, |round| {
         let filler = [&[0x00, 0x01, b'x', 0x7f, 0x80, 0x7e][..], &[b'y'; 16_255]].concat();
         match round {
             0 => frame(HEADERS, 0, 1, &call(BROADCAST)),
@@ -98,34 +99,34 @@ async fn floods_of_frames_harm_nobody() {
     .await;
 
     // Settings, pings, empty data, unknown frames.
-    flood_beside_others(&victim, "settings", 2_000, |_| {
+    flood_while_serving(&victim, "settings", 2_000, |_| {
         frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 255, 255]).repeat(100)
     })
     .await;
-    flood_beside_others(&victim, "pings", 2_000, |_| {
+    flood_while_serving(&victim, "pings", 2_000, |_| {
         frame(PING, 0, 0, &[7; 8]).repeat(100)
     })
     .await;
-    flood_beside_others(&victim, "empty frames", 2_000, |round| match round {
+    flood_while_serving(&victim, "empty frames", 2_000, |round| match round {
         0 => frame(HEADERS, END_HEADERS, 1, &call(BROADCAST)),
         _ => frame(DATA, 0, 1, &[]).repeat(100),
     })
     .await;
-    flood_beside_others(&victim, "unknown frames", 500, |_| {
+    flood_while_serving(&victim, "unknown frames", 500, |_| {
         frame(77, 255, 3, &[1; 1000]).repeat(10)
     })
     .await;
 
-    // Sixteen thousand open calls are most of it.
-    victim.is_unharmed(300 * 1024);
-    victim.stops().await;
+    // Most of this memory is for 16,000 open calls.
+    victim.assert_healthy(300 * 1024);
+    victim.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_that_are_too_long_are_refused_without_being_taken_in() {
+async fn oversized_messages_are_rejected_without_buffering() {
     let victim = Victim::start().await;
-    // Lengths that are only claimed.
-    flood_beside_others(&victim, "claimed lengths", 1, |_| {
+    // Huge length prefixes without data.
+    flood_while_serving(&victim, "claimed lengths", 1, |_| {
         let mut out = Vec::new();
         for stream in streams(0, 200) {
             out.extend(frame(HEADERS, END_HEADERS, stream, &call(BROADCAST)));
@@ -134,8 +135,8 @@ async fn messages_that_are_too_long_are_refused_without_being_taken_in() {
         out
     })
     .await;
-    // Messages of just below a mebibyte that never end: as many as the window of a connection takes.
-    flood_beside_others(&victim, "unfinished messages", 64, |round| {
+    // Incomplete messages of almost 1 MiB, enough to fill the connection's flow-control window.
+    flood_while_serving(&victim, "unfinished messages", 64, |round| {
         let stream = u32::try_from(2 * round + 1).unwrap();
         let mut out = frame(HEADERS, END_HEADERS, stream, &call(BROADCAST));
         out.extend(frame(DATA, 0, stream, &message_head(1_000_000)));
@@ -145,9 +146,9 @@ async fn messages_that_are_too_long_are_refused_without_being_taken_in() {
         out
     })
     .await;
-    // Good ones without end, and no answer is read.
+    // Valid messages whose responses are never read.
     let transaction = bytes(TRANSACTION);
-    flood_beside_others(&victim, "answers that are not read", 3_000, |round| {
+    flood_while_serving(&victim, "answers that are not read", 3_000, |round| {
         let mut out = Vec::new();
         if round == 0 {
             out.extend(frame(HEADERS, END_HEADERS, 1, &call(BROADCAST)));
@@ -156,6 +157,6 @@ async fn messages_that_are_too_long_are_refused_without_being_taken_in() {
         out
     })
     .await;
-    victim.is_unharmed(300 * 1024);
-    victim.stops().await;
+    victim.assert_healthy(300 * 1024);
+    victim.stop().await;
 }

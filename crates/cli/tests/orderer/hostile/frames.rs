@@ -1,6 +1,6 @@
-//! HTTP/2 by hand, for what no library would send.
+//! Builds raw HTTP/2 frames, including sequences that no library would send.
 
-/// How a client begins.
+/// The HTTP/2 client connection preface.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 pub(crate) const DATA: u8 = 0;
@@ -12,7 +12,6 @@ pub(crate) const CONTINUATION: u8 = 9;
 
 pub(crate) const END_HEADERS: u8 = 4;
 
-/// One frame.
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
     let mut out = length[1..].to_vec();
@@ -42,12 +41,12 @@ pub(crate) fn call(path: &str) -> Vec<u8> {
     out
 }
 
-/// The beginning of a gRPC message of this length.
+/// Returns the length prefix of a gRPC message.
 pub(crate) fn message_head(length: u32) -> Vec<u8> {
     [&[0][..], &length.to_be_bytes()].concat()
 }
 
-/// A gRPC message in a frame of a stream.
+/// Encodes a gRPC message as DATA frames of `stream`.
 pub(crate) fn message(stream: u32, content: &[u8]) -> Vec<u8> {
     let length = u32::try_from(content.len()).unwrap();
     let whole = [&message_head(length)[..], content].concat();

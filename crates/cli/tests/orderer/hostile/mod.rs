@@ -1,11 +1,11 @@
-//! An orderer among clients that mean it ill: slow, silent, too large, too many, speaking nonsense on every port.
+//! Attacks an orderer with slow, idle, oversized, numerous and malformed requests.
 //!
-//! While they do what they do, somebody else is served soon; the process holds no more memory than it should; nothing in it
-//! panics. [`Victim`] is the orderer and what is demanded of it.
+//! During each attack the orderer must serve legitimate clients, stay within a memory limit and not
+//! panic. [`Victim`] runs the orderer and checks these requirements.
 
 mod frames;
 mod victim;
 
 mod floods;
-mod nonsense;
+mod malformed;
 mod slow;

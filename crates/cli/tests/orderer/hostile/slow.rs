@@ -12,8 +12,8 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::sleep;
 
 use super::frames::{END_HEADERS, HEADERS, call, frame, hello, message};
-use super::victim::{TRANSACTION, Victim, open_files};
-use crate::support::{Line, bytes};
+use super::victim::{TRANSACTION, Victim, raise_open_file_limit};
+use crate::support::{GrpcConnection, bytes};
 
 const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
 const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
@@ -22,9 +22,11 @@ const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
 const AT_ONCE: usize = 64;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deliver_calls_that_are_never_read_hold_little() {
+async fn unread_deliver_calls_use_little_memory() {
     let victim = Victim::start().await;
-    let line = Line::open(victim.orderer().port(), None).await.unwrap();
+    let line = GrpcConnection::open(victim.orderer().port(), None)
+        .await
+        .unwrap();
     // A chain of some megabytes.
     let transaction = bytes("statuses/requests/b-size-at-limit.pb");
     let mut sender = line.broadcast().await;
@@ -32,10 +34,10 @@ async fn deliver_calls_that_are_never_read_hold_little() {
         sender.send(transaction.clone());
     }
     for _ in 0..60 {
-        assert_eq!(sender.answer().await.unwrap().0, 200);
+        assert_eq!(sender.response().await.unwrap().0, 200);
     }
-    victim.orderer().reaches("fixture1", 60).await;
-    // All of it, for ever.
+    victim.orderer().wait_for_height("fixture1", 60).await;
+    // Request all blocks, with no end position.
     let request = bytes("statuses/requests/d-follow-to-max.pb");
     let mut held = Vec::new();
     for _ in 0..50 {
@@ -50,35 +52,36 @@ async fn deliver_calls_that_are_never_read_hold_little() {
         held.push(connection);
     }
     sleep(Duration::from_secs(2)).await;
-    victim.serves_others("500 calls are not read").await;
-    victim.is_unharmed(350 * 1024);
+    victim.assert_serving("500 calls are not read").await;
+    victim.assert_healthy(350 * 1024);
     drop(held);
-    victim.stops().await;
+    victim.stop().await;
 }
 
-/// They had all places of the operations endpoint for ever, and health checks none.
+/// Regression test: such clients once held every connection slot of the operations endpoint.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_that_are_never_read_keep_no_health_check_waiting() {
+async fn unread_metrics_do_not_block_health_checks() {
     let victim = Victim::start().await;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, victim.orderer().operations_port()));
     let requests = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(16);
     let mut held = Vec::new();
     for _ in 0..300 {
         let socket = TcpSocket::new_v4().unwrap();
-        // As from far away. Over loopback the system would take megabytes of answers before the orderer has to wait.
+        // Simulate a remote client. On loopback the kernel would buffer megabytes before the
+        // orderer blocks.
         SockRef::from(&socket).set_tcp_mss(536).unwrap();
         socket.set_recv_buffer_size(4096).unwrap();
         let mut connection = socket.connect(address).await.unwrap();
         connection.write_all(&requests).await.unwrap();
         held.push(connection);
     }
-    victim.serves_others("300 clients read no metrics").await;
-    victim.is_unharmed(200 * 1024);
-    victim.stops().await;
+    victim.assert_serving("300 clients read no metrics").await;
+    victim.assert_healthy(200 * 1024);
+    victim.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_that_send_a_byte_a_second_keep_nobody_waiting() {
+async fn slow_senders_do_not_block_clients() {
     let victim = Victim::start().await;
     let mut out = hello();
     out.extend(frame(HEADERS, END_HEADERS, 1, &call(BROADCAST)));
@@ -103,21 +106,22 @@ async fn clients_that_send_a_byte_a_second_keep_nobody_waiting() {
             connection.flush().await.unwrap();
         }
         for (number, connection) in plain.iter_mut().enumerate() {
-            // A handshake, or a request in plain HTTP. Whoever was given up by now does not matter.
+            // The first byte of a TLS handshake or an HTTP request. The orderer may already have
+            // closed the connection.
             let byte = if number % 3 == 2 { b'G' } else { 22 };
             let _ = connection.write_all(&[byte]).await;
         }
         victim
-            .serves_others("400 clients send a byte a second")
+            .assert_serving("400 clients send a byte a second")
             .await;
         sleep(Duration::from_secs(1)).await;
     }
-    victim.is_unharmed(200 * 1024);
-    victim.stops().await;
+    victim.assert_healthy(200 * 1024);
+    victim.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handshakes_that_never_end_give_way_to_others() {
+async fn stalled_handshakes_do_not_block_clients() {
     let victim = Victim::start().await;
     let hello = [22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3];
     for port in [
@@ -131,17 +135,19 @@ async fn handshakes_that_never_end_give_way_to_others() {
             let _ = connection.write_all(&hello).await;
             held.push(connection);
         }
-        victim.serves_others("many handshakes are incomplete").await;
+        victim
+            .assert_serving("many handshakes are incomplete")
+            .await;
     }
-    victim.is_unharmed(200 * 1024);
-    victim.stops().await;
+    victim.assert_healthy(200 * 1024);
+    victim.stop().await;
 }
 
 /// Connections that send the HTTP/2 preface and then nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_connections_leave_room_for_others() {
+async fn idle_connections_do_not_block_clients() {
     let (count, limit_mib) = tier::scale((MAX_PENDING_HANDSHAKES + 50, 200), (10_000, 900));
-    let (limit, needed) = (open_files(), count as u64 + 400);
+    let (limit, needed) = (raise_open_file_limit(), count as u64 + 400);
     assert!(
         limit >= needed,
         "this test needs {needed} file descriptors, but the hard limit is {limit}"
@@ -163,9 +169,9 @@ async fn idle_connections_leave_room_for_others() {
         .collect()
         .await;
     eprintln!("{count} connections in {:?}", started.elapsed());
-    victim.serves_others("many connections are idle").await;
-    victim.is_unharmed(limit_mib * 1024);
+    victim.assert_serving("many connections are idle").await;
+    victim.assert_healthy(limit_mib * 1024);
     drop(held);
-    victim.serves_others("the idle ones are gone").await;
-    victim.stops().await;
+    victim.assert_serving("the idle ones are gone").await;
+    victim.stop().await;
 }

@@ -1,4 +1,4 @@
-//! The orderer, and what is demanded of it whatever happens.
+//! The orderer under attack, and the checks that it must always pass.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::client::TlsStream;
 
-use crate::support::{Door, Identity, Line, Node, Orderer, bytes, connector};
+use crate::support::{GrpcConnection, HttpClient, Identity, Node, Orderer, bytes, connector};
 
-/// How long others may wait to be served, while the ill-meaning go on: other tests use the same processors.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// Timeout for a legitimate request during an attack. Generous because other tests share the CPUs.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A good transaction on `fixture1`; nobody minds the same one twice.
+/// A valid transaction on `fixture1`. The orderer accepts duplicates.
 pub(crate) const TRANSACTION: &str = "statuses/requests/b-ok-endorser-client.pb";
 
 /// One orderer that serves the channel `fixture1` alone.
@@ -22,15 +22,15 @@ pub(crate) struct Victim {
 
 impl Victim {
     pub(crate) async fn start() -> Self {
-        // For its many clients.
-        open_files();
-        let node = Node::anywhere(0)
+        // The tests open many connections.
+        raise_open_file_limit();
+        let node = Node::on_free_ports(0)
             .with("ORDERER_GENERAL_AUTHENTICATION_TIMEWINDOW", "200000h")
             .with("ORDERER_GENERAL_MAXRECVMSGSIZE", "1048576");
         let orderer = node.start().await;
         orderer.join("genesis/fixture1.block").await;
         orderer
-            .says("Raft leader changed: 0 -> 1 channel=fixture1 ")
+            .wait_for_log("Raft leader changed: 0 -> 1 channel=fixture1 ")
             .await;
         Self { orderer }
     }
@@ -39,7 +39,7 @@ impl Victim {
         &self.orderer
     }
 
-    /// TLS to the port for clients and orderers.
+    /// Opens a TLS connection to the gRPC port.
     pub(crate) async fn connect(
         &self,
         identity: Option<&Identity>,
@@ -49,45 +49,48 @@ impl Victim {
         connector(identity, &[b"h2"]).connect(name, socket).await
     }
 
-    /// A client, an operator and a health check that come now are served.
-    pub(crate) async fn serves_others(&self, meanwhile: &str) {
+    /// Checks that a broadcast, an admin request and a health check succeed.
+    pub(crate) async fn assert_serving(&self, attack: &str) {
         let started = Instant::now();
         let client = async {
-            let line = Line::open(self.orderer.port(), None).await.unwrap();
-            assert_eq!(line.submit(bytes(TRANSACTION)).await.0, 200, "{meanwhile}");
+            let line = GrpcConnection::open(self.orderer.port(), None)
+                .await
+                .unwrap();
+            assert_eq!(line.submit(bytes(TRANSACTION)).await.0, 200, "{attack}");
         };
-        let served = timeout(PATIENCE, client).await;
-        assert!(served.is_ok(), "{meanwhile}: no client is served");
-        let operator = timeout(PATIENCE, self.orderer.describe("fixture1")).await;
-        assert!(operator.is_ok(), "{meanwhile}: no operator is served");
-        let health = Door::plain(self.orderer.operations_port());
-        let health = timeout(PATIENCE, health.ask("GET", "/healthz", &[], b"")).await;
+        let served = timeout(TIMEOUT, client).await;
+        assert!(served.is_ok(), "{attack}: no client is served");
+        let operator = timeout(TIMEOUT, self.orderer.describe("fixture1")).await;
+        assert!(operator.is_ok(), "{attack}: no operator is served");
+        let health = HttpClient::plain(self.orderer.operations_port());
+        let health = timeout(TIMEOUT, health.request("GET", "/healthz", &[], b"")).await;
         assert!(
-            health.is_ok_and(|answer| answer.status == 200),
-            "{meanwhile}: health"
+            health.is_ok_and(|response| response.status == 200),
+            "{attack}: health"
         );
         eprintln!(
-            "{meanwhile}: others are served in {:?}; {} KiB",
+            "{attack}: others are served in {:?}; {} KiB",
             started.elapsed(),
             self.orderer.resident_kib()
         );
     }
 
-    /// The process holds no more than this, and nothing in it has panicked.
-    pub(crate) fn is_unharmed(&self, limit_kib: u64) {
+    /// Checks that resident memory is below `limit_kib` and that nothing has panicked.
+    pub(crate) fn assert_healthy(&self, limit_kib: u64) {
         let resident = self.orderer.resident_kib();
         assert!(resident < limit_kib, "{resident} KiB are in memory");
         assert!(!self.orderer.log().contains("panicked"));
     }
 
-    /// It can still be asked to stop.
-    pub(crate) async fn stops(self) {
+    /// Checks that the orderer still shuts down cleanly.
+    pub(crate) async fn stop(self) {
         self.orderer.stop().await;
     }
 }
 
-/// How many files a process may open here: this one from now on, and the orderer, which sees to that itself.
-pub(crate) fn open_files() -> u64 {
+/// Raises this process's open file limit to the hard limit and returns it. The orderer raises its
+/// own limit.
+pub(crate) fn raise_open_file_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,

@@ -1,4 +1,4 @@
-//! gRPC calls of raw bytes: what was recorded is sent as it is, well-formed or not.
+//! gRPC calls with raw bytes, so that recorded requests are sent unchanged even if malformed.
 
 use std::fs;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Request, Streaming};
 
-use super::{PATIENCE, fixture, until};
+use super::{TIMEOUT, fixture, until};
 
 const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
 const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
 const STEP: &str = "/orderer.Cluster/Step";
 
-/// Longest message that is taken, in bytes.
+/// Maximum size of a response, in bytes.
 const MAX_MESSAGE_BYTES: usize = 100 * 1024 * 1024;
 
 /// How long a call must be silent to count as open.
@@ -50,59 +50,50 @@ impl Identity {
 
     /// The orderer organisation's admin.
     pub(crate) fn admin() -> Self {
-        let folder = "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/tls";
-        Self::read(
-            &format!("{folder}/client.crt"),
-            &format!("{folder}/client.key"),
-        )
+        let dir = "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/tls";
+        Self::read(&format!("{dir}/client.crt"), &format!("{dir}/client.key"))
     }
 
     /// An orderer.
     pub(crate) fn orderer(number: usize) -> Self {
-        let folder = format!(
+        let dir = format!(
             "crypto/ordererOrganizations/orderer.test/orderers/orderer{number}.orderer.test/tls"
         );
-        Self::read(
-            &format!("{folder}/server.crt"),
-            &format!("{folder}/server.key"),
-        )
+        Self::read(&format!("{dir}/server.crt"), &format!("{dir}/server.key"))
     }
 
     /// A pair of `crypto/special`.
     pub(crate) fn special(name: &str) -> Self {
-        let folder = format!("crypto/special/{name}");
-        Self::read(
-            &format!("{folder}/server.crt"),
-            &format!("{folder}/server.key"),
-        )
+        let dir = format!("crypto/special/{name}");
+        Self::read(&format!("{dir}/server.crt"), &format!("{dir}/server.key"))
     }
 }
 
-/// Who signs requests that no recording holds.
+/// Returns the MSP that signs requests that are not in the recordings.
 pub(crate) fn orderer_admin() -> LocalMsp {
-    let folder = fixture("crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp");
-    LocalMsp::load(&folder, "OrdererOrgMSP").unwrap()
+    let dir = fixture("crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp");
+    LocalMsp::load(&dir, "OrdererOrgMSP").unwrap()
 }
 
-/// How a call ended: with this gRPC code and text.
+/// The gRPC code and message with which a call ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ended(pub(crate) i32, pub(crate) String);
+pub(crate) struct CallStatus(pub(crate) i32, pub(crate) String);
 
-/// What came out of a call.
+/// A response message or the end of a call.
 #[derive(Debug)]
-pub(crate) enum Got {
+pub(crate) enum CallEvent {
     Message(Bytes),
-    Ended(Ended),
+    Closed(CallStatus),
 }
 
-/// A connection on which calls are made.
+/// A gRPC connection to an orderer.
 #[derive(Clone)]
-pub(crate) struct Line {
+pub(crate) struct GrpcConnection {
     channel: Channel,
 }
 
-impl Line {
-    /// Connects to an orderer, with or without a certificate of one's own.
+impl GrpcConnection {
+    /// Connects to an orderer, optionally with a client certificate.
     pub(crate) async fn open(port: u16, identity: Option<&Identity>) -> Result<Self, String> {
         let roots = Certificate::from_pem(fs::read(fixture(ROOTS)).unwrap());
         let mut tls = ClientTlsConfig::new()
@@ -124,48 +115,49 @@ impl Line {
         Ok(Self { channel })
     }
 
-    /// Begins a call of Broadcast.
+    /// Starts a Broadcast call.
     pub(crate) async fn broadcast(&self) -> Call {
         self.call(BROADCAST).await.unwrap()
     }
 
-    /// Begins a call of Deliver.
+    /// Starts a Deliver call.
     pub(crate) async fn deliver(&self) -> Call {
         self.call(DELIVER).await.unwrap()
     }
 
-    /// Begins a call of Step, as an orderer does.
-    pub(crate) async fn step(&self) -> Result<Call, Ended> {
+    /// Starts a Step call.
+    pub(crate) async fn step(&self) -> Result<Call, CallStatus> {
         self.call(STEP).await
     }
 
-    async fn call(&self, path: &'static str) -> Result<Call, Ended> {
+    async fn call(&self, path: &'static str) -> Result<Call, CallStatus> {
         let (sender, requests) = mpsc::unbounded_channel();
         let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        let begun = async {
+        let opening = async {
             grpc.ready().await.expect("the connection is ready");
             let requests = Request::new(UnboundedReceiverStream::new(requests));
             let path = PathAndQuery::from_static(path);
             grpc.streaming(requests, path, RawCodec).await
         };
-        let answers = timeout(PATIENCE, begun)
+        let responses = timeout(TIMEOUT, opening)
             .await
-            .expect("the call begins")
-            .map_err(|status| Ended(status.code().into(), status.message().to_owned()))?;
+            .expect("the call starts in time")
+            .map_err(|status| CallStatus(status.code().into(), status.message().to_owned()))?;
         Ok(Call {
             sender,
-            answers: answers.into_inner(),
+            responses: responses.into_inner(),
         })
     }
 
-    /// Has one envelope ordered and gives the answer.
+    /// Broadcasts one envelope and returns the response's status and info.
     pub(crate) async fn submit(&self, envelope: Bytes) -> (i32, String) {
         let mut call = self.broadcast().await;
         call.send(envelope);
-        call.answer().await.unwrap()
+        call.response().await.unwrap()
     }
 
-    /// Like [`Self::submit`], but retries while the orderer has no leader. That rejection has no side effects.
+    /// Like [`Self::submit`], but retries while the orderer has no leader. That rejection has no
+    /// side effects.
     pub(crate) async fn submit_with_retry(&self, envelope: Bytes) -> (i32, String) {
         until("the orderer has a leader", async || {
             let (status, info) = self.submit(envelope.clone()).await;
@@ -195,10 +187,10 @@ impl Line {
     }
 }
 
-/// A call in both directions. It ends when this is dropped.
+/// A bidirectional streaming call. Dropping it ends the call.
 pub(crate) struct Call {
     sender: mpsc::UnboundedSender<Bytes>,
-    answers: Streaming<Bytes>,
+    responses: Streaming<Bytes>,
 }
 
 impl Call {
@@ -207,47 +199,50 @@ impl Call {
         let _ = self.sender.send(request);
     }
 
-    /// What comes next.
-    pub(crate) async fn next(&mut self) -> Got {
-        self.within(PATIENCE).await.expect("an answer or an end")
+    /// Waits for the next event.
+    pub(crate) async fn next(&mut self) -> CallEvent {
+        self.next_within(TIMEOUT)
+            .await
+            .expect("the call responds or ends in time")
     }
 
-    /// What comes next, if it comes in this time.
-    pub(crate) async fn within(&mut self, patience: Duration) -> Option<Got> {
-        Some(
-            match timeout(patience, self.answers.message()).await.ok()? {
-                Ok(Some(message)) => Got::Message(message),
-                Ok(None) => Got::Ended(Ended(0, String::new())),
-                Err(status) => Got::Ended(Ended(status.code().into(), status.message().to_owned())),
-            },
-        )
+    /// Returns the next event, or `None` if there is none within `limit`.
+    pub(crate) async fn next_within(&mut self, limit: Duration) -> Option<CallEvent> {
+        Some(match timeout(limit, self.responses.message()).await.ok()? {
+            Ok(Some(message)) => CallEvent::Message(message),
+            Ok(None) => CallEvent::Closed(CallStatus(0, String::new())),
+            Err(status) => CallEvent::Closed(CallStatus(
+                status.code().into(),
+                status.message().to_owned(),
+            )),
+        })
     }
 
-    /// What comes next, if it comes at once.
-    pub(crate) async fn soon(&mut self) -> Option<Got> {
-        self.within(SILENCE).await
+    /// Returns the next event if one arrives almost immediately.
+    pub(crate) async fn try_next(&mut self) -> Option<CallEvent> {
+        self.next_within(SILENCE).await
     }
 
-    /// The next answer of Broadcast: status and info.
-    pub(crate) async fn answer(&mut self) -> Result<(i32, String), Ended> {
+    /// Returns the status and info of the next Broadcast response.
+    pub(crate) async fn response(&mut self) -> Result<(i32, String), CallStatus> {
         match self.next().await {
-            Got::Message(message) => {
-                let answer = BroadcastResponse::decode(message).unwrap();
-                Ok((answer.status, answer.info))
+            CallEvent::Message(message) => {
+                let response = BroadcastResponse::decode(message).unwrap();
+                Ok((response.status, response.info))
             }
-            Got::Ended(ended) => Err(ended),
+            CallEvent::Closed(ended) => Err(ended),
         }
     }
 
-    /// The next answer of Deliver: a block or a status.
-    pub(crate) async fn delivery(&mut self) -> Result<Delivery, Ended> {
+    /// Returns the next Deliver response.
+    pub(crate) async fn delivery(&mut self) -> Result<Delivery, CallStatus> {
         match self.next().await {
-            Got::Message(message) => Ok(Delivery::read(message)),
-            Got::Ended(ended) => Err(ended),
+            CallEvent::Message(message) => Ok(Delivery::read(message)),
+            CallEvent::Closed(ended) => Err(ended),
         }
     }
 
-    /// The next answer of Deliver, which must be a block.
+    /// Returns the next Deliver response, which must be a block.
     pub(crate) async fn block(&mut self) -> StoredBlock {
         match self.delivery().await {
             Ok(Delivery::Block(block)) => block,
@@ -256,7 +251,7 @@ impl Call {
     }
 }
 
-/// An answer of Deliver.
+/// A Deliver response.
 #[derive(Debug)]
 pub(crate) enum Delivery {
     Block(StoredBlock),

@@ -1,4 +1,4 @@
-//! HTTP by hand: what was recorded is sent as it is, and every header of the answer can be seen.
+//! A minimal HTTP client that sends recorded requests unchanged and exposes every response header.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::calls::ROOTS;
-use super::{Identity, PATIENCE, fixture};
+use super::{Identity, TIMEOUT, fixture};
 
 /// Separates the parts of recorded forms.
 const BOUNDARY: &str = "fixture-boundary-0123456789";
@@ -22,16 +22,16 @@ const BOUNDARY: &str = "fixture-boundary-0123456789";
 /// Where the participation API lives.
 const CHANNELS: &str = "/participation/v1/channels";
 
-/// An answer.
 #[derive(Debug, Clone)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
-    /// By names in lower case.
+    /// Keyed by lower-case name.
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) body: String,
 }
 
-/// TLS towards an orderer, with or without a certificate of one's own, for one of these protocols.
+/// Returns a TLS connector for an orderer, with an optional client certificate and the given ALPN
+/// protocols.
 pub(crate) fn connector(identity: Option<&Identity>, protocols: &[&[u8]]) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     let pem = fs::read(fixture(ROOTS)).unwrap();
@@ -57,14 +57,14 @@ pub(crate) fn connector(identity: Option<&Identity>, protocols: &[&[u8]]) -> Tls
     TlsConnector::from(Arc::new(config))
 }
 
-/// An HTTP or HTTPS port of an orderer, and who comes there.
-pub(crate) struct Door {
+/// A client for one HTTP or HTTPS port of an orderer.
+pub(crate) struct HttpClient {
     port: u16,
     tls: Option<TlsConnector>,
 }
 
-impl Door {
-    /// HTTPS.
+impl HttpClient {
+    /// Creates an HTTPS client.
     pub(crate) fn new(port: u16, identity: Option<Identity>) -> Self {
         Self {
             port,
@@ -72,30 +72,30 @@ impl Door {
         }
     }
 
-    /// Plain HTTP.
+    /// Creates a plain HTTP client.
     pub(crate) fn plain(port: u16) -> Self {
         Self { port, tls: None }
     }
 
-    /// One request on a connection of its own.
-    pub(crate) async fn ask(
+    /// Sends one request on a new connection.
+    pub(crate) async fn request(
         &self,
         method: &str,
         path: &str,
         headers: &[(String, String)],
         body: &[u8],
-    ) -> Answer {
-        self.try_ask(method, path, headers, body).await.unwrap()
+    ) -> HttpResponse {
+        self.try_request(method, path, headers, body).await.unwrap()
     }
 
-    /// The same where the connection may fail.
-    pub(crate) async fn try_ask(
+    /// Like [`Self::signed_request`], but returns I/O errors instead of panicking.
+    pub(crate) async fn try_request(
         &self,
         method: &str,
         path: &str,
         headers: &[(String, String)],
         body: &[u8],
-    ) -> io::Result<Answer> {
+    ) -> io::Result<HttpResponse> {
         let work = async {
             let socket = TcpStream::connect(("127.0.0.1", self.port)).await?;
             match &self.tls {
@@ -107,15 +107,15 @@ impl Door {
                 }
             }
         };
-        timeout(PATIENCE, work)
+        timeout(TIMEOUT, work)
             .await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 
     /// Joins a channel with this block.
-    pub(crate) async fn join(&self, block: &[u8]) -> Answer {
+    pub(crate) async fn join(&self, block: &[u8]) -> HttpResponse {
         let (header, body) = form(&[("config-block", Some("join.block"), block)]);
-        self.ask("POST", CHANNELS, &[header], &body).await
+        self.request("POST", CHANNELS, &[header], &body).await
     }
 }
 
@@ -146,7 +146,7 @@ async fn exchange(
     path: &str,
     headers: &[(String, String)],
     body: &[u8],
-) -> io::Result<Answer> {
+) -> io::Result<HttpResponse> {
     let mut request = format!(
         "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n",
         body.len()
@@ -156,7 +156,7 @@ async fn exchange(
     }
     request.push_str("\r\n");
     socket.write_all(request.as_bytes()).await?;
-    // Who answers before it has read everything may close the connection under us; the answer counts.
+    // The server may respond and close the connection before it has read the whole body.
     let _ = socket.write_all(body).await;
     let _ = socket.flush().await;
     let mut received = Vec::new();
@@ -164,7 +164,7 @@ async fn exchange(
     read(&received).ok_or_else(|| ended.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()))
 }
 
-fn read(received: &[u8]) -> Option<Answer> {
+fn read(received: &[u8]) -> Option<HttpResponse> {
     let text = String::from_utf8_lossy(received);
     let (head, body) = text.split_once("\r\n\r\n")?;
     let mut lines = head.split("\r\n");
@@ -181,7 +181,7 @@ fn read(received: &[u8]) -> Option<Answer> {
     } else {
         body.to_owned()
     };
-    Some(Answer {
+    Some(HttpResponse {
         status,
         headers,
         body,

@@ -10,19 +10,21 @@ use quorate_testkit::ports::free_port;
 use quorate_testkit::test_dir::{TestDir, create_log};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Door, Identity, fixture, until};
+use super::{HttpClient, Identity, fixture, until};
 
-/// The text that says that every listener accepts.
+/// The log message that shows that all listeners accept connections.
 const READY: &str = "Beginning to serve requests";
 
-/// The file for standard output. Nothing comes there: scripts read the log from standard error.
+/// The file for standard output. It must stay empty, because scripts read the log from standard
+/// error.
 const OUTPUT: &str = "stdout.log";
 
-/// The ports of consenters in the recorded channels: orderer0 listens at the first, orderer1 at the second.
+/// The ports of consenters in the recorded channels: orderer0 listens at the first, orderer1 at the
+/// second.
 const FIRST_PORT: u16 = 21050;
 const PORTS_PER_ORDERER: u16 = 10;
 
-/// An orderer that does not run yet, or not any more: the directory stays.
+/// The directory and configuration of an orderer that is not running.
 pub(crate) struct Node {
     number: usize,
     directory: TestDir,
@@ -34,19 +36,20 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Orderer `number` of the fixtures at ports that are free, and stay so while it does not run.
-    pub(crate) fn anywhere(number: usize) -> Self {
+    /// Creates fixture orderer `number` on free ports, which stay reserved while it is stopped.
+    pub(crate) fn on_free_ports(number: usize) -> Self {
         Self::at(number, free_port(), free_port(), free_port())
     }
 
-    /// Orderer `number` where the recorded channels say that it listens. The test must hold `RecordedPorts`.
+    /// Orderer `number` where the recorded channels say that it listens. The test must hold
+    /// `RecordedPorts`.
     pub(crate) fn recorded(number: usize) -> Self {
         let general = FIRST_PORT + PORTS_PER_ORDERER * u16::try_from(number).unwrap();
         Self::at(number, general, general + 4, general + 3)
     }
 
     fn at(number: usize, general: u16, admin: u16, operations: u16) -> Self {
-        let tls = Self::folder_of(number).join("tls");
+        let tls = Self::crypto_dir(number).join("tls");
         Self {
             number,
             directory: TestDir::new().unwrap(),
@@ -58,13 +61,13 @@ impl Node {
         }
     }
 
-    fn folder_of(number: usize) -> PathBuf {
+    fn crypto_dir(number: usize) -> PathBuf {
         fixture(&format!(
             "crypto/ordererOrganizations/orderer.test/orderers/orderer{number}.orderer.test"
         ))
     }
 
-    /// With a key of orderer.yaml set through the environment, as `ORDERER_…`.
+    /// Overrides a key of orderer.yaml with an `ORDERER_…` environment variable.
     #[must_use]
     pub(crate) fn with(mut self, key: &str, value: impl Into<String>) -> Self {
         self.set(key, value);
@@ -76,23 +79,22 @@ impl Node {
         self.overrides.push((key.to_owned(), value.into()));
     }
 
-    /// From now on with the TLS pair `crypto/special/<name>`.
-    pub(crate) fn show(&mut self, name: &str) {
-        let folder = fixture(&format!("crypto/special/{name}"));
-        self.tls = (folder.join("server.crt"), folder.join("server.key"));
+    /// Uses the TLS certificate and key in `crypto/special/<name>` from the next start.
+    pub(crate) fn use_tls_pair(&mut self, name: &str) {
+        let dir = fixture(&format!("crypto/special/{name}"));
+        self.tls = (dir.join("server.crt"), dir.join("server.key"));
     }
 
-    /// Where everything of this orderer is kept.
     pub(crate) fn path(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Where clients and other orderers will call.
+    /// Returns the gRPC port.
     pub(crate) fn port(&self) -> u16 {
         self.general
     }
 
-    /// Begins with this block of a system channel.
+    /// Configures `block` as the system channel's bootstrap block.
     pub(crate) fn bootstrap(&mut self, block: &[u8]) {
         let file = self.path().join("bootstrap.block");
         fs::write(&file, block).unwrap();
@@ -101,7 +103,7 @@ impl Node {
     }
 
     fn configuration(&self) -> String {
-        let own = Self::folder_of(self.number);
+        let own = Self::crypto_dir(self.number);
         let (certificate, key) = (self.tls.0.display(), self.tls.1.display());
         let roots = own.join("tls/ca.crt");
         let (roots, msp) = (roots.display(), own.join("msp"));
@@ -172,8 +174,8 @@ ChannelParticipation:
         orderer
     }
 
-    /// Starts the process, which is expected to end by itself; what it said.
-    pub(crate) async fn fails(self) -> String {
+    /// Starts the process, which must fail, and returns its log.
+    pub(crate) async fn expect_failure(self) -> String {
         let mut orderer = self.spawn();
         let status = until("the process ends", async || {
             orderer.child.try_wait().unwrap()
@@ -183,8 +185,8 @@ ChannelParticipation:
         orderer.log()
     }
 
-    /// Starts the process and kills it a little later, whatever it has come to.
-    pub(crate) async fn dies_after(self, time: Duration) -> Self {
+    /// Starts the process and kills it after `time`.
+    pub(crate) async fn kill_after(self, time: Duration) -> Self {
         let orderer = self.spawn();
         tokio::time::sleep(time).await;
         orderer.kill()
@@ -224,22 +226,23 @@ pub(crate) struct Orderer {
 
 impl Orderer {
     fn node(&self) -> &Node {
-        self.node.as_ref().expect("it is taken at the end only")
+        self.node
+            .as_ref()
+            .expect("the node is only taken when the orderer is consumed")
     }
 
-    /// Where clients and other orderers call.
+    /// Returns the gRPC port.
     pub(crate) fn port(&self) -> u16 {
         self.node().general
     }
 
-    /// Where its files are.
     pub(crate) fn path(&self) -> &Path {
         self.node().path()
     }
 
     /// The participation API, for the organisation's admin.
-    pub(crate) fn admin(&self) -> Door {
-        Door::new(self.node().admin, Some(Identity::admin()))
+    pub(crate) fn admin(&self) -> HttpClient {
+        HttpClient::new(self.node().admin, Some(Identity::admin()))
     }
 
     /// The participation API's port.
@@ -260,7 +263,7 @@ impl Orderer {
         number.unwrap().trim().parse().unwrap()
     }
 
-    /// What it has written since its start.
+    /// Returns the log since the process started.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
@@ -270,19 +273,19 @@ impl Orderer {
         kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
     }
 
-    /// Asks it to stop and waits for that.
+    /// Sends SIGTERM and checks that the orderer exits cleanly.
     pub(crate) async fn stop(mut self) -> Node {
         self.signal(Signal::TERM);
         let status = until("the orderer stops", async || self.child.try_wait().unwrap()).await;
         let log = self.log();
         assert!(status.success(), "{status}: {log}");
-        assert!(!log.contains("Not everything stopped"), "{log}");
+        assert!(!log.contains("Some tasks had not finished"), "{log}");
         let output = fs::read_to_string(self.path().join(OUTPUT)).unwrap();
         assert_eq!(output, "", "on standard output");
         self.node.take().unwrap()
     }
 
-    /// Kills it, as a power cut would.
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(mut self) -> Node {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
@@ -291,24 +294,23 @@ impl Orderer {
 
     /// Joins a channel with a block of the fixtures.
     pub(crate) async fn join(&self, block: &str) {
-        let answer = self.admin().join(&super::bytes(block)).await;
-        assert_eq!(answer.status, 201, "{block}: {}", answer.body);
+        let response = self.admin().join(&super::bytes(block)).await;
+        assert_eq!(response.status, 201, "{block}: {}", response.body);
     }
 
-    /// What the participation API says of a channel.
+    /// Returns the channel's entry in the participation API.
     pub(crate) async fn describe(&self, channel: &str) -> serde_json::Value {
         let path = format!("/participation/v1/channels/{channel}");
-        let answer = self.admin().ask("GET", &path, &[], b"").await;
-        serde_json::from_str(&answer.body).unwrap_or_default()
+        let response = self.admin().request("GET", &path, &[], b"").await;
+        serde_json::from_str(&response.body).unwrap_or_default()
     }
 
-    /// How many blocks it has.
     pub(crate) async fn height(&self, channel: &str) -> u64 {
         self.describe(channel).await["height"].as_u64().unwrap_or(0)
     }
 
-    /// Waits for as many blocks.
-    pub(crate) async fn reaches(&self, channel: &str, height: u64) {
+    /// Waits until the channel has at least `height` blocks.
+    pub(crate) async fn wait_for_height(&self, channel: &str, height: u64) {
         let what = format!("{channel} has {height} blocks");
         until(&what, async || {
             (self.height(channel).await >= height).then_some(())
@@ -316,13 +318,14 @@ impl Orderer {
         .await;
     }
 
-    /// The Raft id of the channel's leader according to `/readyz`, or 0 if this orderer knows no leader.
+    /// The Raft id of the channel's leader according to `/readyz`, or 0 if this orderer knows no
+    /// leader.
     ///
     /// Returns `None` if the request fails or the orderer is not a consenter of the channel.
     async fn reported_leader(&self, channel: &str) -> Option<u64> {
-        let door = Door::plain(self.operations_port());
-        let answer = door.try_ask("GET", "/readyz", &[], b"").await.ok()?;
-        let report: serde_json::Value = serde_json::from_str(&answer.body).ok()?;
+        let client = HttpClient::plain(self.operations_port());
+        let response = client.try_request("GET", "/readyz", &[], b"").await.ok()?;
+        let report: serde_json::Value = serde_json::from_str(&response.body).ok()?;
         report["channels"][channel]["leader"].as_u64()
     }
 
@@ -334,22 +337,24 @@ impl Orderer {
         .await
     }
 
-    /// Waits until this orderer has no leader and has logged the loss of the leader with Raft id `leader`.
+    /// Waits until this orderer has no leader and has logged the loss of the leader with Raft id
+    /// `leader`.
     ///
-    /// The log line alone is not sufficient, because an earlier election may have produced the same line.
-    pub(crate) async fn loses_leader(&self, channel: &str, leader: u64) {
+    /// The log line alone is not sufficient, because an earlier election may have produced the same
+    /// line.
+    pub(crate) async fn wait_for_leader_loss(&self, channel: &str, leader: u64) {
         until(&format!("{channel} has no leader"), async || {
             (self.reported_leader(channel).await == Some(0)).then_some(())
         })
         .await;
-        self.says(&format!("Raft leader changed: {leader} -> 0"))
+        self.wait_for_log(&format!("Raft leader changed: {leader} -> 0"))
             .await;
     }
 
     /// Waits for a text in the log.
-    pub(crate) async fn says(&self, words: &str) {
-        let what = format!("the log says `{words}`");
-        until(&what, async || self.log().contains(words).then_some(())).await;
+    pub(crate) async fn wait_for_log(&self, fragment: &str) {
+        let what = format!("the log contains `{fragment}`");
+        until(&what, async || self.log().contains(fragment).then_some(())).await;
     }
 }
 

@@ -1,4 +1,4 @@
-//! The recorded samples, and how answers are compared with them.
+//! Loads the recordings and compares responses with them.
 
 use std::fs;
 use std::path::PathBuf;
@@ -23,17 +23,16 @@ pub(crate) fn bytes(path: &str) -> Bytes {
         .into()
 }
 
-/// A fixture of JSON.
-pub(crate) fn fixtures(path: &str) -> Value {
+pub(crate) fn json_fixture(path: &str) -> Value {
     serde_json::from_slice(&bytes(path)).unwrap()
 }
 
-/// A text in a case; empty where there is none.
+/// Returns a string field of a case, or an empty string if it is missing.
 pub(crate) fn text<'a>(case: &'a Value, key: &str) -> &'a str {
     case[key].as_str().unwrap_or_default()
 }
 
-/// Whether two texts say the same. What follows one of these marks is the words of a library of Go's.
+/// Compares a message with the recorded one, ignoring any suffix that comes from a Go library.
 pub(crate) fn same_text(got: &str, recorded: &str) -> bool {
     const FOREIGN: &[&str] = &[
         "proto:",

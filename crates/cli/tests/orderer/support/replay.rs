@@ -1,11 +1,13 @@
-//! Replays a recorded case of Broadcast or Deliver and says what was answered otherwise.
+//! Replays a recorded Broadcast or Deliver case and reports the differences.
 
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::{Call, Delivery, Ended, Got, Line, PATIENCE, bytes, same_text, text};
+use super::{
+    Call, CallEvent, CallStatus, Delivery, GrpcConnection, TIMEOUT, bytes, same_text, text,
+};
 
-/// What a case answered otherwise than recorded; empty if nothing.
+/// Descriptions of the responses that differ from the recording.
 pub(crate) type Differences = Vec<String>;
 
 /// The requests of a case of `statuses.json`.
@@ -28,14 +30,14 @@ pub(crate) fn cases<'a>(recorded: &'a Value, kind: &str, setup: &str) -> Vec<&'a
     cases
 }
 
-/// Sends the requests of a Broadcast case and compares the answers and the end.
-pub(crate) async fn broadcast(line: &Line, case: &Value) -> Differences {
-    broadcast_these(line, case, requests(case)).await
+/// Sends the requests of a Broadcast case, and compares the responses and the final status.
+pub(crate) async fn broadcast(line: &GrpcConnection, case: &Value) -> Differences {
+    broadcast_requests(line, case, requests(case)).await
 }
 
-/// The same with other requests than the recorded ones.
-pub(crate) async fn broadcast_these(
-    line: &Line,
+/// Like [`broadcast`], but sends `requests` instead of the recorded ones.
+pub(crate) async fn broadcast_requests(
+    line: &GrpcConnection,
     case: &Value,
     requests: Vec<Bytes>,
 ) -> Differences {
@@ -46,13 +48,13 @@ pub(crate) async fn broadcast_these(
         call.send(request);
     }
     for expected in case["answers"].as_array().unwrap() {
-        match call.answer().await {
+        match call.response().await {
             Ok((status, info)) => {
                 if Some(i64::from(status)) != expected["status"].as_i64()
                     || !same_text(&info, text(expected, "info"))
                 {
                     differences.push(format!(
-                        "{name}: answered {status} `{info}`\n    recorded {} `{}`",
+                        "{name}: got {status} `{info}`\n    recorded {} `{}`",
                         expected["status"],
                         text(expected, "info")
                     ));
@@ -68,10 +70,10 @@ pub(crate) async fn broadcast_these(
     differences
 }
 
-/// Sends the requests of a Deliver case and compares blocks, statuses and the end. `meanwhile` happens when what is
-/// there has been delivered.
+/// Sends the requests of a Deliver case and compares the blocks, statuses and end of the call. Runs
+/// `meanwhile` after the existing blocks have been delivered.
 pub(crate) async fn deliver(
-    line: &Line,
+    line: &GrpcConnection,
     case: &Value,
     meanwhile: Option<impl Future<Output = ()>>,
 ) -> Differences {
@@ -96,14 +98,17 @@ pub(crate) async fn deliver(
         .collect();
     let mut differences = Differences::new();
     while blocks.len() < blocks_expected.len() || statuses.len() < statuses_expected.len() {
-        // A slow orderer can be silent before it has sent the blocks that it already has. Wait for them first.
+        // A slow orderer can be silent before it has sent the blocks that it already has. Wait for
+        // them first.
         if blocks.len() >= stored
             && let Some(happens) = meanwhile.take()
         {
             loop {
-                match call.soon().await {
-                    Some(Got::Message(message)) => note(message, &mut blocks, &mut statuses),
-                    Some(Got::Ended(ended)) => {
+                match call.try_next().await {
+                    Some(CallEvent::Message(message)) => {
+                        record_delivery(message, &mut blocks, &mut statuses)
+                    }
+                    Some(CallEvent::Closed(ended)) => {
                         differences.push(format!("{}: {ended:?} too early", text(case, "name")));
                         return differences;
                     }
@@ -114,8 +119,8 @@ pub(crate) async fn deliver(
             continue;
         }
         match call.next().await {
-            Got::Message(message) => note(message, &mut blocks, &mut statuses),
-            Got::Ended(ended) => {
+            CallEvent::Message(message) => record_delivery(message, &mut blocks, &mut statuses),
+            CallEvent::Closed(ended) => {
                 differences.push(format!(
                     "{}: {ended:?} after blocks {blocks:?} and statuses {statuses:?}",
                     text(case, "name")
@@ -139,14 +144,14 @@ fn numbers(value: &Value) -> Vec<u64> {
     values.iter().filter_map(Value::as_u64).collect()
 }
 
-fn note(message: Bytes, blocks: &mut Vec<u64>, statuses: &mut Vec<i64>) {
+fn record_delivery(message: Bytes, blocks: &mut Vec<u64>, statuses: &mut Vec<i64>) {
     match Delivery::read(message) {
         Delivery::Block(block) => blocks.push(block.number()),
         Delivery::Status(status) => statuses.push(status.into()),
     }
 }
 
-/// Compares what becomes of a call with `stream_after` or `result`.
+/// Checks that the call stays open or ends as recorded in `stream_after` or `result`.
 pub(crate) async fn end(call: &mut Call, case: &Value) -> Option<String> {
     let recorded = case["stream_after"]
         .as_str()
@@ -155,27 +160,27 @@ pub(crate) async fn end(call: &mut Call, case: &Value) -> Option<String> {
     let name = text(case, "name");
     if recorded.starts_with("open") {
         return call
-            .soon()
+            .try_next()
             .await
             .map(|got| format!("{name}: {got:?}, recorded {recorded}"));
     }
-    match call.within(PATIENCE / 3).await {
-        Some(Got::Ended(ended)) => compare_end(&ended, case),
+    match call.next_within(TIMEOUT / 3).await {
+        Some(CallEvent::Closed(ended)) => compare_end(&ended, case),
         other => Some(format!("{name}: {other:?}, recorded {recorded}")),
     }
 }
 
 /// Compares how a call ended with `stream_after` or `result`.
-pub(crate) fn compare_end(Ended(code, words): &Ended, case: &Value) -> Option<String> {
+pub(crate) fn compare_end(CallStatus(code, message): &CallStatus, case: &Value) -> Option<String> {
     let recorded = case["stream_after"]
         .as_str()
         .or_else(|| case["result"].as_str())
         .unwrap();
     let got = match code {
         0 => "closed with gRPC status OK".to_owned(),
-        2 => format!("closed with gRPC status 2 Unknown: {words}"),
-        13 => format!("closed with gRPC status 13 Internal: {words}"),
-        other => format!("closed with gRPC status {other}: {words}"),
+        2 => format!("closed with gRPC status 2 Unknown: {message}"),
+        13 => format!("closed with gRPC status 13 Internal: {message}"),
+        other => format!("closed with gRPC status {other}: {message}"),
     };
     (!same_text(&got, recorded))
         .then(|| format!("{}: {got}\n    recorded {recorded}", text(case, "name")))

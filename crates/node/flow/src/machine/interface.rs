@@ -1,11 +1,11 @@
-//! What goes into the machine and what comes out: plain data.
+//! The inputs, outputs and settings of the flow machine, as plain data.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::Timestamp;
-use quorate_ledger::limits::ENVELOPE_ROOM;
+use quorate_ledger::limits::ENVELOPE_OVERHEAD_BYTES;
 use quorate_ledger::network::NotaryInfo;
 use serde::Serialize;
 
@@ -16,44 +16,47 @@ use crate::journal::{HostRequest, Reply};
 use crate::message::Envelope;
 use crate::trace::FlowTrace;
 
-/// What flows can look up about the network without asking anybody.
+/// A snapshot of the network information that flows can look up without I/O.
 #[derive(Debug, Clone)]
-pub struct Surroundings {
-    /// The party that this node acts for.
+pub struct NetworkView {
+    /// The party on whose behalf this node acts.
     pub me: Party,
-    /// Further identities that this node answers for: a notary service's.
+    /// Additional identities for which this node acts, such as a notary service.
     pub services: Vec<Party>,
-    /// The network map: every party that can be addressed, by legal name.
+    /// The network map: all addressable parties, keyed by legal name.
     pub parties: BTreeMap<X500Name, Party>,
-    /// The nodes that provide a service together, by its name: any of them may be asked.
+    /// The nodes that provide each shared service, keyed by the service's name. A request may go to
+    /// any of these nodes.
     pub providers: BTreeMap<X500Name, Vec<X500Name>>,
-    /// How long a flow waits for a service before it asks another of its nodes.
+    /// The timeout after which a flow fails over to another node of a service.
     pub flow_timeout: FlowTimeout,
-    /// The network's notaries.
+    /// The notaries of the network.
     pub notaries: Vec<NotaryInfo>,
-    /// Hash of the network parameters in force.
+    /// The hash of the current network parameters.
     pub parameters: Option<SecureHash>,
-    /// The largest encoded envelope that leaves this node, in bytes.
+    /// The maximum size of an encoded outgoing envelope, in bytes.
     pub max_message_size: usize,
-    /// The installed contracts and the hashes of their code.
+    /// The code hash of each installed contract, keyed by contract name.
     pub contracts: BTreeMap<String, SecureHash>,
 }
 
-impl Surroundings {
-    /// The identity of this node with that name.
-    pub(super) fn local(&self, name: &X500Name) -> Option<&Party> {
+impl NetworkView {
+    /// Returns this node's own or service identity with the given name.
+    pub(super) fn local_identity(&self, name: &X500Name) -> Option<&Party> {
         std::iter::once(&self.me)
             .chain(&self.services)
             .find(|party| party.name == *name)
     }
 
-    /// The largest payload of one message, in bytes.
+    /// Returns the maximum payload size of a message, in bytes.
     pub(crate) fn max_payload(&self) -> usize {
-        self.max_message_size.saturating_sub(ENVELOPE_ROOM)
+        self.max_message_size
+            .saturating_sub(ENVELOPE_OVERHEAD_BYTES)
     }
 
-    /// The nodes that answer for a party: for a service those that provide it, else itself.
-    pub(crate) fn answering(&self, party: &X500Name) -> Vec<X500Name> {
+    /// Returns the nodes that act for `party`: the providers if it is a shared service, and
+    /// otherwise the party itself.
+    pub(crate) fn nodes_of(&self, party: &X500Name) -> Vec<X500Name> {
         match self.providers.get(party) {
             Some(nodes) if !nodes.is_empty() => nodes.clone(),
             _ => vec![party.clone()],
@@ -81,14 +84,16 @@ impl Surroundings {
     }
 }
 
-/// When a flow that waits for a service (a notary) asks another node of that service.
+/// Controls when a flow that is waiting for a service, such as a notary, fails over to another node
+/// of that service.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FlowTimeout {
-    /// How long it waits the first time, before jitter.
+    /// The timeout of the first attempt, before jitter.
     pub timeout: Duration,
-    /// After so many times the wait grows no more. A request is never given up: it may have been granted already.
+    /// The number of attempts after which the timeout stops growing. The request is never
+    /// abandoned, because it may already have succeeded.
     pub max_restart_count: u32,
-    /// By what the wait is multiplied each time; at least 1.
+    /// The factor by which the timeout grows with each attempt. Values below 1 are treated as 1.
     pub backoff_base: f64,
 }
 
@@ -102,51 +107,52 @@ impl Default for FlowTimeout {
     }
 }
 
-/// The longest wait for a service, whatever the configuration multiplies.
-const LONGEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// The upper limit on the failover timeout, regardless of the configured backoff.
+const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 impl FlowTimeout {
-    /// How long the wait number `attempt` (from 0) lasts. `salt` makes it up to half as long again, so that those who
-    /// lost the same node do not come back together.
-    pub(crate) fn wait(&self, attempt: u32, salt: u8) -> Duration {
-        let growths = attempt.min(self.max_restart_count).min(MAX_GROWTHS);
-        let factor = self.backoff_base.max(1.0).powi(growths as i32);
-        let seconds = self.timeout.as_secs_f64() * factor * (1.0 + 0.5 * f64::from(salt) / 255.0);
+    /// Returns the timeout for the zero-based `attempt`. `jitter` adds up to 50 %, so that flows
+    /// that lost the same node do not all retry at once.
+    pub(crate) fn for_attempt(&self, attempt: u32, jitter: u8) -> Duration {
+        let exponent = attempt.min(self.max_restart_count).min(MAX_BACKOFF_STEPS);
+        let factor = self.backoff_base.max(1.0).powi(exponent as i32);
+        let seconds = self.timeout.as_secs_f64() * factor * (1.0 + 0.5 * f64::from(jitter) / 255.0);
         Duration::try_from_secs_f64(seconds)
-            .map_or(LONGEST_TIMEOUT, |wait| wait.min(LONGEST_TIMEOUT))
+            .map_or(MAX_TIMEOUT, |duration| duration.min(MAX_TIMEOUT))
     }
 }
 
-/// How often and how soon a request of the host is repeated.
+/// The retry and backoff policy for host requests that fail transiently.
 #[derive(Debug, Clone)]
 pub struct RetryPolicy {
-    /// Attempts before the hospital takes over.
+    /// The number of attempts after which the flow is sent to the flow hospital.
     pub attempts: u32,
-    /// The wait after the first failure.
-    pub first: Duration,
-    /// Each further wait is this many percent of the one before.
+    /// The delay after the first failure.
+    pub initial_backoff: Duration,
+    /// Each subsequent delay, as a percentage of the previous delay.
     pub growth_percent: u32,
-    /// The longest wait.
-    pub longest: Duration,
-    /// What is done instead if the device that keeps a private key is out of reach.
+    /// The maximum delay between attempts.
+    pub max_backoff: Duration,
+    /// The policy that applies instead when the HSM that holds a private key is unreachable.
     pub signing: SigningRetries,
 }
 
-/// How often a flow asks again for a signature of a key whose device is out of reach, with the waits of
+/// The retry policy for signing requests while the key's HSM is unreachable. The delays come from
 /// [`RetryPolicy`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SigningRetries {
-    /// Attempts after the first one.
+    /// The number of retries after the first attempt.
     pub retries: u32,
-    /// Then the flow goes to the hospital, where it waits for an operator; otherwise its body gets an error.
-    pub hold: bool,
+    /// If true, a flow that exhausts its retries is sent to the flow hospital. If false, the flow
+    /// body receives an error.
+    pub hospitalise: bool,
 }
 
 impl Default for SigningRetries {
     fn default() -> Self {
         Self {
             retries: 2,
-            hold: false,
+            hospitalise: false,
         }
     }
 }
@@ -155,50 +161,55 @@ impl Default for RetryPolicy {
     fn default() -> Self {
         Self {
             attempts: 10,
-            first: Duration::from_millis(200),
+            initial_backoff: Duration::from_millis(200),
             growth_percent: 180,
-            longest: Duration::from_secs(30),
+            max_backoff: Duration::from_secs(30),
             signing: SigningRetries::default(),
         }
     }
 }
 
-/// From here on the wait has reached any longest one: there is no use in counting on.
-const MAX_GROWTHS: u32 = 64;
+/// Limit on the backoff exponent. By this many steps, any delay has reached its maximum.
+const MAX_BACKOFF_STEPS: u32 = 64;
 
 impl RetryPolicy {
-    pub(super) fn wait_after(&self, failures: u32) -> Duration {
-        let mut wait = self.first;
-        for _ in 1..failures.min(MAX_GROWTHS) {
-            wait = (wait.saturating_mul(self.growth_percent) / 100).min(self.longest);
+    pub(super) fn backoff_after(&self, failures: u32) -> Duration {
+        let mut backoff = self.initial_backoff;
+        for _ in 1..failures.min(MAX_BACKOFF_STEPS) {
+            backoff = (backoff.saturating_mul(self.growth_percent) / 100).min(self.max_backoff);
         }
-        wait
+        backoff
     }
 }
 
-/// Bounds of a machine.
+/// The resource limits of the flow machine.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Flows that have not ended: so many that were started here, beyond which starts are refused,
-    /// and so many that answer peers, beyond which their sessions are held. The two are counted
-    /// apart because flows wait for flows that answer them: started ones must not take their
-    /// places. Of the places for answering, one peer gets no more than there are free ones left:
-    /// alone half of them, and whoever comes later still finds room.
+    /// The maximum number of unfinished flows, applied separately to locally started flows and to
+    /// responder flows.
+    ///
+    /// At the limit, new starts are rejected and new incoming sessions are held. The two kinds are
+    /// counted separately because started flows wait for responders and must not starve them. A
+    /// peer may use no more responder slots than remain free, so a single peer gets at most half
+    /// and other peers can still get a slot.
     pub flows: usize,
-    /// Further places of both kinds for the node's own checks
-    /// ([`standard::is_system`](crate::standard::is_system)), which must work when nothing else does.
+    /// Additional slots, for both started and responder flows, that are reserved for the node's
+    /// system flows ([`standard::is_system`](crate::standard::is_system)). These flows must work
+    /// even when the node is overloaded.
     pub system_flows: usize,
-    /// Messages that wait for a flow in one session; a peer that sends more has it ended. Each session counts for itself,
-    /// so that nobody can talk the flow's other partners down.
-    pub mail_per_session: usize,
-    /// Messages that wait for all flows together. Of these, too, one party gets no more than are left free; whoever
-    /// sends more has the session ended.
+    /// The maximum number of pending messages in one session. If a peer sends more, the session is
+    /// ended. The limit is per session, so a peer cannot crowd out a flow's other counterparties.
+    pub messages_per_session: usize,
+    /// The maximum number of pending messages across all flows. A party may use no more of this
+    /// budget than remains free. If it sends more, the session is ended.
     pub waiting_messages: usize,
-    /// Bytes of messages and of flows that stay in memory while they wait, shared out in the same way. What finds no
-    /// room is read from the store when it is needed.
+    /// The memory budget for pending messages and suspended flows, in bytes. A party may use no
+    /// more of the budget than remains free. Anything that does not fit is reloaded from the store
+    /// on demand.
     pub waiting_bytes: usize,
-    /// Bytes that another party's flows may have in the store: what they have said and nobody has taken yet, and the journals
-    /// of the flows that answer them. Whoever of them says more then has the session ended.
+    /// The storage quota per peer, in bytes. It covers the peer's unconsumed messages and the
+    /// journals of the responder flows that the peer started. Once the quota is reached, a further
+    /// message from the peer's flows ends its session.
     pub peer_bytes: usize,
 }
 
@@ -207,7 +218,7 @@ impl Default for Limits {
         Self {
             flows: 50_000,
             system_flows: 100,
-            mail_per_session: 1_000,
+            messages_per_session: 1_000,
             waiting_messages: 500_000,
             waiting_bytes: 128 * 1024 * 1024,
             peer_bytes: 8 * 1024 * 1024 * 1024,
@@ -215,207 +226,213 @@ impl Default for Limits {
     }
 }
 
-/// What happened.
+/// An input to the flow machine.
 #[derive(Debug)]
 pub enum Event {
-    /// Somebody starts a flow; [`Machine::check_start`](super::Machine::check_start) has allowed
-    /// it.
+    /// Starts a flow. The request must already have passed
+    /// [`Machine::check_start`](super::Machine::check_start).
     Start {
-        /// A new id, which no other flow has.
+        /// A new, unique flow ID.
         flow: FlowId,
-        /// What to run.
+        /// The name, arguments and origin of the flow.
         start: FlowStart,
-        /// Where it belongs, if it is traced.
+        /// The flow's trace context, if the flow is traced.
         trace: Option<FlowTrace>,
-        /// 32 secret, unpredictable bytes.
+        /// 32 secret random bytes that seed the flow's entropy.
         seed: [u8; 32],
     },
-    /// A stored flow is to go on: at start-up, before any message is delivered, or because of
+    /// Resumes a stored flow, either at start-up before any message is delivered, or in response to
     /// [`Action::Load`].
     Restore {
-        /// The flow as stored.
+        /// The stored state of the flow.
         checkpoint: Box<Checkpoint>,
-        /// 32 secret, unpredictable bytes.
+        /// 32 secret random bytes that seed the flow's entropy.
         seed: [u8; 32],
     },
-    /// A message is in the inbox, durably. Each message is delivered once in a machine's life, and
-    /// those of one sender in the order of its queue.
+    /// Delivers a message that is durably stored in the inbox. Each message must be delivered once
+    /// per lifetime of the flow machine, in the order of its sender's queue.
     Deliver {
-        /// Its place there.
+        /// The ID of the message in the inbox.
         inbox: InboxId,
-        /// The message; its sender is authenticated.
+        /// The message. Its sender has been authenticated.
         envelope: Box<Envelope>,
-        /// 32 secret, unpredictable bytes, for the flow that it may start.
+        /// 32 secret random bytes that seed the responder flow, if the message starts one.
         seed: [u8; 32],
     },
-    /// The answer to [`Action::Load`] if the flow could not be read.
+    /// Reports that an [`Action::Load`] could not read the flow from the store.
     NotRestored {
-        /// The flow.
+        /// The ID of the flow that could not be loaded.
         flow: FlowId,
-        /// Why.
+        /// The reason for the failure.
         reason: String,
     },
-    /// The answer to [`Action::Fetch`].
+    /// Reports the result of an [`Action::Fetch`].
     Fetched {
-        /// The flow.
+        /// The ID of the flow that needs the message.
         flow: FlowId,
-        /// The message's place in the inbox.
+        /// The ID of the message in the inbox.
         inbox: InboxId,
-        /// The message, or why it could not be read.
+        /// The message, or the reason why it could not be read.
         result: Result<Box<Envelope>, String>,
     },
-    /// The answer to [`Action::Execute`]: one for each, however long it takes, or the flow never
-    /// asks again.
+    /// Reports the result of an [`Action::Execute`]. Each such action must get exactly one result,
+    /// however long it takes. Otherwise the flow never makes another request.
     HostResult {
-        /// The flow.
+        /// The ID of the flow that made the request.
         flow: FlowId,
-        /// The operation's number.
+        /// The sequence number of the operation.
         sequence: u32,
-        /// The answer.
+        /// The host's reply or error.
         result: Result<Reply, HostError>,
     },
-    /// The flow's last [`Action::Commit`] is durable.
+    /// Reports that the flow's latest [`Action::Commit`] is durable.
     Committed {
-        /// The flow.
+        /// The ID of the flow whose step was committed.
         flow: FlowId,
     },
-    /// The flow's last [`Action::Commit`] was refused and has changed nothing. If it was the first
-    /// of a flow that was started here, there is no such flow any more.
+    /// Reports that the store rejected the flow's latest [`Action::Commit`] and changed nothing. If
+    /// this was the first commit of a locally started flow, the flow is discarded.
     CommitFailed {
-        /// The flow.
+        /// The ID of the flow whose step was rejected.
         flow: FlowId,
-        /// Why.
+        /// The reason for the rejection.
         reason: String,
     },
-    /// Time has passed.
+    /// Fires the timers that are due.
     Tick,
-    /// An operator ends the flow.
+    /// Kills a flow at an operator's request.
     Kill {
-        /// The flow.
+        /// The ID of the flow to kill.
         flow: FlowId,
     },
-    /// An operator stops the flow for now.
+    /// Pauses a flow at an operator's request.
     Pause {
-        /// The flow.
+        /// The ID of the flow to pause.
         flow: FlowId,
     },
-    /// An operator lets a paused or hospitalised flow go on.
+    /// Resumes a paused or hospitalised flow at an operator's request.
     Retry {
-        /// The flow.
+        /// The ID of the flow to resume.
         flow: FlowId,
     },
 }
 
-/// What is to be done. Actions for one flow are carried out in order.
+/// An output of the flow machine, for the caller to carry out. The actions of each flow must be
+/// carried out in order.
 #[derive(Debug, PartialEq)]
 pub enum Action {
-    /// Make this durable, whole or not at all, then send what it sends.
+    /// Commit the step atomically, and then send its outgoing messages.
     Commit(Box<StepCommit>),
-    /// Remove a message from the inbox, and send the reply if there is one, in one commit.
+    /// Delete a message from the inbox and queue the optional reply, in a single commit.
     Discard {
-        /// The message.
+        /// The ID of the inbox message to delete.
         inbox: InboxId,
-        /// The reply.
+        /// The message to send back to the sender, if any.
         reply: Option<Box<Envelope>>,
     },
-    /// Answer a flow's request.
+    /// Perform a flow's host request and report the result with [`Event::HostResult`].
     Execute {
-        /// The flow.
+        /// The ID of the flow that makes the request.
         flow: FlowId,
-        /// The operation's number: with the flow's id, the identity of the request.
+        /// The sequence number of the operation. Together with the flow ID, it forms the request's
+        /// idempotency key.
         sequence: u32,
-        /// The request.
+        /// The request to perform.
         request: HostRequest,
     },
-    /// Read the flow from the store and send [`Event::Restore`], or [`Event::NotRestored`].
+    /// Load the flow from the store and report the result with [`Event::Restore`] or
+    /// [`Event::NotRestored`].
     Load {
-        /// The flow.
+        /// The ID of the flow to load.
         flow: FlowId,
     },
-    /// Read a message from the inbox and send [`Event::Fetched`].
+    /// Load a message from the inbox and report the result with [`Event::Fetched`].
     Fetch {
-        /// The flow that wants it.
+        /// The ID of the flow that needs the message.
         flow: FlowId,
-        /// The message's place there.
+        /// The ID of the message in the inbox.
         inbox: InboxId,
     },
 }
 
-/// Why a flow cannot be started.
+/// The reason why a request to start a flow was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StartRefused {
-    /// No such flow.
+pub enum FlowStartError {
+    /// No flow with this name can be started by clients.
     #[error(
-        "no installed application has a flow '{class}' that clients may start; the flows are: \
-         {known}"
+        "no installed application has a flow '{class}' that clients may start; available \
+         flows: {known}"
     )]
     UnknownFlow {
-        /// What was asked for.
+        /// The requested flow name.
         class: String,
-        /// The startable ones.
+        /// A comma-separated list of the flows that clients may start.
         known: String,
     },
-    /// The arguments are not the flow's.
-    #[error("arguments of flow {class}: {reason}")]
-    BadArguments {
-        /// The flow.
+    /// The arguments do not match the flow's fields.
+    #[error("invalid arguments for flow {class}: {reason}")]
+    InvalidArguments {
+        /// The requested flow name.
         class: String,
-        /// What the decoder said.
+        /// The deserialisation error.
         reason: String,
     },
-    /// The node is draining.
-    #[error("the node is in draining mode and starts no flows; try again when it is off")]
+    /// The node is in draining mode.
+    #[error(
+        "the node is in draining mode and does not start new flows; try again when draining \
+         mode is disabled"
+    )]
     Draining,
-    /// Too many flows are running.
-    #[error("{limit} flows are running, the most that this node runs at a time; try again later")]
+    /// The limit on concurrent flows is reached.
+    #[error("the node has reached its limit of {limit} running flows; try again later")]
     Busy {
-        /// The bound.
+        /// The maximum number of concurrent flows.
         limit: usize,
     },
 }
 
-/// A request of a flow that has failed for now, see [`RetryPolicy`].
+/// The retry status of a flow's host request that has failed transiently. See [`RetryPolicy`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Setback {
-    /// The kind of operation.
+pub struct TransientFailure {
+    /// The kind of operation that failed.
     pub operation: &'static str,
-    /// What went wrong the last time.
+    /// The error from the most recent attempt.
     pub reason: String,
-    /// How often it has failed.
+    /// The number of failed attempts so far.
     pub failures: u32,
-    /// When it failed first.
+    /// The time of the first failure.
     pub since: Timestamp,
-    /// When it is tried again; `None` while it is being tried.
+    /// The time of the next attempt, or `None` while an attempt is in progress.
     pub next_attempt: Option<Timestamp>,
 }
 
-/// A flow as operators see it.
+/// A summary of an unfinished flow, for operators.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct FlowView {
-    /// The flow.
+    /// The ID of the flow.
     pub flow: FlowId,
-    /// Its registered name.
+    /// The registered name of the flow.
     pub class: String,
-    /// The client's name for the request.
+    /// The idempotency key that the client supplied with the start request.
     pub client_id: Option<ClientId>,
-    /// Who asked for it.
+    /// The client, peer or service that started the flow.
     pub origin: Origin,
-    /// Where it stands.
+    /// The current status of the flow.
     pub status: FlowStatus,
-    /// The progress step that it named last.
+    /// The last progress step that the flow reported.
     pub progress: Option<String>,
-    /// What it waits for.
+    /// A description of the message, timer or request that the flow is waiting for.
     pub waiting_for: Option<String>,
-    /// When it was started.
+    /// The time at which the flow was started.
     pub started_at: Timestamp,
-    /// Since when it has been where it is.
+    /// The time at which the flow entered its current state.
     pub since: Timestamp,
-    /// Why it is in the hospital.
-    pub ailment: Option<String>,
-    /// How often it has been admitted without getting on in between.
-    pub visits: u32,
-    /// The operation that it waits for has failed, and is repeated by itself.
-    pub setback: Option<Setback>,
-    /// The parties it has open sessions with.
+    /// The reason why the flow is in the flow hospital, if it is.
+    pub hospital_reason: Option<String>,
+    /// The number of times the flow has been hospitalised without making progress in between.
+    pub admissions: u32,
+    /// Present if the flow's pending operation has failed and is being retried automatically.
+    pub transient_failure: Option<TransientFailure>,
+    /// The parties with which the flow has open sessions.
     pub peers: Vec<X500Name>,
 }

@@ -1,30 +1,35 @@
-//! The machine that runs all flows of a node: events in, actions out.
+//! The flow machine: a deterministic state machine that runs all flows of a node.
 //!
-//! The owner calls [`Machine::handle`] with the time and an [`Event`], and carries out the
-//! [`Action`]s that come back, in order. For every [`Action::Commit`] it answers, when the commit
-//! is durable, with [`Event::Committed`] (or [`Event::CommitFailed`]); until then that flow does
-//! nothing else. Messages of a step leave only after its commit, so a step that never became
-//! durable was never seen by anybody. [`Machine::next_wakeup`] tells when to send
+//! The caller passes the current time and an [`Event`] to [`Machine::handle`], and carries out the
+//! returned [`Action`]s in order. For each [`Action::Commit`], the caller reports
+//! [`Event::Committed`] once the commit is durable, or [`Event::CommitFailed`]. The flow makes no
+//! progress until then. A step's messages are sent only after its commit, so an uncommitted step is
+//! never visible to peers. [`Machine::next_wakeup`] returns the time at which to send
 //! [`Event::Tick`].
 //!
-//! Hospital rules. A request of the host that fails for now is repeated with back-off; after
-//! [`RetryPolicy::attempts`] the flow is hospitalised. So is a flow whose code panics, is not
-//! deterministic, asks for care itself, or whose step the store refused. A hospitalised flow
-//! keeps its durable state, loses only the step that failed, receives its messages, and waits for
-//! a retry or a kill; a restart of the node retries it. One that cannot even be read is held the
-//! same way and keeps nobody else from starting; its messages wait for it.
+//! # Flow hospital
 //!
-//! Memory has its bounds, and they cost nobody a message: what finds no room waits where it is
-//! durable. A message is then read from the inbox when its flow takes it ([`Action::Fetch`]), and a
-//! waiting flow's body is dropped, and made anew when what it waits for has come
+//! A host request that fails transiently is retried with backoff, and the flow is hospitalised
+//! after [`RetryPolicy::attempts`] attempts. A flow is also hospitalised if its code panics, is not
+//! deterministic or requests an operator, or if the store rejects its step. A hospitalised flow
+//! keeps its durable state, loses only the failed step, and continues to queue incoming messages
+//! until it is retried or killed. Restarting the node retries it. A flow with an unreadable
+//! checkpoint is held in the same way, with its messages, and does not prevent other flows from
+//! starting.
+//!
+//! # Memory limits
+//!
+//! Exceeding the memory budget never loses a message, because evicted data remains in the store. An
+//! evicted message is loaded from the inbox when its flow consumes it ([`Action::Fetch`]). The body
+//! of a suspended flow is dropped, and rebuilt by replay when the flow is ready to continue
 //! ([`Action::Load`]).
 //!
-//! Where to start reading: [`Event`] and [`Action`] in `interface`, then `step` (how a flow gets
-//! on), `mail` (what becomes of messages), `care` (what stops a flow and sets it going again).
+//! Start reading at [`Event`] and [`Action`]. The submodules cover step execution, message routing
+//! and the flow hospital.
 
-mod care;
+mod hospital;
 mod interface;
-mod mail;
+mod messages;
 mod run;
 mod step;
 
@@ -34,73 +39,77 @@ use std::sync::{Arc, Mutex};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 
-use crate::cell::Cell;
+use crate::budget::MemoryBudget;
 use crate::commit::{Checkpoint, FlowStart, FlowStatus, Origin};
 use crate::context::Context;
 use crate::ids::{FlowId, SessionId};
 use crate::journal::Entry;
 use crate::message::Owner;
 use crate::registry::{Body, FlowRegistry};
-use crate::room::Room;
 use crate::standard;
+use crate::state::FlowState;
 use crate::trace::FlowTrace;
 
 pub use interface::{
-    Action, Event, FlowTimeout, FlowView, Limits, RetryPolicy, Setback, SigningRetries,
-    StartRefused, Surroundings,
+    Action, Event, FlowStartError, FlowTimeout, FlowView, Limits, NetworkView, RetryPolicy,
+    SigningRetries, TransientFailure,
 };
-use mail::{Conversation, Held};
-use run::{Active, Base, Header, Run, lock, read_journal};
+use messages::{DeliveryQueue, HeldSessions};
+use run::{ActiveFlow, DurableHeader, FlowHeader, FlowRun, decode_journal, lock};
 
-/// The flows of one node.
+/// The deterministic state machine that runs all flows of a node.
 pub struct Machine {
     registry: Arc<FlowRegistry>,
-    surroundings: Arc<Surroundings>,
+    network: Arc<NetworkView>,
     owner: Owner,
     limits: Limits,
     retries: RetryPolicy,
-    runs: BTreeMap<FlowId, Run>,
-    census: Census,
-    /// How many flows there are of each kind that has places of its own.
-    places: Places,
-    /// How many of the flows have a checkpoint that cannot be read.
+    runs: BTreeMap<FlowId, FlowRun>,
+    counts: FlowCounts,
+    /// The number of slots in use for each category of flow.
+    slots: SlotUsage,
+    /// The number of flows whose checkpoint is unreadable.
     unreadable: usize,
-    /// Which flow a session's messages go to; the flag tells whether it is the initiator.
+    /// Maps each session to the flow that receives its messages. The flag is true if that flow is
+    /// the initiator.
     routes: BTreeMap<(SessionId, bool), FlowId>,
     timers: Timers,
-    held: Held,
-    /// Bytes that are in memory while they wait.
-    room: Room,
-    /// Messages that wait.
-    seats: Room,
-    /// Bytes in the store because of other parties' flows. There is no end to them in all, but one for each party.
-    shelves: Room,
-    ghosts: Ghosts,
+    held: HeldSessions,
+    /// The memory used by pending messages and suspended flows, in bytes.
+    memory_budget: MemoryBudget,
+    /// The budget for the number of pending messages.
+    message_budget: MemoryBudget,
+    /// The bytes stored on behalf of each peer's flows. There is a quota per peer but no overall
+    /// limit.
+    storage_usage: MemoryBudget,
+    tombstones: Tombstones,
     draining: bool,
-    /// Not all messages that were in the inbox have been delivered yet.
-    taking_up: bool,
+    /// True until all messages that were in the inbox at start-up have been delivered.
+    replaying_inbox: bool,
 }
 
-/// Flows that ended while they were being read from the store once more: what was read must not
-/// bring them back.
+/// Tombstones for flows that finished while a load from the store was outstanding, each with the
+/// number of outstanding loads. They prevent a stale load from resurrecting the flow.
 #[derive(Default)]
-struct Ghosts(BTreeMap<FlowId, u32>);
+struct Tombstones(BTreeMap<FlowId, u32>);
 
-impl Ghosts {
-    /// As reading may fail, some never come.
-    const MOST: usize = 1_000;
+impl Tombstones {
+    /// Maximum number of tombstones. A load may fail without a result, so some tombstones are never
+    /// consumed.
+    const MAX_ENTRIES: usize = 1_000;
 
-    fn expect(&mut self, flow: FlowId, loads: u32) {
+    fn insert(&mut self, flow: FlowId, loads: u32) {
         if loads > 0 {
             self.0.insert(flow, loads);
         }
-        while self.0.len() > Self::MOST {
+        while self.0.len() > Self::MAX_ENTRIES {
             self.0.pop_first();
         }
     }
 
-    /// Whether what was read is of a flow that has ended meanwhile.
-    fn laid(&mut self, flow: FlowId) -> bool {
+    /// Accounts for one completed load of `flow`. Returns true if the flow has a tombstone, in
+    /// which case the load's result must be ignored.
+    fn consume(&mut self, flow: FlowId) -> bool {
         let Some(loads) = self.0.get_mut(&flow) else {
             return false;
         };
@@ -112,32 +121,33 @@ impl Ghosts {
     }
 }
 
-/// How many flows there are of each kind that has places of its own, so that none can take the others'.
+/// The number of flows in each category. Each category has its own limit, so that it cannot starve
+/// the others.
 #[derive(Default)]
-struct Places {
+struct SlotUsage {
     started: usize,
-    answering: usize,
+    responders: usize,
     system_started: usize,
-    system_answering: usize,
-    /// Of the answering ones, those for each other party.
+    system_responders: usize,
+    /// The number of responder flows for each peer.
     peers: BTreeMap<X500Name, usize>,
 }
 
-impl Places {
-    fn of(&mut self, run: &Run) -> &mut usize {
-        match (run.answers(), standard::is_system(&run.start.class)) {
+impl SlotUsage {
+    fn counter_for(&mut self, run: &FlowRun) -> &mut usize {
+        match (run.is_responder(), standard::is_system(&run.start.class)) {
             (false, false) => &mut self.started,
             (false, true) => &mut self.system_started,
-            (true, false) => &mut self.answering,
-            (true, true) => &mut self.system_answering,
+            (true, false) => &mut self.responders,
+            (true, true) => &mut self.system_responders,
         }
     }
 
-    fn of_peer(&self, peer: &X500Name) -> usize {
+    fn used_by(&self, peer: &X500Name) -> usize {
         self.peers.get(peer).copied().unwrap_or_default()
     }
 
-    fn leave(&mut self, peer: &X500Name) {
+    fn release_peer_slot(&mut self, peer: &X500Name) {
         if let Some(count) = self.peers.get_mut(peer) {
             *count -= 1;
             if *count == 0 {
@@ -147,123 +157,127 @@ impl Places {
     }
 }
 
-/// How many flows stand where, kept up to date with every change.
+/// The number of flows in each status, maintained incrementally.
 #[derive(Default)]
-struct Census([usize; FlowStatus::ALL.len()]);
+struct FlowCounts([usize; FlowStatus::ALL.len()]);
 
-impl Census {
-    fn enter(&mut self, status: FlowStatus) {
+impl FlowCounts {
+    fn increment(&mut self, status: FlowStatus) {
         self.0[status as usize] += 1;
     }
 
-    fn leave(&mut self, status: FlowStatus) {
+    fn decrement(&mut self, status: FlowStatus) {
         self.0[status as usize] -= 1;
     }
 
-    fn moves(&mut self, run: &mut Run, to: FlowStatus) {
-        self.leave(run.status);
-        self.enter(to);
+    fn transition(&mut self, run: &mut FlowRun, to: FlowStatus) {
+        self.decrement(run.status);
+        self.increment(to);
         run.status = to;
     }
 }
 
-/// When to look at which flow again; one time for each.
+/// The wake-up times of flows, at most one per flow.
 #[derive(Default)]
 struct Timers(BTreeSet<(Timestamp, FlowId)>);
 
 impl Timers {
-    fn set(&mut self, flow: FlowId, run: &mut Run, at: Option<Timestamp>) {
+    fn set(&mut self, flow: FlowId, run: &mut FlowRun, at: Option<Timestamp>) {
         if run.timer == at {
             return;
         }
-        if let Some(former) = std::mem::replace(&mut run.timer, at) {
-            self.0.remove(&(former, flow));
+        if let Some(previous) = std::mem::replace(&mut run.timer, at) {
+            self.0.remove(&(previous, flow));
         }
         self.0.extend(at.map(|at| (at, flow)));
     }
 }
 
 impl Machine {
-    /// A machine without flows, for the instance `owner`.
+    /// Creates a flow machine with no flows for the node instance `owner`.
     pub fn new(
         registry: Arc<FlowRegistry>,
-        surroundings: Arc<Surroundings>,
+        network: Arc<NetworkView>,
         owner: Owner,
         limits: Limits,
         retries: RetryPolicy,
     ) -> Self {
         Self {
-            room: Room::new(limits.waiting_bytes),
-            seats: Room::new(limits.waiting_messages),
-            shelves: Room::new(usize::MAX),
+            memory_budget: MemoryBudget::new(limits.waiting_bytes),
+            message_budget: MemoryBudget::new(limits.waiting_messages),
+            storage_usage: MemoryBudget::new(usize::MAX),
             registry,
-            surroundings,
+            network,
             owner,
             limits,
             retries,
             runs: BTreeMap::new(),
-            census: Census::default(),
-            places: Places::default(),
+            counts: FlowCounts::default(),
+            slots: SlotUsage::default(),
             unreadable: 0,
             routes: BTreeMap::new(),
             timers: Timers::default(),
-            held: Held::default(),
-            ghosts: Ghosts::default(),
+            held: HeldSessions::default(),
+            tombstones: Tombstones::default(),
             draining: false,
-            taking_up: false,
+            replaying_inbox: false,
         }
     }
 
-    /// Replaces what flows can look up, for operations from now on.
-    pub fn set_surroundings(&mut self, surroundings: Arc<Surroundings>) {
+    /// Replaces the network information that subsequent flow operations use.
+    pub fn set_network_view(&mut self, network: Arc<NetworkView>) {
         for run in self.runs.values_mut() {
             if let Some(active) = &run.active {
-                active.cell().surroundings = Arc::clone(&surroundings);
+                active.state().network = Arc::clone(&network);
             }
         }
-        self.surroundings = surroundings;
+        self.network = network;
     }
 
-    /// Whether new flows are kept from starting; sessions opened by peers wait meanwhile. Those
-    /// that flows of this node open with it are let in: without them it would never be drained.
+    /// Enables or disables draining mode, in which new flows are rejected and sessions opened by
+    /// peers are held. Sessions that local flows open to this node are still accepted, because
+    /// draining could not complete otherwise.
     pub fn set_draining(&mut self, draining: bool) {
         self.draining = draining;
     }
 
-    /// Whether new flows are kept from starting.
+    /// Returns true if the node is in draining mode and starts no new flows.
     pub fn draining(&self) -> bool {
         self.draining
     }
 
-    /// Whether messages of a former life are still to be delivered. Until all of them are, time stands still for flows:
-    /// what one waits for may have come before its patience was over. [`Event::Tick`] lets time go on.
-    pub fn set_taking_up(&mut self, taking_up: bool) {
-        self.taking_up = taking_up;
+    /// Sets whether messages left in the inbox by a previous run of the node are still being
+    /// delivered.
+    ///
+    /// Timers do not fire during this time, because an awaited message may have arrived before its
+    /// timeout expired. Send [`Event::Tick`] afterwards to fire the timers that are due.
+    pub fn set_replaying_inbox(&mut self, replaying_inbox: bool) {
+        self.replaying_inbox = replaying_inbox;
     }
 
-    /// Whether a client may start this flow with these arguments now.
-    pub fn check_start(&self, class: &str, arguments: &str) -> Result<(), StartRefused> {
+    /// Checks that a client may start the flow `class` with these JSON arguments now.
+    pub fn check_start(&self, class: &str, arguments: &str) -> Result<(), FlowStartError> {
         if self.draining {
-            return Err(StartRefused::Draining);
+            return Err(FlowStartError::Draining);
         }
-        let (taken, limit) = match standard::is_system(class) {
-            true => (self.places.system_started, self.limits.system_flows),
-            false => (self.places.started, self.limits.flows),
+        let (used, limit) = match standard::is_system(class) {
+            true => (self.slots.system_started, self.limits.system_flows),
+            false => (self.slots.started, self.limits.flows),
         };
-        if taken >= limit {
-            return Err(StartRefused::Busy { limit });
+        if used >= limit {
+            return Err(FlowStartError::Busy { limit });
         }
         if !self.registry.is_startable(class) {
             let known: Vec<_> = self.registry.startable().collect();
-            return Err(StartRefused::UnknownFlow {
+            return Err(FlowStartError::UnknownFlow {
                 class: class.to_owned(),
                 known: known.join(", "),
             });
         }
-        let probe = self.blank_cell(FlowId::from_bytes([0; 16]), self.header(), [0; 32]);
+        let probe = self.new_flow_state(FlowId::from_bytes([0; 16]), self.new_header(), [0; 32]);
         let ctx = context(&probe, "");
         match self.registry.start(class, ctx, arguments) {
-            Some(Err(reason)) => Err(StartRefused::BadArguments {
+            Some(Err(reason)) => Err(FlowStartError::InvalidArguments {
                 class: class.to_owned(),
                 reason,
             }),
@@ -271,85 +285,85 @@ impl Machine {
         }
     }
 
-    /// When the next [`Event::Tick`] is due.
+    /// Returns the time at which the next [`Event::Tick`] is due.
     pub fn next_wakeup(&self) -> Option<Timestamp> {
-        let (at, _) = self.timers.0.first().filter(|_| !self.taking_up)?;
+        let (at, _) = self.timers.0.first().filter(|_| !self.replaying_inbox)?;
         Some(*at)
     }
 
-    /// Flows that have not ended.
+    /// Returns the number of unfinished flows.
     pub fn len(&self) -> usize {
         self.runs.len()
     }
 
-    /// Whether no flow is left.
+    /// Returns true if there are no unfinished flows.
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
-    /// Messages that wait because no flow may start now.
+    /// Returns the number of messages that are held because their responder flows cannot start yet.
     pub fn held(&self) -> usize {
         self.held.messages()
     }
 
-    /// Bytes of messages and of flows that are in memory while they wait.
+    /// Returns the memory used by pending messages and suspended flows, in bytes.
     pub fn waiting_bytes(&self) -> usize {
-        self.room.taken()
+        self.memory_budget.used()
     }
 
-    /// How many flows stand where.
-    pub fn census(&self) -> BTreeMap<FlowStatus, usize> {
+    /// Returns the number of flows in each status. Statuses with no flows are omitted.
+    pub fn counts(&self) -> BTreeMap<FlowStatus, usize> {
         FlowStatus::ALL
             .into_iter()
-            .map(|status| (status, self.census.0[status as usize]))
+            .map(|status| (status, self.counts.0[status as usize]))
             .filter(|(_, count)| *count > 0)
             .collect()
     }
 
-    /// Every flow that has not ended, as operators see it.
+    /// Returns a summary of every unfinished flow, for operators.
     pub fn views(&self) -> impl Iterator<Item = FlowView> + '_ {
         self.runs.iter().map(|(flow, run)| run.view(*flow))
     }
 
-    /// One flow as operators see it.
+    /// Returns a summary of one unfinished flow, for operators.
     pub fn view(&self, flow: FlowId) -> Option<FlowView> {
         self.runs.get(&flow).map(|run| run.view(flow))
     }
 
-    /// What holds up a flow, if an operation that it waits for has failed for now.
-    pub fn setback(&self, flow: FlowId) -> Option<&Setback> {
-        self.runs.get(&flow)?.setback.as_ref()
+    /// Returns the retry status of a flow whose pending operation has failed transiently.
+    pub fn transient_failure(&self, flow: FlowId) -> Option<&TransientFailure> {
+        self.runs.get(&flow)?.transient_failure.as_ref()
     }
 
-    /// Where a flow belongs, if it is traced.
+    /// Returns the trace context of a flow, if the flow is traced.
     pub fn trace(&self, flow: FlowId) -> Option<FlowTrace> {
         self.runs.get(&flow)?.trace()
     }
 
-    /// The registered name of a flow, and whether it answers another party's.
+    /// Returns the registered name of a flow and whether the flow is a responder.
     pub fn class(&self, flow: FlowId) -> Option<(&str, bool)> {
         let run = self.runs.get(&flow)?;
-        Some((run.start.class.as_str(), run.answers()))
+        Some((run.start.class.as_str(), run.is_responder()))
     }
 
-    /// Applies an event at the time `now`.
+    /// Applies an event at time `now` and returns the actions that the caller must carry out.
     pub fn handle(&mut self, now: Timestamp, event: Event) -> Vec<Action> {
-        let mut out = Vec::new();
+        let mut actions = Vec::new();
         match event {
             Event::Start {
                 flow,
                 start,
                 trace,
                 seed,
-            } => self.on_start(now, flow, start, trace, seed, &mut out),
+            } => self.on_start(now, flow, start, trace, seed, &mut actions),
             Event::Restore { checkpoint, seed } => {
-                self.on_restore(now, *checkpoint, seed, &mut out);
+                self.on_restore(now, *checkpoint, seed, &mut actions);
             }
             Event::Deliver {
                 inbox,
                 envelope,
                 seed,
-            } => self.on_deliver(now, inbox, *envelope, seed, &mut out),
+            } => self.on_deliver(now, inbox, *envelope, seed, &mut actions),
             Event::Fetched {
                 flow,
                 inbox,
@@ -359,27 +373,27 @@ impl Machine {
                 flow,
                 &inbox,
                 result.map(|envelope| *envelope),
-                &mut out,
+                &mut actions,
             ),
             Event::NotRestored { flow, reason } => {
-                self.on_not_restored(now, flow, &reason, &mut out);
+                self.on_not_restored(now, flow, &reason, &mut actions);
             }
             Event::HostResult {
                 flow,
                 sequence,
                 result,
-            } => self.on_host_result(now, flow, sequence, result, &mut out),
-            Event::Committed { flow } => self.on_committed(now, flow, &mut out),
+            } => self.on_host_result(now, flow, sequence, result, &mut actions),
+            Event::Committed { flow } => self.on_committed(now, flow, &mut actions),
             Event::CommitFailed { flow, reason } => {
-                self.on_commit_failed(now, flow, &reason, &mut out);
+                self.on_commit_failed(now, flow, &reason, &mut actions);
             }
-            Event::Tick => self.on_tick(now, &mut out),
-            Event::Kill { flow } => self.on_kill(now, flow, &mut out),
-            Event::Pause { flow } => self.on_pause(now, flow, &mut out),
-            Event::Retry { flow } => self.on_retry(now, flow, &mut out),
+            Event::Tick => self.on_tick(now, &mut actions),
+            Event::Kill { flow } => self.on_kill(now, flow, &mut actions),
+            Event::Pause { flow } => self.on_pause(now, flow, &mut actions),
+            Event::Retry { flow } => self.on_retry(now, flow, &mut actions),
         }
-        self.release_held(now, &mut out);
-        out
+        self.release_held(now, &mut actions);
+        actions
     }
 
     fn on_start(
@@ -389,16 +403,16 @@ impl Machine {
         start: FlowStart,
         trace: Option<FlowTrace>,
         seed: [u8; 32],
-        out: &mut Vec<Action>,
+        actions: &mut Vec<Action>,
     ) {
         if self.runs.contains_key(&flow) {
             return;
         }
-        let mut header = self.header();
+        let mut header = self.new_header();
         header.trace = trace;
-        let base = Base::Known(Box::new(header));
-        self.admit(flow, Run::new(start, base, seed, now));
-        self.build(now, flow, VecDeque::new(), out);
+        let base = DurableHeader::Decoded(Box::new(header));
+        self.register(flow, FlowRun::new(start, base, seed, now));
+        self.start_body(now, flow, VecDeque::new(), actions);
     }
 
     fn on_restore(
@@ -406,7 +420,7 @@ impl Machine {
         now: Timestamp,
         checkpoint: Checkpoint,
         seed: [u8; 32],
-        out: &mut Vec<Action>,
+        actions: &mut Vec<Action>,
     ) {
         let Checkpoint {
             flow,
@@ -417,72 +431,73 @@ impl Machine {
             entries,
             damage,
         } = checkpoint;
-        if self.ghosts.laid(flow) {
+        if self.tombstones.consume(flow) {
             return;
         }
-        if let Some(known) = self.runs.get_mut(&flow) {
-            known.loads = known.loads.saturating_sub(1);
-            // Somebody wants it to run. What was read before the flow's last step was durable, or
-            // is no longer wanted, is of no use. Damage may hide entries, and has to be told.
-            let idle = known.active.is_none() && known.committing.is_none();
-            let fresh = damage.is_some() || entries.len() >= known.journaled;
-            if !(idle && known.loading && fresh) {
+        if let Some(existing) = self.runs.get_mut(&flow) {
+            existing.outstanding_loads = existing.outstanding_loads.saturating_sub(1);
+            // This is a reload. Ignore it if it was cancelled or predates the flow's last commit. A
+            // corrupt checkpoint may lack entries but must still be reported.
+            let is_idle = existing.active.is_none() && existing.committing.is_none();
+            let is_current = damage.is_some() || entries.len() >= existing.durable_entries;
+            if !(is_idle && existing.loading && is_current) {
                 return;
             }
         }
-        let known = self.expel(flow);
-        let wanted = known.is_some();
-        let sealed = damage.is_some();
-        let (base, trouble) = match Header::read(&header) {
-            Ok(header) => (Base::Known(Box::new(header)), damage),
+        let existing = self.unregister(flow);
+        let was_requested = existing.is_some();
+        let read_only = damage.is_some();
+        let (base, read_error) = match FlowHeader::decode(&header) {
+            Ok(header) => (DurableHeader::Decoded(Box::new(header)), damage),
             Err(reason) => {
                 let sessions = self.possible_sessions(flow, entries.len());
-                let base = Base::Unreadable {
+                let base = DurableHeader::Unreadable {
                     bytes: header,
                     sessions,
                 };
                 (base, damage.or(Some(reason)))
             }
         };
-        let (replay, trouble) = match (trouble, read_journal(&entries)) {
+        let (replay, read_error) = match (read_error, decode_journal(&entries)) {
             (None, Ok(replay)) => (replay, None),
             (Some(reason), _) | (None, Err(reason)) => (VecDeque::new(), Some(reason)),
         };
-        let mut run = Run::new(start, base, seed, now);
-        run.recorded = true;
+        let mut run = FlowRun::new(start, base, seed, now);
+        run.start_committed = true;
         run.status = status;
-        run.durable = status;
+        run.durable_status = status;
         run.progress = progress;
-        run.journaled = entries.len();
-        run.weight = entries.iter().map(|(_, entry)| entry.len()).sum();
-        run.sealed = sealed;
-        let mut unrouted = Conversation::new();
-        if let Some(known) = known {
-            run.mail = known.mail;
-            unrouted = known.unrouted;
-            run.errand = known.errand;
-            run.loads = known.loads;
-            // One that still cannot be read has not become healthier.
-            run.ailment = known.ailment;
+        run.durable_entries = entries.len();
+        run.journal_bytes = entries.iter().map(|(_, entry)| entry.len()).sum();
+        run.read_only = read_only;
+        let mut unrouted = DeliveryQueue::new();
+        if let Some(existing) = existing {
+            run.mailboxes = existing.mailboxes;
+            unrouted = existing.unrouted;
+            run.host_request = existing.host_request;
+            run.outstanding_loads = existing.outstanding_loads;
+            // Keep the hospital record in case the header is still unreadable.
+            run.hospital_record = existing.hospital_record;
         }
-        if let Base::Known(header) = &run.base {
-            run.ailment.clone_from(&header.ailment);
+        if let DurableHeader::Decoded(header) = &run.durable_header {
+            run.hospital_record.clone_from(&header.hospital_record);
         }
-        self.admit(flow, run);
-        match trouble {
+        self.register(flow, run);
+        match read_error {
             Some(reason) => {
-                let reason = format!("its checkpoint cannot be read: {reason}");
-                self.hospitalise(now, flow, &reason, out);
+                let reason = format!("cannot read the flow's checkpoint: {reason}");
+                self.hospitalise(now, flow, &reason, actions);
             }
-            None if status == FlowStatus::Paused && !wanted => {}
-            None => self.build(now, flow, replay, out),
+            None if status == FlowStatus::Paused && !was_requested => {}
+            None => self.start_body(now, flow, replay, actions),
         }
-        self.reroute(now, unrouted, out);
+        self.reroute(now, unrouted, actions);
     }
 
-    /// The sessions that a flow of ours may have opened with so many operations.
+    /// Returns the IDs of all sessions that a local flow could have opened in the given number of
+    /// operations.
     fn possible_sessions(&self, flow: FlowId, operations: usize) -> Vec<SessionId> {
-        let Surroundings { me, services, .. } = &*self.surroundings;
+        let NetworkView { me, services, .. } = &*self.network;
         let identities = std::iter::once(me).chain(services);
         let numbers = 0..u32::try_from(operations).unwrap_or(u32::MAX);
         identities
@@ -493,102 +508,114 @@ impl Machine {
             .collect()
     }
 
-    /// Takes a flow into the books.
-    fn admit(&mut self, flow: FlowId, mut run: Run) {
-        run.shelve(&self.shelves);
-        self.census.enter(run.status);
-        *self.places.of(&run) += 1;
-        if let Some(peer) = run.foreign_peer() {
-            *self.places.peers.entry(peer.clone()).or_default() += 1;
+    /// Adds a flow to the machine and updates the counters and session routes.
+    fn register(&mut self, flow: FlowId, mut run: FlowRun) {
+        run.update_storage_usage(&self.storage_usage);
+        self.counts.increment(run.status);
+        *self.slots.counter_for(&run) += 1;
+        if let Some(peer) = run.charged_peer() {
+            *self.slots.peers.entry(peer.clone()).or_default() += 1;
         }
-        let sessions = run.base.sessions().into_iter();
+        let sessions = run.durable_header.sessions().into_iter();
         self.routes.extend(sessions.map(|session| (session, flow)));
-        self.unreadable += usize::from(matches!(run.base, Base::Unreadable { .. }));
+        self.unreadable += usize::from(matches!(
+            run.durable_header,
+            DurableHeader::Unreadable { .. }
+        ));
         self.runs.insert(flow, run);
     }
 
-    /// Takes a flow out of the books.
-    fn expel(&mut self, flow: FlowId) -> Option<Run> {
+    /// Removes a flow from the machine, along with its timer and session routes, and updates the
+    /// counters.
+    fn unregister(&mut self, flow: FlowId) -> Option<FlowRun> {
         let mut run = self.runs.remove(&flow)?;
-        self.census.leave(run.status);
-        *self.places.of(&run) -= 1;
-        if let Some(peer) = run.foreign_peer() {
-            self.places.leave(peer);
+        self.counts.decrement(run.status);
+        *self.slots.counter_for(&run) -= 1;
+        if let Some(peer) = run.charged_peer() {
+            self.slots.release_peer_slot(peer);
         }
         self.timers.set(flow, &mut run, None);
-        for session in run.base.sessions() {
+        for session in run.durable_header.sessions() {
             self.routes.remove(&session);
         }
-        self.unreadable -= usize::from(matches!(run.base, Base::Unreadable { .. }));
+        self.unreadable -= usize::from(matches!(
+            run.durable_header,
+            DurableHeader::Unreadable { .. }
+        ));
         Some(run)
     }
 
-    /// Gives a flow its body and lets it run.
-    fn build(
+    /// Creates the flow's body and runs it, replaying the journal entries in `replay` first.
+    fn start_body(
         &mut self,
         now: Timestamp,
         flow: FlowId,
         replay: VecDeque<Entry>,
-        out: &mut Vec<Action>,
+        actions: &mut Vec<Action>,
     ) {
         let Some(run) = self.runs.get_mut(&flow) else {
             return;
         };
-        let Base::Known(header) = &run.base else {
+        let DurableHeader::Decoded(header) = &run.durable_header else {
             return;
         };
         let (header, start, seed) = (header.as_ref().clone(), run.start.clone(), run.seed);
-        let mail = std::mem::take(&mut run.mail);
-        let cell = self.blank_cell(flow, header, seed);
+        let mailboxes = std::mem::take(&mut run.mailboxes);
+        let state = self.new_flow_state(flow, header, seed);
         {
-            let mut inner = lock(&cell);
-            inner.now = now;
-            inner.replay = replay;
-            inner.mail = mail;
+            let mut guard = lock(&state);
+            guard.now = now;
+            guard.replay = replay;
+            guard.mailboxes = mailboxes;
         }
-        let made = self.make_body(&start, &cell);
+        let result = self.create_body(&start, &state);
         let Some(run) = self.runs.get_mut(&flow) else {
             return;
         };
-        match made {
+        match result {
             Ok(body) => {
-                run.active = Some(Active { cell, body });
-                run.setback = None;
+                run.active = Some(ActiveFlow { state, body });
+                run.transient_failure = None;
                 run.since = now;
-                self.census.moves(run, FlowStatus::Runnable);
-                self.advance(now, flow, out);
+                self.counts.transition(run, FlowStatus::Runnable);
+                self.advance(now, flow, actions);
             }
             Err(reason) => {
-                run.mail = std::mem::take(&mut lock(&cell).mail);
-                self.hospitalise(now, flow, &reason, out);
+                run.mailboxes = std::mem::take(&mut lock(&state).mailboxes);
+                self.hospitalise(now, flow, &reason, actions);
             }
         }
     }
 
-    fn make_body(&self, start: &FlowStart, cell: &Arc<Mutex<Cell>>) -> Result<Body, String> {
+    fn create_body(
+        &self,
+        start: &FlowStart,
+        state: &Arc<Mutex<FlowState>>,
+    ) -> Result<Body, String> {
         let missing = || {
             format!(
-                "no installed application has the flow '{}' any more; install it and retry, or \
+                "the flow '{}' is no longer installed; install its application and retry, or \
                  kill the flow",
                 start.class
             )
         };
         if let Origin::Peer { name } = &start.origin {
             let session = {
-                let inner = lock(cell);
-                inner
+                let guard = lock(state);
+                guard
                     .sessions
                     .iter()
                     .find(|(_, session)| !session.initiator)
                     .map(|(id, _)| *id)
             };
-            let session = session.ok_or("its checkpoint lacks the session that it answers")?;
+            let session = session
+                .ok_or("the responder flow's checkpoint does not contain its initiating session")?;
             let initiating = self
                 .registry
                 .responder_name(&start.class)
                 .ok_or_else(missing)?;
-            let ctx = context(cell, initiating);
-            let session = ctx.answering(session, name.clone());
+            let ctx = context(state, initiating);
+            let session = ctx.attach_session(session, name.clone());
             return self
                 .registry
                 .respond(&start.class, ctx, session)
@@ -597,42 +624,47 @@ impl Machine {
         let name = self.registry.flow_name(&start.class).ok_or_else(missing)?;
         match self
             .registry
-            .start(&start.class, context(cell, name), &start.arguments)
+            .start(&start.class, context(state, name), &start.arguments)
         {
             None => Err(missing()),
-            Some(Err(reason)) => Err(format!("its arguments cannot be read: {reason}")),
+            Some(Err(reason)) => Err(format!("cannot deserialise the flow's arguments: {reason}")),
             Some(Ok(body)) => Ok(body),
         }
     }
 
-    /// The header of a flow that begins now.
-    fn header(&self) -> Header {
-        Header::new(self.surroundings.me.clone())
+    /// Returns the header for a new flow.
+    fn new_header(&self) -> FlowHeader {
+        FlowHeader::new(self.network.me.clone())
     }
 
-    fn blank_cell(&self, flow: FlowId, header: Header, seed: [u8; 32]) -> Arc<Mutex<Cell>> {
-        Arc::new(Mutex::new(Cell {
+    fn new_flow_state(
+        &self,
+        flow: FlowId,
+        header: FlowHeader,
+        seed: [u8; 32],
+    ) -> Arc<Mutex<FlowState>> {
+        Arc::new(Mutex::new(FlowState {
             flow,
             me: header.me,
             owner: self.owner.clone(),
             trace: header.trace,
             registry: Arc::clone(&self.registry),
-            surroundings: Arc::clone(&self.surroundings),
+            network: Arc::clone(&self.network),
             now: Timestamp::EPOCH,
             seed,
             replay: VecDeque::new(),
-            next: 0,
-            resumed: header.deadline,
+            next_sequence: 0,
+            restored_deadline: header.deadline,
             sessions: header.sessions,
             next_session: header.next_session,
-            mail: BTreeMap::new(),
-            delivered: BTreeMap::new(),
+            mailboxes: BTreeMap::new(),
+            received_attachments: BTreeMap::new(),
             pending: None,
-            answer: None,
+            reply: None,
             misuse: None,
-            breather: false,
+            yield_requested: false,
             entries: Vec::new(),
-            taken: Vec::new(),
+            consumed: Vec::new(),
             outgoing: Vec::new(),
             recordings: Vec::new(),
             attachments: Vec::new(),
@@ -641,9 +673,9 @@ impl Machine {
     }
 }
 
-fn context(cell: &Arc<Mutex<Cell>>, flow: &'static str) -> Context {
+fn context(state: &Arc<Mutex<FlowState>>, flow: &'static str) -> Context {
     Context {
-        cell: Arc::clone(cell),
+        state: Arc::clone(state),
         flow,
     }
 }

@@ -1,4 +1,5 @@
-//! One flow in the machine: its durable base, its body while it can work, its mail.
+//! The flow machine's record of a single flow: its durable header, its body while loaded, and its
+//! pending messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,34 +8,35 @@ use quorate_identity::{Party, X500Name};
 use quorate_ledger::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::interface::{Action, FlowView, Setback};
-use super::mail::{Conversation, too_many};
-use crate::cell::{Cell, SessionState, Waits};
+use super::interface::{Action, FlowView, TransientFailure};
+use super::messages::{DeliveryQueue, overflow_message};
+use crate::budget::{MemoryBudget, Permit};
 use crate::commit::{FlowStart, FlowStatus, InboxId, Origin, StepCommit};
 use crate::ids::{FlowId, SessionId};
 use crate::journal::{ENTRY_VERSION, Entry, decode_entry, decode_versioned};
-use crate::mail::Mail;
+use crate::messages::PendingMessage;
 use crate::registry::Body;
-use crate::room::{Place, Room};
 use crate::standard;
+use crate::state::{FlowState, SessionState, WaitCondition};
 use crate::trace::FlowTrace;
 
-/// A flow's header, as its checkpoint keeps it.
+/// The part of a flow's checkpoint that each commit replaces: identity, sessions, deadline and
+/// hospital record.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Header {
+pub(super) struct FlowHeader {
     pub(super) version: u32,
     pub(super) me: Party,
     pub(super) sessions: BTreeMap<SessionId, SessionState>,
     pub(super) next_session: u32,
-    /// The deadline of the operation that the flow waits in.
+    /// The sequence number and deadline of the operation on which the flow is suspended.
     pub(super) deadline: Option<(u32, Timestamp)>,
-    pub(super) ailment: Option<Ailment>,
+    pub(super) hospital_record: Option<HospitalRecord>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) trace: Option<FlowTrace>,
 }
 
-impl Header {
-    /// The header of a flow that begins now.
+impl FlowHeader {
+    /// Creates the header for a new flow that runs on behalf of `me`.
     pub(super) fn new(me: Party) -> Self {
         Self {
             version: ENTRY_VERSION,
@@ -42,30 +44,30 @@ impl Header {
             sessions: BTreeMap::new(),
             next_session: 0,
             deadline: None,
-            ailment: None,
+            hospital_record: None,
             trace: None,
         }
     }
 
-    pub(super) fn write(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a header is plain data and becomes JSON")
+    pub(super) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("a flow header always serialises to JSON")
     }
 
-    pub(super) fn read(bytes: &[u8]) -> Result<Self, String> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
         decode_versioned(bytes, |header: &Self| header.version)
     }
 }
 
-/// Why a flow is in the hospital.
+/// Records why and when a flow was admitted to the flow hospital.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Ailment {
+pub(super) struct HospitalRecord {
     pub(super) reason: String,
     pub(super) since: Timestamp,
     pub(super) visits: u32,
 }
 
-/// Reads a journal that must be whole.
-pub(super) fn read_journal(entries: &[(u32, Vec<u8>)]) -> Result<VecDeque<Entry>, String> {
+/// Decodes a flow's journal. Returns an error if an entry is missing or unreadable.
+pub(super) fn decode_journal(entries: &[(u32, Vec<u8>)]) -> Result<VecDeque<Entry>, String> {
     entries
         .iter()
         .enumerate()
@@ -73,26 +75,28 @@ pub(super) fn read_journal(entries: &[(u32, Vec<u8>)]) -> Result<VecDeque<Entry>
             if *number as usize != i {
                 return Err(format!("journal entry {i} is missing"));
             }
-            decode_entry(bytes).map_err(|reason| format!("journal entry {i}: {reason}"))
+            decode_entry(bytes)
+                .map_err(|reason| format!("cannot decode journal entry {i}: {reason}"))
         })
         .collect()
 }
 
-/// The last durable header: read, or bytes that this program cannot read and keeps as they are.
-pub(super) enum Base {
-    Known(Box<Header>),
+/// The last committed header of a flow. A header that cannot be decoded is preserved as raw bytes.
+pub(super) enum DurableHeader {
+    Decoded(Box<FlowHeader>),
     Unreadable {
         bytes: Vec<u8>,
-        /// The sessions that the flow may have opened. It has no more than its journal has entries.
+        /// The sessions that the flow could have opened, at most one per journal entry.
         sessions: Vec<SessionId>,
     },
 }
 
-impl Base {
-    /// The sessions whose messages go to this flow, each with whether it is the initiator.
+impl DurableHeader {
+    /// Returns the sessions whose messages are routed to this flow, each with a flag that is true
+    /// if the flow is the initiator.
     pub(super) fn sessions(&self) -> Vec<(SessionId, bool)> {
         match self {
-            Self::Known(header) => {
+            Self::Decoded(header) => {
                 let sessions = header.sessions.iter();
                 sessions
                     .map(|(id, session)| (*id, session.initiator))
@@ -103,278 +107,310 @@ impl Base {
     }
 }
 
-/// What follows a commit.
+/// The action that the flow machine takes once a flow's commit is durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum After {
-    /// The flow waits for mail or a time.
+pub(super) enum AfterCommit {
+    /// Wait for a message or a timer.
     Wait,
-    /// The pending request goes to the host.
+    /// Send the pending request to the host.
     Execute,
-    /// The body goes on.
-    GoOn,
-    /// The flow has ended.
+    /// Continue running the flow body.
+    Continue,
+    /// Remove the flow, which has finished.
     Remove,
-    /// The flow was stopped.
-    Nothing,
+    /// Do nothing, because the flow was paused or hospitalised.
+    StayStopped,
 }
 
-/// Whether a request of the flow is with the host. There is never more than one, so that an
-/// answer cannot be taken for that of another request with the same number.
+/// Tracks whether the host is performing a request for a flow. At most one request is outstanding,
+/// so a stale reply cannot be mistaken for the reply to a later request with the same sequence
+/// number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Errand {
-    None,
-    Asked,
-    /// Asked by a body that is gone: the answer will be thrown away.
+pub(super) enum HostRequestState {
+    Idle,
+    InFlight,
+    /// The flow body that made the request has been dropped, so the reply will be discarded.
     Abandoned,
 }
 
-/// An operator's order that came during a commit.
+/// An operator command that arrived during a commit and is applied after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wish {
+pub(super) enum PendingCommand {
     Kill,
     Pause,
     Retry,
 }
 
-/// What becomes of a message.
-pub(super) enum Verdict {
-    /// It waits for the flow to take it.
-    Kept,
-    /// It waits already.
-    Known,
-    /// It is none of the flow's.
-    Refused(InboxId),
+/// The result of adding a message to a flow's mailbox.
+pub(super) enum EnqueueResult {
+    /// The message was queued for the flow to consume.
+    Queued,
+    /// The message is already queued.
+    Duplicate,
+    /// The flow does not accept the message, which must be deleted from the inbox.
+    Rejected(InboxId),
 }
 
-/// A body with its cell: present while the flow can work.
-pub(super) struct Active {
-    pub(super) cell: Arc<Mutex<Cell>>,
+/// The body and operation state of a flow, present while the flow is loaded and able to run.
+pub(super) struct ActiveFlow {
+    pub(super) state: Arc<Mutex<FlowState>>,
     pub(super) body: Body,
 }
 
-impl Active {
-    pub(super) fn cell(&self) -> MutexGuard<'_, Cell> {
-        lock(&self.cell)
+impl ActiveFlow {
+    pub(super) fn state(&self) -> MutexGuard<'_, FlowState> {
+        lock(&self.state)
     }
 }
 
-/// The body reaches its cell only from within a poll, so this never waits.
-pub(super) fn lock(cell: &Mutex<Cell>) -> MutexGuard<'_, Cell> {
-    cell.lock().unwrap_or_else(PoisonError::into_inner)
+/// Locks a flow's state. This never blocks, because the flow body accesses the state only while it
+/// is being polled.
+pub(super) fn lock(state: &Mutex<FlowState>) -> MutexGuard<'_, FlowState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(super) struct Run {
+pub(super) struct FlowRun {
     pub(super) start: FlowStart,
-    /// The start is durable.
-    pub(super) recorded: bool,
-    /// Never an end: that counts when it is durable, and then the flow is not here any more.
+    /// True once the flow's first commit is durable.
+    pub(super) start_committed: bool,
+    /// The current status. It is never a terminal status, because a flow is removed as soon as its
+    /// final commit is durable.
     pub(super) status: FlowStatus,
-    /// The status in the last commit.
-    pub(super) durable: FlowStatus,
-    pub(super) base: Base,
-    /// How many journal entries are durable.
-    pub(super) journaled: usize,
-    pub(super) active: Option<Active>,
-    /// Mail of a flow without a body.
-    pub(super) mail: BTreeMap<SessionId, VecDeque<Mail>>,
-    /// Messages of a flow whose sessions are not known, because it cannot be read.
-    pub(super) unrouted: Conversation,
-    /// Its row in the store holds what could not be read: nothing is written over that but the flow's end.
-    pub(super) sealed: bool,
-    /// Bytes of its journal, which is roughly what its body holds.
-    pub(super) weight: usize,
-    /// Its journal's place among what is in the store because of the other party that it answers.
-    shelf: Option<Place>,
-    /// The room that its body has while it waits.
-    pub(super) place: Option<Place>,
-    /// There was no room for its body: it was dropped, and what the flow waits for brings it back. What that is, in
-    /// words.
-    pub(super) dozing: Option<String>,
-    pub(super) committing: Option<After>,
-    /// What becomes the base when the commit is durable, and the length of the journal then.
-    pub(super) next_base: Option<(Box<Header>, usize)>,
-    /// Mail that the commit under way takes.
-    pub(super) in_doubt: Vec<(SessionId, Mail)>,
-    pub(super) errand: Errand,
-    /// Failed attempts at the pending request of the host; none if it has not failed.
-    pub(super) setback: Option<Setback>,
-    /// When the machine looks at the flow again.
+    /// The status written by the flow's last commit.
+    pub(super) durable_status: FlowStatus,
+    pub(super) durable_header: DurableHeader,
+    /// The number of journal entries that are durable.
+    pub(super) durable_entries: usize,
+    pub(super) active: Option<ActiveFlow>,
+    /// The flow's pending messages while its body is not loaded.
+    pub(super) mailboxes: BTreeMap<SessionId, VecDeque<PendingMessage>>,
+    /// Messages for a flow whose header is unreadable and whose sessions are therefore unknown.
+    pub(super) unrouted: DeliveryQueue,
+    /// True if the stored checkpoint is corrupt. Only the commit that ends the flow may overwrite
+    /// it.
+    pub(super) read_only: bool,
+    /// The size of the journal in bytes, which approximates the memory used by the flow body.
+    pub(super) journal_bytes: usize,
+    /// Charges a responder's journal to the storage quota of the initiating peer.
+    storage_permit: Option<Permit>,
+    /// The share of the memory budget that the flow body holds while suspended.
+    pub(super) memory_permit: Option<Permit>,
+    /// Set if the flow body was evicted because the memory budget was exhausted. Describes the
+    /// event that the flow is waiting for, which triggers a reload.
+    pub(super) evicted_wait: Option<String>,
+    pub(super) committing: Option<AfterCommit>,
+    /// The header and journal length that take effect when the commit in progress is durable.
+    pub(super) next_header: Option<(Box<FlowHeader>, usize)>,
+    /// The messages that the commit in progress consumes.
+    pub(super) consumed_in_commit: Vec<(SessionId, PendingMessage)>,
+    pub(super) host_request: HostRequestState,
+    /// The retry status of the pending host request, or `Idle` if the request has not failed.
+    pub(super) transient_failure: Option<TransientFailure>,
+    /// The time at which the flow is next woken.
     pub(super) timer: Option<Timestamp>,
-    /// An operator wants the flow to go on as soon as it is read from the store.
+    /// True if a load from the store has been requested and not cancelled. If false, the result of
+    /// an outstanding load is ignored.
     pub(super) loading: bool,
-    /// How often it was asked for from the store without having come yet.
-    pub(super) loads: u32,
-    pub(super) wish: Option<Wish>,
-    pub(super) ailment: Option<Ailment>,
+    /// The number of loads from the store that have been requested and have not completed.
+    pub(super) outstanding_loads: u32,
+    pub(super) pending_command: Option<PendingCommand>,
+    pub(super) hospital_record: Option<HospitalRecord>,
     pub(super) progress: Option<String>,
     pub(super) since: Timestamp,
-    /// For a body that begins anew because nothing of the flow is durable.
+    /// The entropy seed, kept to restart the body of a flow that has no durable state yet.
     pub(super) seed: [u8; 32],
 }
 
-impl Run {
-    pub(super) fn new(start: FlowStart, base: Base, seed: [u8; 32], now: Timestamp) -> Self {
+impl FlowRun {
+    pub(super) fn new(
+        start: FlowStart,
+        durable_header: DurableHeader,
+        seed: [u8; 32],
+        now: Timestamp,
+    ) -> Self {
         Self {
             start,
-            recorded: false,
+            start_committed: false,
             status: FlowStatus::Runnable,
-            durable: FlowStatus::Runnable,
-            base,
-            journaled: 0,
+            durable_status: FlowStatus::Runnable,
+            durable_header,
+            durable_entries: 0,
             active: None,
-            mail: BTreeMap::new(),
-            unrouted: Conversation::new(),
-            sealed: false,
-            weight: 0,
-            shelf: None,
-            place: None,
-            dozing: None,
+            mailboxes: BTreeMap::new(),
+            unrouted: DeliveryQueue::new(),
+            read_only: false,
+            journal_bytes: 0,
+            storage_permit: None,
+            memory_permit: None,
+            evicted_wait: None,
             committing: None,
-            next_base: None,
-            in_doubt: Vec::new(),
-            errand: Errand::None,
-            setback: None,
+            next_header: None,
+            consumed_in_commit: Vec::new(),
+            host_request: HostRequestState::Idle,
+            transient_failure: None,
             timer: None,
             loading: false,
-            loads: 0,
-            wish: None,
-            ailment: None,
+            outstanding_loads: 0,
+            pending_command: None,
+            hospital_record: None,
             progress: None,
             since: now,
             seed,
         }
     }
 
-    /// Whether the flow answers another party's flow.
-    pub(super) fn answers(&self) -> bool {
+    /// Returns true if the flow was started in response to another flow's session.
+    pub(super) fn is_responder(&self) -> bool {
         matches!(self.start.origin, Origin::Peer { .. })
     }
 
-    /// The other party for which the flow takes one of that party's places: none for the node's own checks.
-    pub(super) fn foreign_peer(&self) -> Option<&X500Name> {
+    /// Returns the peer whose quotas this responder flow counts against. Locally started flows and
+    /// system flows have none.
+    pub(super) fn charged_peer(&self) -> Option<&X500Name> {
         match &self.start.origin {
             Origin::Peer { name } if !standard::is_system(&self.start.class) => Some(name),
             _ => None,
         }
     }
 
-    /// Counts its journal among what is in the store because of the other party that it answers.
-    pub(super) fn shelve(&mut self, shelves: &Room) {
-        let size = self.weight;
-        if self.shelf.as_ref().is_none_or(|shelf| shelf.size() != size) {
-            let peer = self.foreign_peer();
-            self.shelf = peer.and_then(|peer| shelves.take(peer, size));
+    /// Charges the current journal size to the storage quota of the initiating peer.
+    pub(super) fn update_storage_usage(&mut self, storage_usage: &MemoryBudget) {
+        let size = self.journal_bytes;
+        if self
+            .storage_permit
+            .as_ref()
+            .is_none_or(|storage_permit| storage_permit.size() != size)
+        {
+            let peer = self.charged_peer();
+            self.storage_permit = peer.and_then(|peer| storage_usage.try_acquire(peer, size));
         }
     }
 
-    /// Drops the body and the step under way; keeps the mail.
-    pub(super) fn set_aside(&mut self) {
+    /// Drops the flow body and its uncommitted step, but keeps its pending messages.
+    pub(super) fn unload(&mut self) {
         if let Some(active) = self.active.take() {
-            let mut cell = active.cell();
-            cell.return_mail();
-            self.mail = std::mem::take(&mut cell.mail);
-            self.mail.values_mut().flatten().for_each(Mail::leave);
+            let mut state = active.state();
+            state.requeue_consumed();
+            self.mailboxes = std::mem::take(&mut state.mailboxes);
+            self.mailboxes
+                .values_mut()
+                .flatten()
+                .for_each(PendingMessage::evict);
         }
-        self.place = None;
-        self.dozing = None;
-        if self.errand == Errand::Asked {
-            self.errand = Errand::Abandoned;
+        self.memory_permit = None;
+        self.evicted_wait = None;
+        if self.host_request == HostRequestState::InFlight {
+            self.host_request = HostRequestState::Abandoned;
         }
-        self.setback = None;
+        self.transient_failure = None;
         self.loading = false;
     }
 
-    /// Has the flow read from the store, to go on.
-    pub(super) fn load(&mut self, flow: FlowId, out: &mut Vec<Action>) {
+    /// Requests that the flow be loaded from the store and resumed.
+    pub(super) fn request_load(&mut self, flow: FlowId, actions: &mut Vec<Action>) {
         self.loading = true;
-        self.loads += 1;
-        out.push(Action::Load { flow });
+        self.outstanding_loads += 1;
+        actions.push(Action::Load { flow });
     }
 
-    /// Keeps an order for after the commit: the last one counts, but a kill is a kill.
-    pub(super) fn wish_for(&mut self, wish: Wish) {
-        if self.wish != Some(Wish::Kill) {
-            self.wish = Some(wish);
+    /// Defers an operator command until the current commit completes. The latest command wins,
+    /// except that a kill is never overridden.
+    pub(super) fn defer_command(&mut self, command: PendingCommand) {
+        if self.pending_command != Some(PendingCommand::Kill) {
+            self.pending_command = Some(command);
         }
     }
 
-    /// Whether nothing but an operator sets the flow going again.
-    pub(super) fn stands_still(&self) -> bool {
-        self.active.is_none() && self.dozing.is_none() && !self.loading
+    /// Returns true if only an operator can resume the flow.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.active.is_none() && self.evicted_wait.is_none() && !self.loading
     }
 
-    /// The sessions in which the flow waits for a message.
-    pub(super) fn awaited(&self) -> Vec<SessionId> {
+    /// Returns the sessions on which the flow is waiting for a message.
+    pub(super) fn awaited_sessions(&self) -> Vec<SessionId> {
         let (None, Some(active)) = (self.committing, &self.active) else {
             return Vec::new();
         };
-        match active.cell().pending.as_ref().map(|pending| &pending.waits) {
-            Some(Waits::Mail {
+        match active
+            .state()
+            .pending
+            .as_ref()
+            .map(|pending| &pending.condition)
+        {
+            Some(WaitCondition::Message {
                 session, earlier, ..
             }) => std::iter::once(session).chain(earlier).copied().collect(),
             _ => Vec::new(),
         }
     }
 
-    /// Does something with a message that waits, wherever its mailbox is now.
-    pub(super) fn with_mail(
+    /// Applies `action` to a pending message, whether or not the flow body is loaded.
+    pub(super) fn with_message(
         &mut self,
         session: SessionId,
         inbox: &InboxId,
-        act: impl FnOnce(&mut Mail),
+        action: impl FnOnce(&mut PendingMessage),
     ) {
-        let mut cell;
-        let boxes = match &self.active {
+        let mut state;
+        let mailboxes = match &self.active {
             Some(active) => {
-                cell = active.cell();
-                &mut cell.mail
+                state = active.state();
+                &mut state.mailboxes
             }
-            None => &mut self.mail,
+            None => &mut self.mailboxes,
         };
-        let waiting = boxes.get_mut(&session).into_iter().flatten();
-        // The newest, most of the time.
-        if let Some(mail) = waiting.rev().find(|mail| mail.inbox == *inbox) {
-            act(mail);
+        let waiting = mailboxes.get_mut(&session).into_iter().flatten();
+        // Search from the back, because the target is usually the newest message.
+        if let Some(message) = waiting.rev().find(|message| message.inbox == *inbox) {
+            action(message);
         }
     }
 
-    /// The session of a message that waits.
+    /// Returns the session to which a pending message belongs.
     pub(super) fn session_of(&self, inbox: &InboxId) -> Option<SessionId> {
-        let cell;
-        let boxes = match &self.active {
+        let state;
+        let mailboxes = match &self.active {
             Some(active) => {
-                cell = active.cell();
-                &cell.mail
+                state = active.state();
+                &state.mailboxes
             }
-            None => &self.mail,
+            None => &self.mailboxes,
         };
-        let holds = |mails: &VecDeque<Mail>| mails.iter().any(|mail| mail.inbox == *inbox);
-        let mut found = boxes.iter().filter(|(_, mails)| holds(mails));
+        let contains_message = |mailbox: &VecDeque<PendingMessage>| {
+            mailbox.iter().any(|message| message.inbox == *inbox)
+        };
+        let mut found = mailboxes
+            .iter()
+            .filter(|(_, mailbox)| contains_message(mailbox));
         found.next().map(|(session, _)| *session)
     }
 
-    /// The commit under way has failed: its mail waits again.
-    pub(super) fn return_in_doubt(&mut self) {
-        let in_doubt = std::mem::take(&mut self.in_doubt);
+    /// Requeues the messages that a failed commit would have consumed.
+    pub(super) fn requeue_uncommitted(&mut self) {
+        let consumed_in_commit = std::mem::take(&mut self.consumed_in_commit);
         match &self.active {
-            Some(active) => drop(active.cell().taken.splice(0..0, in_doubt)),
+            Some(active) => drop(active.state().consumed.splice(0..0, consumed_in_commit)),
             None => {
-                for (session, mail) in in_doubt.into_iter().rev() {
-                    self.mail.entry(session).or_default().push_front(mail);
+                for (session, message) in consumed_in_commit.into_iter().rev() {
+                    self.mailboxes
+                        .entry(session)
+                        .or_default()
+                        .push_front(message);
                 }
             }
         }
     }
 
-    /// A step that changes nothing but the status.
-    pub(super) fn bare_step(&self, flow: FlowId, status: FlowStatus) -> StepCommit {
-        let checkpoint = match (&self.next_base, &self.base) {
-            (Some((header, _)), _) | (None, Base::Known(header)) => header.write(),
-            (None, Base::Unreadable { bytes, .. }) => bytes.clone(),
+    /// Builds a step that sets the flow's status and has no journal entries, messages or
+    /// recordings.
+    pub(super) fn status_step(&self, flow: FlowId, status: FlowStatus) -> StepCommit {
+        let checkpoint = match (&self.next_header, &self.durable_header) {
+            (Some((header, _)), _) | (None, DurableHeader::Decoded(header)) => header.encode(),
+            (None, DurableHeader::Unreadable { bytes, .. }) => bytes.clone(),
         };
         StepCommit {
             flow,
-            start: (!self.recorded).then(|| self.start.clone()),
+            start: (!self.start_committed).then(|| self.start.clone()),
             status,
             checkpoint,
             progress: None,
@@ -387,87 +423,99 @@ impl Run {
         }
     }
 
-    /// Puts a message of a session into its mailbox, wherever that is now.
-    pub(super) fn keep_mail(
+    /// Checks a message's sender and sequence number, and adds the message to its session's
+    /// mailbox.
+    pub(super) fn enqueue_message(
         &mut self,
         id: SessionId,
         sender: &X500Name,
-        mut mail: Mail,
+        mut incoming: PendingMessage,
         limit: usize,
-    ) -> Verdict {
-        let mut cell;
-        let (session, boxes, taken) = match (&self.active, &self.base) {
+    ) -> EnqueueResult {
+        let mut state;
+        let (session, mailboxes, consumed) = match (&self.active, &self.durable_header) {
             (Some(active), _) => {
-                cell = active.cell();
-                let Cell {
+                state = active.state();
+                let FlowState {
                     sessions,
-                    mail,
-                    taken,
+                    mailboxes: incoming,
+                    consumed,
                     ..
-                } = &mut *cell;
-                (sessions.get(&id), mail, taken.as_slice())
+                } = &mut *state;
+                (sessions.get(&id), incoming, consumed.as_slice())
             }
-            (None, Base::Known(header)) => {
-                (header.sessions.get(&id), &mut self.mail, [].as_slice())
+            (None, DurableHeader::Decoded(header)) => {
+                (header.sessions.get(&id), &mut self.mailboxes, [].as_slice())
             }
-            (None, Base::Unreadable { .. }) => return Verdict::Refused(mail.inbox),
+            (None, DurableHeader::Unreadable { .. }) => {
+                return EnqueueResult::Rejected(incoming.inbox);
+            }
         };
         let Some(session) = session.filter(|session| session.peer == *sender) else {
-            return Verdict::Refused(mail.inbox);
+            return EnqueueResult::Rejected(incoming.inbox);
         };
-        let own = boxes.entry(id).or_default();
-        let in_doubt = self.in_doubt.iter().filter(|(session, _)| *session == id);
-        let expected = own
+        let mailbox = mailboxes.entry(id).or_default();
+        let consumed_in_commit = self
+            .consumed_in_commit
+            .iter()
+            .filter(|(session, _)| *session == id);
+        let expected = mailbox
             .back()
             .into_iter()
-            .chain(in_doubt.map(|(_, mail)| mail))
+            .chain(consumed_in_commit.map(|(_, incoming)| incoming))
             .map(|earlier| earlier.sequence.saturating_add(1))
             .fold(session.received, u64::max);
-        if mail.sequence < expected {
-            let stale = taken.iter().chain(&self.in_doubt).map(|(_, mail)| mail);
-            if stale.chain(&*own).any(|known| known.inbox == mail.inbox) {
-                return Verdict::Known;
+        if incoming.sequence < expected {
+            let stale = consumed
+                .iter()
+                .chain(&self.consumed_in_commit)
+                .map(|(_, incoming)| incoming);
+            if stale
+                .chain(&*mailbox)
+                .any(|known| known.inbox == incoming.inbox)
+            {
+                return EnqueueResult::Duplicate;
             }
-            if !mail.is_error() {
-                return Verdict::Refused(mail.inbox);
+            if !incoming.is_error() {
+                return EnqueueResult::Rejected(incoming.inbox);
             }
         }
-        // Whoever has ended a session says nothing more in it.
-        if session.peer_ended || own.back().is_some_and(Mail::is_last) {
-            return Verdict::Refused(mail.inbox);
+        // Reject messages that follow the end of the session.
+        if session.peer_ended || mailbox.back().is_some_and(PendingMessage::is_last) {
+            return EnqueueResult::Rejected(incoming.inbox);
         }
-        if mail.is_error() {
-            // It is its sender's last word, whatever number it has: a node that was restored from a backup counts
-            // from an earlier one.
-            mail.sequence = expected;
+        if incoming.is_error() {
+            // Accept an error with any sequence number, because a node that was restored from a
+            // backup resumes from an earlier number.
+            incoming.sequence = expected;
         }
-        let complaint = if mail.sequence > expected {
+        let violation = if incoming.sequence > expected {
             Some(format!(
-                "message {expected} of the session is missing, {} came",
-                mail.sequence
+                "message {expected} of the session is missing; received message {} instead",
+                incoming.sequence
             ))
-        } else if own.len() >= limit || !mail.has_seat() {
-            Some(too_many(limit))
+        } else if mailbox.len() >= limit || !incoming.has_permits() {
+            Some(overflow_message(limit))
         } else {
             None
         };
-        if let Some(message) = complaint {
-            mail.complain(message);
+        if let Some(message) = violation {
+            incoming.replace_with_error(message);
         }
-        own.push_back(mail);
-        Verdict::Kept
+        mailbox.push_back(incoming);
+        EnqueueResult::Queued
     }
 
-    /// Where it belongs, if it is traced.
+    /// Returns the flow's trace context, if the flow is traced.
     pub(super) fn trace(&self) -> Option<FlowTrace> {
-        match (&self.active, &self.base) {
-            (Some(active), _) => active.cell().trace,
-            (None, Base::Known(header)) => header.trace,
-            (None, Base::Unreadable { .. }) => None,
+        match (&self.active, &self.durable_header) {
+            (Some(active), _) => active.state().trace,
+            (None, DurableHeader::Decoded(header)) => header.trace,
+            (None, DurableHeader::Unreadable { .. }) => None,
         }
     }
 
-    /// The flow as operators see it.
+    /// Returns a summary of the flow, for operators.
     pub(super) fn view(&self, flow: FlowId) -> FlowView {
         let open = |sessions: &BTreeMap<SessionId, SessionState>| -> BTreeSet<X500Name> {
             sessions
@@ -476,13 +524,15 @@ impl Run {
                 .map(|session| session.peer.clone())
                 .collect()
         };
-        let (peers, waiting_for) = match (&self.active, &self.base) {
+        let (peers, waiting_for) = match (&self.active, &self.durable_header) {
             (Some(active), _) => {
-                let cell = active.cell();
-                (open(&cell.sessions), waiting_for(&cell))
+                let state = active.state();
+                (open(&state.sessions), waiting_for(&state))
             }
-            (None, Base::Known(header)) => (open(&header.sessions), self.dozing.clone()),
-            (None, Base::Unreadable { .. }) => (BTreeSet::new(), None),
+            (None, DurableHeader::Decoded(header)) => {
+                (open(&header.sessions), self.evicted_wait.clone())
+            }
+            (None, DurableHeader::Unreadable { .. }) => (BTreeSet::new(), None),
         };
         FlowView {
             flow,
@@ -494,22 +544,28 @@ impl Run {
             waiting_for,
             started_at: self.start.started_at,
             since: self.since,
-            ailment: self.ailment.as_ref().map(|ailment| ailment.reason.clone()),
-            visits: self.ailment.as_ref().map_or(0, |ailment| ailment.visits),
-            setback: self.setback.clone(),
+            hospital_reason: self
+                .hospital_record
+                .as_ref()
+                .map(|record| record.reason.clone()),
+            admissions: self
+                .hospital_record
+                .as_ref()
+                .map_or(0, |record| record.visits),
+            transient_failure: self.transient_failure.clone(),
             peers: peers.into_iter().collect(),
         }
     }
 }
 
-pub(super) fn waiting_for(cell: &Cell) -> Option<String> {
-    let pending = cell.pending.as_ref()?;
-    Some(match &pending.waits {
-        Waits::Mail { session, .. } => match cell.sessions.get(session) {
+pub(super) fn waiting_for(state: &FlowState) -> Option<String> {
+    let pending = state.pending.as_ref()?;
+    Some(match &pending.condition {
+        WaitCondition::Message { session, .. } => match state.sessions.get(session) {
             Some(session) => format!("a message from {}", session.peer),
             None => "a message".to_owned(),
         },
-        Waits::Time { until } => format!("the time {until}"),
-        Waits::Host(_) => format!("the node to answer '{}'", pending.kind),
+        WaitCondition::Time { until } => format!("a timer at {until}"),
+        WaitCondition::Host(_) => format!("the node to complete '{}'", pending.kind),
     })
 }

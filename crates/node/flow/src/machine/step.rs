@@ -1,38 +1,38 @@
-//! How a flow gets on: it runs until it waits, what it did is committed, and what it waited for
-//! comes.
+//! Executes flow steps: runs a flow until it suspends, commits the step, and resumes the flow when
+//! the awaited event occurs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::task::{Poll, Waker};
 
 use quorate_ledger::Timestamp;
 
-use super::interface::{Action, Setback};
-use super::run::{After, Base, Errand, Header, waiting_for};
+use super::interface::{Action, TransientFailure};
+use super::run::{AfterCommit, DurableHeader, FlowHeader, HostRequestState, waiting_for};
 use super::{FlowId, Machine};
-use crate::cell::{Pending, Waits};
 use crate::commit::{FlowOutcome, FlowStatus, StepCommit};
 use crate::error::{FlowError, HostError};
 use crate::journal::{ENTRY_VERSION, Reply};
-use crate::message::{SessionMessage, reason};
+use crate::message::{SessionMessage, truncate_reason};
 use crate::registry::panic_text;
+use crate::state::{PendingOperation, WaitCondition};
 
-/// What a flow's body takes in memory besides what it was told, roughly.
-const BODY_BYTES: usize = 2_048;
+/// The approximate memory used by a flow body in addition to its journalled replies, in bytes.
+const BODY_OVERHEAD_BYTES: usize = 2_048;
 
-/// Flows that go on in one tick because their time has come. The rest follows in the next one, so that thousands that wake
-/// up together do not keep everybody else waiting.
-const DUE_PER_TICK: usize = 128;
+/// Maximum number of flows that one tick wakes. The rest wait for the next tick, so that many
+/// simultaneous timers do not delay other events.
+const MAX_WAKEUPS_PER_TICK: usize = 128;
 
-/// What a waiting body leads to.
-enum Next {
+/// The action that the flow machine takes when a flow body suspends.
+enum SuspendAction {
     Execute,
-    Commit(FlowStatus, After),
+    Commit(FlowStatus, AfterCommit),
     Park,
 }
 
 impl Machine {
-    /// Runs the body until it waits or ends.
-    pub(super) fn advance(&mut self, now: Timestamp, flow: FlowId, out: &mut Vec<Action>) {
+    /// Polls the flow body until it suspends or finishes.
+    pub(super) fn advance(&mut self, now: Timestamp, flow: FlowId, actions: &mut Vec<Action>) {
         let Some(run) = self.runs.get_mut(&flow) else {
             return;
         };
@@ -41,89 +41,91 @@ impl Machine {
             return;
         };
         {
-            let mut cell = active.cell();
-            cell.now = cell.now.max(now);
-            cell.breather = false;
+            let mut state = active.state();
+            state.now = state.now.max(now);
+            state.yield_requested = false;
         }
         let body = &mut active.body;
         let polled = catch_unwind(AssertUnwindSafe(|| {
             body.as_mut()
                 .poll(&mut std::task::Context::from_waker(Waker::noop()))
         }));
-        let unread = active.cell().replay.len();
+        let remaining = active.state().replay.len();
         match polled {
             Err(panic) => {
-                let reason = format!("its code panicked: {}", panic_text(panic.as_ref()));
-                self.hospitalise(now, flow, &reason, out);
+                let reason = format!("the flow's code panicked: {}", panic_text(panic.as_ref()));
+                self.hospitalise(now, flow, &reason, actions);
             }
-            Ok(Poll::Ready(Err(FlowError::NeedsCare(reason)))) => {
-                self.hospitalise(now, flow, &reason, out);
+            Ok(Poll::Ready(Err(FlowError::NeedsOperator(reason)))) => {
+                self.hospitalise(now, flow, &reason, actions);
             }
-            Ok(Poll::Ready(_)) if unread > 0 => {
+            Ok(Poll::Ready(_)) if remaining > 0 => {
                 let reason = format!(
-                    "the flow is not deterministic: its code now ends where its journal has \
-                     {unread} more operations; kill it, or install the version of the \
-                     application that began it and retry"
+                    "the flow is not deterministic: its code finished although its journal \
+                     has {remaining} more operations; kill the flow, or install the \
+                     application version that started it and retry"
                 );
-                self.hospitalise(now, flow, &reason, out);
+                self.hospitalise(now, flow, &reason, actions);
             }
-            Ok(Poll::Ready(result)) => self.finish(now, flow, result, out),
-            Ok(Poll::Pending) => self.suspend(now, flow, out),
+            Ok(Poll::Ready(result)) => self.finish(now, flow, result, actions),
+            Ok(Poll::Pending) => self.suspend(now, flow, actions),
         }
     }
 
-    /// The body waits: decide what for, and whether the step is to be committed first.
-    fn suspend(&mut self, now: Timestamp, flow: FlowId, out: &mut Vec<Action>) {
+    /// Handles a flow body that has suspended, committing its step first if necessary.
+    fn suspend(&mut self, now: Timestamp, flow: FlowId, actions: &mut Vec<Action>) {
         let Some(run) = self.runs.get_mut(&flow) else {
             return;
         };
         let Some(active) = &run.active else {
             return;
         };
-        let cell = active.cell();
-        let trouble = match (&cell.misuse, &cell.pending) {
+        let state = active.state();
+        let violation = match (&state.misuse, &state.pending) {
             (Some(misuse), _) => Some(misuse.clone()),
-            (None, None) if !cell.breather => Some(
-                "the flow awaited something that is not a flow operation; do such work in a side \
-                 effect"
+            (None, None) if !state.yield_requested => Some(
+                "the flow awaited something that is not a flow operation; move that work \
+                 into a side effect"
                     .to_owned(),
             ),
             _ => None,
         };
-        if let Some(reason) = trouble {
-            drop(cell);
-            self.hospitalise(now, flow, &reason, out);
+        if let Some(reason) = violation {
+            drop(state);
+            self.hospitalise(now, flow, &reason, actions);
             return;
         }
-        let (dirty, has_recordings) = (cell.dirty(), !cell.recordings.is_empty());
-        let unsaved = dirty || !run.recorded;
-        let next = match cell.pending.as_ref().map(|pending| &pending.waits) {
-            None => Next::Commit(FlowStatus::Runnable, After::GoOn),
-            Some(Waits::Host(request)) => {
-                let first =
-                    (request.reads_store() && has_recordings) || (request.has_effect() && unsaved);
-                if first {
-                    Next::Commit(FlowStatus::Runnable, After::Execute)
+        let (dirty, has_recordings) = (state.is_dirty(), !state.recordings.is_empty());
+        let unsaved = dirty || !run.start_committed;
+        let next = match state.pending.as_ref().map(|pending| &pending.condition) {
+            None => SuspendAction::Commit(FlowStatus::Runnable, AfterCommit::Continue),
+            Some(WaitCondition::Host(request)) => {
+                let commit_first = (request.reads_store() && has_recordings)
+                    || (request.has_side_effect() && unsaved);
+                if commit_first {
+                    SuspendAction::Commit(FlowStatus::Runnable, AfterCommit::Execute)
                 } else {
-                    Next::Execute
+                    SuspendAction::Execute
                 }
             }
-            Some(Waits::Mail { .. } | Waits::Time { .. }) => {
-                if unsaved || run.durable != FlowStatus::Suspended {
-                    Next::Commit(FlowStatus::Suspended, After::Wait)
+            Some(WaitCondition::Message { .. } | WaitCondition::Time { .. }) => {
+                if unsaved || run.durable_status != FlowStatus::Suspended {
+                    SuspendAction::Commit(FlowStatus::Suspended, AfterCommit::Wait)
                 } else {
-                    // Brought back by a restart: the store says this already.
-                    Next::Park
+                    // The flow was restored, and the store already has it as suspended.
+                    SuspendAction::Park
                 }
             }
         };
-        drop(cell);
+        drop(state);
         match next {
-            Next::Execute => self.ask(flow, out),
-            Next::Commit(status, after) => self.commit(now, flow, status, None, after, out),
-            Next::Park => {
-                self.census.moves(run, FlowStatus::Suspended);
-                self.resume_if_due(now, flow, out);
+            SuspendAction::Execute => self.dispatch_host_request(flow, actions),
+            SuspendAction::Commit(status, after) => {
+                self.commit(now, flow, status, None, after, actions)
+            }
+            SuspendAction::Park => {
+                self.counts.transition(run, FlowStatus::Suspended);
+                self.resume_if_due(now, flow, actions);
             }
         }
     }
@@ -133,38 +135,48 @@ impl Machine {
         now: Timestamp,
         flow: FlowId,
         result: Result<String, FlowError>,
-        out: &mut Vec<Action>,
+        actions: &mut Vec<Action>,
     ) {
         let Some(active) = self.runs.get(&flow).and_then(|run| run.active.as_ref()) else {
             return;
         };
-        // What the flow has recorded stays recorded, even if it ends with an error: its body was
-        // told so, and where a step began must make no difference.
+        // Recorded transactions are committed even if the flow fails. The body saw the recording
+        // succeed, and the outcome must not depend on step boundaries.
         let (status, outcome) = match result {
             Ok(result) => {
-                active.cell().end_all(|_| SessionMessage::End);
+                active.state().end_all_sessions(|_| SessionMessage::End);
                 (FlowStatus::Completed, FlowOutcome::Completed { result })
             }
             Err(error) => {
-                active.cell().end_all(|peer| SessionMessage::Error {
-                    message: reason(&error.told_to(peer, flow)),
-                });
-                let error = serde_json::to_string(&error).expect("errors become JSON");
+                active
+                    .state()
+                    .end_all_sessions(|peer| SessionMessage::Error {
+                        message: truncate_reason(&error.message_for_peer(peer, flow)),
+                    });
+                let error =
+                    serde_json::to_string(&error).expect("a flow error always serialises to JSON");
                 (FlowStatus::Failed, FlowOutcome::Failed { error })
             }
         };
-        self.commit(now, flow, status, Some(outcome), After::Remove, out);
+        self.commit(
+            now,
+            flow,
+            status,
+            Some(outcome),
+            AfterCommit::Remove,
+            actions,
+        );
     }
 
-    /// Hands the step to the store.
+    /// Emits a commit action for the flow's current step.
     fn commit(
         &mut self,
         now: Timestamp,
         flow: FlowId,
         status: FlowStatus,
         outcome: Option<FlowOutcome>,
-        after: After,
-        out: &mut Vec<Action>,
+        after: AfterCommit,
+        actions: &mut Vec<Action>,
     ) {
         let Some(run) = self.runs.get_mut(&flow) else {
             return;
@@ -172,91 +184,100 @@ impl Machine {
         let Some(active) = &run.active else {
             return;
         };
-        let mut cell = active.cell();
-        cell.confirm_answered();
+        let mut state = active.state();
+        state.confirm_responder_sessions();
         if outcome.is_some() {
-            // Nobody will read what is left.
-            let left = std::mem::take(&mut cell.mail);
-            let left = left
+            // The flow has finished, so consume its remaining messages.
+            let unconsumed = std::mem::take(&mut state.mailboxes);
+            let unconsumed = unconsumed
                 .into_iter()
-                .flat_map(|(id, mails)| mails.into_iter().map(move |mail| (id, mail)));
-            cell.taken.extend(left);
+                .flat_map(|(id, mailbox)| mailbox.into_iter().map(move |message| (id, message)));
+            state.consumed.extend(unconsumed);
         }
-        for (id, session) in &cell.sessions {
+        for (id, session) in &state.sessions {
             self.routes.insert((*id, session.initiator), flow);
         }
-        let deadline = cell
+        let deadline = state
             .pending
             .as_ref()
             .and_then(|pending| Some((pending.sequence, pending.deadline()?)));
-        let header = Header {
+        let header = FlowHeader {
             version: ENTRY_VERSION,
-            me: cell.me.clone(),
-            sessions: cell.sessions.clone(),
-            next_session: cell.next_session,
+            me: state.me.clone(),
+            sessions: state.sessions.clone(),
+            next_session: state.next_session,
             deadline,
-            ailment: None,
-            trace: cell.trace,
+            hospital_record: None,
+            trace: state.trace,
         };
-        let progress = cell.progress.take();
+        let progress = state.progress.take();
         if progress.is_some() {
             run.progress.clone_from(&progress);
         }
-        let taken = std::mem::take(&mut cell.taken);
+        let consumed = std::mem::take(&mut state.consumed);
         let step = StepCommit {
             flow,
-            start: (!run.recorded).then(|| run.start.clone()),
+            start: (!run.start_committed).then(|| run.start.clone()),
             status,
-            checkpoint: header.write(),
+            checkpoint: header.encode(),
             progress,
-            entries: std::mem::take(&mut cell.entries),
-            consumed: taken.iter().map(|(_, mail)| mail.inbox.clone()).collect(),
-            outgoing: std::mem::take(&mut cell.outgoing),
-            recordings: std::mem::take(&mut cell.recordings),
-            attachments: std::mem::take(&mut cell.attachments),
+            entries: std::mem::take(&mut state.entries),
+            consumed: consumed
+                .iter()
+                .map(|(_, message)| message.inbox.clone())
+                .collect(),
+            outgoing: std::mem::take(&mut state.outgoing),
+            recordings: std::mem::take(&mut state.recordings),
+            attachments: std::mem::take(&mut state.attachments),
             outcome,
         };
-        drop(cell);
-        run.next_base = Some((Box::new(header), run.journaled + step.entries.len()));
+        drop(state);
+        run.next_header = Some((Box::new(header), run.durable_entries + step.entries.len()));
         let written = step.entries.iter().map(|(_, entry)| entry.len());
-        run.weight += written.sum::<usize>();
-        run.shelve(&self.shelves);
-        run.in_doubt = taken;
+        run.journal_bytes += written.sum::<usize>();
+        run.update_storage_usage(&self.storage_usage);
+        run.consumed_in_commit = consumed;
         run.committing = Some(after);
-        let ends = step.outcome.is_some();
-        self.census
-            .moves(run, if ends { FlowStatus::Runnable } else { status });
-        run.durable = status;
-        run.ailment = None;
+        let is_final = step.outcome.is_some();
+        self.counts.transition(
+            run,
+            if is_final {
+                FlowStatus::Runnable
+            } else {
+                status
+            },
+        );
+        run.durable_status = status;
+        run.hospital_record = None;
         run.since = now;
-        out.push(Action::Commit(Box::new(step)));
+        actions.push(Action::Commit(Box::new(step)));
     }
 
-    pub(super) fn on_committed(&mut self, now: Timestamp, flow: FlowId, out: &mut Vec<Action>) {
+    pub(super) fn on_committed(&mut self, now: Timestamp, flow: FlowId, actions: &mut Vec<Action>) {
         let Some(run) = self.runs.get_mut(&flow) else {
             return;
         };
         let Some(after) = run.committing.take() else {
             return;
         };
-        run.recorded = true;
-        run.in_doubt.clear();
-        if let Some((header, journaled)) = run.next_base.take() {
-            run.base = Base::Known(header);
-            run.journaled = journaled;
+        run.start_committed = true;
+        run.consumed_in_commit.clear();
+        if let Some((header, entry_count)) = run.next_header.take() {
+            run.durable_header = DurableHeader::Decoded(header);
+            run.durable_entries = entry_count;
         }
-        if after == After::Remove {
-            self.remove(now, flow, out);
+        if after == AfterCommit::Remove {
+            self.remove(now, flow, actions);
             return;
         }
-        if self.follow_wish(now, flow, out) {
+        if self.apply_pending_command(now, flow, actions) {
             return;
         }
         match after {
-            After::Wait => self.resume_if_due(now, flow, out),
-            After::GoOn => self.advance(now, flow, out),
-            After::Execute => self.ask(flow, out),
-            After::Nothing | After::Remove => {}
+            AfterCommit::Wait => self.resume_if_due(now, flow, actions),
+            AfterCommit::Continue => self.advance(now, flow, actions),
+            AfterCommit::Execute => self.dispatch_host_request(flow, actions),
+            AfterCommit::StayStopped | AfterCommit::Remove => {}
         }
     }
 
@@ -265,7 +286,7 @@ impl Machine {
         now: Timestamp,
         flow: FlowId,
         reason: &str,
-        out: &mut Vec<Action>,
+        actions: &mut Vec<Action>,
     ) {
         let Some(run) = self.runs.get_mut(&flow) else {
             return;
@@ -273,68 +294,70 @@ impl Machine {
         let Some(after) = run.committing.take() else {
             return;
         };
-        run.return_in_doubt();
-        if let (Some((header, _)), Base::Known(base)) = (run.next_base.take(), &run.base) {
+        run.requeue_uncommitted();
+        if let (Some((header, _)), DurableHeader::Decoded(base)) =
+            (run.next_header.take(), &run.durable_header)
+        {
             for (id, session) in &header.sessions {
                 if !base.sessions.contains_key(id) {
                     self.routes.remove(&(*id, session.initiator));
                 }
             }
         }
-        if !run.recorded && !run.answers() {
-            // Whoever asked for it learns that it was not started.
-            self.remove(now, flow, out);
+        if !run.start_committed && !run.is_responder() {
+            // The start failed, and the requester is notified of that.
+            self.remove(now, flow, actions);
             return;
         }
-        if after == After::Nothing {
-            // Even that it was stopped could not be recorded; it stays so in memory.
-            self.follow_wish(now, flow, out);
+        if after == AfterCommit::StayStopped {
+            // The stopped status could not be committed. The flow stays stopped in memory.
+            self.apply_pending_command(now, flow, actions);
             return;
         }
-        let reason = format!("the store refused its step: {reason}");
-        self.hospitalise(now, flow, &reason, out);
+        let reason = format!("the store rejected the flow's step: {reason}");
+        self.hospitalise(now, flow, &reason, actions);
     }
 
-    /// Forgets a flow that has ended.
-    fn remove(&mut self, now: Timestamp, flow: FlowId, out: &mut Vec<Action>) {
-        let Some(mut run) = self.expel(flow) else {
+    /// Removes a finished flow from the machine.
+    fn remove(&mut self, now: Timestamp, flow: FlowId, actions: &mut Vec<Action>) {
+        let Some(mut run) = self.unregister(flow) else {
             return;
         };
-        self.ghosts.expect(flow, run.loads);
-        run.set_aside();
+        self.tombstones.insert(flow, run.outstanding_loads);
+        run.unload();
         let unrouted = std::mem::take(&mut run.unrouted);
-        self.reroute(now, unrouted, out);
-        // What came while the end was being committed.
-        let left = run.mail.into_values().flatten();
-        out.extend(left.map(|mail| Action::Discard {
-            inbox: mail.inbox,
+        self.reroute(now, unrouted, actions);
+        // Discard messages that arrived during the final commit.
+        let unconsumed = run.mailboxes.into_values().flatten();
+        actions.extend(unconsumed.map(|message| Action::Discard {
+            inbox: message.inbox,
             reply: None,
         }));
     }
 
-    /// Hands the pending request to the host, unless the host has one already: then this one
-    /// follows when that is answered.
-    fn ask(&mut self, flow: FlowId, out: &mut Vec<Action>) {
+    /// Sends the flow's pending request to the host. If an earlier request is still outstanding,
+    /// the new request is sent when that one completes.
+    fn dispatch_host_request(&mut self, flow: FlowId, actions: &mut Vec<Action>) {
         let Some(run) = self.runs.get_mut(&flow) else {
             return;
         };
-        let (Errand::None, Some(active)) = (run.errand, &run.active) else {
+        let (HostRequestState::Idle, Some(active)) = (run.host_request, &run.active) else {
             return;
         };
-        let pending = active.cell().pending.clone();
-        let Some(Pending {
+        let pending = active.state().pending.clone();
+        let Some(PendingOperation {
             sequence,
-            waits: Waits::Host(request),
+            condition: WaitCondition::Host(request),
             ..
         }) = pending
         else {
             return;
         };
-        run.errand = Errand::Asked;
-        if let Some(setback) = &mut run.setback {
-            setback.next_attempt = None;
+        run.host_request = HostRequestState::InFlight;
+        if let Some(failure) = &mut run.transient_failure {
+            failure.next_attempt = None;
         }
-        out.push(Action::Execute {
+        actions.push(Action::Execute {
             flow,
             sequence,
             request: request.as_ref().clone(),
@@ -347,56 +370,67 @@ impl Machine {
         flow: FlowId,
         sequence: u32,
         result: Result<Reply, HostError>,
-        out: &mut Vec<Action>,
+        actions: &mut Vec<Action>,
     ) {
         let Some(run) = self.runs.get_mut(&flow) else {
             return;
         };
-        match std::mem::replace(&mut run.errand, Errand::None) {
-            Errand::None => return,
-            Errand::Abandoned => {
+        match std::mem::replace(&mut run.host_request, HostRequestState::Idle) {
+            HostRequestState::Idle => return,
+            HostRequestState::Abandoned => {
                 if run.committing.is_none() {
-                    self.ask(flow, out);
+                    self.dispatch_host_request(flow, actions);
                 }
                 return;
             }
-            Errand::Asked => {}
+            HostRequestState::InFlight => {}
         }
         let Some(active) = &run.active else {
             return;
         };
-        let mut cell = active.cell();
-        let operation = match &cell.pending {
-            Some(p) if p.sequence == sequence && matches!(p.waits, Waits::Host(_)) => p.kind,
+        let mut state = active.state();
+        let operation = match &state.pending {
+            Some(p) if p.sequence == sequence && matches!(p.condition, WaitCondition::Host(_)) => {
+                p.kind
+            }
             _ => return,
         };
-        let failures = run.setback.as_ref().map_or(0, |setback| setback.failures);
+        let failures = run
+            .transient_failure
+            .as_ref()
+            .map_or(0, |failure| failure.failures);
         let reply = match result {
             Ok(reply) => reply,
             Err(HostError::Failed(error)) => Reply::Failed(error),
-            Err(HostError::KeyUnavailable(why))
-                if !self.retries.signing.hold && failures >= self.retries.signing.retries =>
+            Err(HostError::KeyUnavailable(cause))
+                if !self.retries.signing.hospitalise
+                    && failures >= self.retries.signing.retries =>
             {
-                let times = failures.saturating_add(1);
-                Reply::Failed(FlowError::internal(format!("{why} (tried {times} times)")))
+                let attempt_count = failures.saturating_add(1);
+                Reply::Failed(FlowError::internal(format!(
+                    "{cause} (tried {attempt_count} times)"
+                )))
             }
             Err(error @ (HostError::Transient(_) | HostError::KeyUnavailable(_))) => {
-                drop(cell);
+                drop(state);
                 let failures = failures.saturating_add(1);
                 let attempts = match &error {
                     HostError::KeyUnavailable(_) => self.retries.signing.retries.saturating_add(1),
                     _ => self.retries.attempts,
                 };
                 if failures >= attempts {
-                    let why = format!("{error} (tried {failures} times)");
-                    self.hospitalise(now, flow, &why, out);
+                    let cause = format!("{error} (tried {failures} times)");
+                    self.hospitalise(now, flow, &cause, actions);
                 } else {
-                    let at = now + self.retries.wait_after(failures);
-                    run.setback = Some(Setback {
+                    let at = now + self.retries.backoff_after(failures);
+                    run.transient_failure = Some(TransientFailure {
                         operation,
-                        reason: reason(&error.to_string()),
+                        reason: truncate_reason(&error.to_string()),
                         failures,
-                        since: run.setback.as_ref().map_or(now, |setback| setback.since),
+                        since: run
+                            .transient_failure
+                            .as_ref()
+                            .map_or(now, |failure| failure.since),
                         next_attempt: Some(at),
                     });
                     self.timers.set(flow, run, Some(at));
@@ -404,100 +438,109 @@ impl Machine {
                 return;
             }
         };
-        cell.answer = Some(reply);
-        drop(cell);
-        run.setback = None;
-        self.advance(now, flow, out);
+        state.reply = Some(reply);
+        drop(state);
+        run.transient_failure = None;
+        self.advance(now, flow, actions);
     }
 
-    /// Goes on with a flow that waits for mail or a time, if that has come.
-    pub(super) fn resume_if_due(&mut self, now: Timestamp, flow: FlowId, out: &mut Vec<Action>) {
+    /// Resumes a suspended flow if its message has arrived or its deadline has passed.
+    pub(super) fn resume_if_due(
+        &mut self,
+        now: Timestamp,
+        flow: FlowId,
+        actions: &mut Vec<Action>,
+    ) {
         let Some(run) = self.runs.get_mut(&flow) else {
             return;
         };
-        if run.dozing.is_some() {
+        if run.evicted_wait.is_some() {
             if !run.loading {
-                run.load(flow, out);
+                run.request_load(flow, actions);
             }
             return;
         }
         let (None, Some(active)) = (run.committing, &run.active) else {
             return;
         };
-        let mut cell = active.cell();
-        let Some(pending) = cell.pending.clone() else {
+        let mut state = active.state();
+        let Some(pending) = state.pending.clone() else {
             return;
         };
         let until = pending.deadline();
-        let over = |until: &Timestamp| *until <= now && !self.taking_up;
-        let reply = match pending.waits {
-            Waits::Host(_) => return,
-            Waits::Time { until } => over(&until).then_some(Reply::Done),
-            Waits::Mail {
+        let has_expired = |until: &Timestamp| *until <= now && !self.replaying_inbox;
+        let reply = match pending.condition {
+            WaitCondition::Host(_) => return,
+            WaitCondition::Time { until } => has_expired(&until).then_some(Reply::Done),
+            WaitCondition::Message {
                 session,
-                within,
+                timeout,
                 earlier,
                 ..
             } => {
-                let reply = cell.take_mail_of(session, &earlier);
+                let reply = state.take_message_from_any(session, &earlier);
                 let awaited: Vec<_> = std::iter::once(session).chain(earlier).collect();
                 if reply.is_none()
-                    && let Some(mail) = cell.absent(&awaited)
+                    && let Some(message) = state.first_unloaded_message(&awaited)
                 {
-                    // It has come, whatever the time is now.
-                    if mail.ask() {
-                        let inbox = mail.inbox.clone();
-                        out.push(Action::Fetch { flow, inbox });
+                    // The message has arrived, so the timeout no longer applies.
+                    if message.request_fetch() {
+                        let inbox = message.inbox.clone();
+                        actions.push(Action::Fetch { flow, inbox });
                     }
                     return;
                 }
                 reply.or_else(|| {
-                    until.filter(over)?;
-                    let peer = cell.sessions.get(&session)?.peer.clone();
-                    let milliseconds = within.map_or(0, |w| w.as_millis() as u64);
+                    until.filter(has_expired)?;
+                    let peer = state.sessions.get(&session)?.peer.clone();
+                    let milliseconds = timeout.map_or(0, |w| w.as_millis() as u64);
                     Some(Reply::Failed(FlowError::TimedOut { peer, milliseconds }))
                 })
             }
         };
         let Some(reply) = reply else {
-            drop(cell);
+            drop(state);
             self.timers.set(flow, run, until);
-            self.doze_off(flow);
+            self.reserve_memory_or_evict(flow);
             return;
         };
-        cell.answer = Some(reply);
-        drop(cell);
-        self.census.moves(run, FlowStatus::Runnable);
+        state.reply = Some(reply);
+        drop(state);
+        self.counts.transition(run, FlowStatus::Runnable);
         run.since = now;
-        self.advance(now, flow, out);
+        self.advance(now, flow, actions);
     }
 
-    /// A flow that waits keeps its body while there is room for it.
-    fn doze_off(&mut self, flow: FlowId) {
+    /// Charges a suspended flow's body to the memory budget, or evicts the body if it does not fit.
+    fn reserve_memory_or_evict(&mut self, flow: FlowId) {
         let Some(run) = self.runs.get_mut(&flow) else {
             return;
         };
-        let size = BODY_BYTES + run.weight;
-        if run.place.as_ref().is_some_and(|place| place.size() == size) {
+        let size = BODY_OVERHEAD_BYTES + run.journal_bytes;
+        if run
+            .memory_permit
+            .as_ref()
+            .is_some_and(|permit| permit.size() == size)
+        {
             return;
         }
-        run.place = None;
-        let party = run.foreign_peer().unwrap_or(&self.surroundings.me.name);
-        let place = self.room.take(party, size);
-        if place.is_none() {
-            let waits = run.active.as_ref();
-            let waits = waits.and_then(|active| waiting_for(&active.cell()));
-            run.set_aside();
-            run.dozing = Some(waits.unwrap_or_default());
+        run.memory_permit = None;
+        let party = run.charged_peer().unwrap_or(&self.network.me.name);
+        let permit = self.memory_budget.try_acquire(party, size);
+        if permit.is_none() {
+            let description = run.active.as_ref();
+            let description = description.and_then(|active| waiting_for(&active.state()));
+            run.unload();
+            run.evicted_wait = Some(description.unwrap_or_default());
         }
-        run.place = place;
+        run.memory_permit = permit;
     }
 
-    pub(super) fn on_tick(&mut self, now: Timestamp, out: &mut Vec<Action>) {
-        if self.taking_up {
+    pub(super) fn on_tick(&mut self, now: Timestamp, actions: &mut Vec<Action>) {
+        if self.replaying_inbox {
             return;
         }
-        for _ in 0..DUE_PER_TICK {
+        for _ in 0..MAX_WAKEUPS_PER_TICK {
             let Some((at, flow)) = self.timers.0.first().copied() else {
                 break;
             };
@@ -509,14 +552,14 @@ impl Machine {
                 continue;
             };
             self.timers.set(flow, run, None);
-            let retries = run.active.as_ref().is_some_and(|active| {
-                let cell = active.cell();
-                matches!(&cell.pending, Some(p) if matches!(p.waits, Waits::Host(_)))
+            let is_retry = run.active.as_ref().is_some_and(|active| {
+                let state = active.state();
+                matches!(&state.pending, Some(p) if matches!(p.condition, WaitCondition::Host(_)))
             });
-            if retries {
-                self.ask(flow, out);
+            if is_retry {
+                self.dispatch_host_request(flow, actions);
             } else {
-                self.resume_if_due(now, flow, out);
+                self.resume_if_due(now, flow, actions);
             }
         }
     }

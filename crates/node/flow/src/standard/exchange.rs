@@ -1,9 +1,9 @@
-//! A transaction travels with as much of its history as the receiver lacks.
+//! Sends a transaction together with the part of its backchain that the receiver lacks.
 //!
-//! The receiver asks for what it does not hold, level by level; the sender hands out nothing but
-//! the offered transaction's own history and attachments. The receiver verifies the history in
-//! topological order before it accepts, and keeps it. An attachment stays with the receiving flow
-//! until a transaction that names it is recorded.
+//! The receiver requests missing transactions level by level. The sender serves only the backchain
+//! and attachments of the offered transaction. The receiver verifies the backchain in topological
+//! order before it accepts the transaction, and then records the backchain. The receiving flow
+//! holds each attachment until a transaction that references it is recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,22 +15,24 @@ use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
 
-/// Most transactions of history that one exchange transfers.
+/// Maximum number of backchain transactions that one exchange transfers.
 pub const MAX_DEPENDENCIES: usize = 20_000;
 
-/// Most bytes of history that one exchange transfers, and most bytes of attachments.
+/// Maximum number of bytes that one exchange transfers. The limit applies separately to backchain
+/// transactions and to attachments.
 pub const MAX_DEPENDENCY_BYTES: usize = 64 * 1024 * 1024;
 
-/// Most transactions that one message asks for.
+/// Maximum number of transaction IDs in one backchain request.
 const MAX_IDS_PER_REQUEST: usize = 200;
 
-/// A delivery has no more transactions than fit into this size, or into less if the network's messages are smaller; the
-/// rest is asked for again.
-const DELIVERY_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum size of the transactions in one backchain response, in bytes. The sender lowers it if
+/// the network's message size limit is smaller. The receiver requests the remainder again.
+const MAX_DELIVERY_BYTES: usize = 4 * 1024 * 1024;
 
-/// What the two sides say to each other. The order of the variants is part of the protocol.
+/// A message of the transaction exchange protocol. The order of the variants is part of the wire
+/// format.
 #[derive(BorshSerialize, BorshDeserialize)]
-enum Exchange {
+enum ExchangeMessage {
     Offer(SignedTransaction),
     Request(Vec<TxId>),
     Deliver(Vec<SignedTransaction>),
@@ -39,112 +41,128 @@ enum Exchange {
     Accepted,
 }
 
-/// A transaction that was received and verified, with the history that came along.
+/// A received and verified transaction, with the backchain that was fetched for it.
 #[derive(Debug, Clone)]
-pub struct Received {
-    /// The transaction.
+pub struct ReceivedTransaction {
+    /// The transaction that the peer sent.
     pub transaction: SignedTransaction,
-    /// What the store did not hold of its history, verified, in topological order.
+    /// The verified backchain transactions that were missing from the store, in topological order.
     pub dependencies: Vec<SignedTransaction>,
 }
 
-/// Sends a transaction and serves its history until the other side has verified it.
+/// Sends a transaction to the peer and serves its backchain until the peer has verified and
+/// accepted it.
 pub async fn send_transaction(
     ctx: &Context,
     session: &Session,
     transaction: &SignedTransaction,
 ) -> Result<(), FlowError> {
     offer(session, transaction).await?;
-    serve(ctx, session, transaction).await
+    serve_backchain(ctx, session, transaction).await
 }
 
-/// Sends a transaction without waiting for what the other side needs to verify it; [`serve`]
-/// must follow.
+/// Sends a transaction without waiting for the peer's backchain requests. The caller must call
+/// [`serve_backchain`] next.
 pub(super) async fn offer(
     session: &Session,
     transaction: &SignedTransaction,
 ) -> Result<(), FlowError> {
-    say(session, &Exchange::Offer(transaction.clone())).await
+    send_message(session, &ExchangeMessage::Offer(transaction.clone())).await
 }
 
-/// Serves the history of an offered transaction until the other side accepts.
-pub(super) async fn serve(
+/// Serves the backchain and attachments of an offered transaction until the peer accepts the
+/// transaction.
+pub(super) async fn serve_backchain(
     ctx: &Context,
     session: &Session,
     transaction: &SignedTransaction,
 ) -> Result<(), FlowError> {
-    // Handing out anything by its id would tell a peer about dealings that are not its own.
+    // Serving arbitrary IDs would disclose unrelated transactions to the peer.
     let mut allowed: BTreeSet<TxId> = dependencies_of(transaction);
     let mut attachments: BTreeSet<AttachmentId> = attachments_of(transaction);
-    // What was read to be handed out stays in the journal until this flow ends. Nobody needs it twice.
+    // Everything served stays in the journal until the flow finishes, so serve each item only once.
     let mut delivered: BTreeSet<TxId> = BTreeSet::new();
     let mut delivered_attachments: BTreeSet<AttachmentId> = BTreeSet::new();
-    let mut room = DELIVERY_BYTES;
+    let mut byte_limit = MAX_DELIVERY_BYTES;
     loop {
-        match hear(session).await? {
-            Exchange::Accepted => return Ok(()),
-            Exchange::Request(ids) => {
+        match receive_message(session).await? {
+            ExchangeMessage::Accepted => return Ok(()),
+            ExchangeMessage::Request(ids) => {
                 if ids.len() > MAX_IDS_PER_REQUEST {
-                    return Err(session.malformed("a request for history", "it asks too much"));
+                    return Err(session.malformed(
+                        "a backchain request",
+                        "the request contains too many transaction ids",
+                    ));
                 }
                 if let Some(id) = ids.iter().find(|id| !allowed.contains(id)) {
-                    let why = format!("transaction {id} is not part of the offered one's history");
-                    return Err(session.malformed("a request for history", why));
+                    let reason = format!(
+                        "transaction {id} is not in the backchain of the offered transaction"
+                    );
+                    return Err(session.malformed("a backchain request", reason));
                 }
                 if let Some(id) = ids.iter().find(|id| delivered.contains(id)) {
-                    let why = format!("transaction {id} was delivered before");
-                    return Err(session.malformed("a request for history", why));
+                    let reason = format!("transaction {id} was already delivered");
+                    return Err(session.malformed("a backchain request", reason));
                 }
-                // What is read stays in the journal, so no more is read than one delivery has room for.
-                let delivery = ctx.transactions_within(ids, room).await?;
+                // Loaded transactions stay in the journal, so load only as many as fit in one
+                // response.
+                let delivery = ctx.transactions_within(ids, byte_limit).await?;
                 let mut bytes = 0;
                 for transaction in &delivery {
                     bytes += transaction.encode().len();
                     allowed.extend(dependencies_of(transaction));
                     attachments.extend(attachments_of(transaction));
                 }
-                let mut message = Exchange::Deliver(delivery);
-                // How much the network permits may change. What came of an attempt is in the journal, and stays.
-                while let Err(error) = say(session, &message).await {
+                let mut message = ExchangeMessage::Deliver(delivery);
+                // The message size limit may change, but replay stays deterministic because each
+                // attempt's result is journalled.
+                while let Err(error) = send_message(session, &message).await {
                     let too_large = matches!(error, FlowError::TooLarge { .. });
                     match &mut message {
-                        Exchange::Deliver(several) if too_large && several.len() > 1 => {
-                            several.truncate(several.len() / 2);
+                        ExchangeMessage::Deliver(batch) if too_large && batch.len() > 1 => {
+                            batch.truncate(batch.len() / 2);
                             bytes /= 2;
-                            room = bytes;
+                            byte_limit = bytes;
                         }
                         _ => return Err(error),
                     }
                 }
-                if let Exchange::Deliver(several) = message {
-                    delivered.extend(several.iter().map(SignedTransaction::id));
+                if let ExchangeMessage::Deliver(batch) = message {
+                    delivered.extend(batch.iter().map(SignedTransaction::id));
                 }
             }
-            Exchange::RequestAttachment(id) => {
+            ExchangeMessage::RequestAttachment(id) => {
                 if !attachments.contains(&id) {
-                    let why = "the attachment is not part of the offered transaction's history";
-                    return Err(session.malformed("a request for an attachment", why));
+                    let reason = "the attachment is not referenced by the offered transaction or its \
+                         backchain";
+                    return Err(session.malformed("an attachment request", reason));
                 }
                 if !delivered_attachments.insert(id) {
-                    let why = "the attachment was delivered before";
-                    return Err(session.malformed("a request for an attachment", why));
+                    let reason = "the attachment was already delivered";
+                    return Err(session.malformed("an attachment request", reason));
                 }
                 let data = ctx.attachment(id).await?;
-                say(session, &Exchange::DeliverAttachment(data)).await?;
+                send_message(session, &ExchangeMessage::DeliverAttachment(data)).await?;
             }
-            _ => return Err(session.malformed("a request for history", "another message came")),
+            _ => {
+                return Err(session.malformed(
+                    "a backchain request",
+                    "received a different type of message",
+                ));
+            }
         }
     }
 }
 
-/// Receives a transaction, fetches and verifies its history, verifies it and accepts it. The
-/// history is recorded; the transaction itself is not, and its attachments are only this flow's
-/// until it records the transaction.
+/// Receives a transaction, fetches its backchain, verifies both and accepts the transaction.
+///
+/// The backchain is recorded, but the transaction itself is not. Its attachments are available only
+/// to this flow until the flow records the transaction.
 pub async fn receive_transaction(
     ctx: &Context,
     session: &Session,
     signatures: SignaturePolicy,
-) -> Result<Received, FlowError> {
+) -> Result<ReceivedTransaction, FlowError> {
     let received = receive_and_verify(ctx, session, |_| signatures).await?;
     ctx.record(
         received.dependencies.clone(),
@@ -156,77 +174,84 @@ pub async fn receive_transaction(
     Ok(received)
 }
 
-/// Receives, resolves and verifies; nothing is recorded or answered yet.
+/// Receives a transaction, fetches its backchain and verifies both, without recording or accepting
+/// anything.
 pub(super) async fn receive_and_verify(
     ctx: &Context,
     session: &Session,
     signatures: impl FnOnce(&SignedTransaction) -> SignaturePolicy,
-) -> Result<Received, FlowError> {
-    let Exchange::Offer(transaction) = hear(session).await? else {
-        return Err(session.malformed("a transaction", "another message came"));
+) -> Result<ReceivedTransaction, FlowError> {
+    let ExchangeMessage::Offer(transaction) = receive_message(session).await? else {
+        return Err(session.malformed("a transaction", "received a different type of message"));
     };
-    let dependencies = resolve(ctx, session, &transaction).await?;
+    let dependencies = resolve_backchain(ctx, session, &transaction).await?;
     let policy = signatures(&transaction);
     ctx.verify_with(&transaction, dependencies.clone(), policy)
         .await?;
-    Ok(Received {
+    Ok(ReceivedTransaction {
         transaction,
         dependencies,
     })
 }
 
-/// Tells the sender that the transaction is verified.
+/// Notifies the sender that its transaction has been verified and accepted.
 pub(super) async fn accept(session: &Session) -> Result<(), FlowError> {
-    say(session, &Exchange::Accepted).await
+    send_message(session, &ExchangeMessage::Accepted).await
 }
 
-/// Fetches the history that the store lacks, in topological order.
-pub(super) async fn resolve(
+/// Fetches the backchain transactions and attachments that are missing from the store. Returns the
+/// transactions in topological order.
+pub(super) async fn resolve_backchain(
     ctx: &Context,
     session: &Session,
     transaction: &SignedTransaction,
 ) -> Result<Vec<SignedTransaction>, FlowError> {
     let mut fetched: BTreeMap<TxId, SignedTransaction> = BTreeMap::new();
     let mut bytes = 0;
-    let mut wanted = dependencies_of(transaction);
+    let mut needed = dependencies_of(transaction);
     let mut attachments = attachments_of(transaction);
-    while !wanted.is_empty() {
-        let ids: Vec<TxId> = std::mem::take(&mut wanted).into_iter().collect();
-        let mut missing: BTreeSet<TxId> = ctx.missing(ids).await?.into_iter().collect();
+    while !needed.is_empty() {
+        let ids: Vec<TxId> = std::mem::take(&mut needed).into_iter().collect();
+        let mut missing: BTreeSet<TxId> =
+            ctx.missing_transactions(ids).await?.into_iter().collect();
         while !missing.is_empty() {
-            let ask: Vec<TxId> = missing.iter().copied().take(MAX_IDS_PER_REQUEST).collect();
-            say(session, &Exchange::Request(ask.clone())).await?;
-            let Exchange::Deliver(delivery) = hear(session).await? else {
-                return Err(session.malformed("a delivery of history", "another message came"));
+            let requested: Vec<TxId> = missing.iter().copied().take(MAX_IDS_PER_REQUEST).collect();
+            send_message(session, &ExchangeMessage::Request(requested.clone())).await?;
+            let ExchangeMessage::Deliver(delivery) = receive_message(session).await? else {
+                return Err(session.malformed(
+                    "a backchain response",
+                    "received a different type of message",
+                ));
             };
             if delivery.is_empty() {
-                let why = format!("it does not hold transaction {}", ask[0]);
-                return Err(session.malformed("a delivery of history", why));
+                let reason = format!("the peer does not have transaction {}", requested[0]);
+                return Err(session.malformed("a backchain response", reason));
             }
             for dependency in delivery {
                 if !missing.remove(&dependency.id()) {
-                    let why = "it holds a transaction that was not asked for";
-                    return Err(session.malformed("a delivery of history", why));
+                    let reason = "the response contains a transaction that was not requested";
+                    return Err(session.malformed("a backchain response", reason));
                 }
                 bytes += dependency.encode().len();
                 if fetched.len() >= MAX_DEPENDENCIES || bytes > MAX_DEPENDENCY_BYTES {
                     return Err(FlowError::failed(format!(
-                        "the history of transaction {} exceeds {MAX_DEPENDENCIES} transactions or \
-                         {MAX_DEPENDENCY_BYTES} bytes, more than one exchange transfers; let the issuer of its states take them \
-                         back and issue new ones, which begin without a history",
+                        "the backchain of transaction {} exceeds the transfer limit of \
+                         {MAX_DEPENDENCIES} transactions or {MAX_DEPENDENCY_BYTES} bytes; ask \
+                         the issuer to redeem and reissue the states, which starts a new \
+                         backchain",
                         transaction.id()
                     )));
                 }
                 attachments.extend(attachments_of(&dependency));
-                let more = dependencies_of(&dependency);
-                wanted.extend(more.into_iter().filter(|id| !fetched.contains_key(id)));
+                let parents = dependencies_of(&dependency);
+                needed.extend(parents.into_iter().filter(|id| !fetched.contains_key(id)));
                 fetched.insert(dependency.id(), dependency);
             }
         }
-        wanted.retain(|id| !fetched.contains_key(id));
+        needed.retain(|id| !fetched.contains_key(id));
     }
     fetch_attachments(ctx, session, attachments).await?;
-    Ok(in_order(fetched))
+    Ok(topological_sort(fetched))
 }
 
 async fn fetch_attachments(
@@ -242,40 +267,46 @@ async fn fetch_attachments(
         .await?;
     let mut bytes = 0;
     for id in missing {
-        say(session, &Exchange::RequestAttachment(id)).await?;
-        let Exchange::DeliverAttachment(data) = hear(session).await? else {
-            return Err(session.malformed("an attachment", "another message came"));
+        send_message(session, &ExchangeMessage::RequestAttachment(id)).await?;
+        let ExchangeMessage::DeliverAttachment(data) = receive_message(session).await? else {
+            return Err(session.malformed("an attachment", "received a different type of message"));
         };
         let attachment =
             Attachment::new(data).map_err(|error| session.malformed("an attachment", error))?;
         if attachment.id() != id {
-            return Err(session.malformed("an attachment", "its bytes have another hash"));
+            return Err(session.malformed(
+                "an attachment",
+                "the content does not match the requested hash",
+            ));
         }
         bytes += attachment.content().len();
         if bytes > MAX_DEPENDENCY_BYTES {
             return Err(FlowError::failed(format!(
-                "the attachments of the offered history exceed {MAX_DEPENDENCY_BYTES} bytes"
+                "the attachments of the offered transaction and its backchain exceed \
+                 {MAX_DEPENDENCY_BYTES} bytes"
             )));
         }
-        ctx.keep_delivered(attachment);
+        ctx.hold_attachment(attachment);
     }
     Ok(())
 }
 
-/// Orders transactions so that each comes after those it depends on. Ids are hashes of content
-/// that names the dependencies, so there are no cycles.
-fn in_order(mut fetched: BTreeMap<TxId, SignedTransaction>) -> Vec<SignedTransaction> {
+/// Sorts transactions so that each follows its dependencies. Cycles are impossible, because a
+/// transaction's ID is a hash over the IDs of its dependencies.
+fn topological_sort(mut fetched: BTreeMap<TxId, SignedTransaction>) -> Vec<SignedTransaction> {
     let mut ordered = Vec::with_capacity(fetched.len());
     let mut stack: Vec<TxId> = fetched.keys().rev().copied().collect();
     while let Some(id) = stack.last().copied() {
-        let waiting = fetched.get(&id).map(|transaction| {
+        let unsorted_parents = fetched.get(&id).map(|transaction| {
             dependencies_of(transaction)
                 .into_iter()
                 .filter(|dependency| fetched.contains_key(dependency))
                 .collect::<Vec<_>>()
         });
-        match waiting {
-            Some(waiting) if !waiting.is_empty() => stack.extend(waiting),
+        match unsorted_parents {
+            Some(unsorted_parents) if !unsorted_parents.is_empty() => {
+                stack.extend(unsorted_parents)
+            }
             _ => {
                 stack.pop();
                 ordered.extend(fetched.remove(&id));
@@ -298,15 +329,18 @@ fn attachments_of(transaction: &SignedTransaction) -> BTreeSet<AttachmentId> {
     transaction.wire().attachments().iter().copied().collect()
 }
 
-async fn say(session: &Session, message: &Exchange) -> Result<(), FlowError> {
+async fn send_message(session: &Session, message: &ExchangeMessage) -> Result<(), FlowError> {
     let bytes = borsh::to_vec(message).map_err(|e| {
-        FlowError::internal(format!("a message to {}: {e}", session.counterparty()))
+        FlowError::internal(format!(
+            "cannot serialise a message to {}: {e}",
+            session.counterparty()
+        ))
     })?;
     session.send_bytes(bytes).await
 }
 
-async fn hear(session: &Session) -> Result<Exchange, FlowError> {
+async fn receive_message(session: &Session) -> Result<ExchangeMessage, FlowError> {
     let bytes = session.receive_bytes().await?;
     borsh::from_slice(&bytes)
-        .map_err(|error| session.malformed("a message of a transaction exchange", error))
+        .map_err(|error| session.malformed("a transaction exchange message", error))
 }

@@ -1,10 +1,11 @@
-//! Finality in two phases.
+//! Two-phase finality.
 //!
-//! First every party receives, verifies and keeps the transaction *in flight*; only then the
-//! notary commits it; then its signature goes to all. A party can so never be left with a
-//! notarised transaction that it has not seen, whatever dies in between.
+//! First, every party receives and verifies the transaction and records it as *in flight*. Only
+//! then is the transaction notarised and the notary's signature sent to all parties. A transaction
+//! therefore cannot be notarised without every party having a copy, whichever process crashes.
 //!
-//! What needs no notary is final as soon as all have signed. Its initiator records it before anybody else has it.
+//! A transaction that needs no notary is final once all required parties have signed. The initiator
+//! records it before sending it to the other parties.
 
 use std::collections::BTreeSet;
 
@@ -15,33 +16,38 @@ use crate::commit::{Finality, StatesToRecord};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::exchange::{accept, offer, receive_and_verify, serve};
+use crate::standard::exchange::{accept, offer, receive_and_verify, serve_backchain};
 use crate::standard::notarise::notarise;
-use crate::standard::recovery::settle;
-use crate::standard::signatures::signed;
+use crate::standard::recovery::resolve_in_flight;
+use crate::standard::signatures::add_signatures;
 
-/// Instead of signatures: there will be none.
-const CALLED_OFF: &[u8] = &[];
+/// The empty payload that is sent instead of the notary's signatures when finalisation is aborted.
+const ABORT_MESSAGE: &[u8] = &[];
 
-/// Verifies, notarises and records a transaction, and lets the parties of `sessions` (each runs
-/// [`receive_finality`]) do the same. Every required signature but the notary's is there.
+/// Verifies, notarises and records a transaction, and distributes it to the peers of `sessions`,
+/// which must run [`receive_finality`].
 ///
-/// Every participant of its outputs whom this node knows must be among these parties, or be this
-/// node: who is forgotten would own what he has never seen. A party's refusal is an error, and the
-/// transaction is not notarised. One that needs no notary is final all the same: it stays recorded,
-/// and the other parties get it.
+/// The transaction must carry all required signatures except the notary's. Every output participant
+/// known to this node must be either this node or a peer in `sessions`. Otherwise that participant
+/// would own a state that it has never received.
+///
+/// # Errors
+/// Returns an error if verification or notarisation fails, or if a peer rejects the transaction. A
+/// rejected transaction is not notarised. If it needs no notary, it is final regardless: it stays
+/// recorded and is sent to the remaining peers.
 pub async fn finalise(
     ctx: &Context,
     transaction: &SignedTransaction,
     sessions: &[Session],
 ) -> Result<SignedTransaction, FlowError> {
-    nobody_is_forgotten(ctx, transaction, sessions).await?;
+    check_participants_have_sessions(ctx, transaction, sessions).await?;
     ctx.verify(transaction, SignaturePolicy::AllButNotary)
         .await?;
     let notary_needed = transaction.wire().needs_notary();
     if notary_needed {
-        // Without other parties, too: if this flow is killed while the notary is asked, nobody else could tell.
-        keep_in_flight(ctx, transaction).await?;
+        // Record this even if there are no peers. It is the only trace of the transaction if the
+        // flow is killed during notarisation.
+        record_in_flight(ctx, transaction).await?;
     } else {
         record_final(ctx, transaction).await?;
     }
@@ -49,51 +55,53 @@ pub async fn finalise(
         ctx.progress("Sending the transaction to its participants.");
     }
     if !notary_needed {
-        hand_out(ctx, transaction, sessions).await?;
+        distribute_final(ctx, transaction, sessions).await?;
         return Ok(transaction.clone());
     }
-    let agreed = agree(ctx, transaction, sessions).await;
-    let asked = agreed.is_ok();
-    let notarised = match agreed {
+    let distributed = distribute_in_flight(ctx, transaction, sessions).await;
+    let notary_contacted = distributed.is_ok();
+    let notarised = match distributed {
         Ok(()) => {
             ctx.progress("Requesting the notary's signature.");
             notarise(ctx, transaction).await
         }
-        Err(refusal) => Err(refusal),
+        Err(rejection) => Err(rejection),
     };
     let signatures = match notarised {
         Ok(signatures) => signatures,
         Err(error) => {
-            // A notary that was asked and has not said no for good may have signed, or one of its nodes may do so yet.
-            let certain = match &error {
-                FlowError::NeedsCare(_) => false,
+            // Abort only if the transaction cannot be notarised. Without a definitive rejection,
+            // the notary may have signed it or may still do so.
+            let is_definitive = match &error {
+                FlowError::NeedsOperator(_) => false,
                 FlowError::Notary { error, .. } => error.is_final(),
-                _ => !asked,
+                _ => !notary_contacted,
             };
-            if certain {
-                call_off(ctx, transaction, sessions).await?;
+            if is_definitive {
+                abort(ctx, transaction, sessions).await?;
             }
             if let FlowError::Notary {
                 error: NotaryError::Conflict { consumed, .. },
                 ..
             } = &error
             {
-                // After the restoration of an old backup the vault would choose the same states again and again.
+                // Otherwise a vault restored from an old backup would keep selecting the same
+                // consumed states.
                 let consumers = consumed.iter().map(|(state, by)| (*state, by.tx));
-                ctx.note_consumed(consumers.collect()).await?;
+                ctx.mark_consumed(consumers.collect()).await?;
             }
             return Err(error);
         }
     };
-    let transaction = signed(transaction, signatures.clone())?;
+    let transaction = add_signatures(transaction, signatures.clone())?;
     record_final(ctx, &transaction).await?;
     for session in sessions {
-        conclude(session, &signatures).await;
+        send_notary_signatures(session, &signatures).await;
     }
     Ok(transaction)
 }
 
-async fn nobody_is_forgotten(
+async fn check_participants_have_sessions(
     ctx: &Context,
     transaction: &SignedTransaction,
     sessions: &[Session],
@@ -105,19 +113,20 @@ async fn nobody_is_forgotten(
         .filter(|key| **key != me.owning_key)
         .collect();
     for key in participants {
-        // Nobody can be sent anything whose name is not known.
+        // A participant that is not in the network map cannot be contacted.
         let Ok(party) = ctx.party_of_key(key).await else {
             continue;
         };
-        let is_there = |name: &X500Name| {
+        let is_covered = |name: &X500Name| {
             *name == me.name
                 || sessions
                     .iter()
                     .any(|session| session.counterparty() == name)
         };
-        if !is_there(&party.name) && !ctx.nodes_of(&party.name).await?.iter().any(is_there) {
+        if !is_covered(&party.name) && !ctx.nodes_of(&party.name).await?.iter().any(is_covered) {
             return Err(FlowError::internal(format!(
-                "'{}' is a participant of the transaction, and finalise was given no session with it",
+                "'{}' is a participant of the transaction, but no session with it was passed \
+                 to finalise",
                 party.name
             )));
         }
@@ -135,16 +144,17 @@ async fn record_final(ctx: &Context, transaction: &SignedTransaction) -> Result<
     .await
 }
 
-/// Tells a party that has accepted a transaction that it is final, with the notary's signatures. If its flow has died
-/// meanwhile, that cannot undo it, and must not keep the others from learning of it.
-async fn conclude(session: &Session, signatures: &[TransactionSignature]) {
+/// Notifies a peer that the transaction is final by sending it the notary's signatures. Send errors
+/// are ignored, because a failed peer cannot undo finality and must not prevent the other peers
+/// from being notified.
+async fn send_notary_signatures(session: &Session, signatures: &[TransactionSignature]) {
     let bytes = borsh::to_vec(signatures).expect("writing to memory cannot fail");
     let _ = session.send_bytes(bytes).await;
 }
 
-/// Sends a transaction that is final without a notary to all parties. Who refuses it keeps nobody else from having it;
-/// the first refusal is the error.
-async fn hand_out(
+/// Sends a transaction that is final without notarisation to all peers. A rejection by one peer
+/// does not affect the others. Returns the first error.
+async fn distribute_final(
     ctx: &Context,
     transaction: &SignedTransaction,
     sessions: &[Session],
@@ -155,31 +165,31 @@ async fn hand_out(
     }
     let mut accepted = Ok(());
     for (session, offered) in sessions.iter().zip(offers) {
-        let answer = match offered {
-            Ok(()) => serve(ctx, session, transaction).await,
-            refused => refused,
+        let result = match offered {
+            Ok(()) => serve_backchain(ctx, session, transaction).await,
+            failed => failed,
         };
-        if answer.is_ok() {
-            conclude(session, &[]).await;
+        if result.is_ok() {
+            send_notary_signatures(session, &[]).await;
         }
-        accepted = accepted.and(answer);
+        accepted = accepted.and(result);
     }
     accepted
 }
 
-/// Records a transaction that is not notarised yet. Whoever was offered it can sign it with as many keys as there is room for,
-/// and pass it on; what is kept must leave room for the notary's signature.
-async fn keep_in_flight(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
+/// Records a transaction as in flight. Unrequired signatures are removed first, because a peer
+/// could otherwise add signatures up to the limit and leave no space for the notary's.
+async fn record_in_flight(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
     ctx.record(
-        vec![transaction.without_strangers()],
+        vec![transaction.without_unrequired_signatures()],
         StatesToRecord::None,
         Finality::InFlight,
     )
     .await
 }
 
-/// Sends a transaction to all parties and waits until each has accepted it.
-async fn agree(
+/// Sends a transaction to all peers and waits until each has accepted it.
+async fn distribute_in_flight(
     ctx: &Context,
     transaction: &SignedTransaction,
     sessions: &[Session],
@@ -188,20 +198,21 @@ async fn agree(
         offer(session, transaction).await?;
     }
     for session in sessions {
-        serve(ctx, session, transaction).await?;
+        serve_backchain(ctx, session, transaction).await?;
     }
     Ok(())
 }
 
-/// The transaction will never be notarised: nobody needs to keep it in flight.
-async fn call_off(
+/// Aborts a transaction that will never be notarised, by notifying the peers and deleting the
+/// in-flight record.
+async fn abort(
     ctx: &Context,
     transaction: &SignedTransaction,
     sessions: &[Session],
 ) -> Result<(), FlowError> {
     for session in sessions {
-        // Whoever has refused it does not listen any more.
-        let _ = session.send_bytes(CALLED_OFF.to_vec()).await;
+        // A peer that rejected the transaction has already ended its session.
+        let _ = session.send_bytes(ABORT_MESSAGE.to_vec()).await;
     }
     ctx.record(
         vec![transaction.clone()],
@@ -211,26 +222,30 @@ async fn call_off(
     .await
 }
 
-/// The other side of [`finalise`]: receives and verifies a transaction, keeps it in flight, and
-/// records it when the notary has signed. `expected` refuses any transaction but that one;
-/// `states` says what the vault keeps.
+/// The counterpart of [`finalise`]. Receives and verifies a transaction, records it as in flight,
+/// and records it as final once the notary has signed it.
+///
+/// If `expected` is set, any other transaction is rejected. `states` selects which outputs are
+/// added to the vault.
 pub async fn receive_finality(
     ctx: &Context,
     session: &Session,
     expected: Option<TxId>,
     states: StatesToRecord,
 ) -> Result<SignedTransaction, FlowError> {
-    let agreed = |transaction: SignedTransaction| {
-        let other = expected.is_some_and(|expected| expected != transaction.id());
-        let error = session.malformed("the agreed transaction", "another transaction came");
-        std::future::ready(if other { Err(error) } else { Ok(()) })
+    let check_id = |transaction: SignedTransaction| {
+        let is_unexpected = expected.is_some_and(|expected| expected != transaction.id());
+        let error = session.malformed("the agreed transaction", "received a different transaction");
+        std::future::ready(if is_unexpected { Err(error) } else { Ok(()) })
     };
-    receive_finality_if(ctx, session, states, agreed).await
+    receive_finality_if(ctx, session, states, check_id).await
 }
 
-/// Like [`receive_finality`], for a transaction on which nothing was agreed beforehand: `check`
-/// sees it, verified, and decides before it is accepted. A refusal ends the initiator's flow, and
-/// the transaction is not notarised. One that needs no notary stays final for the others.
+/// Like [`receive_finality`], but for a transaction that was not agreed in advance. `check`
+/// inspects the verified transaction and decides whether to accept it.
+///
+/// A rejection fails the initiator's flow, and the transaction is not notarised. A transaction that
+/// needs no notary remains final for the other parties.
 pub async fn receive_finality_if<C, F>(
     ctx: &Context,
     session: &Session,
@@ -246,62 +261,63 @@ where
     check(transaction.clone()).await?;
     ctx.record(received.dependencies, StatesToRecord::None, Finality::Final)
         .await?;
-    keep_in_flight(ctx, &transaction).await?;
+    record_in_flight(ctx, &transaction).await?;
     accept(session).await?;
     ctx.progress("Waiting for the notarised transaction.");
     let bytes = match session.receive_bytes().await {
         Ok(bytes) => bytes,
-        // Its flow is gone. What the notary has signed before is as good as if it had been told.
-        Err(gone) => {
-            return match settle(ctx, &transaction, states).await {
+        // The initiator's flow has ended, but the notary may already have signed. Ask the notary.
+        Err(session_error) => {
+            return match resolve_in_flight(ctx, &transaction, states).await {
                 Ok((_, Some(transaction))) => Ok(transaction),
-                Err(error @ FlowError::NeedsCare(_)) => Err(error),
-                Ok((_, None)) | Err(_) => Err(gone),
+                Err(error @ FlowError::NeedsOperator(_)) => Err(error),
+                Ok((_, None)) | Err(_) => Err(session_error),
             };
         }
     };
-    if bytes == CALLED_OFF {
-        // Whoever has agreed to it would lose something if that were not true. The notary knows.
+    if bytes == ABORT_MESSAGE {
+        // A signer could lose assets if the abort were false, so confirm it with the notary.
         if transaction
             .required_signers()
             .contains(&ctx.me().owning_key)
         {
-            match settle(ctx, &transaction, states).await {
+            match resolve_in_flight(ctx, &transaction, states).await {
                 Ok((_, Some(transaction))) => return Ok(transaction),
-                Err(error @ FlowError::NeedsCare(_)) => return Err(error),
+                Err(error @ FlowError::NeedsOperator(_)) => return Err(error),
                 Ok((_, None)) | Err(_) => {}
             }
         } else {
             ctx.record(vec![transaction], StatesToRecord::None, Finality::Void)
                 .await?;
         }
-        // The reason comes with the end of its flow.
+        // The initiator's final message carries the reason for the abort.
         let error = match session.receive_bytes().await {
             Err(reason) => reason,
-            Ok(_) => session.malformed("the reason of an end", "more came"),
+            Ok(_) => session.malformed("the reason for the abort", "received another payload"),
         };
         return Err(error);
     }
-    let signatures: Vec<TransactionSignature> =
-        borsh::from_slice(&bytes).map_err(|error| care(session, &transaction, error))?;
+    let signatures: Vec<TransactionSignature> = borsh::from_slice(&bytes)
+        .map_err(|error| invalid_signatures_error(session, &transaction, error))?;
     let transaction = transaction
         .with_signatures(signatures)
         .and_then(|signed| signed.verify_required_signatures().map(|()| signed))
-        .map_err(|error| care(session, &transaction, error))?;
+        .map_err(|error| invalid_signatures_error(session, &transaction, error))?;
     ctx.record(vec![transaction.clone()], states, Finality::Final)
         .await?;
     Ok(transaction)
 }
 
-/// From here on the transaction may be notarised: an error must not make us forget it.
-fn care(
+/// Builds the error for invalid notary signatures. It hospitalises the flow instead of failing it,
+/// because the transaction may already be notarised.
+fn invalid_signatures_error(
     session: &Session,
     transaction: &SignedTransaction,
     error: impl std::fmt::Display,
 ) -> FlowError {
-    FlowError::NeedsCare(format!(
-        "{} sent signatures for transaction {} that do not hold ({error}); it may be notarised: \
-         ask {} for it before killing this flow",
+    FlowError::NeedsOperator(format!(
+        "{} sent invalid signatures for transaction {} ({error}); the transaction may be \
+         notarised, so request it from {} before killing this flow",
         session.counterparty(),
         transaction.id(),
         session.counterparty(),

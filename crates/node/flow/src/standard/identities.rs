@@ -1,8 +1,10 @@
-//! Parties of a transaction who do not know each other are introduced by one who knows both.
+//! Exchanges node infos, so that a party can introduce transaction participants that do not know
+//! each other.
 //!
-//! Nodes know each other by signed infos, which operators hand out. Of whom a node has none, it cannot say whose key it
-//! sees, nor send anything there. An info is signed by the node that it is about, which the network's authority has
-//! certified: it is as good from anybody's hands.
+//! Operators normally distribute the signed node infos. Without a party's node info, a node can
+//! neither map the party's key to a name nor send it messages. A node info is signed by the node
+//! that it describes, whose key is certified by the network's CA, so it can be accepted from any
+//! sender.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,30 +16,35 @@ use serde::{Deserialize, Serialize};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 
-/// Most nodes that one exchange introduces.
+/// Maximum number of node infos in one exchange.
 pub const MAX_INTRODUCED: usize = 100;
 
-/// Most bytes of their infos.
+/// Maximum total size of the node infos in one exchange, in bytes.
 const MAX_INFO_BYTES: usize = 4 * 1024 * 1024;
 
-/// The side effect that every node performs for these flows. Its argument is a [`NodeInfoRequest`].
+/// The name of the built-in side effect through which these flows access the network map. Its
+/// argument is a [`NodeInfoRequest`].
 pub const NODE_INFOS: &str = "quorate.NodeInfos";
 
-/// What a flow asks of its node's network map. Nodes are named by their legal names.
+/// A request from a flow to its node's network map. Nodes are identified by legal name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum NodeInfoRequest {
-    /// The nodes that speak for these keys, each with the serial of its info. → `BTreeMap<X500Name, u64>`
+    /// Looks up the nodes that own these keys. Returns each node's name and node info serial as a
+    /// `BTreeMap<X500Name, u64>`.
     Of(BTreeSet<PublicKey>),
-    /// Which of these nodes are not known, or by an older info only. → `BTreeSet<X500Name>`
+    /// Finds which of these nodes are unknown or have a node info with an older serial. Returns a
+    /// `BTreeSet<X500Name>`.
     Lacking(BTreeMap<X500Name, u64>),
-    /// The infos of these nodes. → `Vec<SignedNodeInfo>`
+    /// Loads the signed node infos of these nodes. Returns a `Vec<SignedNodeInfo>`.
     Signed(BTreeSet<X500Name>),
-    /// Judge these infos like those that operators hand out, and keep what counts: the nodes that are known by them, or why
-    /// one is not to be believed. → `Result<BTreeSet<X500Name>, String>`
+    /// Validates these node infos like those that an operator installs, and imports the applicable
+    /// ones. Returns a `Result<BTreeSet<X500Name>, String>` with the names of the imported nodes or
+    /// the reason why a node info is untrusted.
     Learn(Vec<SignedNodeInfo>),
 }
 
-/// The keys of those who take part in a transaction: participants of what it produces, signers, notary.
+/// Returns the keys of all parties to a transaction: its output participants, its signers and its
+/// notary.
 pub fn parties_of(transaction: &SignedTransaction) -> BTreeSet<PublicKey> {
     let wire = transaction.wire();
     let participants = wire.outputs().iter().flat_map(|state| &state.participants);
@@ -47,8 +54,9 @@ pub fn parties_of(transaction: &SignedTransaction) -> BTreeSet<PublicKey> {
     keys
 }
 
-/// Introduces the holders of `keys` to the other side, which must run [`receive_identities`]. Keys of strangers to this
-/// node are passed over. Returns the nodes that the other side says it has learnt of.
+/// Offers the peer the node infos of the owners of `keys`, skipping keys that this node does not
+/// know. The peer must run [`receive_identities`]. Returns the nodes that the peer reports as
+/// imported.
 pub async fn send_identities(
     ctx: &Context,
     session: &Session,
@@ -58,66 +66,68 @@ pub async fn send_identities(
     let offered: BTreeMap<X500Name, u64> = ctx.side_effect(NODE_INFOS, &request).await?;
     if offered.len() > MAX_INTRODUCED {
         return Err(FlowError::internal(format!(
-            "{} nodes speak for these keys, {MAX_INTRODUCED} can be introduced at a time",
+            "these keys belong to {} nodes, but at most {MAX_INTRODUCED} can be introduced \
+             at a time",
             offered.len()
         )));
     }
     session.send(&offered).await?;
-    let wanted: BTreeSet<X500Name> = session.receive().await?;
-    // Whom else this node knows is not the other side's business.
-    if let Some(name) = wanted.iter().find(|name| !offered.contains_key(*name)) {
-        let why = format!("{name} was not offered");
-        return Err(session.malformed("a request for node infos", why));
+    let requested: BTreeSet<X500Name> = session.receive().await?;
+    // Do not disclose which other nodes this node knows.
+    if let Some(name) = requested.iter().find(|name| !offered.contains_key(*name)) {
+        let reason = format!("{name} was not offered");
+        return Err(session.malformed("a request for node infos", reason));
     }
-    if wanted.is_empty() {
-        return Ok(wanted);
+    if requested.is_empty() {
+        return Ok(requested);
     }
-    let request = NodeInfoRequest::Signed(wanted);
+    let request = NodeInfoRequest::Signed(requested);
     let infos: Vec<SignedNodeInfo> = ctx.side_effect(NODE_INFOS, &request).await?;
-    // One by one: together they may be more than a message carries.
+    // Send each node info separately, because together they may exceed the message size limit.
     for info in infos {
         session.send(&info).await?;
     }
     session.receive().await
 }
 
-/// The other side of [`send_identities`]: asks for the infos that this node lacks, has it check and keep them, and returns
-/// the nodes that it knows by them. From then on they are parties like any others.
+/// The counterpart of [`send_identities`]. Requests the node infos that this node lacks, validates
+/// them and adds them to the network map. Returns the names of the imported nodes.
 ///
-/// An info that is not to be believed is an error. One that is true and does not count, because this node's operator has
-/// brought another one, say, is left out.
+/// An untrusted node info causes an error. A valid node info that is superseded, for example by one
+/// that the operator installed, is skipped.
 pub async fn receive_identities(
     ctx: &Context,
     session: &Session,
 ) -> Result<BTreeSet<X500Name>, FlowError> {
     let offered: BTreeMap<X500Name, u64> = session.receive().await?;
     if offered.len() > MAX_INTRODUCED {
-        let why = format!(
-            "it names {} nodes, {MAX_INTRODUCED} are possible",
+        let reason = format!(
+            "the offer lists {} nodes, but the limit is {MAX_INTRODUCED}",
             offered.len()
         );
-        return Err(session.malformed("an offer of node infos", why));
+        return Err(session.malformed("an offer of node infos", reason));
     }
     let request = NodeInfoRequest::Lacking(offered);
-    let wanted: BTreeSet<X500Name> = ctx.side_effect(NODE_INFOS, &request).await?;
-    session.send(&wanted).await?;
-    if wanted.is_empty() {
-        return Ok(wanted);
+    let requested: BTreeSet<X500Name> = ctx.side_effect(NODE_INFOS, &request).await?;
+    session.send(&requested).await?;
+    if requested.is_empty() {
+        return Ok(requested);
     }
-    let mut infos = Vec::with_capacity(wanted.len());
+    let mut infos = Vec::with_capacity(requested.len());
     let mut bytes = 0;
-    while infos.len() < wanted.len() {
+    while infos.len() < requested.len() {
         let info: SignedNodeInfo = session.receive().await?;
         bytes += info.encode().len();
         if bytes > MAX_INFO_BYTES {
-            let why = format!("they have more than {MAX_INFO_BYTES} bytes");
-            return Err(session.malformed("a few node infos", why));
+            let reason = format!("their total size exceeds {MAX_INFO_BYTES} bytes");
+            return Err(session.malformed("node infos", reason));
         }
         infos.push(info);
     }
     let request = NodeInfoRequest::Learn(infos);
-    let learnt: Result<BTreeSet<X500Name>, String> = ctx.side_effect(NODE_INFOS, &request).await?;
-    let learnt = learnt.map_err(|why| session.malformed("a node info to be believed", why))?;
-    session.send(&learnt).await?;
-    Ok(learnt)
+    let imported: Result<BTreeSet<X500Name>, String> =
+        ctx.side_effect(NODE_INFOS, &request).await?;
+    let imported = imported.map_err(|reason| session.malformed("a trusted node info", reason))?;
+    session.send(&imported).await?;
+    Ok(imported)
 }

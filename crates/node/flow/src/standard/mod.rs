@@ -1,8 +1,8 @@
-//! Flows that applications compose: exchange a transaction with its history, collect
-//! signatures, finalise in two phases, notarise, introduce parties to each other.
+//! Standard building blocks for application flows: exchanging a transaction with its backchain,
+//! collecting signatures, two-phase finality, notarisation and exchanging identities.
 //!
-//! They are functions, not [`Flow`]s: a flow calls one with its own sessions, and
-//! the responder on the other side calls the counterpart.
+//! These are functions and not [`Flow`]s. A flow calls one with its own sessions, and the responder
+//! calls the counterpart.
 //!
 //! | initiator | responder |
 //! |---|---|
@@ -12,8 +12,8 @@
 //! | [`notarise`] | the notary service |
 //! | [`send_identities`] | [`receive_identities`] |
 //!
-//! [`Standard`] is the application that every node has installed: changing notaries, and the
-//! part of a validating notary that is a flow.
+//! [`StandardApp`] is installed on every node. It provides notary changes, the system flows and the
+//! responder of a validating notary.
 
 mod exchange;
 mod finality;
@@ -32,7 +32,8 @@ use quorate_ledger::Contract;
 use crate::registry::{App, Flow, FlowRegistry};
 
 pub use exchange::{
-    MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, Received, receive_transaction, send_transaction,
+    MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, ReceivedTransaction, receive_transaction,
+    send_transaction,
 };
 pub use finality::{finalise, receive_finality, receive_finality_if};
 pub use identities::{
@@ -40,20 +41,21 @@ pub use identities::{
 };
 pub use notarise::{NOTARISE, VALIDATING_NOTARISE, notarise};
 pub use notary_change::ChangeNotary;
-pub use notary_check::{CheckNotary, NotaryChecked};
-pub use recovery::{Fate, RecoverFinality, Recovered};
+pub use notary_check::{CheckNotary, NotaryCheckResult};
+pub use recovery::{FinalityOutcome, RecoverFinality, RecoveryResult};
 pub use self_check::SelfCheck;
 pub use signatures::{collect_signatures, sign_transaction, sign_transaction_if};
 
-/// Whether a flow is one of the node's own checks. They have places of their own.
+/// Returns true if `flow` names one of the node's system flows (health checks and finality
+/// recovery), which have reserved slots.
 pub fn is_system(flow: &str) -> bool {
     [SelfCheck::NAME, RecoverFinality::NAME, CheckNotary::NAME].contains(&flow)
 }
 
-/// The application that every node has installed.
-pub struct Standard;
+/// The built-in application that is installed on every node.
+pub struct StandardApp;
 
-impl App for Standard {
+impl App for StandardApp {
     fn name(&self) -> &str {
         "quorate"
     }
@@ -63,7 +65,7 @@ impl App for Standard {
     }
 
     fn contracts(&self) -> Vec<Arc<dyn Contract>> {
-        vec![Arc::new(recovery::Probe)]
+        vec![Arc::new(recovery::ProbeContract)]
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
@@ -73,7 +75,7 @@ impl App for Standard {
             .flow::<RecoverFinality>()
             .flow::<CheckNotary>()
             .responder::<self_check::Echo>()
-            .responder::<notary_change::AgreeToChange>()
+            .responder::<notary_change::ChangeNotaryResponder>()
             .responder::<notarise::ValidatingNotarise>();
     }
 }

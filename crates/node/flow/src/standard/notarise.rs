@@ -1,11 +1,11 @@
-//! Asking a notary for its signature, and the part of a validating notary that is a flow.
+//! The client side of notarisation, and the responder flow of a validating notary.
 
 use std::time::Duration;
 
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{
-    NotarisationAnswer, NotarisationMessage, NotarisationPayload, NotarisationRequest, NotaryError,
-    RequestSignature, SignedTransaction, TransactionSignature,
+    NotarisationMessage, NotarisationPayload, NotarisationRequest, NotarisationResponse,
+    NotaryError, RequestSignature, SignedTransaction, TransactionSignature,
 };
 
 use crate::commit::{Finality, StatesToRecord};
@@ -13,61 +13,67 @@ use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
 use crate::registry::Responder;
-use crate::standard::exchange::{accept, resolve, serve};
-use crate::standard::signatures::signed;
+use crate::standard::exchange::{accept, resolve_backchain, serve_backchain};
+use crate::standard::signatures::add_signatures;
 
-/// The flow name under which a non-validating notary is addressed: one message with a tear-off,
-/// one answer.
+/// The flow name used to address a non-validating notary. The protocol is a single request with a
+/// tear-off and a single response.
 pub const NOTARISE: &str = "quorate.Notarise";
 
-/// The flow name under which a validating notary is addressed: it fetches and verifies the
-/// transaction's history before it answers.
+/// The flow name used to address a validating notary, which fetches and verifies the transaction's
+/// backchain before it responds.
 pub const VALIDATING_NOTARISE: &str = "quorate.NotariseValidating";
 
-/// An overloaded notary is asked again after this time at the latest, whatever it says.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
+/// The maximum delay before retrying an overloaded notary, regardless of the delay that the notary
+/// requests.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Requests to other nodes of a notary that are left open when one more is made: whichever answers first will do.
-const MAX_EARLIER: usize = 8;
+/// Maximum number of timed-out sessions with other notary nodes that stay open during failover. The
+/// first response from any session is used.
+const MAX_EARLIER_SESSIONS: usize = 8;
 
-/// The notary's signatures over a transaction, which has all others.
+/// Requests the notary's signatures for a transaction that already has all other required
+/// signatures.
 ///
-/// It waits as long as it takes: the request is durable, and asking again is answered the same. If several nodes provide
-/// the notary, one is asked after the other, each time after the time of
+/// There is no overall timeout, because the request is durable and idempotent. If several nodes
+/// provide the notary service, the flow fails over from one to the next according to
 /// [`FlowTimeout`](crate::FlowTimeout).
 pub async fn notarise(
     ctx: &Context,
     transaction: &SignedTransaction,
 ) -> Result<Vec<TransactionSignature>, FlowError> {
-    ask(ctx, transaction, None).await
+    request_until_decided(ctx, transaction, None).await
 }
 
-/// The same, but with [`FlowError::TimedOut`] when the notary says nothing for so long. It may sign all the same.
+/// Like [`notarise`], but fails with [`FlowError::TimedOut`] if the notary does not respond within
+/// `timeout`. The notary may still sign the transaction afterwards.
 pub(super) async fn notarise_within(
     ctx: &Context,
     transaction: &SignedTransaction,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Vec<TransactionSignature>, FlowError> {
-    ask(ctx, transaction, Some(patience)).await
+    request_until_decided(ctx, transaction, Some(timeout)).await
 }
 
-async fn ask(
+async fn request_until_decided(
     ctx: &Context,
     transaction: &SignedTransaction,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> Result<Vec<TransactionSignature>, FlowError> {
     let wire = transaction.wire();
     let id = transaction.id();
     let notary = wire
         .notary()
         .cloned()
-        .ok_or_else(|| FlowError::failed(format!("transaction {id} names no notary")))?;
+        .ok_or_else(|| FlowError::failed(format!("transaction {id} does not specify a notary")))?;
     let validating = is_validating(ctx, &notary).await?;
-    let request_signature = ctx.sign_notarisation(NotarisationRequest::of(wire)).await?;
+    let request_signature = ctx
+        .sign_notarisation(NotarisationRequest::for_transaction(wire))
+        .await?;
     let mut attempt = 0;
     let mut earlier: Vec<Session> = Vec::new();
     loop {
-        let session = request(
+        let session = send_request(
             ctx,
             transaction,
             &request_signature,
@@ -75,47 +81,47 @@ async fn ask(
             validating,
         )
         .await?;
-        let session = match patience {
-            Some(patience) => session.with_patience(patience),
+        let session = match timeout {
+            Some(timeout) => session.with_timeout(timeout),
             None => {
-                let before = earlier.iter().map(Session::id).collect();
-                session.in_a_hurry(&notary.name, attempt, before)
+                let earlier_ids = earlier.iter().map(Session::id).collect();
+                session.with_failover(&notary.name, attempt, earlier_ids)
             }
         };
-        let bytes = match answer_to(ctx, &session, transaction, validating).await {
-            Err(error @ FlowError::TimedOut { .. }) if patience.is_some() => {
+        let bytes = match await_response(ctx, &session, transaction, validating).await {
+            Err(error @ FlowError::TimedOut { .. }) if timeout.is_some() => {
                 session.close().await?;
                 return Err(error);
             }
             Err(FlowError::TimedOut { .. }) => {
-                // The node may be gone for good, and there are others. Its answer counts if it comes after all, unless
-                // it is a conversation.
+                // The node may be down permanently, so fail over. A late response still counts,
+                // except from a validating notary, whose protocol has several rounds.
                 attempt = attempt.saturating_add(1);
                 if validating {
                     session.close().await?;
                 } else {
                     earlier.push(session);
-                    if earlier.len() > MAX_EARLIER {
+                    if earlier.len() > MAX_EARLIER_SESSIONS {
                         earlier.remove(0).close().await?;
                     }
                 }
                 continue;
             }
-            answered => answered?,
+            result => result?,
         };
-        match read_answer(&session, &bytes, transaction, &notary)? {
+        match verify_response(&session, &bytes, transaction, &notary)? {
             Ok(signatures) => return Ok(signatures),
             Err(NotaryError::Overloaded { retry_after_millis }) => {
                 session.close().await?;
-                let wait = Duration::from_millis(retry_after_millis).min(LONGEST_WAIT);
-                ctx.sleep(wait).await?;
+                let delay = Duration::from_millis(retry_after_millis).min(MAX_RETRY_DELAY);
+                ctx.sleep(delay).await?;
             }
             Err(error) => return Err(FlowError::Notary { tx: id, error }),
         }
     }
 }
 
-/// Whether a notary wants to see everything.
+/// Returns true if the network parameters list `notary` as a validating notary.
 pub(super) async fn is_validating(ctx: &Context, notary: &Party) -> Result<bool, FlowError> {
     let known = ctx.notaries().await?;
     let found = known.iter().find(|known| known.identity == *notary);
@@ -127,8 +133,9 @@ pub(super) async fn is_validating(ctx: &Context, notary: &Party) -> Result<bool,
     })
 }
 
-/// Sends a request for notarisation to a notary, or to one of the nodes that provide it.
-pub(super) async fn request(
+/// Opens a session to `to`, which is a notary or one of its nodes, and sends a notarisation
+/// request.
+pub(super) async fn send_request(
     ctx: &Context,
     transaction: &SignedTransaction,
     signature: &RequestSignature,
@@ -142,7 +149,10 @@ pub(super) async fn request(
         }
     } else {
         NotarisationPayload::filtered(transaction.wire()).map_err(|error| {
-            FlowError::failed(format!("tear-off of {}: {error}", transaction.id()))
+            FlowError::failed(format!(
+                "cannot build the tear-off of transaction {}: {error}",
+                transaction.id()
+            ))
         })?
     };
     let message = NotarisationMessage {
@@ -159,45 +169,48 @@ pub(super) async fn request(
     Ok(session)
 }
 
-/// The signatures in a notary's answer, which hold; or what else it says.
-pub(super) fn read_answer(
+/// Decodes a notary's response and verifies its signatures. The inner error is the notary's
+/// rejection.
+pub(super) fn verify_response(
     session: &Session,
     bytes: &[u8],
     transaction: &SignedTransaction,
     notary: &Party,
 ) -> Result<Result<Vec<TransactionSignature>, NotaryError>, FlowError> {
-    let answer = NotarisationAnswer::decode(bytes)
-        .map_err(|error| session.malformed("a notary's answer", error))?;
-    let signatures = match answer {
-        NotarisationAnswer::Signed(signatures) => signatures,
-        NotarisationAnswer::Refused(error) => return Ok(Err(error)),
+    let response = NotarisationResponse::decode(bytes)
+        .map_err(|error| session.malformed("a notarisation response", error))?;
+    let signatures = match response {
+        NotarisationResponse::Signed(signatures) => signatures,
+        NotarisationResponse::Refused(error) => return Ok(Err(error)),
     };
     if !signatures.iter().any(|s| s.by == notary.owning_key) {
-        let why = "it lacks the notary's own signature";
-        return Err(session.malformed("a notary's answer", why));
+        let reason = "the notary's own signature is missing";
+        return Err(session.malformed("a notarisation response", reason));
     }
     for signature in &signatures {
         signature
             .verify(&transaction.id())
-            .map_err(|error| session.malformed("a notary's signature", error))?;
+            .map_err(|error| session.malformed("a valid notary signature", error))?;
     }
     Ok(Ok(signatures))
 }
 
-/// What the notary says to a request that was sent.
-async fn answer_to(
+/// Waits for the notary's response to a request. For a validating notary, serves the transaction's
+/// backchain first.
+async fn await_response(
     ctx: &Context,
     session: &Session,
     transaction: &SignedTransaction,
     validating: bool,
 ) -> Result<Vec<u8>, FlowError> {
     if validating {
-        serve(ctx, session, transaction).await?;
+        serve_backchain(ctx, session, transaction).await?;
     }
     session.receive_bytes().await
 }
 
-/// A validating notary's answer: verify everything, then commit.
+/// The responder flow of a validating notary. It verifies the transaction and its backchain, and
+/// then commits the inputs.
 pub(super) struct ValidatingNotarise;
 
 impl Responder for ValidatingNotarise {
@@ -208,34 +221,35 @@ impl Responder for ValidatingNotarise {
         let message = NotarisationMessage::decode(&bytes)
             .map_err(|error| session.malformed("a notarisation request", error))?;
         let NotarisationPayload::Full { tx, .. } = &message.payload else {
-            let why = "this notary is validating and needs the whole transaction";
-            return Err(session.malformed("a notarisation request", why));
+            let detail = "this notary is validating and needs the whole transaction";
+            return Err(session.malformed("a notarisation request", detail));
         };
         let transaction = tx.clone();
-        // Nobody's history is fetched and kept for a transaction that is not ours to notarise.
+        // Do not fetch or store the backchain of a transaction that names a different notary.
         let me = ctx.me();
         let notary = transaction.wire().notary();
-        let validates = ctx
+        let is_validating_notary = ctx
             .notaries()
             .await?
             .into_iter()
             .any(|known| Some(&known.identity) == notary && known.validating);
-        // The request may be addressed to the notary or to the node that is one of those which provide it.
-        let ours = match notary {
-            Some(notary) if validates => {
+        // The request may be addressed to the notary service or to one of the nodes that provide
+        // it.
+        let is_own_notary = match notary {
+            Some(notary) if is_validating_notary => {
                 *notary == me || ctx.services().await?.contains(&notary.name)
             }
             _ => false,
         };
-        if !ours {
-            let why = format!(
+        if !is_own_notary {
+            let detail = format!(
                 "{} is not the validating notary of this transaction",
                 me.name
             );
-            return Err(session.malformed("a notarisation request", why));
+            return Err(session.malformed("a notarisation request", detail));
         }
-        let dependencies = resolve(&ctx, &session, &transaction).await?;
-        let verdict = ctx
+        let dependencies = resolve_backchain(&ctx, &session, &transaction).await?;
+        let verification = ctx
             .verify_with(
                 &transaction,
                 dependencies.clone(),
@@ -243,7 +257,7 @@ impl Responder for ValidatingNotarise {
             )
             .await;
         accept(&session).await?;
-        let answer = match verdict {
+        let response = match verification {
             Ok(()) => {
                 ctx.record(dependencies, StatesToRecord::None, Finality::Final)
                     .await?;
@@ -251,16 +265,16 @@ impl Responder for ValidatingNotarise {
                 ctx.commit_as_notary(requester, message).await?
             }
             Err(FlowError::Verification { reason, .. }) => {
-                NotarisationAnswer::Refused(NotaryError::TransactionInvalid(reason))
+                NotarisationResponse::Refused(NotaryError::TransactionInvalid(reason))
             }
             Err(error) => return Err(error),
         };
-        if let NotarisationAnswer::Signed(signatures) = &answer {
-            // Transactions that build on this one are verified against it later.
-            let notarised = signed(&transaction, signatures.clone())?;
+        if let NotarisationResponse::Signed(signatures) = &response {
+            // Record the transaction, so that its successors can be verified later.
+            let notarised = add_signatures(&transaction, signatures.clone())?;
             ctx.record(vec![notarised], StatesToRecord::None, Finality::Final)
                 .await?;
         }
-        session.send_bytes(answer.encode()).await
+        session.send_bytes(response.encode()).await
     }
 }

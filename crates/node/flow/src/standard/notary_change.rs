@@ -1,4 +1,4 @@
-//! Moving states from one notary to another, with everybody's consent.
+//! The flow that moves states to another notary with the consent of all their participants.
 
 use std::collections::BTreeSet;
 
@@ -12,20 +12,20 @@ use crate::error::FlowError;
 use crate::journal::LockTarget;
 use crate::registry::{Flow, Responder};
 use crate::standard::finality::{finalise, receive_finality};
-use crate::standard::signatures::{collect_signatures, sign_transaction, signed};
+use crate::standard::signatures::{add_signatures, collect_signatures, sign_transaction};
 use quorate_ledger::vault::Criteria;
 
-/// Most states that one notary change moves.
+/// Maximum number of states in one notary change.
 const MAX_STATES: usize = 500;
 
-/// Moves states to another notary. Every participant's node is asked to sign; it agrees if we are a
-/// participant, too, and the new notary is one of the network's.
+/// A flow that moves states to another notary. Every participant's node is asked to sign, and
+/// agrees if the initiator is also a participant and the new notary belongs to the network.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ChangeNotary {
-    /// The states, all with the same notary now.
+    /// The states to move. They must all have the same current notary.
     pub states: Vec<StateRef>,
-    /// The new notary's legal name.
+    /// The legal name of the new notary.
     pub notary: X500Name,
 }
 
@@ -36,12 +36,12 @@ impl Flow for ChangeNotary {
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
         if self.states.is_empty() || self.states.len() > MAX_STATES {
             return Err(FlowError::failed(format!(
-                "name 1 to {MAX_STATES} states, not {}",
+                "a notary change needs 1 to {MAX_STATES} states, but {} were given",
                 self.states.len()
             )));
         }
         let notaries = ctx.notaries().await?;
-        let new = notaries
+        let new_notary = notaries
             .into_iter()
             .find(|notary| notary.identity.name == self.notary)
             .ok_or_else(|| FlowError::unknown(format_args!("notary '{}'", self.notary)))?;
@@ -50,13 +50,13 @@ impl Flow for ChangeNotary {
             .lock_states(Criteria::All, LockTarget::References(self.states), count)
             .await?;
         let salt = ctx.entropy().await?;
-        let wire = notary_change::build(&states, &new.identity, salt)
+        let wire = notary_change::build(&states, &new_notary.identity, salt)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let me = ctx.me();
         let unsigned = SignedTransaction::unsigned(wire);
         let signatures = ctx.sign(unsigned.id(), vec![me.owning_key.clone()]).await?;
-        let mut transaction = signed(&unsigned, signatures)?;
-        // The present notary is among them only if it is a participant.
+        let mut transaction = add_signatures(&unsigned, signatures)?;
+        // The current notary is a command signer only if it is also a participant.
         let commands = transaction.wire().commands().iter();
         let others: BTreeSet<PublicKey> = commands
             .flat_map(|command| command.signers.iter().cloned())
@@ -73,10 +73,10 @@ impl Flow for ChangeNotary {
     }
 }
 
-/// A participant's answer to [`ChangeNotary`].
-pub(super) struct AgreeToChange;
+/// The responder that a participant runs for [`ChangeNotary`].
+pub(super) struct ChangeNotaryResponder;
 
-impl Responder for AgreeToChange {
+impl Responder for ChangeNotaryResponder {
     const INITIATED_BY: &'static str = ChangeNotary::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
@@ -85,21 +85,22 @@ impl Responder for AgreeToChange {
         let transaction = sign_transaction(&ctx, &session, |transaction| {
             let wire = transaction.wire();
             if !wire.is_notary_change() {
-                return Err(FlowError::failed("this is not a notary change"));
+                return Err(FlowError::failed("the transaction is not a notary change"));
             }
-            // Whoever has once passed a state on knows its name still.
+            // A former owner still knows the state's reference, but must not be able to move the
+            // state.
             let mut states = wire.outputs().iter();
             if !states.all(|state| state.participants.contains(&initiator)) {
                 return Err(FlowError::failed(
-                    "only a participant of a state can ask for another notary",
+                    "only a participant of a state can request a notary change",
                 ));
             }
-            let known = |state: &quorate_ledger::TransactionState| {
+            let has_known_notary = |state: &quorate_ledger::TransactionState| {
                 notaries
                     .iter()
                     .any(|notary| notary.identity == state.notary)
             };
-            if wire.outputs().iter().all(known) {
+            if wire.outputs().iter().all(has_known_notary) {
                 Ok(())
             } else {
                 Err(FlowError::failed(

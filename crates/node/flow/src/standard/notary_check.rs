@@ -1,4 +1,4 @@
-//! Does a notary answer? A request for a signature that consumes nothing.
+//! A notary health check that requests a signature for a transaction without inputs.
 
 use std::time::Duration;
 
@@ -9,41 +9,41 @@ use serde::{Deserialize, Serialize};
 use crate::context::Context;
 use crate::error::FlowError;
 use crate::registry::Flow;
-use crate::standard::notarise::{is_validating, read_answer, request};
-use crate::standard::recovery::probe;
+use crate::standard::notarise::{is_validating, send_request, verify_response};
+use crate::standard::recovery::build_probe;
 
-/// How far the notary's clock may be from ours.
-const TOLERANCE: Duration = Duration::from_secs(3600);
+/// The maximum accepted clock skew between this node and the notary.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
 
-/// How long it may take unless the caller says otherwise.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// The response timeout that applies if the caller does not specify one.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Has a notary sign a transaction without meaning, and says how long that took.
+/// A flow that asks a notary to sign a dummy transaction and reports the round-trip time.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CheckNotary {
-    /// The notary's legal name.
+    /// The legal name of the notary.
     pub notary: X500Name,
-    /// The one of its nodes that is to answer; any, if left out.
+    /// The legal name of the notary node to check. If omitted, any node of the notary may respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<X500Name>,
-    /// How long to wait for the answer; 300 if left out.
+    /// The response timeout, in seconds. Defaults to 300.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_seconds: Option<u64>,
 }
 
-/// What [`CheckNotary`] returns when the notary has signed.
+/// The result of a successful [`CheckNotary`] flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NotaryChecked {
-    /// How long that took.
+pub struct NotaryCheckResult {
+    /// The time that the notary took to sign, in milliseconds.
     pub milliseconds: u64,
 }
 
 impl Flow for CheckNotary {
     const NAME: &'static str = "quorate.CheckNotary";
-    type Output = NotaryChecked;
+    type Output = NotaryCheckResult;
 
-    async fn call(self, ctx: Context) -> Result<NotaryChecked, FlowError> {
+    async fn call(self, ctx: Context) -> Result<NotaryCheckResult, FlowError> {
         let notary = ctx.party(&self.notary).await?;
         let validating = is_validating(&ctx, &notary).await?;
         let node = self.node.unwrap_or_else(|| notary.name.clone());
@@ -52,26 +52,28 @@ impl Flow for CheckNotary {
             let what = format_args!("node '{node}' of notary '{}'", notary.name);
             return Err(FlowError::unknown(what));
         }
-        let began = ctx.now().await?;
-        let window = TimeWindow::around(began, TOLERANCE);
-        let question = TransactionBuilder::new(notary.clone()).time_window(window);
-        let question = probe(&ctx, question, &notary).await?;
-        let signature = NotarisationRequest::of(question.wire());
+        let started_at = ctx.now().await?;
+        let window = TimeWindow::around(started_at, CLOCK_TOLERANCE);
+        let transaction = TransactionBuilder::new(notary.clone()).time_window(window);
+        let transaction = build_probe(&ctx, transaction, &notary).await?;
+        let signature = NotarisationRequest::for_transaction(transaction.wire());
         let signature = ctx.sign_notarisation(signature).await?;
-        let session = request(&ctx, &question, &signature, &node, validating).await?;
-        let within = self.timeout_seconds.map_or(PATIENCE, Duration::from_secs);
+        let session = send_request(&ctx, &transaction, &signature, &node, validating).await?;
+        let timeout = self
+            .timeout_seconds
+            .map_or(DEFAULT_TIMEOUT, Duration::from_secs);
         if validating {
-            // It says first that it needs no history.
-            session.receive_bytes_within(Some(within)).await?;
+            // A validating notary first accepts the transaction, which has no backchain.
+            session.receive_bytes_within(Some(timeout)).await?;
         }
-        let answer = session.receive_bytes_within(Some(within)).await?;
-        let took = ctx.now().await?.since(began);
-        match read_answer(&session, &answer, &question, &notary)? {
-            Ok(_) => Ok(NotaryChecked {
-                milliseconds: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
+        let response = session.receive_bytes_within(Some(timeout)).await?;
+        let elapsed = ctx.now().await?.since(started_at);
+        match verify_response(&session, &response, &transaction, &notary)? {
+            Ok(_) => Ok(NotaryCheckResult {
+                milliseconds: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
             }),
             Err(error) => Err(FlowError::Notary {
-                tx: question.id(),
+                tx: transaction.id(),
                 error,
             }),
         }

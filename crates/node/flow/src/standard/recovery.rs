@@ -1,8 +1,11 @@
-//! Transactions in flight whose initiator has not told how they ended: an operator has killed its flow, say.
+//! Recovers in-flight transactions whose initiator never reported the outcome, for example because
+//! an operator killed its flow.
 //!
-//! The notary knows. Whether it has let a transaction have its inputs is found out by a transaction that only reads
-//! them: the refusal names who has consumed them. If it is the one in doubt, the notary is asked for its signature
-//! again, and gives it. So nobody has a transaction notarised here that its initiator did not.
+//! The node sends the notary a probe transaction that uses the in-flight transaction's inputs as
+//! reference states. If the inputs are consumed, the notary's rejection names the consuming
+//! transaction. If that is the in-flight transaction, the node requests the notary's signature
+//! again. Unless forced, recovery therefore never notarises a transaction that its initiator did
+//! not submit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,219 +23,248 @@ use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
 use crate::registry::Flow;
 use crate::standard::notarise::notarise_within;
-use crate::standard::signatures::signed;
+use crate::standard::signatures::add_signatures;
 
-/// A request to the notary may still be on its way so long after the transaction's time window has ended, by anybody's
-/// clock. Then the transaction is beyond hope.
-const PATIENCE: Duration = Duration::from_secs(3600);
+/// How long after the end of its time window an unnotarised transaction is considered void. The
+/// margin allows for delayed requests and clock skew.
+const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
-/// How long a notary may take for its answer. Whoever asks here can ask again later.
-const ANSWER: Duration = Duration::from_secs(60);
+/// The timeout for a notary's response during recovery. Recovery can be repeated later.
+const NOTARY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How a transaction that was in flight stands.
+/// The outcome of recovering an in-flight transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum Fate {
-    /// The notary has signed it; it is recorded as final.
+pub enum FinalityOutcome {
+    /// The notary has signed the transaction, and it is recorded as final.
     Final,
-    /// It can never be notarised, and is forgotten.
+    /// The transaction can never be notarised, and its in-flight record is deleted.
     Void,
-    /// The notary has not been asked, and may still be: it stays as it is.
+    /// The transaction is not known to be notarised but still could be, so it remains in flight.
     InFlight,
 }
 
-/// The contract of states by which a node asks its notary something. They have no worth and are kept by nobody.
-pub(super) struct Probe;
+/// The contract of the dummy states in probe transactions, which a node uses to query a notary. The
+/// states have no value and are not stored in any vault.
+pub(super) struct ProbeContract;
 
-const PROBE: &str = "quorate.Probe";
+const PROBE_CONTRACT: &str = "quorate.Probe";
 
-impl Contract for Probe {
+impl Contract for ProbeContract {
     fn name(&self) -> &str {
-        PROBE
+        PROBE_CONTRACT
     }
 
     fn code(&self) -> SecureHash {
-        SecureHash::of(b"contract quorate.Probe version 1")
+        SecureHash::sha256(b"contract quorate.Probe version 1")
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
-        ContractViolation::unless(
+        ContractViolation::require(
             tx.inputs().is_empty() && tx.outputs().len() == 1,
-            "a probe consumes nothing and produces one state",
+            "a probe transaction must have no inputs and exactly one output",
         )
     }
 }
 
-/// A transaction that changes nothing, signed, with what makes a notary look at it.
-pub(super) async fn probe(
+/// Builds and signs a probe transaction with a dummy output. `builder` supplies the reference
+/// states or time window that make notarisation necessary.
+pub(super) async fn build_probe(
     ctx: &Context,
     builder: TransactionBuilder,
     notary: &quorate_identity::Party,
 ) -> Result<SignedTransaction, FlowError> {
     let state = TransactionState {
         contract: ContractRef {
-            name: PROBE.to_owned(),
-            code: Probe.code(),
+            name: PROBE_CONTRACT.to_owned(),
+            code: ProbeContract.code(),
         },
-        state_type: PROBE.to_owned(),
+        state_type: PROBE_CONTRACT.to_owned(),
         data: Vec::new(),
         participants: vec![ctx.me().owning_key],
         notary: notary.clone(),
     };
-    // A key for this once: no command can name the notary's, and that may be ours.
+    // Use a one-time key. A command cannot name the notary's key as a signer, and this node may be
+    // the notary.
     let signer = KeyPair::ed25519_from_seed(&ctx.entropy().await?);
     let wire = builder
         .add_output(state)
-        .add_command(Command::new(PROBE, [signer.public().clone()]))
+        .add_command(Command::new(PROBE_CONTRACT, [signer.public().clone()]))
         .build(ctx.entropy().await?)
-        .map_err(|error| FlowError::failed(format!("a question to the notary: {error}")))?;
+        .map_err(|error| {
+            FlowError::failed(format!(
+                "cannot build the probe transaction for the notary: {error}"
+            ))
+        })?;
     let unsigned = SignedTransaction::unsigned(wire);
     let signature = sign_transaction(&signer, &unsigned.id());
-    signed(&unsigned, vec![signature])
+    add_signatures(&unsigned, vec![signature])
 }
 
-/// Finds out what became of a transaction in flight, and records it. Returns the transaction if it is final.
-pub(super) async fn settle(
+/// Determines and records the outcome of an in-flight transaction. Also returns the transaction if
+/// it is final.
+pub(super) async fn resolve_in_flight(
     ctx: &Context,
     transaction: &SignedTransaction,
     states: StatesToRecord,
-) -> Result<(Fate, Option<SignedTransaction>), FlowError> {
-    let (fate, transaction) = match look_up(ctx, transaction).await? {
-        Fate::Final if transaction.wire().needs_notary() => {
-            let signatures = notarise_within(ctx, transaction, ANSWER).await?;
-            (Fate::Final, signed(transaction, signatures)?)
+) -> Result<(FinalityOutcome, Option<SignedTransaction>), FlowError> {
+    let (outcome, transaction) = match query_outcome(ctx, transaction).await? {
+        FinalityOutcome::Final if transaction.wire().needs_notary() => {
+            let signatures = notarise_within(ctx, transaction, NOTARY_TIMEOUT).await?;
+            (
+                FinalityOutcome::Final,
+                add_signatures(transaction, signatures)?,
+            )
         }
         other => (other, transaction.clone()),
     };
-    match fate {
-        Fate::Final => {
+    match outcome {
+        FinalityOutcome::Final => {
             ctx.record(vec![transaction.clone()], states, Finality::Final)
                 .await?;
-            Ok((fate, Some(transaction)))
+            Ok((outcome, Some(transaction)))
         }
-        Fate::Void => {
+        FinalityOutcome::Void => {
             ctx.record(vec![transaction], StatesToRecord::None, Finality::Void)
                 .await?;
-            Ok((fate, None))
+            Ok((outcome, None))
         }
-        Fate::InFlight => Ok((fate, None)),
+        FinalityOutcome::InFlight => Ok((outcome, None)),
     }
 }
 
-/// What the notary has decided about a transaction, if it has.
-async fn look_up(ctx: &Context, transaction: &SignedTransaction) -> Result<Fate, FlowError> {
+/// Queries the notary for the outcome of an in-flight transaction.
+async fn query_outcome(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+) -> Result<FinalityOutcome, FlowError> {
     let wire = transaction.wire();
     if !wire.needs_notary() {
-        // All signatures are there, and nobody can take them back.
-        return Ok(Fate::Final);
+        // The transaction has all its signatures, so it is already final.
+        return Ok(FinalityOutcome::Final);
     }
     let Some(notary) = wire.notary().filter(|_| !wire.inputs().is_empty()) else {
-        // Nothing of it would be in the notary's books.
-        return beyond_hope(ctx, wire.time_window()).await;
+        // The notary cannot be probed for a transaction without inputs.
+        return outcome_by_time_window(ctx, wire.time_window()).await;
     };
-    let reading = wire
+    let builder = wire
         .inputs()
         .iter()
-        .fold(TransactionBuilder::new(notary.clone()), |reading, input| {
-            reading.add_reference(*input)
+        .fold(TransactionBuilder::new(notary.clone()), |builder, input| {
+            builder.add_reference(*input)
         });
-    let question = probe(ctx, reading, notary).await?;
-    match notarise_within(ctx, &question, ANSWER).await {
-        Ok(_) => beyond_hope(ctx, wire.time_window()).await,
+    let probe_transaction = build_probe(ctx, builder, notary).await?;
+    match notarise_within(ctx, &probe_transaction, NOTARY_TIMEOUT).await {
+        Ok(_) => outcome_by_time_window(ctx, wire.time_window()).await,
         Err(FlowError::Notary {
             error: NotaryError::Conflict { consumed, .. },
             ..
         }) => {
-            let own = consumed.values().all(|by| by.tx == transaction.id());
-            Ok(if own { Fate::Final } else { Fate::Void })
+            let consumed_by_this_transaction =
+                consumed.values().all(|by| by.tx == transaction.id());
+            Ok(if consumed_by_this_transaction {
+                FinalityOutcome::Final
+            } else {
+                FinalityOutcome::Void
+            })
         }
         Err(error) => Err(error),
     }
 }
 
-async fn beyond_hope(ctx: &Context, window: Option<TimeWindow>) -> Result<Fate, FlowError> {
+async fn outcome_by_time_window(
+    ctx: &Context,
+    window: Option<TimeWindow>,
+) -> Result<FinalityOutcome, FlowError> {
     let until = window.and_then(|window| window.until());
     let now = ctx.now().await?;
-    let over = until.is_some_and(|until| until + PATIENCE < now);
-    Ok(if over { Fate::Void } else { Fate::InFlight })
+    let has_expired = until.is_some_and(|until| until + EXPIRY_GRACE_PERIOD < now);
+    Ok(if has_expired {
+        FinalityOutcome::Void
+    } else {
+        FinalityOutcome::InFlight
+    })
 }
 
-/// Finds out what became of transactions in flight, and records it.
+/// A flow that determines and records the outcome of in-flight transactions.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RecoverFinality {
-    /// The transaction; without it, all that have been in flight for some minutes.
+    /// The transaction to recover. If omitted, the flow recovers transactions that have been in
+    /// flight for at least ten minutes.
     #[serde(default)]
     pub transaction: Option<TxId>,
-    /// Have the notary sign what it was never asked about. All other signatures are there: everybody has agreed, though
-    /// the initiator may have thought better of it.
+    /// Also notarises transactions that were never submitted to the notary. All other parties have
+    /// signed such a transaction, but its initiator may have abandoned it deliberately.
     #[serde(default)]
     pub force: bool,
 }
 
-/// What became of a transaction.
+/// The result of recovering one in-flight transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Recovered {
-    /// The transaction.
+pub struct RecoveryResult {
+    /// The ID of the transaction.
     pub transaction: TxId,
-    /// How it stands now.
-    pub fate: Fate,
-    /// Why that could not be found out.
+    /// The status of the transaction after recovery.
+    pub outcome: FinalityOutcome,
+    /// The error that prevented recovery, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// A transaction that is in flight for less is most likely being finalised.
-const RECENT: Duration = Duration::from_secs(600);
+/// Bulk recovery skips transactions that have been in flight for less than this time, because they
+/// are probably still being finalised.
+const MIN_IN_FLIGHT_AGE: Duration = Duration::from_secs(600);
 
 impl Flow for RecoverFinality {
     const NAME: &'static str = "quorate.RecoverFinality";
-    type Output = Vec<Recovered>;
+    type Output = Vec<RecoveryResult>;
 
-    async fn call(self, ctx: Context) -> Result<Vec<Recovered>, FlowError> {
+    async fn call(self, ctx: Context) -> Result<Vec<RecoveryResult>, FlowError> {
         let now = ctx.now().await?;
         let before = match self.transaction {
-            Some(_) => now + RECENT,
-            None => now - RECENT,
+            Some(_) => now + MIN_IN_FLIGHT_AGE,
+            None => now - MIN_IN_FLIGHT_AGE,
         };
-        let found = ctx.in_flight(self.transaction, before).await?;
+        let found = ctx.in_flight_transactions(self.transaction, before).await?;
         if let (Some(id), []) = (self.transaction, found.as_slice()) {
             return Err(FlowError::unknown(format_args!(
-                "transaction {id} in flight"
+                "in-flight transaction {id}"
             )));
         }
         let mut recovered = Vec::with_capacity(found.len());
-        // Notaries that have not answered: the transactions of others are not to wait for them.
-        let mut silent: BTreeMap<Option<X500Name>, String> = BTreeMap::new();
+        // Skip notaries that have timed out, so that they do not delay the transactions of other
+        // notaries.
+        let mut unresponsive: BTreeMap<Option<X500Name>, String> = BTreeMap::new();
         for transaction in found {
             let id = transaction.id();
             let notary = transaction
                 .wire()
                 .notary()
                 .map(|notary| notary.name.clone());
-            if let Some(error) = silent.get(&notary) {
-                recovered.push(Recovered {
+            if let Some(error) = unresponsive.get(&notary) {
+                recovered.push(RecoveryResult {
                     transaction: id,
-                    fate: Fate::InFlight,
+                    outcome: FinalityOutcome::InFlight,
                     error: Some(error.clone()),
                 });
                 continue;
             }
-            ctx.progress(&format!("Asking about transaction {id}."));
-            let (fate, error) = match self.recover(&ctx, &transaction).await {
-                Ok(fate) => (fate, None),
-                Err(error @ FlowError::NeedsCare(_)) => return Err(error),
+            ctx.progress(&format!("Recovering transaction {id}."));
+            let (outcome, error) = match self.recover(&ctx, &transaction).await {
+                Ok(outcome) => (outcome, None),
+                Err(error @ FlowError::NeedsOperator(_)) => return Err(error),
                 Err(error) => {
                     if matches!(error, FlowError::TimedOut { .. }) {
-                        silent.insert(notary, error.to_string());
+                        unresponsive.insert(notary, error.to_string());
                     }
-                    (Fate::InFlight, Some(error.to_string()))
+                    (FinalityOutcome::InFlight, Some(error.to_string()))
                 }
             };
-            recovered.push(Recovered {
+            recovered.push(RecoveryResult {
                 transaction: id,
-                fate,
+                outcome,
                 error,
             });
         }
@@ -245,18 +277,18 @@ impl RecoverFinality {
         &self,
         ctx: &Context,
         transaction: &SignedTransaction,
-    ) -> Result<Fate, FlowError> {
+    ) -> Result<FinalityOutcome, FlowError> {
         let states = StatesToRecord::OnlyRelevant;
-        let (fate, _) = settle(ctx, transaction, states).await?;
-        if fate != Fate::InFlight || !self.force {
-            return Ok(fate);
+        let (outcome, _) = resolve_in_flight(ctx, transaction, states).await?;
+        if outcome != FinalityOutcome::InFlight || !self.force {
+            return Ok(outcome);
         }
         ctx.verify(transaction, SignaturePolicy::AllButNotary)
             .await?;
-        let signatures = notarise_within(ctx, transaction, ANSWER).await?;
-        let transaction = signed(transaction, signatures)?;
+        let signatures = notarise_within(ctx, transaction, NOTARY_TIMEOUT).await?;
+        let transaction = add_signatures(transaction, signatures)?;
         ctx.record(vec![transaction], states, Finality::Final)
             .await?;
-        Ok(Fate::Final)
+        Ok(FinalityOutcome::Final)
     }
 }

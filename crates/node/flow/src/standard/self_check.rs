@@ -1,5 +1,5 @@
-//! Does this node's flow machine work? A flow that sends a message to its own node, waits for the
-//! answer, and so needs checkpoints, queues and the database to work.
+//! A health check for the flow machine. The flow exchanges a message with its own node, which
+//! exercises checkpoints, queues and the database.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,7 @@ use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::registry::{Flow, Responder};
 
-/// Sends a message to this very node and waits for it to come back.
+/// A flow that sends a message to its own node and waits for the echo.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SelfCheck {}
@@ -17,18 +17,18 @@ impl Flow for SelfCheck {
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        let question = ctx.entropy().await?.to_vec();
+        let nonce = ctx.entropy().await?.to_vec();
         let session = ctx.session(&ctx.me().name).await?;
-        session.send_bytes(question.clone()).await?;
-        if session.receive_bytes().await? == question {
+        session.send_bytes(nonce.clone()).await?;
+        if session.receive_bytes().await? == nonce {
             Ok(())
         } else {
-            Err(session.malformed("the message that was sent", "another one came"))
+            Err(session.malformed("an echo of the sent message", "received different content"))
         }
     }
 }
 
-/// The other half of [`SelfCheck`]. It answers nobody but its own node.
+/// The responder for [`SelfCheck`]. It echoes messages from its own node only.
 pub(super) struct Echo;
 
 impl Responder for Echo {
@@ -36,9 +36,11 @@ impl Responder for Echo {
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         if *session.counterparty() != ctx.me().name {
-            return Err(FlowError::failed("this node checks itself only"));
+            return Err(FlowError::failed(
+                "a self-check can only be started by the node itself",
+            ));
         }
-        let question = session.receive_bytes().await?;
-        session.send_bytes(question).await
+        let nonce = session.receive_bytes().await?;
+        session.send_bytes(nonce).await
     }
 }

@@ -1,4 +1,4 @@
-//! Signatures of several parties on one transaction.
+//! Collects the signatures of several parties on one transaction.
 
 use std::collections::BTreeSet;
 
@@ -9,15 +9,16 @@ use crate::commit::{Finality, StatesToRecord};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::exchange::{accept, offer, receive_and_verify, serve};
+use crate::standard::exchange::{accept, offer, receive_and_verify, serve_backchain};
 
-/// Most signatures that one party answers with.
+/// Maximum number of signatures that one party may return.
 const MAX_SIGNATURES: usize = 100;
 
-/// Asks the parties of `sessions` to sign; each must run [`sign_transaction`]. Returns the
-/// transaction with their signatures. The caller has signed before. A party that is also the notary
-/// whom the transaction needs, as can be in a notary change only, just agrees: it signs when it is
-/// asked to notarise it.
+/// Collects signatures from the peers of `sessions`, which must run [`sign_transaction`], and
+/// returns the transaction with those signatures added.
+///
+/// The caller must sign the transaction first. A peer that is also the transaction's notary, which
+/// is possible only in a notary change, agrees without signing and signs later during notarisation.
 pub async fn collect_signatures(
     ctx: &Context,
     transaction: &SignedTransaction,
@@ -29,26 +30,34 @@ pub async fn collect_signatures(
     }
     let mut collected = transaction.clone();
     for session in sessions {
-        serve(ctx, session, transaction).await?;
+        serve_backchain(ctx, session, transaction).await?;
         let bytes = session.receive_bytes().await?;
         let signatures: Vec<TransactionSignature> =
             borsh::from_slice(&bytes).map_err(|error| session.malformed("signatures", error))?;
         if signatures.len() > MAX_SIGNATURES {
-            return Err(session.malformed("signatures", format!("{} came", signatures.len())));
+            return Err(session.malformed(
+                "signatures",
+                format!(
+                    "received {} signatures, which is too many",
+                    signatures.len()
+                ),
+            ));
         }
         for signature in &signatures {
             signature
                 .verify(&transaction.id())
                 .map_err(|error| session.malformed("signatures", error))?;
         }
-        collected = signed(&collected, signatures)?;
+        collected = add_signatures(&collected, signatures)?;
     }
     Ok(collected)
 }
 
-/// Receives a transaction, verifies it, lets `check` decide, and signs with those of our keys
-/// that it requires. Returns the transaction with our signatures, not yet final. If we are the notary whom it
-/// needs, there are none yet.
+/// The counterpart of [`collect_signatures`]. Receives and verifies a transaction, and signs it
+/// with this node's identity key if `check` accepts it.
+///
+/// Returns the signed transaction, which is not yet final. If this node is also the notary that the
+/// transaction needs, it adds no signature at this stage.
 pub async fn sign_transaction(
     ctx: &Context,
     session: &Session,
@@ -58,7 +67,7 @@ pub async fn sign_transaction(
     sign_transaction_if(ctx, session, check).await
 }
 
-/// Like [`sign_transaction`], for a `check` that has to ask the node something.
+/// Like [`sign_transaction`], but with an async `check` that can perform flow operations.
 pub async fn sign_transaction_if<C, F>(
     ctx: &Context,
     session: &Session,
@@ -68,7 +77,7 @@ where
     C: FnOnce(SignedTransaction) -> F + Send,
     F: Future<Output = Result<(), FlowError>> + Send,
 {
-    // Others may still have to sign; what is there must be good.
+    // Signatures may still be missing, but those that are present must be valid.
     let received = receive_and_verify(ctx, session, |transaction| {
         SignaturePolicy::AllBut(transaction.missing_signers().into_iter().collect())
     })
@@ -81,10 +90,16 @@ where
         .missing_signers()
         .contains(&initiator.owning_key)
     {
-        return Err(session.malformed("a transaction to sign", "it has not signed it itself"));
+        return Err(session.malformed(
+            "a transaction to sign",
+            "the sender has not signed the transaction",
+        ));
     }
     if !required.contains(&me.owning_key) {
-        return Err(session.malformed("a transaction to sign", "it needs no signature of ours"));
+        return Err(session.malformed(
+            "a transaction to sign",
+            "the transaction does not require this node's signature",
+        ));
     }
     check(transaction.clone()).await?;
     ctx.record(received.dependencies, StatesToRecord::None, Finality::Final)
@@ -93,23 +108,23 @@ where
     let wire = transaction.wire();
     let notary = wire.notary().filter(|_| wire.needs_notary());
     let signatures = if notary.is_some_and(|notary| notary.owning_key == me.owning_key) {
-        // What a notary signs as a party is notarised, though nobody has looked whether its inputs are spent.
+        // A signature by the notary's key would count as notarisation without a double-spend check.
         Vec::new()
     } else {
         ctx.sign(transaction.id(), vec![me.owning_key]).await?
     };
     let bytes = borsh::to_vec(&signatures).expect("writing to memory cannot fail");
     session.send_bytes(bytes).await?;
-    signed(&transaction, signatures)
+    add_signatures(&transaction, signatures)
 }
 
-/// The transaction with more signatures.
-pub(super) fn signed(
+/// Returns a copy of `transaction` with `signatures` added.
+pub(super) fn add_signatures(
     transaction: &SignedTransaction,
-    more: Vec<TransactionSignature>,
+    signatures: Vec<TransactionSignature>,
 ) -> Result<SignedTransaction, FlowError> {
     transaction
-        .with_signatures(more)
+        .with_signatures(signatures)
         .map_err(|error| FlowError::Verification {
             tx: transaction.id(),
             reason: error.to_string(),

@@ -1,4 +1,5 @@
-//! What the simulated nodes run: a small coin contract, and flows that use every kind of operation.
+//! The application that simulated nodes run: a small coin contract, and flows that use every kind
+//! of operation.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,7 +48,7 @@ impl Contract for Coins {
     }
 
     fn code(&self) -> SecureHash {
-        SecureHash::of(b"sim.Coins")
+        SecureHash::sha256(b"sim.Coins")
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
@@ -56,20 +57,20 @@ impl Contract for Coins {
         let owners = |coins: &[Coin]| -> BTreeSet<PublicKey> {
             coins.iter().map(|coin| coin.owner.clone()).collect()
         };
-        ContractViolation::unless(
+        ContractViolation::require(
             outputs.iter().all(|coin| coin.amount > 0),
-            "a coin is worth something",
+            "a coin must have a positive amount",
         )?;
         if inputs.is_empty() {
             let signers = tx.signers_of(ISSUE);
-            return ContractViolation::unless(
+            return ContractViolation::require(
                 owners(&outputs).iter().all(|owner| signers.contains(owner)),
-                "whoever issues a coin signs",
+                "the issuer of a coin must sign",
             );
         }
         let signers = tx.signers_of(MOVE);
-        ContractViolation::unless(sum(&inputs) == sum(&outputs), "money is conserved")?;
-        ContractViolation::unless(
+        ContractViolation::require(sum(&inputs) == sum(&outputs), "money is conserved")?;
+        ContractViolation::require(
             owners(&inputs).iter().all(|owner| signers.contains(owner)),
             "every owner signs",
         )
@@ -82,14 +83,14 @@ fn coin(state: &StateAndRef) -> Result<Coin, FlowError> {
         .map_err(|error| FlowError::failed(error.to_string()))
 }
 
-fn worth(states: &[StateAndRef]) -> Result<i64, FlowError> {
+fn total_amount(states: &[StateAndRef]) -> Result<i64, FlowError> {
     states
         .iter()
         .try_fold(0, |sum, state| Ok(sum + coin(state)?.amount))
 }
 
 /// Builds a transaction and signs it with our key.
-async fn transact(
+async fn build_and_sign(
     ctx: &Context,
     inputs: &[StateAndRef],
     outputs: &[(PublicKey, i64)],
@@ -112,7 +113,7 @@ async fn transact(
     }
     let total: i64 = outputs.iter().map(|(_, amount)| amount).sum();
     if total % 2 == 0 {
-        // The same for everybody who moves as much.
+        // All transactions with the same total share this attachment.
         let receipt = format!("{total} coins").into_bytes();
         builder = builder.add_attachment(AttachmentId::of(&receipt));
         ctx.store_attachment(receipt).await?;
@@ -129,7 +130,7 @@ async fn transact(
         .map_err(|error| FlowError::failed(error.to_string()))
 }
 
-async fn take_coins(ctx: &Context, at_least: i64) -> Result<Vec<StateAndRef>, FlowError> {
+async fn lock_coins(ctx: &Context, at_least: i64) -> Result<Vec<StateAndRef>, FlowError> {
     let target = LockTarget::Sum {
         schema: "coins".to_owned(),
         column: "amount".to_owned(),
@@ -150,7 +151,7 @@ fn with_change(
     outputs
 }
 
-/// Makes money.
+/// Issues a coin to this node.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Issue {
     pub(crate) amount: i64,
@@ -163,24 +164,24 @@ impl Flow for Issue {
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
         let me = ctx.me().owning_key;
-        let tx = transact(&ctx, &[], &[(me, self.amount)]).await?;
+        let tx = build_and_sign(&ctx, &[], &[(me, self.amount)]).await?;
         let id = finalise(&ctx, &tx, &[]).await?.id();
-        // What was just recorded can be read.
-        let made = ctx.states(vec![StateRef::new(id, 0)]).await?;
-        if worth(&made)? != self.amount {
-            return Err(FlowError::failed("another coin was made"));
+        // A state can be read as soon as it is recorded.
+        let outputs = ctx.states(vec![StateRef::new(id, 0)]).await?;
+        if total_amount(&outputs)? != self.amount {
+            return Err(FlowError::failed("the recorded coin has the wrong amount"));
         }
         Ok(id)
     }
 }
 
-/// Pays each of some parties the same amount.
+/// Pays the same amount to each of several parties.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Pay {
     pub(crate) to: Vec<X500Name>,
     pub(crate) amount: i64,
-    /// Do not lock coins: take any, which others may be spending.
-    pub(crate) careless: bool,
+    /// Selects coins without soft-locking them, so that other flows may spend them concurrently.
+    pub(crate) skip_locking: bool,
 }
 
 impl Flow for Pay {
@@ -191,16 +192,16 @@ impl Flow for Pay {
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
         ctx.progress("taking coins");
         let total = self.amount * self.to.len() as i64;
-        let coins = if self.careless {
-            let wanted = Criteria::unconsumed().and(Criteria::of_type(Coin::TYPE));
-            let page = ctx.query(VaultQuery::new(wanted)).await?;
+        let coins = if self.skip_locking {
+            let requested = Criteria::unconsumed().and(Criteria::of_type(Coin::TYPE));
+            let page = ctx.query(VaultQuery::new(requested)).await?;
             let mut coins = Vec::new();
             for found in page.states {
-                if worth(&coins)? < total {
+                if total_amount(&coins)? < total {
                     coins.push(found.state);
                 }
             }
-            let available = worth(&coins)?;
+            let available = total_amount(&coins)?;
             if available < total {
                 return Err(FlowError::Insufficient {
                     wanted: total,
@@ -209,7 +210,7 @@ impl Flow for Pay {
             }
             coins
         } else {
-            take_coins(&ctx, total).await?
+            lock_coins(&ctx, total).await?
         };
         ctx.progress("paying");
         let mut outputs = Vec::new();
@@ -218,15 +219,15 @@ impl Flow for Pay {
             outputs.push((ctx.party(name).await?.owning_key, self.amount));
             sessions.push(ctx.session(name).await?);
         }
-        let outputs = with_change(outputs, ctx.me().owning_key, worth(&coins)? - total);
-        let tx = transact(&ctx, &coins, &outputs).await?;
+        let outputs = with_change(outputs, ctx.me().owning_key, total_amount(&coins)? - total);
+        let tx = build_and_sign(&ctx, &coins, &outputs).await?;
         Ok(finalise(&ctx, &tx, &sessions).await?.id())
     }
 }
 
-struct GetPaid;
+struct PayResponder;
 
-impl Responder for GetPaid {
+impl Responder for PayResponder {
     const INITIATED_BY: &'static str = Pay::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
@@ -249,42 +250,46 @@ impl Flow for Swap {
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
-        let mine = take_coins(&ctx, self.give).await?;
+        let mine = lock_coins(&ctx, self.give).await?;
         let session = ctx.session(&self.with).await?;
         let theirs: Vec<StateAndRef> = session.send_and_receive(&self.take).await?;
-        let makers: BTreeSet<TxId> = theirs.iter().map(|state| state.reference.tx).collect();
-        for _ in makers {
-            let got = receive_transaction(&ctx, &session, SignaturePolicy::All).await?;
-            ctx.record(vec![got.transaction], StatesToRecord::None, Finality::Final)
-                .await?;
+        let producers: BTreeSet<TxId> = theirs.iter().map(|state| state.reference.tx).collect();
+        for _ in producers {
+            let received = receive_transaction(&ctx, &session, SignaturePolicy::All).await?;
+            ctx.record(
+                vec![received.transaction],
+                StatesToRecord::None,
+                Finality::Final,
+            )
+            .await?;
         }
         let (me, them) = (ctx.me().owning_key, ctx.party(&self.with).await?.owning_key);
         let outputs = vec![(them.clone(), self.give), (me.clone(), self.take)];
-        let outputs = with_change(outputs, me, worth(&mine)? - self.give);
-        let outputs = with_change(outputs, them, worth(&theirs)? - self.take);
+        let outputs = with_change(outputs, me, total_amount(&mine)? - self.give);
+        let outputs = with_change(outputs, them, total_amount(&theirs)? - self.take);
         let inputs = [mine, theirs].concat();
-        let tx = transact(&ctx, &inputs, &outputs).await?;
+        let tx = build_and_sign(&ctx, &inputs, &outputs).await?;
         let sessions = [session];
         let tx = collect_signatures(&ctx, &tx, &sessions).await?;
         Ok(finalise(&ctx, &tx, &sessions).await?.id())
     }
 }
 
-struct AgreeToSwap;
+struct SwapResponder;
 
-impl Responder for AgreeToSwap {
+impl Responder for SwapResponder {
     const INITIATED_BY: &'static str = Swap::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        let wanted: i64 = session.receive().await?;
-        let coins = match take_coins(&ctx, wanted).await {
-            // By itself it would not be told.
+        let requested: i64 = session.receive().await?;
+        let coins = match lock_coins(&ctx, requested).await {
+            // Converts the error, because `Insufficient` is not disclosed to the counterparty.
             Err(FlowError::Insufficient { .. }) => return Err(FlowError::failed("not enough")),
             taken => taken?,
         };
         session.send(&coins).await?;
-        let makers: BTreeSet<TxId> = coins.iter().map(|state| state.reference.tx).collect();
-        for tx in ctx.transactions(makers.into_iter().collect()).await? {
+        let producers: BTreeSet<TxId> = coins.iter().map(|state| state.reference.tx).collect();
+        for tx in ctx.transactions(producers.into_iter().collect()).await? {
             send_transaction(&ctx, &session, &tx).await?;
         }
         let tx = sign_transaction(&ctx, &session, |tx| {
@@ -302,7 +307,7 @@ impl Responder for AgreeToSwap {
     }
 }
 
-/// Spends the same coins twice; the notary must see it.
+/// Tries to spend the same coins twice, which the notary must detect.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Cheat {}
 
@@ -312,64 +317,64 @@ impl Flow for Cheat {
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
-        let coins = take_coins(&ctx, 1).await?;
-        let outputs = [(ctx.me().owning_key, worth(&coins)?)];
-        let first = transact(&ctx, &coins, &outputs).await?;
-        let second = transact(&ctx, &coins, &outputs).await?;
+        let coins = lock_coins(&ctx, 1).await?;
+        let outputs = [(ctx.me().owning_key, total_amount(&coins)?)];
+        let first = build_and_sign(&ctx, &coins, &outputs).await?;
+        let second = build_and_sign(&ctx, &coins, &outputs).await?;
         let id = finalise(&ctx, &first, &[]).await?.id();
         match finalise(&ctx, &second, &[]).await {
             Err(FlowError::Notary { .. }) => Ok(id),
-            Ok(_) => Err(FlowError::failed("the notary did not see it")),
+            Ok(_) => Err(FlowError::failed("the notary missed a double spend")),
             Err(other) => Err(other),
         }
     }
 }
 
-/// Sleeps, causes effects outside, runs a part of itself as another flow.
+/// Sleeps, performs side effects and runs a sub-flow.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Chores {
-    pub(crate) naps: Vec<u64>,
-    /// Looks at the clock so often.
-    pub(crate) glances: u32,
+    pub(crate) sleeps_ms: Vec<u64>,
+    /// The number of times that the flow reads the clock.
+    pub(crate) clock_reads: u32,
 }
 
-/// What a side effect was asked for, and what it answered.
-pub(crate) type Rung = (String, u64);
+/// The argument and the result of a side effect.
+pub(crate) type EffectRecord = (String, u64);
 
-async fn ring(ctx: &Context) -> Result<Rung, FlowError> {
-    // Would differ in a repetition if the draw were not durable before the bell is rung.
-    let tone = SecureHash::of(&ctx.entropy().await?).to_string();
-    let answer: u64 = ctx.side_effect("ring", &tone).await?;
-    Ok((tone, answer))
+async fn run_effect(ctx: &Context) -> Result<EffectRecord, FlowError> {
+    // The nonce would differ on a retry if it were not durable before the side effect runs.
+    let nonce = SecureHash::sha256(&ctx.entropy().await?).to_string();
+    let response: u64 = ctx.side_effect("ring", &nonce).await?;
+    Ok((nonce, response))
 }
 
 impl Flow for Chores {
     const NAME: &'static str = "sim.Chores";
     const STARTABLE_BY_RPC: bool = true;
-    type Output = Vec<Rung>;
+    type Output = Vec<EffectRecord>;
 
-    async fn call(self, ctx: Context) -> Result<Vec<Rung>, FlowError> {
-        let mut rung = Vec::new();
+    async fn call(self, ctx: Context) -> Result<Vec<EffectRecord>, FlowError> {
+        let mut effects = Vec::new();
         let mut before = ctx.now().await?;
-        for (i, nap) in self.naps.iter().enumerate() {
+        for (i, sleep_ms) in self.sleeps_ms.iter().enumerate() {
             ctx.progress(&format!("nap {i}"));
-            ctx.sleep(Duration::from_millis(*nap)).await?;
+            ctx.sleep(Duration::from_millis(*sleep_ms)).await?;
             let now = ctx.now().await?;
-            if now < before + Duration::from_millis(*nap) {
-                return Err(FlowError::failed("a nap was too short"));
+            if now < before + Duration::from_millis(*sleep_ms) {
+                return Err(FlowError::failed("a sleep ended early"));
             }
             before = now;
-            rung.push(ring(&ctx).await?);
-            rung.extend(ctx.sub_flow(Subchore {}).await?);
+            effects.push(run_effect(&ctx).await?);
+            effects.extend(ctx.sub_flow(Subchore {}).await?);
         }
-        for _ in 0..self.glances {
+        for _ in 0..self.clock_reads {
             let now = ctx.now().await?;
             if now < before {
                 return Err(FlowError::failed("time ran backwards"));
             }
             before = now;
         }
-        Ok(rung)
+        Ok(effects)
     }
 }
 
@@ -379,47 +384,47 @@ struct Subchore {}
 impl Flow for Subchore {
     const NAME: &'static str = "sim.Subchore";
     const STARTABLE_BY_RPC: bool = false;
-    type Output = Vec<Rung>;
+    type Output = Vec<EffectRecord>;
 
-    async fn call(self, ctx: Context) -> Result<Vec<Rung>, FlowError> {
-        Ok(vec![ring(&ctx).await?, ring(&ctx).await?])
+    async fn call(self, ctx: Context) -> Result<Vec<EffectRecord>, FlowError> {
+        Ok(vec![run_effect(&ctx).await?, run_effect(&ctx).await?])
     }
 }
 
-/// How two flows talk.
+/// The message pattern between the two flows of a chat.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Manner {
-    /// Question and answer.
-    Polite,
-    /// All questions first.
+pub(crate) enum ChatMode {
+    /// The initiator waits for the response to each question.
+    Alternating,
+    /// The initiator sends all questions before it reads any response.
     Burst,
-    /// The responder gives up at this question.
-    TheyFail(u64),
-    /// The initiator gives up at this question.
-    WeFail(u64),
-    /// The initiator closes the session, and lives on.
+    /// The responder fails at the question with this number.
+    ResponderFails(u64),
+    /// The initiator fails at the question with this number.
+    InitiatorFails(u64),
+    /// The initiator closes the session and keeps running.
     Close,
-    /// The initiator ends with a question whose answer it does not wait for.
-    Farewell,
-    /// The initiator waits so many milliseconds for an answer, which takes a while.
-    Impatient(u64),
-    /// Nobody answers such a flow.
-    Unanswered,
+    /// The initiator sends a last question and finishes without waiting for the response.
+    TrailingSend,
+    /// The initiator waits this many milliseconds for each response, and the responder is slow.
+    WithTimeout(u64),
+    /// No responder is registered for the session.
+    NoResponder,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Chat {
     pub(crate) with: X500Name,
     pub(crate) questions: u64,
-    pub(crate) manner: Manner,
+    pub(crate) mode: ChatMode,
 }
 
-fn expect(answer: u64, question: u64) -> Result<(), FlowError> {
-    if answer == question * 2 + 1 {
+fn check_response(response: u64, question: u64) -> Result<(), FlowError> {
+    if response == question * 2 + 1 {
         Ok(())
     } else {
         Err(FlowError::failed(format!(
-            "{answer} is no answer to {question}"
+            "{response} is the wrong response to {question}"
         )))
     }
 }
@@ -430,69 +435,69 @@ impl Flow for Chat {
     type Output = String;
 
     async fn call(self, ctx: Context) -> Result<String, FlowError> {
-        if self.manner == Manner::Unanswered {
+        if self.mode == ChatMode::NoResponder {
             let session = ctx.session_for(&self.with, "sim.Nobody").await?;
             session.send_and_receive::<_, u64>(&1).await?;
             return Ok("answered".to_owned());
         }
         let session = ctx.session(&self.with).await?;
-        session.send(&self.manner).await?;
-        if self.manner == Manner::Burst {
+        session.send(&self.mode).await?;
+        if self.mode == ChatMode::Burst {
             for question in 0..self.questions {
                 session.send(&question).await?;
             }
             ctx.sleep(Duration::from_millis(20)).await?;
             for question in 0..self.questions {
-                expect(session.receive().await?, question)?;
+                check_response(session.receive().await?, question)?;
             }
-            return Ok("heard".to_owned());
+            return Ok("done".to_owned());
         }
         for question in 0..self.questions {
-            if self.manner == Manner::WeFail(question) {
+            if self.mode == ChatMode::InitiatorFails(question) {
                 return Err(FlowError::failed("enough"));
             }
             session.send(&question).await?;
-            let answer = match self.manner {
-                Manner::Impatient(wait) => {
+            let response = match self.mode {
+                ChatMode::WithTimeout(wait) => {
                     match session.receive_within(Duration::from_millis(wait)).await {
-                        Err(FlowError::TimedOut { .. }) => return Ok("bored".to_owned()),
-                        answer => answer?,
+                        Err(FlowError::TimedOut { .. }) => return Ok("timed out".to_owned()),
+                        response => response?,
                     }
                 }
                 _ => session.receive().await?,
             };
-            expect(answer, question)?;
+            check_response(response, question)?;
         }
-        if self.manner == Manner::Farewell {
+        if self.mode == ChatMode::TrailingSend {
             session.send(&self.questions).await?;
         }
-        if self.manner == Manner::Close {
+        if self.mode == ChatMode::Close {
             session.close().await?;
             if session.receive_bytes().await.is_ok() {
-                return Err(FlowError::failed("the dead speak"));
+                return Err(FlowError::failed("received a message on a closed session"));
             }
             ctx.sleep(Duration::from_millis(50)).await?;
         }
-        Ok("heard".to_owned())
+        Ok("done".to_owned())
     }
 }
 
-struct Answer;
+struct ChatResponder;
 
-impl Responder for Answer {
+impl Responder for ChatResponder {
     const INITIATED_BY: &'static str = Chat::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        let manner: Manner = session.receive().await?;
+        let mode: ChatMode = session.receive().await?;
         loop {
             let question: u64 = match session.receive().await {
                 Err(FlowError::SessionEnded { .. }) => return Ok(()),
                 question => question?,
             };
-            if manner == Manner::TheyFail(question) {
+            if mode == ChatMode::ResponderFails(question) {
                 return Err(FlowError::failed("no more"));
             }
-            if let Manner::Impatient(wait) = manner {
+            if let ChatMode::WithTimeout(wait) = mode {
                 ctx.sleep(Duration::from_millis(wait / 2 + question * 7))
                     .await?;
             }
@@ -501,9 +506,9 @@ impl Responder for Answer {
     }
 }
 
-pub(crate) struct Simulated;
+pub(crate) struct SimulatedApp;
 
-impl App for Simulated {
+impl App for SimulatedApp {
     fn name(&self) -> &str {
         "simulated"
     }
@@ -520,13 +525,13 @@ impl App for Simulated {
         registry
             .flow::<Issue>()
             .flow::<Pay>()
-            .responder::<GetPaid>()
+            .responder::<PayResponder>()
             .flow::<Swap>()
-            .responder::<AgreeToSwap>()
+            .responder::<SwapResponder>()
             .flow::<Cheat>()
             .flow::<Chores>()
             .flow::<Subchore>()
             .flow::<Chat>()
-            .responder::<Answer>();
+            .responder::<ChatResponder>();
     }
 }

@@ -1,36 +1,37 @@
-//! What a simulated node answers to its flows, from its own durable state.
+//! Executes the host requests of flows against a simulated node's durable state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use quorate_flow::standard::Standard;
+use quorate_flow::standard::StandardApp;
 use quorate_flow::{App, FlowError, FlowId, HostError, HostRequest, Reply, SignaturePolicy};
 use quorate_identity::{KeyPair, Party, PublicKey, X500Name};
 use quorate_ledger::vault::{Page, StateStatus, VaultState};
 use quorate_ledger::{
-    Attachment, AttachmentId, ConsumingTx, Contracts, LedgerTransaction, NotarisationAnswer,
-    NotarisationMessage, NotaryError, SignedTransaction, StateRef, Timestamp, TransactionState,
-    TxId, sign_transaction,
+    Attachment, AttachmentId, ConsumingTx, ContractRegistry, LedgerTransaction,
+    NotarisationMessage, NotarisationResponse, NotaryError, SignedTransaction, StateRef, Timestamp,
+    TransactionState, TxId, sign_transaction,
 };
 
 use crate::app::Coins;
 use crate::store::Store;
 
-/// Who takes part, the same in every run: keys are expensive.
-pub(crate) struct Cast {
+/// The parties, keys and contracts of the simulation. All runs share them, because keys are
+/// expensive to generate.
+pub(crate) struct Participants {
     pub(crate) keys: Vec<KeyPair>,
     pub(crate) parties: Vec<Party>,
     pub(crate) notary_key: KeyPair,
     pub(crate) notary: Party,
-    pub(crate) contracts: Contracts,
+    pub(crate) contracts: ContractRegistry,
 }
 
-pub(crate) fn cast() -> &'static Cast {
-    static CAST: OnceLock<Cast> = OnceLock::new();
-    CAST.get_or_init(|| {
+pub(crate) fn participants() -> &'static Participants {
+    static PARTICIPANTS: OnceLock<Participants> = OnceLock::new();
+    PARTICIPANTS.get_or_init(|| {
         let key = |n: u8| KeyPair::ed25519_from_seed(&[n; 32]);
         let party = |organisation: &str, key: &KeyPair| Party {
-            name: X500Name::new(organisation, "Osaka", "JP").expect("a name"),
+            name: X500Name::new(organisation, "Osaka", "JP").expect("the name is valid"),
             owning_key: key.public().clone(),
         };
         let keys: Vec<KeyPair> = (1..=3).map(key).collect();
@@ -38,12 +39,16 @@ pub(crate) fn cast() -> &'static Cast {
         let parties = names.iter().zip(&keys).map(|(n, k)| party(n, k)).collect();
         let notary_key = key(9);
         let notary = party("Notary", &notary_key);
-        let mut contracts = Contracts::new();
-        contracts.register(Arc::new(Coins)).expect("one contract");
-        for contract in Standard.contracts() {
-            contracts.register(contract).expect("another one");
+        let mut contracts = ContractRegistry::new();
+        contracts
+            .register(Arc::new(Coins))
+            .expect("the contract name is unique");
+        for contract in StandardApp.contracts() {
+            contracts
+                .register(contract)
+                .expect("the contract name is unique");
         }
-        Cast {
+        Participants {
             keys,
             parties,
             notary_key,
@@ -53,11 +58,11 @@ pub(crate) fn cast() -> &'static Cast {
     })
 }
 
-/// Every side effect that was performed: by its identity, what was asked, each time.
+/// The arguments of every execution of each side effect, by idempotency key.
 pub(crate) type Effects = BTreeMap<String, Vec<String>>;
 
-/// Answers a request. What it changes is durable at once.
-pub(crate) fn answer(
+/// Executes a host request. Its changes are durable immediately.
+pub(crate) fn handle_request(
     node: usize,
     store: &mut Store,
     effects: &mut Effects,
@@ -65,11 +70,11 @@ pub(crate) fn answer(
     (flow, sequence): (FlowId, u32),
     request: &HostRequest,
 ) -> Result<Reply, HostError> {
-    let cast = cast();
-    let key_of = |wanted: &PublicKey| {
-        [&cast.keys[node], &cast.notary_key]
+    let participants = participants();
+    let key_of = |public_key: &PublicKey| {
+        [&participants.keys[node], &participants.notary_key]
             .into_iter()
-            .find(|key| key.public() == wanted)
+            .find(|key| key.public() == public_key)
             .ok_or_else(|| FlowError::failed("not our key"))
     };
     Ok(match request {
@@ -81,7 +86,7 @@ pub(crate) fn answer(
             Reply::Signatures(signatures)
         }
         HostRequest::SignNotarisation { request } => {
-            Reply::RequestSignature(request.sign(&cast.keys[node]))
+            Reply::RequestSignature(request.sign(&participants.keys[node]))
         }
         HostRequest::Notarise { requester, message } => {
             Reply::NotaryAnswer(notarise(store, requester, message))
@@ -95,28 +100,28 @@ pub(crate) fn answer(
             verify(store, transaction, dependencies, attachments, signatures)?;
             Reply::Done
         }
-        HostRequest::Missing { ids } => Reply::TxIds(
+        HostRequest::MissingTransactions { ids } => Reply::TxIds(
             ids.iter()
                 .filter(|id| store.final_transaction(id).is_none())
                 .copied()
                 .collect(),
         ),
-        // They are small: there is room for all.
+        // The transactions are small, so the size limit is ignored.
         HostRequest::Transactions { ids, .. } => Reply::Transactions(
             ids.iter()
                 .filter_map(|id| store.final_transaction(id).cloned())
                 .collect(),
         ),
         HostRequest::InFlight { id, .. } => Reply::Transactions(store.in_flight(*id)),
-        HostRequest::NoteConsumed { states } => {
+        HostRequest::MarkConsumed { states } => {
             store.note_consumed(states);
             Reply::Done
         }
         HostRequest::States { refs } => {
             let mut states = Vec::new();
             for reference in refs {
-                let maker = store.final_transaction(&reference.tx);
-                let state = maker.and_then(|maker| maker.wire().output(reference.index));
+                let producer = store.final_transaction(&reference.tx);
+                let state = producer.and_then(|producer| producer.wire().output(reference.index));
                 states.push(state.ok_or_else(|| FlowError::unknown(reference))?);
             }
             Reply::States(states)
@@ -152,7 +157,8 @@ pub(crate) fn answer(
             None => return Err(FlowError::unknown(id).into()),
         },
         HostRequest::StoreAttachment { data } => {
-            let attachment = Attachment::new(data.as_slice()).expect("a small one");
+            let attachment =
+                Attachment::new(data.as_slice()).expect("the attachment is within the size limit");
             store.attachments.insert(attachment.id(), attachment);
             Reply::Done
         }
@@ -164,22 +170,22 @@ pub(crate) fn answer(
     })
 }
 
-/// Marks the states of a request as spent and signs, or says why not. Asked again, it answers
-/// the same.
+/// Marks the inputs of a request as spent and signs it, or rejects it. A repeated request gets the
+/// same response.
 pub(crate) fn notarise(
     store: &mut Store,
     requester: &Party,
     message: &NotarisationMessage,
-) -> NotarisationAnswer {
+) -> NotarisationResponse {
     let request = message.payload.request();
     let signature = &message.request_signature;
     if signature.by != requester.owning_key || request.verify(signature).is_err() {
-        let why = "not signed by who asks".to_owned();
-        return NotarisationAnswer::Refused(NotaryError::RequestSignatureInvalid(why));
+        let reason = "not signed by the requester".to_owned();
+        return NotarisationResponse::Refused(NotaryError::RequestSignatureInvalid(reason));
     }
     if let Err(error) = message.payload.check_complete() {
-        let why = error.to_string();
-        return NotarisationAnswer::Refused(NotaryError::TransactionInvalid(why));
+        let reason = error.to_string();
+        return NotarisationResponse::Refused(NotaryError::TransactionInvalid(reason));
     }
     let tx = request.tx();
     let consumed: BTreeMap<StateRef, ConsumingTx> = request
@@ -197,12 +203,12 @@ pub(crate) fn notarise(
         })
         .collect();
     if !consumed.is_empty() {
-        return NotarisationAnswer::Refused(NotaryError::Conflict { tx, consumed });
+        return NotarisationResponse::Refused(NotaryError::Conflict { tx, consumed });
     }
     for input in request.inputs() {
         store.spent.insert(*input, tx);
     }
-    NotarisationAnswer::Signed(vec![sign_transaction(&cast().notary_key, &tx)])
+    NotarisationResponse::Signed(vec![sign_transaction(&participants().notary_key, &tx)])
 }
 
 fn verify(
@@ -212,38 +218,38 @@ fn verify(
     attachments: &[Attachment],
     signatures: &SignaturePolicy,
 ) -> Result<(), FlowError> {
-    let mut come_along: BTreeMap<TxId, &SignedTransaction> = BTreeMap::new();
-    for one in dependencies.iter().chain([transaction]) {
-        let notary = || one.wire().notary().map(|notary| notary.owning_key.clone());
+    let mut verified: BTreeMap<TxId, &SignedTransaction> = BTreeMap::new();
+    for item in dependencies.iter().chain([transaction]) {
+        let notary = || item.wire().notary().map(|notary| notary.owning_key.clone());
         let exempt: BTreeSet<PublicKey> = match signatures {
-            _ if one.id() != transaction.id() => BTreeSet::new(),
+            _ if item.id() != transaction.id() => BTreeSet::new(),
             SignaturePolicy::All => BTreeSet::new(),
             SignaturePolicy::AllButNotary => notary().into_iter().collect(),
             SignaturePolicy::AllBut(keys) => keys.iter().cloned().chain(notary()).collect(),
         };
         let exempt: Vec<PublicKey> = exempt.into_iter().collect();
-        let refused = |reason: String| FlowError::Verification {
-            tx: one.id(),
+        let invalid = |reason: String| FlowError::Verification {
+            tx: item.id(),
             reason,
         };
-        one.verify_signatures_except(&exempt)
-            .map_err(|error| refused(error.to_string()))?;
+        item.verify_signatures_except(&exempt)
+            .map_err(|error| invalid(error.to_string()))?;
         let state = |reference: &StateRef| -> Option<TransactionState> {
-            let maker = match come_along.get(&reference.tx) {
-                Some(maker) => maker,
+            let producer = match verified.get(&reference.tx) {
+                Some(producer) => producer,
                 None => store.final_transaction(&reference.tx)?,
             };
-            Some(maker.wire().output(reference.index)?.state)
+            Some(producer.wire().output(reference.index)?.state)
         };
         let attachment = |id: &AttachmentId| {
-            let came_along = attachments.iter().find(|one| one.id() == *id);
-            came_along.or_else(|| store.attachments.get(id)).cloned()
+            let supplied = attachments.iter().find(|item| item.id() == *id);
+            supplied.or_else(|| store.attachments.get(id)).cloned()
         };
-        LedgerTransaction::resolve(Arc::clone(one.wire()), state, attachment)
-            .map_err(|error| refused(error.to_string()))?
-            .verify(&cast().contracts)
-            .map_err(|error| refused(error.to_string()))?;
-        come_along.insert(one.id(), one);
+        LedgerTransaction::resolve(Arc::clone(item.wire()), state, attachment)
+            .map_err(|error| invalid(error.to_string()))?
+            .verify(&participants().contracts)
+            .map_err(|error| invalid(error.to_string()))?;
+        verified.insert(item.id(), item);
     }
     Ok(())
 }

@@ -1,12 +1,13 @@
-//! Several nodes, one thread, one seed: flows under crashes, losses, repetitions and meddling.
+//! A seeded, single-threaded simulation of several nodes. It runs flows under crashes, message
+//! loss, duplication and operator commands.
 //!
-//! A failure prints the command that replays its seed with a trace. Where to start reading: the
-//! flows in `app`, then `world` (what happens and what goes wrong), then `oracle` (what must hold).
+//! A failure prints the command that replays its seed with a trace. Start reading with the flows in
+//! `app`, then `world` (events and faults), then `oracle` (invariants).
 
 #![allow(
     clippy::panic,
     clippy::print_stdout,
-    reason = "a test says why it fails"
+    reason = "tests report failures by panicking and printing"
 )]
 
 mod app;
@@ -21,14 +22,14 @@ use std::panic::{catch_unwind, resume_unwind};
 use quorate_flow::Flow;
 use quorate_testkit::tier;
 
-use crate::app::{Chat, Cheat, Chores, Issue, Manner, Pay, Swap};
-use crate::oracle::Tally;
+use crate::app::{Chat, ChatMode, Cheat, Chores, Issue, Pay, Swap};
+use crate::oracle::RunStats;
 use crate::world::World;
 
-/// One run, from workload to judgement.
-fn simulate(seed: u64, trace: bool) -> Tally {
+/// Generates a workload from the seed, runs it and checks the invariants.
+fn simulate(seed: u64, trace: bool) -> RunStats {
     let mut world = World::new(seed, trace);
-    let careless = world.rng().permille(200);
+    let skip_locking = world.rng().permille(200);
     let json = |flow: &dyn erased::Arguments| flow.json();
     let nodes = 3;
     for node in 0..nodes {
@@ -42,14 +43,14 @@ fn simulate(seed: u64, trace: bool) -> Tally {
         let (class, arguments) = match world.rng().below(10) {
             0..4 => {
                 let mut to = vec![with];
-                if !world.crowded() && world.rng().permille(300) {
+                if !world.has_low_flow_limit() && world.rng().permille(300) {
                     let another = world.rng().below(3) as usize;
                     to.push(world.name(another).clone());
                 }
                 let pay = Pay {
                     to,
                     amount: world.rng().between(1, 70),
-                    careless: careless && world.rng().permille(500),
+                    skip_locking: skip_locking && world.rng().permille(500),
                 };
                 (Pay::NAME, json(&pay))
             }
@@ -63,13 +64,13 @@ fn simulate(seed: u64, trace: bool) -> Tally {
             }
             6 => (Cheat::NAME, json(&Cheat {})),
             7 => {
-                let naps = (0..world.rng().below(4))
+                let sleeps_ms = (0..world.rng().below(4))
                     .map(|_| world.rng().below(800))
                     .collect();
                 let long = world.rng().permille(20);
                 let chores = Chores {
-                    naps,
-                    glances: if long { 2_100 } else { 2 },
+                    sleeps_ms,
+                    clock_reads: if long { 2_100 } else { 2 },
                 };
                 (Chores::NAME, json(&chores))
             }
@@ -77,20 +78,20 @@ fn simulate(seed: u64, trace: bool) -> Tally {
                 let questions = 1 + world.rng().below(5);
                 let at = world.rng().below(questions);
                 let wait = world.rng().below(120);
-                let manner = *world.rng().pick(&[
-                    Manner::Polite,
-                    Manner::Burst,
-                    Manner::TheyFail(at),
-                    Manner::WeFail(at),
-                    Manner::Close,
-                    Manner::Farewell,
-                    Manner::Impatient(wait),
-                    Manner::Unanswered,
+                let mode = *world.rng().pick(&[
+                    ChatMode::Alternating,
+                    ChatMode::Burst,
+                    ChatMode::ResponderFails(at),
+                    ChatMode::InitiatorFails(at),
+                    ChatMode::Close,
+                    ChatMode::TrailingSend,
+                    ChatMode::WithTimeout(wait),
+                    ChatMode::NoResponder,
                 ]);
                 let chat = Chat {
                     with,
                     questions,
-                    manner,
+                    mode,
                 };
                 (Chat::NAME, json(&chat))
             }
@@ -98,10 +99,10 @@ fn simulate(seed: u64, trace: bool) -> Tally {
         world.request((20_000, 3_000_000), node, class, arguments);
     }
     world.run();
-    oracle::check(&world, careless)
+    oracle::check(&world, skip_locking)
 }
 
-/// Flows of different types as their arguments.
+/// Type erasure for the arguments of flows of different types.
 mod erased {
     pub(crate) trait Arguments {
         fn json(&self) -> String;
@@ -109,16 +110,16 @@ mod erased {
 
     impl<T: serde::Serialize> Arguments for T {
         fn json(&self) -> String {
-            serde_json::to_string(self).expect("arguments become JSON")
+            serde_json::to_string(self).expect("arguments serialise to JSON")
         }
     }
 }
 
 #[test]
-fn flows_survive_whatever_happens() {
+fn flows_survive_random_faults() {
     let seeds = tier::seeds(100, 2_500);
     let count = seeds.end - seeds.start;
-    let mut sum = Tally::default();
+    let mut sum = RunStats::default();
     for seed in seeds {
         let tally = catch_unwind(|| simulate(seed, false)).unwrap_or_else(|panic| {
             println!(
@@ -150,9 +151,9 @@ fn replay_seed() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn simulation_is_deterministic() {
     for seed in tier::seeds(10, 20) {
-        let (one, other) = (simulate(seed, false), simulate(seed, false));
-        assert_eq!(format!("{one:?}"), format!("{other:?}"));
+        let (first, other) = (simulate(seed, false), simulate(seed, false));
+        assert_eq!(format!("{first:?}"), format!("{other:?}"));
     }
 }

@@ -1,17 +1,17 @@
-//! What must hold once nothing happens any more.
+//! The invariants that must hold when a simulation run is quiescent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::{Finality, FlowError, FlowOutcome};
 use quorate_ledger::{NotaryError, SignedTransaction, StateRef, TxId};
 
-use crate::app::{Chat, Coin, Manner, Rung};
-use crate::host::cast;
+use crate::app::{Chat, ChatMode, Coin, EffectRecord};
+use crate::host::participants;
 use crate::world::{Request, World};
 
-/// What a run has come to, so that a workload that never gets anywhere is noticed.
+/// Counters of a run, used to detect a workload that makes no progress.
 #[derive(Default, Debug, Clone, Copy)]
-pub(crate) struct Tally {
+pub(crate) struct RunStats {
     pub(crate) completed: u64,
     pub(crate) failed: u64,
     pub(crate) notarised: u64,
@@ -21,70 +21,82 @@ pub(crate) struct Tally {
     pub(crate) gaps: u64,
 }
 
-pub(crate) fn check(world: &World, careless: bool) -> Tally {
-    nothing_left(world);
-    let mut tally = Tally {
+pub(crate) fn check(world: &World, skip_locking: bool) -> RunStats {
+    check_no_leftovers(world);
+    let mut stats = RunStats {
         crashes: u64::from(world.crashes),
         fetched: u64::from(world.fetched),
         gaps: u64::from(world.gaps),
-        ..Tally::default()
+        ..RunStats::default()
     };
-    let ours = world.nodes.iter();
-    let spent: BTreeMap<StateRef, TxId> = ours.flat_map(|node| node.store.spent.clone()).collect();
+    let nodes = world.nodes.iter();
+    let spent: BTreeMap<StateRef, TxId> = nodes.flat_map(|node| node.store.spent.clone()).collect();
     let notarised: BTreeSet<TxId> = spent.values().copied().collect();
-    tally.notarised = notarised.len() as u64;
+    stats.notarised = notarised.len() as u64;
     let mut issued = 0;
     for request in &world.requests {
         let node = &world.nodes[request.node].store;
         let flow = node.clients.get(&request.client);
         let flow = flow.unwrap_or_else(|| panic!("{:?} was never recorded", request.client));
-        let ended = &node.ended[flow];
+        let ended = &node.finished[flow];
         assert_eq!(ended.start.class, request.class);
         match &ended.outcome {
             FlowOutcome::Completed { result } => {
-                tally.completed += 1;
+                stats.completed += 1;
                 issued += completed(world, request, result);
             }
             FlowOutcome::Failed { error } => {
-                tally.failed += 1;
-                let error: FlowError = serde_json::from_str(error).expect("an error");
-                tally.conflicts += u64::from(is_conflict(&error));
+                stats.failed += 1;
+                let error: FlowError =
+                    serde_json::from_str(error).expect("the stored error is valid JSON");
+                stats.conflicts += u64::from(is_conflict(&error));
                 if world.killed == 0 {
-                    failed(request, &error, careless);
+                    failed(request, &error, skip_locking);
                 }
             }
             FlowOutcome::Killed => assert!(world.killed > 0),
         }
     }
-    ledger(world, &spent, &notarised);
+    check_ledger(world, &spent, &notarised);
     for (identity, performed) in &world.effects {
         assert!(
             performed.windows(2).all(|pair| pair[0] == pair[1]),
-            "effect {identity} was asked for different things: {performed:?}"
+            "side effect {identity} ran with different arguments: {performed:?}"
         );
     }
     if world.killed == 0 {
-        agreement(world, &notarised);
-        assert_eq!(money(world), issued, "money was made or lost");
+        check_agreement(world, &notarised);
+        assert_eq!(
+            total_balance(world),
+            issued,
+            "money was created or destroyed"
+        );
     }
-    tally
+    stats
 }
 
-fn nothing_left(world: &World) {
+fn check_no_leftovers(world: &World) {
     for (i, node) in world.nodes.iter().enumerate() {
         let machine = node.machine.as_ref().expect("every node is up");
         let left: Vec<_> = machine.views().collect();
         assert!(left.is_empty(), "flows are left on node {i}: {left:#?}");
-        assert!(machine.census().is_empty());
+        assert!(machine.counts().is_empty());
         assert_eq!(machine.held(), 0);
         assert_eq!(machine.waiting_bytes(), 0);
         assert_eq!(machine.next_wakeup(), None, "a timer is left on node {i}");
         let store = &node.store;
         assert!(store.flows.is_empty(), "flows are left in store {i}");
-        assert!(store.inbox.is_empty(), "mail is left: {:?}", store.inbox);
+        assert!(
+            store.inbox.is_empty(),
+            "messages are left in the inbox: {:?}",
+            store.inbox
+        );
         for (peer, outbox) in &store.outbox {
             let left = outbox.waiting.len();
-            assert_eq!(left, 0, "{left} messages of node {i} to {peer} never left");
+            assert_eq!(
+                left, 0,
+                "{left} messages from node {i} to {peer} were never delivered"
+            );
         }
         for (reference, row) in &store.vault {
             assert_eq!(row.lock, None, "state {reference} is still locked");
@@ -92,7 +104,8 @@ fn nothing_left(world: &World) {
     }
 }
 
-/// A good end, judged by what the flow was to do; money that it made.
+/// Checks the result of a completed flow against its request. Returns the amount that the flow
+/// issued.
 fn completed(world: &World, request: &Request, result: &str) -> i64 {
     let store = &world.nodes[request.node].store;
     match request.class {
@@ -100,35 +113,36 @@ fn completed(world: &World, request: &Request, result: &str) -> i64 {
             let id: TxId = serde_json::from_str(result).expect("a transaction id");
             let tx = store.final_transaction(&id).expect("recorded as final");
             if tx.wire().inputs().is_empty() {
-                return worth(tx);
+                return total_amount(tx);
             }
         }
         "sim.Chores" => {
-            let rung: Vec<Rung> = serde_json::from_str(result).expect("what was rung");
-            for (tone, answer) in rung {
-                let asked = serde_json::to_string(&tone).expect("text becomes JSON");
-                let performed = world.effects.values().find(|log| log.contains(&asked));
-                let times = performed.expect("it was rung").len() as u64;
-                assert!((1..=times).contains(&answer));
+            let effects: Vec<EffectRecord> =
+                serde_json::from_str(result).expect("the result lists side effects");
+            for (nonce, response) in effects {
+                let arguments = serde_json::to_string(&nonce).expect("a string serialises to JSON");
+                let performed = world.effects.values().find(|log| log.contains(&arguments));
+                let times = performed.expect("the side effect was performed").len() as u64;
+                assert!((1..=times).contains(&response));
             }
         }
         _ => {
             let chat: Chat = serde_json::from_str(&request.arguments).expect("arguments");
-            let expected: &[&str] = match chat.manner {
-                Manner::Impatient(_) => &["\"bored\"", "\"heard\""],
-                _ => &["\"heard\""],
+            let expected: &[&str] = match chat.mode {
+                ChatMode::WithTimeout(_) => &["\"timed out\"", "\"done\""],
+                _ => &["\"done\""],
             };
             assert!(
                 expected.contains(&result),
-                "{:?} came to {result}",
-                chat.manner
+                "{:?} returned {result}",
+                chat.mode
             );
         }
     }
     0
 }
 
-fn worth(tx: &SignedTransaction) -> i64 {
+fn total_amount(tx: &SignedTransaction) -> i64 {
     let coins = tx.wire().outputs_of::<Coin>().expect("coins");
     coins.iter().map(|coin| coin.amount).sum()
 }
@@ -140,34 +154,35 @@ fn is_conflict(error: &FlowError) -> bool {
     matches!(error, NotaryError::Conflict { .. })
 }
 
-/// A bad end is one that the flow's author has foreseen.
-fn failed(request: &Request, error: &FlowError, careless: bool) {
-    let fine = match (request.class, error) {
+/// Checks that a flow failed with an error that its code anticipates.
+fn failed(request: &Request, error: &FlowError, skip_locking: bool) {
+    let expected = match (request.class, error) {
         ("sim.Pay" | "sim.Swap" | "sim.Cheat", FlowError::Insufficient { .. }) => true,
-        ("sim.Pay" | "sim.Swap" | "sim.Cheat", error) if is_conflict(error) => careless,
+        ("sim.Pay" | "sim.Swap" | "sim.Cheat", error) if is_conflict(error) => skip_locking,
         ("sim.Swap", FlowError::Counterparty { message, .. }) => message.contains("not enough"),
         ("sim.Chat", error) => {
             let chat: Chat = serde_json::from_str(&request.arguments).expect("arguments");
-            match (chat.manner, error) {
-                (Manner::TheyFail(_), FlowError::Counterparty { message, .. }) => {
+            match (chat.mode, error) {
+                (ChatMode::ResponderFails(_), FlowError::Counterparty { message, .. }) => {
                     message == "no more"
                 }
-                (Manner::WeFail(_), FlowError::Failed(message)) => message == "enough",
-                (Manner::Unanswered, FlowError::Rejected { .. }) => true,
+                (ChatMode::InitiatorFails(_), FlowError::Failed(message)) => message == "enough",
+                (ChatMode::NoResponder, FlowError::Rejected { .. }) => true,
                 _ => false,
             }
         }
         _ => false,
     };
     assert!(
-        fine,
-        "{} {} ended with an error that it should not meet: {error:?}",
+        expected,
+        "{} {} failed with an unexpected error: {error:?}",
         request.class, request.arguments
     );
 }
 
-/// No state is consumed twice, and nothing is final that the notary does not know.
-fn ledger(world: &World, spent: &BTreeMap<StateRef, TxId>, notarised: &BTreeSet<TxId>) {
+/// Checks that no state is consumed twice, and that the notary has recorded the inputs of every
+/// final transaction.
+fn check_ledger(world: &World, spent: &BTreeMap<StateRef, TxId>, notarised: &BTreeSet<TxId>) {
     let mut consumed: BTreeMap<StateRef, TxId> = BTreeMap::new();
     for (i, node) in world.nodes.iter().enumerate() {
         for (id, (transaction, finality)) in &node.store.transactions {
@@ -190,20 +205,23 @@ fn ledger(world: &World, spent: &BTreeMap<StateRef, TxId>, notarised: &BTreeSet<
     }
 }
 
-/// Whatever is notarised is final at everybody whom it concerns.
-fn agreement(world: &World, notarised: &BTreeSet<TxId>) {
+/// Checks that the owner of each output of a notarised transaction has recorded it as final.
+fn check_agreement(world: &World, notarised: &BTreeSet<TxId>) {
     for id in notarised {
         let known = world.nodes.iter().find_map(|node| {
             let (transaction, _) = node.store.transactions.get(id)?;
             Some(transaction)
         });
         let wire = known
-            .unwrap_or_else(|| panic!("{id} is notarised and nobody has it"))
+            .unwrap_or_else(|| panic!("{id} is notarised, but no node has it"))
             .wire();
         for output in wire.outputs() {
             let owner = output.read::<Coin>().expect("a coin").owner;
-            let party = cast().parties.iter().position(|p| p.owning_key == owner);
-            let store = &world.nodes[party.expect("one of us")].store;
+            let party = participants()
+                .parties
+                .iter()
+                .position(|p| p.owning_key == owner);
+            let store = &world.nodes[party.expect("the owner is a simulated node")].store;
             assert!(
                 store.final_transaction(id).is_some(),
                 "{id} is notarised, and {party:?} has not recorded it"
@@ -212,8 +230,8 @@ fn agreement(world: &World, notarised: &BTreeSet<TxId>) {
     }
 }
 
-/// What all vaults hold together.
-fn money(world: &World) -> i64 {
+/// Returns the total amount in all vaults.
+fn total_balance(world: &World) -> i64 {
     let vaults = world.nodes.iter().flat_map(|node| node.store.unconsumed());
     vaults
         .map(|(state, _)| state.read::<Coin>().expect("a coin").amount)

@@ -1,4 +1,4 @@
-//! The one source of chance: a seed gives the same run everywhere.
+//! The simulation's only source of randomness. A seed gives the same run on every platform.
 
 /// SplitMix64.
 pub(crate) struct Rng(u64);
@@ -16,19 +16,19 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`.
+    /// Returns a number below `bound`.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound.max(1)
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number from `low` to `high`, inclusive.
     pub(crate) fn between(&mut self, low: i64, high: i64) -> i64 {
         low + self.below((high - low + 1) as u64) as i64
     }
 
-    /// True so many times in a thousand.
-    pub(crate) fn permille(&mut self, chance: u64) -> bool {
-        self.below(1_000) < chance
+    /// Returns true with the given probability, in thousandths.
+    pub(crate) fn permille(&mut self, probability: u64) -> bool {
+        self.below(1_000) < probability
     }
 
     pub(crate) fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {

@@ -1,7 +1,7 @@
-//! The durable half of a simulated node: what a crash leaves behind.
+//! The durable state of a simulated node, which survives a crash.
 //!
-//! It refuses what the real store refuses, and remembers more than the real one, for the oracles:
-//! how every flow ended.
+//! This store rejects the same commits as the real one. It also keeps the outcome of every flow,
+//! for the invariant checks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -24,7 +24,7 @@ pub(crate) struct FlowRow {
     journal: Vec<(u32, Vec<u8>)>,
 }
 
-pub(crate) struct Ended {
+pub(crate) struct FinishedFlow {
     pub(crate) start: FlowStart,
     pub(crate) outcome: FlowOutcome,
 }
@@ -34,7 +34,7 @@ pub(crate) struct VaultRow {
     pub(crate) lock: Option<(FlowId, u32)>,
 }
 
-/// Messages to one node.
+/// The queue of messages to one node.
 #[derive(Default)]
 pub(crate) struct Outbox {
     last: u64,
@@ -47,28 +47,29 @@ pub(crate) struct Store {
     marks: BTreeMap<X500Name, u64>,
     pub(crate) inbox: BTreeMap<InboxId, Envelope>,
     pub(crate) flows: BTreeMap<FlowId, FlowRow>,
-    pub(crate) ended: BTreeMap<FlowId, Ended>,
+    pub(crate) finished: BTreeMap<FlowId, FinishedFlow>,
     pub(crate) clients: BTreeMap<ClientId, FlowId>,
     pub(crate) transactions: BTreeMap<TxId, (SignedTransaction, Finality)>,
     pub(crate) attachments: BTreeMap<AttachmentId, Attachment>,
-    /// By which final transaction a state was consumed, in the books of this node.
+    /// The final transaction that consumed each state, as far as this node knows.
     consumed: BTreeMap<StateRef, TxId>,
-    /// Our states, consumed ones too.
+    /// This node's states, including consumed ones.
     pub(crate) vault: BTreeMap<StateRef, VaultRow>,
-    /// On the notary: what is spent, and by which transaction.
+    /// On the notary only: the transaction that spent each state.
     pub(crate) spent: BTreeMap<StateRef, TxId>,
     pub(crate) our_keys: BTreeSet<PublicKey>,
 }
 
 impl Store {
-    /// Applies a step whole, or says why not. `node_of` names the node that serves a party.
+    /// Applies a step atomically, or returns the reason for rejecting it. `node_for_key` maps a
+    /// party to the node that serves it.
     pub(crate) fn apply(
         &mut self,
         step: &StepCommit,
         node_of: impl Fn(&X500Name) -> X500Name,
     ) -> Result<(), String> {
         let flow = step.flow;
-        if self.ended.contains_key(&flow) {
+        if self.finished.contains_key(&flow) {
             return Err(format!("flow {flow} has ended"));
         }
         match (&step.start, self.flows.get(&flow)) {
@@ -133,9 +134,9 @@ impl Store {
         }
         if let Some(outcome) = &step.outcome {
             let row = self.flows.remove(&flow).expect("checked above");
-            self.ended.insert(
+            self.finished.insert(
                 flow,
-                Ended {
+                FinishedFlow {
                     start: row.start,
                     outcome: outcome.clone(),
                 },
@@ -155,7 +156,8 @@ impl Store {
         Ok(())
     }
 
-    /// A transaction is kept with its attachments, and what peers deliver with nothing but their transactions.
+    /// Checks that every recorded transaction has its attachments, and that a step stores no
+    /// unreferenced attachment.
     fn check_attachments(&self, step: &StepCommit) {
         let kept = step.recordings.iter();
         let kept = kept.filter(|recording| recording.finality != Finality::Void);
@@ -165,7 +167,10 @@ impl Store {
             .collect();
         let delivered: BTreeSet<AttachmentId> =
             step.attachments.iter().map(Attachment::id).collect();
-        assert!(delivered.is_subset(&named), "an attachment of nothing");
+        assert!(
+            delivered.is_subset(&named),
+            "an attachment is not referenced by any transaction"
+        );
         for id in named.difference(&delivered) {
             assert!(self.attachments.contains_key(id), "no attachment {id}");
         }
@@ -242,11 +247,12 @@ impl Store {
         outbox.waiting.push_back((outbox.last, envelope.encode()));
     }
 
-    /// Takes what is new of a batch into the inbox; what it took, and up to where all is here.
-    /// `None` if messages before it are missing: then nothing is taken.
+    /// Adds the new messages of a batch to the inbox. Returns their ids and the highest sequence
+    /// number received, or `None` if earlier messages are missing, in which case nothing is added.
     ///
-    /// The real store lets a queue begin with any number, since databases are restored; that the
-    /// first message comes first is up to the connection. Here there is none, and it begins with 1.
+    /// The real store lets a queue start at any number, because databases can be restored, and
+    /// relies on the connection to deliver the first message first. The simulation has no
+    /// connections, so queues start at 1.
     pub(crate) fn receive(
         &mut self,
         peer: &X500Name,
@@ -312,14 +318,14 @@ impl Store {
         self.consumed.contains_key(reference)
     }
 
-    /// States that transactions have consumed which this node may never see.
+    /// Marks states as consumed by transactions that this node may never receive.
     pub(crate) fn note_consumed(&mut self, states: &[(StateRef, TxId)]) {
         for (state, tx) in states {
             self.consumed.entry(*state).or_insert(*tx);
         }
     }
 
-    /// Our states that no final transaction has consumed.
+    /// Returns this node's states that no final transaction has consumed.
     pub(crate) fn unconsumed(&self) -> impl Iterator<Item = (StateAndRef, Option<FlowId>)> {
         self.vault
             .iter()
@@ -330,7 +336,7 @@ impl Store {
             })
     }
 
-    /// Soft-locks coins: the same again for the same operation of the same flow.
+    /// Soft-locks coins. Repeating the same operation of the same flow returns the same coins.
     pub(crate) fn lock(
         &mut self,
         flow: FlowId,
@@ -338,10 +344,12 @@ impl Store {
         target: &LockTarget,
     ) -> Result<Vec<StateAndRef>, FlowError> {
         if !self.flows.contains_key(&flow) {
-            return Err(FlowError::failed("the flow that locks is not recorded"));
+            return Err(FlowError::failed("the locking flow is not recorded"));
         }
         let LockTarget::Sum { at_least, .. } = target else {
-            return Err(FlowError::failed("the simulation locks sums"));
+            return Err(FlowError::failed(
+                "the simulation supports only locking by sum",
+            ));
         };
         let given: Vec<StateAndRef> = self
             .vault

@@ -1,64 +1,65 @@
-//! Nodes, network and time of one run, all driven by one seed.
+//! The nodes, network and clock of a simulation run, all driven by one seed.
 //!
-//! Each node has a [`Store`], which survives, and a [`Machine`] with everything else, which a
-//! crash takes away. Crashes happen at every boundary: before a commit is applied, after it is
-//! applied and before the machine hears of it, after the machine has heard of it and before its
-//! actions are carried out, while the host performs a request, between the inbox and the machine.
+//! Each node has a [`Store`], which survives crashes, and a [`Machine`], which does not. Crashes
+//! are injected at every boundary: before a commit is applied, before the machine is notified of
+//! the commit, before the resulting actions run, during a host request, and between the inbox and
+//! the machine.
 //!
-//! The network loses, repeats and delays messages, and lets them overtake each other. The receiver's
-//! store refuses what comes too early. The sender does not wait for answers; when it has sent all that
-//! there is, it begins again behind what was accepted.
+//! The network loses, duplicates, delays and reorders messages. The receiver's store rejects
+//! messages that arrive after a gap. The sender does not wait for acknowledgements: when it has
+//! sent its whole queue, it resends everything that has not been accepted.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_flow::standard::{NOTARISE, Standard};
+use quorate_flow::standard::{NOTARISE, StandardApp};
 use quorate_flow::{
-    Action, App, ClientId, Envelope, Event, FlowId, FlowRegistry, FlowStart, FlowStatus,
-    FlowTimeout, HostError, HostRequest, InboxId, Limits, Machine, Origin, Owner, RetryPolicy,
-    SessionMessage, StartRefused, StepCommit, Surroundings,
+    Action, App, ClientId, Envelope, Event, FlowId, FlowRegistry, FlowStart, FlowStartError,
+    FlowStatus, FlowTimeout, HostError, HostRequest, InboxId, Limits, Machine, NetworkView, Origin,
+    Owner, RetryPolicy, SessionMessage, StepCommit,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::network::NotaryInfo;
-use quorate_ledger::{NotarisationAnswer, NotarisationMessage, NotaryError, Timestamp};
+use quorate_ledger::{NotarisationMessage, NotarisationResponse, NotaryError, Timestamp};
 
-use crate::app::Simulated;
-use crate::host::{self, Effects, cast};
+use crate::app::SimulatedApp;
+use crate::host::{self, Effects, participants};
 use crate::rng::Rng;
 use crate::store::Store;
 
 const NODES: usize = 3;
 
-/// After so many events a run that does not become quiet is not going to.
+/// A run that is not quiescent after this many events fails.
 const MAX_EVENTS: u64 = 300_000;
 
-/// How often operators look after stopped flows when faults have ceased.
+/// The number of times that operators retry paused and hospitalised flows after faults have
+/// stopped.
 const ROUNDS: i64 = 8;
 
-/// More than all flows of a run take in memory.
+/// A memory budget in bytes that is larger than all flows of a run need.
 const LARGE: u64 = 1 << 30;
 
-/// The reason of every fault.
-const WILL_OF_THE_SEED: &str = "as the seed will have it";
+/// The error message of every injected fault.
+const INJECTED_FAULT: &str = "injected by the simulator";
 
-/// How much goes wrong, in thousandths.
+/// Fault probabilities, in thousandths.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Faults {
     crash: u64,
-    refuse: u64,
+    reject_commit: u64,
     transient: u64,
     loss: u64,
     duplicate: u64,
-    /// Messages that are sent together travel each by itself.
+    /// The probability that a batch is split into messages that travel separately.
     scatter: u64,
     slow: u64,
     overload: u64,
-    /// Crashes that are left.
+    /// The number of crashes that may still be injected.
     crashes: u32,
 }
 
-/// What a client wants of a node, asked again until it is recorded.
+/// A client's request to start a flow. The client retries it until the node has recorded it.
 pub(crate) struct Request {
     pub(crate) node: usize,
     pub(crate) class: &'static str,
@@ -66,38 +67,38 @@ pub(crate) struct Request {
     pub(crate) client: ClientId,
 }
 
-enum Ev {
+enum SimEvent {
     Client(usize),
-    Apply(Life, Box<StepCommit>),
-    Fed(Life, Event),
-    Discard(Life, InboxId, Option<Box<Envelope>>),
-    Perform(Life, FlowId, u32, Box<HostRequest>),
-    Load(Life, FlowId),
-    Fetch(Life, FlowId, InboxId),
-    Wake(Life),
-    Desk(Life, InboxId),
+    Apply(Incarnation, Box<StepCommit>),
+    Feed(Incarnation, Event),
+    Discard(Incarnation, InboxId, Option<Box<Envelope>>),
+    Perform(Incarnation, FlowId, u32, Box<HostRequest>),
+    Load(Incarnation, FlowId),
+    Fetch(Incarnation, FlowId, InboxId),
+    Wake(Incarnation),
+    Notarise(Incarnation, InboxId),
     Transmit(usize, usize),
     Arrive(usize, usize, Vec<(u64, Vec<u8>)>),
     Settle(usize, usize, u64),
     Restart(usize),
-    Order(usize),
+    OperatorCommand(usize),
     Drain(usize, bool),
-    Calm,
-    Round,
+    StopFaults,
+    RetryRound,
 }
 
-/// A node in one of its lives: what a former life had begun is void.
+/// A node index and its restart count. Events scheduled by an earlier incarnation are dropped.
 #[derive(Clone, Copy, PartialEq)]
-struct Life(usize, u32);
+struct Incarnation(usize, u32);
 
 pub(crate) struct Node {
     pub(crate) store: Store,
     pub(crate) machine: Option<Machine>,
-    life: u32,
-    woken: Option<Timestamp>,
-    /// By destination: a transmission is under way or planned.
+    incarnation: u32,
+    wakeup_at: Option<Timestamp>,
+    /// Whether a transmission is scheduled, for each destination.
     sending: [bool; NODES],
-    /// By destination: the last message that was sent, accepted or not.
+    /// The last sequence number sent to each destination, whether accepted or not.
     sent: [u64; NODES],
     draining: bool,
 }
@@ -105,26 +106,26 @@ pub(crate) struct Node {
 pub(crate) struct World {
     rng: Rng,
     now: Timestamp,
-    queue: BTreeMap<(Timestamp, u64), Ev>,
+    queue: BTreeMap<(Timestamp, u64), SimEvent>,
     events: u64,
     order: u64,
     pub(crate) nodes: Vec<Node>,
     pub(crate) requests: Vec<Request>,
     pub(crate) effects: Effects,
-    /// Flows that an operator has killed.
+    /// The number of flows that an operator has killed.
     pub(crate) killed: u32,
     faults: Faults,
     kills: bool,
-    calm: bool,
+    faults_stopped: bool,
     notary_node: usize,
     validating: bool,
     limits: Limits,
-    /// Messages are printed.
+    /// Whether events are printed.
     trace: bool,
     pub(crate) crashes: u32,
-    /// Messages that had to be read from an inbox once more.
+    /// The number of messages that had to be reloaded from an inbox.
     pub(crate) fetched: u32,
-    /// Deliveries that were refused because messages before them were missing.
+    /// The number of deliveries rejected because earlier messages were missing.
     pub(crate) gaps: u32,
 }
 
@@ -132,9 +133,9 @@ fn registry() -> Arc<FlowRegistry> {
     static REGISTRY: OnceLock<Arc<FlowRegistry>> = OnceLock::new();
     Arc::clone(REGISTRY.get_or_init(|| {
         let mut registry = FlowRegistry::new();
-        let apps: [&dyn App; 2] = [&Standard, &Simulated];
+        let apps: [&dyn App; 2] = [&StandardApp, &SimulatedApp];
         for app in apps {
-            registry.install(app).expect("no name twice");
+            registry.install(app).expect("flow names are unique");
         }
         Arc::new(registry)
     }))
@@ -143,16 +144,16 @@ fn registry() -> Arc<FlowRegistry> {
 impl World {
     pub(crate) fn new(seed: u64, trace: bool) -> Self {
         let mut rng = Rng::new(seed);
-        let some = |rng: &mut Rng, choices: &[u64]| *rng.pick(choices);
+        let pick = |rng: &mut Rng, choices: &[u64]| *rng.pick(choices);
         let faults = Faults {
-            crash: some(&mut rng, &[0, 5, 20, 60]),
-            refuse: some(&mut rng, &[0, 0, 10, 40]),
-            transient: some(&mut rng, &[0, 50, 300]),
-            loss: some(&mut rng, &[0, 50, 300]),
-            duplicate: some(&mut rng, &[0, 100, 300]),
-            scatter: some(&mut rng, &[0, 300, 1_000]),
-            slow: some(&mut rng, &[0, 20, 100]),
-            overload: some(&mut rng, &[0, 0, 200]),
+            crash: pick(&mut rng, &[0, 5, 20, 60]),
+            reject_commit: pick(&mut rng, &[0, 0, 10, 40]),
+            transient: pick(&mut rng, &[0, 50, 300]),
+            loss: pick(&mut rng, &[0, 50, 300]),
+            duplicate: pick(&mut rng, &[0, 100, 300]),
+            scatter: pick(&mut rng, &[0, 300, 1_000]),
+            slow: pick(&mut rng, &[0, 20, 100]),
+            overload: pick(&mut rng, &[0, 0, 200]),
             crashes: 40,
         };
         let (kills, validating) = (rng.permille(100), rng.permille(300));
@@ -163,18 +164,20 @@ impl World {
         };
         let limits = Limits {
             flows,
-            waiting_bytes: some(&mut rng, &[0, 6_000, LARGE, LARGE, LARGE, LARGE]) as usize,
+            waiting_bytes: pick(&mut rng, &[0, 6_000, LARGE, LARGE, LARGE, LARGE]) as usize,
             ..Limits::default()
         };
         let nodes = (0..NODES)
             .map(|node| {
                 let mut store = Store::default();
-                store.our_keys.insert(cast().keys[node].public().clone());
+                store
+                    .our_keys
+                    .insert(participants().keys[node].public().clone());
                 Node {
                     store,
                     machine: None,
-                    life: 0,
-                    woken: None,
+                    incarnation: 0,
+                    wakeup_at: None,
                     sending: [false; NODES],
                     sent: [0; NODES],
                     draining: false,
@@ -194,7 +197,7 @@ impl World {
             killed: 0,
             faults,
             kills,
-            calm: false,
+            faults_stopped: false,
             validating,
             limits,
             trace,
@@ -212,16 +215,16 @@ impl World {
         &mut self.rng
     }
 
-    /// Whether flows that answer others are few enough to wait for each other in a circle.
-    pub(crate) fn crowded(&self) -> bool {
+    /// Returns whether the flow limit is so low that responder flows could deadlock.
+    pub(crate) fn has_low_flow_limit(&self) -> bool {
         self.limits.flows < 1_000
     }
 
     pub(crate) fn name(&self, node: usize) -> &'static X500Name {
-        &cast().parties[node].name
+        &participants().parties[node].name
     }
 
-    /// Plans a client's request for some time between these, in microseconds.
+    /// Schedules a client request at a random time in the given range, in microseconds.
     pub(crate) fn request(
         &mut self,
         (from, until): (i64, i64),
@@ -237,31 +240,31 @@ impl World {
             client: ClientId::new(format!("request {number}")).expect("a client id"),
         });
         let wait = self.rng.between(from, until);
-        self.plan(wait, Ev::Client(number));
+        self.schedule(wait, SimEvent::Client(number));
     }
 
-    /// Runs until nothing is left to happen; faults cease half-way.
+    /// Runs until no events are left. Fault injection stops part-way through.
     pub(crate) fn run(&mut self) {
-        self.plan(6_000_000, Ev::Calm);
+        self.schedule(6_000_000, SimEvent::StopFaults);
         for round in 1..=ROUNDS {
-            self.plan(6_000_000 + round * 1_000_000, Ev::Round);
+            self.schedule(6_000_000 + round * 1_000_000, SimEvent::RetryRound);
         }
         for _ in 0..self.rng.below(12) {
             let wait = self.rng.between(0, 5_000_000);
             let node = self.rng.below(NODES as u64) as usize;
-            self.plan(wait, Ev::Order(node));
+            self.schedule(wait, SimEvent::OperatorCommand(node));
         }
         if self.rng.permille(300) {
             let wait = self.rng.between(0, 3_000_000);
             let node = self.rng.below(NODES as u64) as usize;
-            self.plan(wait, Ev::Drain(node, true));
+            self.schedule(wait, SimEvent::Drain(node, true));
             let until = wait + self.rng.between(0, 2_000_000);
-            self.plan(until, Ev::Drain(node, false));
+            self.schedule(until, SimEvent::Drain(node, false));
         }
-        self.exhaust();
+        self.run_to_quiescence();
     }
 
-    /// Operators let go on whatever is stopped.
+    /// Retries all paused and hospitalised flows, as an operator would.
     fn round(&mut self) {
         for node in 0..NODES {
             let views = self.nodes[node].machine.iter().flat_map(Machine::views);
@@ -275,135 +278,154 @@ impl World {
         }
     }
 
-    fn exhaust(&mut self) {
+    fn run_to_quiescence(&mut self) {
         while let Some(((at, _), event)) = self.queue.pop_first() {
             self.now = at;
             self.events += 1;
-            assert!(self.events < MAX_EVENTS, "the run does not become quiet");
-            self.happen(event);
+            assert!(
+                self.events < MAX_EVENTS,
+                "the run does not become quiescent"
+            );
+            self.dispatch(event);
         }
     }
 
-    fn plan(&mut self, micros: i64, event: Ev) {
+    fn schedule(&mut self, micros: i64, event: SimEvent) {
         self.order += 1;
         let at = self.now + Duration::from_micros(micros.max(0) as u64);
         self.queue.insert((at, self.order), event);
     }
 
-    fn say(&self, node: usize, what: impl FnOnce() -> String) {
+    fn trace_line(&self, node: usize, message: impl FnOnce() -> String) {
         if self.trace {
-            println!("{} {} {}", self.now, self.name(node).organisation(), what());
+            println!(
+                "{} {} {}",
+                self.now,
+                self.name(node).organisation(),
+                message()
+            );
         }
     }
 
-    fn chance(&mut self, permille: u64) -> bool {
-        !self.calm && self.rng.permille(permille)
+    fn should_inject(&mut self, permille: u64) -> bool {
+        !self.faults_stopped && self.rng.permille(permille)
     }
 
-    /// Whether this is where the node dies; if so, it is dead.
-    fn crashes(&mut self, node: usize, place: &str) -> bool {
+    /// Crashes the node with the configured probability. Returns whether it crashed.
+    fn crashes(&mut self, node: usize, crash_point: &str) -> bool {
         let crash = self.faults.crash;
-        if self.faults.crashes == 0 || !self.chance(crash) {
+        if self.faults.crashes == 0 || !self.should_inject(crash) {
             return false;
         }
         self.faults.crashes -= 1;
         self.crashes += 1;
-        self.say(node, || format!("CRASH {place}"));
+        self.trace_line(node, || format!("CRASH {crash_point}"));
         let state = &mut self.nodes[node];
         state.machine = None;
-        state.life += 1;
+        state.incarnation += 1;
         let wait = self.rng.between(1_000, 800_000);
-        self.plan(wait, Ev::Restart(node));
+        self.schedule(wait, SimEvent::Restart(node));
         true
     }
 
-    fn life(&self, node: usize) -> Life {
-        Life(node, self.nodes[node].life)
+    fn incarnation(&self, node: usize) -> Incarnation {
+        Incarnation(node, self.nodes[node].incarnation)
     }
 
-    fn lives(&self, life: Life) -> bool {
-        self.life(life.0) == life && self.nodes[life.0].machine.is_some()
+    fn is_current(&self, incarnation: Incarnation) -> bool {
+        self.incarnation(incarnation.0) == incarnation
+            && self.nodes[incarnation.0].machine.is_some()
     }
 
-    fn happen(&mut self, event: Ev) {
+    fn dispatch(&mut self, event: SimEvent) {
         match event {
-            Ev::Client(request) => self.ask(request),
-            Ev::Apply(life, step) if self.lives(life) => self.apply(life.0, &step),
-            Ev::Fed(life, event) if self.lives(life) => self.feed(life.0, event),
-            Ev::Discard(life, inbox, reply) if self.lives(life) => {
-                self.discard(life.0, &inbox, reply.as_deref());
+            SimEvent::Client(request) => self.submit_request(request),
+            SimEvent::Apply(incarnation, step) if self.is_current(incarnation) => {
+                self.apply(incarnation.0, &step)
             }
-            Ev::Perform(life, flow, sequence, request) if self.lives(life) => {
-                self.perform(life.0, flow, sequence, &request);
+            SimEvent::Feed(incarnation, event) if self.is_current(incarnation) => {
+                self.feed(incarnation.0, event)
             }
-            Ev::Load(life, flow) if self.lives(life) => {
-                if let Some(checkpoint) = self.nodes[life.0].store.checkpoint(flow) {
+            SimEvent::Discard(incarnation, inbox, reply) if self.is_current(incarnation) => {
+                self.discard(incarnation.0, &inbox, reply.as_deref());
+            }
+            SimEvent::Perform(incarnation, flow, sequence, request)
+                if self.is_current(incarnation) =>
+            {
+                self.perform(incarnation.0, flow, sequence, &request);
+            }
+            SimEvent::Load(incarnation, flow) if self.is_current(incarnation) => {
+                if let Some(checkpoint) = self.nodes[incarnation.0].store.checkpoint(flow) {
                     let event = Event::Restore {
                         checkpoint: Box::new(checkpoint),
                         seed: self.rng.bytes(),
                     };
                     let wait = self.rng.between(0, 3_000);
-                    self.plan(wait, Ev::Fed(life, event));
+                    self.schedule(wait, SimEvent::Feed(incarnation, event));
                 }
             }
-            Ev::Fetch(life, flow, inbox) if self.lives(life) => {
+            SimEvent::Fetch(incarnation, flow, inbox) if self.is_current(incarnation) => {
                 self.fetched += 1;
-                let found = self.nodes[life.0].store.inbox.get(&inbox).cloned();
-                let result = found.map(Box::new).ok_or_else(|| "it is gone".to_owned());
+                let found = self.nodes[incarnation.0].store.inbox.get(&inbox).cloned();
+                let result = found
+                    .map(Box::new)
+                    .ok_or_else(|| "the message is missing".to_owned());
                 let event = Event::Fetched {
                     flow,
                     inbox,
                     result,
                 };
                 let wait = self.rng.between(0, 3_000);
-                self.plan(wait, Ev::Fed(life, event));
+                self.schedule(wait, SimEvent::Feed(incarnation, event));
             }
-            Ev::Wake(life) if self.lives(life) => {
-                if self.nodes[life.0].woken == Some(self.now) {
-                    self.nodes[life.0].woken = None;
-                    self.feed(life.0, Event::Tick);
+            SimEvent::Wake(incarnation) if self.is_current(incarnation) => {
+                if self.nodes[incarnation.0].wakeup_at == Some(self.now) {
+                    self.nodes[incarnation.0].wakeup_at = None;
+                    self.feed(incarnation.0, Event::Tick);
                 }
             }
-            Ev::Desk(life, inbox) if self.lives(life) => self.desk(life.0, &inbox),
-            Ev::Transmit(from, to) => self.transmit(from, to),
-            Ev::Arrive(from, to, batch) => self.arrive(from, to, &batch),
-            Ev::Settle(from, to, up_to) => {
+            SimEvent::Notarise(incarnation, inbox) if self.is_current(incarnation) => {
+                self.handle_notary_request(incarnation.0, &inbox)
+            }
+            SimEvent::Transmit(from, to) => self.transmit(from, to),
+            SimEvent::Arrive(from, to, batch) => self.arrive(from, to, &batch),
+            SimEvent::Settle(from, to, up_to) => {
                 if self.nodes[from].machine.is_some() {
                     let peer = self.name(to);
                     self.nodes[from].store.settled(peer, up_to);
                 }
             }
-            Ev::Restart(node) => self.restart(node),
-            Ev::Order(node) => self.order(node),
-            Ev::Drain(node, draining) => {
+            SimEvent::Restart(node) => self.restart(node),
+            SimEvent::OperatorCommand(node) => self.order(node),
+            SimEvent::Drain(node, draining) => {
                 self.nodes[node].draining = draining;
                 if let Some(machine) = &mut self.nodes[node].machine {
                     machine.set_draining(draining);
                     self.feed(node, Event::Tick);
                 }
             }
-            Ev::Calm => self.calm = true,
-            Ev::Round => self.round(),
-            // Void: begun in a former life.
-            Ev::Apply(..)
-            | Ev::Fed(..)
-            | Ev::Discard(..)
-            | Ev::Perform(..)
-            | Ev::Load(..)
-            | Ev::Fetch(..)
-            | Ev::Wake(..)
-            | Ev::Desk(..) => {}
+            SimEvent::StopFaults => self.faults_stopped = true,
+            SimEvent::RetryRound => self.round(),
+            // Drops events that an earlier incarnation scheduled.
+            SimEvent::Apply(..)
+            | SimEvent::Feed(..)
+            | SimEvent::Discard(..)
+            | SimEvent::Perform(..)
+            | SimEvent::Load(..)
+            | SimEvent::Fetch(..)
+            | SimEvent::Wake(..)
+            | SimEvent::Notarise(..) => {}
         }
     }
 
     fn restart(&mut self, node: usize) {
-        let party = |n: usize| cast().parties[n].clone();
+        let party = |n: usize| participants().parties[n].clone();
         let services = if node == self.notary_node {
-            vec![cast().notary.clone()]
+            vec![participants().notary.clone()]
         } else {
             Vec::new()
         };
-        let surroundings = Surroundings {
+        let network_view = NetworkView {
             me: party(node),
             services,
             parties: (0..NODES)
@@ -412,12 +434,12 @@ impl World {
             providers: BTreeMap::new(),
             flow_timeout: FlowTimeout::default(),
             notaries: vec![NotaryInfo {
-                identity: cast().notary.clone(),
+                identity: participants().notary.clone(),
                 validating: self.validating,
             }],
             parameters: None,
             max_message_size: quorate_ledger::MAX_MESSAGE_BYTES,
-            contracts: Simulated
+            contracts: SimulatedApp
                 .contracts()
                 .iter()
                 .map(|contract| (contract.name().to_owned(), contract.code()))
@@ -425,7 +447,7 @@ impl World {
         };
         let owner = Owner {
             instance: format!("instance {node}"),
-            generation: u64::from(self.nodes[node].life),
+            generation: u64::from(self.nodes[node].incarnation),
         };
         let retries = RetryPolicy {
             attempts: 4,
@@ -433,18 +455,18 @@ impl World {
         };
         let mut machine = Machine::new(
             registry(),
-            Arc::new(surroundings),
+            Arc::new(network_view),
             owner,
             self.limits.clone(),
             retries,
         );
         machine.set_draining(self.nodes[node].draining);
-        machine.set_taking_up(true);
+        machine.set_replaying_inbox(true);
         self.nodes[node].machine = Some(machine);
-        self.nodes[node].woken = None;
+        self.nodes[node].wakeup_at = None;
         self.nodes[node].sent = [0; NODES];
-        self.say(node, || "starts".to_owned());
-        let life = self.life(node);
+        self.trace_line(node, || "starts".to_owned());
+        let incarnation = self.incarnation(node);
         let flows: Vec<FlowId> = self.nodes[node].store.flows.keys().copied().collect();
         for flow in flows {
             if let Some(checkpoint) = self.nodes[node].store.checkpoint(flow) {
@@ -452,19 +474,19 @@ impl World {
                 let checkpoint = Box::new(checkpoint);
                 self.feed(node, Event::Restore { checkpoint, seed });
             }
-            if !self.lives(life) {
+            if !self.is_current(incarnation) {
                 return;
             }
         }
         let inbox: Vec<InboxId> = self.nodes[node].store.inbox.keys().cloned().collect();
         for id in inbox {
             self.deliver(node, id);
-            if !self.lives(life) {
+            if !self.is_current(incarnation) {
                 return;
             }
         }
         if let Some(machine) = &mut self.nodes[node].machine {
-            machine.set_taking_up(false);
+            machine.set_replaying_inbox(false);
         }
         self.feed(node, Event::Tick);
         for to in 0..NODES {
@@ -472,9 +494,9 @@ impl World {
         }
     }
 
-    /// Gives an event to the machine and carries out what it says.
+    /// Passes an event to the machine and schedules the resulting actions.
     fn feed(&mut self, node: usize, event: Event) {
-        let heard_of_commit = matches!(event, Event::Committed { .. });
+        let is_commit_event = matches!(event, Event::Committed { .. });
         let now = self.now;
         let Some(machine) = &mut self.nodes[node].machine else {
             return;
@@ -482,51 +504,63 @@ impl World {
         let traced = self.trace.then(|| format!("{event:?}"));
         let actions = machine.handle(now, event);
         let wakeup = machine.next_wakeup();
-        self.say(node, || brief(&traced.unwrap_or_default()));
-        if heard_of_commit && self.crashes(node, "before actions") {
+        self.trace_line(node, || truncate(&traced.unwrap_or_default()));
+        if is_commit_event && self.crashes(node, "before actions") {
             return;
         }
-        let life = self.life(node);
+        let incarnation = self.incarnation(node);
         for action in actions {
-            self.say(node, || brief(&format!("  -> {action:?}")));
+            self.trace_line(node, || truncate(&format!("  -> {action:?}")));
             let wait = self.rng.between(50, 4_000);
             match action {
                 Action::Commit(step) => {
-                    self.examine(node, &step);
-                    self.plan(wait, Ev::Apply(life, step));
+                    self.check_hospital_reason(node, &step);
+                    self.schedule(wait, SimEvent::Apply(incarnation, step));
                 }
                 Action::Discard { inbox, reply } => {
-                    self.plan(wait, Ev::Discard(life, inbox, reply));
+                    self.schedule(wait, SimEvent::Discard(incarnation, inbox, reply));
                 }
                 Action::Execute {
                     flow,
                     sequence,
                     request,
-                } => self.plan(wait, Ev::Perform(life, flow, sequence, Box::new(request))),
-                Action::Load { flow } => self.plan(wait, Ev::Load(life, flow)),
-                Action::Fetch { flow, inbox } => self.plan(wait, Ev::Fetch(life, flow, inbox)),
+                } => self.schedule(
+                    wait,
+                    SimEvent::Perform(incarnation, flow, sequence, Box::new(request)),
+                ),
+                Action::Load { flow } => self.schedule(wait, SimEvent::Load(incarnation, flow)),
+                Action::Fetch { flow, inbox } => {
+                    self.schedule(wait, SimEvent::Fetch(incarnation, flow, inbox))
+                }
             }
         }
         if let Some(at) = wakeup
-            && self.nodes[node].woken.is_none_or(|planned| at < planned)
+            && self.nodes[node]
+                .wakeup_at
+                .is_none_or(|planned| at < planned)
         {
             let at = at.max(self.now);
-            self.nodes[node].woken = Some(at);
-            self.plan(at.since(self.now).as_micros() as i64, Ev::Wake(life));
+            self.nodes[node].wakeup_at = Some(at);
+            self.schedule(
+                at.since(self.now).as_micros() as i64,
+                SimEvent::Wake(incarnation),
+            );
         }
     }
 
-    /// Nothing brings a flow into the hospital but what the seed has sent.
-    fn examine(&self, node: usize, step: &StepCommit) {
+    /// Checks that only injected faults send a flow to the hospital.
+    fn check_hospital_reason(&self, node: usize, step: &StepCommit) {
         if step.status == FlowStatus::Hospitalised {
             let view = self.nodes[node]
                 .machine
                 .as_ref()
                 .and_then(|m| m.view(step.flow));
-            let ailment = view.and_then(|view| view.ailment).unwrap_or_default();
+            let reason = view
+                .and_then(|view| view.hospital_reason)
+                .unwrap_or_default();
             assert!(
-                ailment.contains(WILL_OF_THE_SEED),
-                "flow {} is ill: {ailment}",
+                reason.contains(INJECTED_FAULT),
+                "flow {} is hospitalised: {reason}",
                 step.flow
             );
         }
@@ -537,31 +571,34 @@ impl World {
         if self.crashes(node, "before commit") {
             return;
         }
-        let life = self.life(node);
-        let refuse = self.faults.refuse;
-        let refused = if self.chance(refuse) {
-            Some(WILL_OF_THE_SEED.to_owned())
+        let incarnation = self.incarnation(node);
+        let reject_commit = self.faults.reject_commit;
+        let rejection = if self.should_inject(reject_commit) {
+            Some(INJECTED_FAULT.to_owned())
         } else {
             let notary_node = self.notary_node;
             let served = |name: &X500Name| served_by(name, notary_node);
             let applied = self.nodes[node].store.apply(step, served);
             if let Err(reason) = applied {
-                panic!("the store of node {node} refuses a step of flow {flow}: {reason}");
+                panic!("the store of node {node} rejects a step of flow {flow}: {reason}");
             }
             None
         };
         let wait = self.rng.between(0, 1_000);
-        if let Some(reason) = refused {
-            self.say(node, || format!("refuses a step of {flow}"));
-            self.plan(wait, Ev::Fed(life, Event::CommitFailed { flow, reason }));
+        if let Some(reason) = rejection {
+            self.trace_line(node, || format!("rejects a step of {flow}"));
+            self.schedule(
+                wait,
+                SimEvent::Feed(incarnation, Event::CommitFailed { flow, reason }),
+            );
             return;
         }
-        self.say(node, || format!("commits a step of {flow}"));
+        self.trace_line(node, || format!("commits a step of {flow}"));
         for to in 0..NODES {
             self.pump(node, to);
         }
         if !self.crashes(node, "after commit") {
-            self.plan(wait, Ev::Fed(life, Event::Committed { flow }));
+            self.schedule(wait, SimEvent::Feed(incarnation, Event::Committed { flow }));
         }
     }
 
@@ -582,10 +619,10 @@ impl World {
 
     fn perform(&mut self, node: usize, flow: FlowId, sequence: u32, request: &HostRequest) {
         let transient = self.faults.transient;
-        let result = if self.chance(transient) {
-            Err(HostError::Transient(WILL_OF_THE_SEED.to_owned()))
+        let result = if self.should_inject(transient) {
+            Err(HostError::Transient(INJECTED_FAULT.to_owned()))
         } else {
-            host::answer(
+            host::handle_request(
                 node,
                 &mut self.nodes[node].store,
                 &mut self.effects,
@@ -597,7 +634,7 @@ impl World {
         if self.crashes(node, "during a request") {
             return;
         }
-        let wait = if self.chance(50) {
+        let wait = if self.should_inject(50) {
             self.rng.between(0, 300_000)
         } else {
             self.rng.between(0, 2_000)
@@ -607,19 +644,19 @@ impl World {
             sequence,
             result,
         };
-        self.plan(wait, Ev::Fed(self.life(node), event));
+        self.schedule(wait, SimEvent::Feed(self.incarnation(node), event));
     }
 
     fn deliver(&mut self, node: usize, id: InboxId) {
         let Some(envelope) = self.nodes[node].store.inbox.get(&id).cloned() else {
             return;
         };
-        let for_desk = !self.validating
-            && envelope.recipient == cast().notary.name
+        let for_notary = !self.validating
+            && envelope.recipient == participants().notary.name
             && matches!(&envelope.body, SessionMessage::Initiate { flow, .. } if flow == NOTARISE);
-        if for_desk {
+        if for_notary {
             let wait = self.rng.between(100, 5_000);
-            self.plan(wait, Ev::Desk(self.life(node), id));
+            self.schedule(wait, SimEvent::Notarise(self.incarnation(node), id));
             return;
         }
         let seed = self.rng.bytes();
@@ -631,19 +668,23 @@ impl World {
         self.feed(node, event);
     }
 
-    /// The non-validating notary: request, decision and answer in one commit.
-    fn desk(&mut self, node: usize, inbox: &InboxId) {
+    /// Acts as the non-validating notary: consumes the request, decides and queues the response in
+    /// one commit.
+    fn handle_notary_request(&mut self, node: usize, inbox: &InboxId) {
         let overload = self.faults.overload;
-        let overloaded = self.chance(overload);
+        let overloaded = self.should_inject(overload);
         let (notary_node, owner) = (
             self.notary_node,
             Owner {
-                instance: "desk".to_owned(),
+                instance: "note".to_owned(),
                 generation: 0,
             },
         );
         let store = &mut self.nodes[node].store;
-        let envelope = store.inbox.remove(inbox).expect("only the desk takes it");
+        let envelope = store
+            .inbox
+            .remove(inbox)
+            .expect("only the notary consumes the request");
         let SessionMessage::Initiate {
             first: Some(payload),
             ..
@@ -652,22 +693,25 @@ impl World {
             panic!("a request to a notary comes with the first message");
         };
         let message = NotarisationMessage::decode(payload).expect("a request");
-        let requester = cast().parties.iter().find(|p| p.name == envelope.sender);
-        let answer = if overloaded {
-            NotarisationAnswer::Refused(NotaryError::Overloaded {
+        let requester = participants()
+            .parties
+            .iter()
+            .find(|p| p.name == envelope.sender);
+        let response = if overloaded {
+            NotarisationResponse::Refused(NotaryError::Overloaded {
                 retry_after_millis: 40,
             })
         } else {
             host::notarise(store, requester.expect("a known party"), &message)
         };
         let reply = Envelope::new(
-            cast().notary.name.clone(),
+            participants().notary.name.clone(),
             envelope.sender,
             (envelope.session, false),
             0,
             owner,
             SessionMessage::Data {
-                payload: answer.encode(),
+                payload: response.encode(),
                 last: true,
             },
         );
@@ -677,7 +721,7 @@ impl World {
         }
     }
 
-    /// Sees to it that a transmission is under way if there is something to send.
+    /// Schedules a transmission if messages are queued and none is scheduled.
     fn pump(&mut self, from: usize, to: usize) {
         let peer = self.name(to);
         let node = &self.nodes[from];
@@ -685,20 +729,21 @@ impl World {
         if waiting > 0 && !node.sending[to] && node.machine.is_some() {
             self.nodes[from].sending[to] = true;
             let wait = self.network_delay();
-            self.plan(wait, Ev::Transmit(from, to));
+            self.schedule(wait, SimEvent::Transmit(from, to));
         }
     }
 
     fn network_delay(&mut self) -> i64 {
         let slow = self.faults.slow;
-        if self.chance(slow) {
+        if self.should_inject(slow) {
             self.rng.between(50_000, 1_500_000)
         } else {
             self.rng.between(100, 20_000)
         }
     }
 
-    /// Sends the next messages of a queue; if all were sent, again those that were not accepted.
+    /// Sends the next messages of a queue. If all have been sent, resends those that were not
+    /// accepted.
     fn transmit(&mut self, from: usize, to: usize) {
         self.nodes[from].sending[to] = false;
         if self.nodes[from].machine.is_none() {
@@ -725,24 +770,24 @@ impl World {
             scatter,
             ..
         } = self.faults;
-        if self.chance(duplicate) {
+        if self.should_inject(duplicate) {
             let wait = self.network_delay();
-            self.plan(wait, Ev::Arrive(from, to, batch.clone()));
+            self.schedule(wait, SimEvent::Arrive(from, to, batch.clone()));
         }
-        if self.chance(scatter) {
+        if self.should_inject(scatter) {
             for message in batch {
-                if !self.chance(loss) {
+                if !self.should_inject(loss) {
                     let wait = self.network_delay();
-                    self.plan(wait, Ev::Arrive(from, to, vec![message]));
+                    self.schedule(wait, SimEvent::Arrive(from, to, vec![message]));
                 }
             }
-        } else if !self.chance(loss) {
+        } else if !self.should_inject(loss) {
             self.arrive(from, to, &batch);
         }
-        // What is settled by then has left the queue; the rest is sent again.
+        // By the next transmission, settled messages have left the queue. The rest are resent.
         self.nodes[from].sending[to] = true;
         let wait = self.network_delay() + 5_000;
-        self.plan(wait, Ev::Transmit(from, to));
+        self.schedule(wait, SimEvent::Transmit(from, to));
     }
 
     fn arrive(&mut self, from: usize, to: usize, batch: &[(u64, Vec<u8>)]) {
@@ -752,24 +797,26 @@ impl World {
         let peer = self.name(from);
         let Some((new, mark)) = self.nodes[to].store.receive(peer, batch) else {
             self.gaps += 1;
-            self.say(to, || format!("refuses message {}: a gap", batch[0].0));
+            self.trace_line(to, || {
+                format!("rejects message {}: sequence gap", batch[0].0)
+            });
             return;
         };
         let loss = self.faults.loss;
-        if !self.chance(loss) {
+        if !self.should_inject(loss) {
             let wait = self.network_delay() / 4;
-            self.plan(wait, Ev::Settle(from, to, mark));
+            self.schedule(wait, SimEvent::Settle(from, to, mark));
         }
-        let life = self.life(to);
+        let incarnation = self.incarnation(to);
         for id in new {
-            if !self.lives(life) || self.crashes(to, "between inbox and machine") {
+            if !self.is_current(incarnation) || self.crashes(to, "between inbox and machine") {
                 return;
             }
             self.deliver(to, id);
         }
     }
 
-    /// An operator meddles with some flow.
+    /// Pauses, retries or kills a random flow, as an operator would.
     fn order(&mut self, node: usize) {
         let Some(machine) = &self.nodes[node].machine else {
             return;
@@ -785,19 +832,19 @@ impl World {
             return;
         }
         self.feed(node, Event::Pause { flow });
-        let life = self.life(node);
+        let incarnation = self.incarnation(node);
         for _ in 0..1 + self.rng.below(2) {
             let wait = self.rng.between(0, 30_000);
-            self.plan(wait, Ev::Fed(life, Event::Retry { flow }));
+            self.schedule(wait, SimEvent::Feed(incarnation, Event::Retry { flow }));
             if self.rng.permille(300) {
                 let wait = self.rng.between(0, 30_000);
-                self.plan(wait, Ev::Fed(life, Event::Pause { flow }));
+                self.schedule(wait, SimEvent::Feed(incarnation, Event::Pause { flow }));
             }
         }
     }
 
-    /// A client asks until its request is recorded.
-    fn ask(&mut self, number: usize) {
+    /// Submits a client request, and schedules a retry until the node has recorded it.
+    fn submit_request(&mut self, number: usize) {
         let Request {
             node,
             class,
@@ -836,24 +883,24 @@ impl World {
                             },
                         );
                     }
-                    Err(StartRefused::Draining | StartRefused::Busy { .. }) => {}
-                    Err(refused) => panic!("{refused}"),
+                    Err(FlowStartError::Draining | FlowStartError::Busy { .. }) => {}
+                    Err(rejection) => panic!("{rejection}"),
                 }
             }
         }
         let wait = self.rng.between(50_000, 400_000);
-        self.plan(wait, Ev::Client(number));
+        self.schedule(wait, SimEvent::Client(number));
     }
 }
 
 fn served_by(name: &X500Name, notary_node: usize) -> X500Name {
-    if *name == cast().notary.name {
-        cast().parties[notary_node].name.clone()
+    if *name == participants().notary.name {
+        participants().parties[notary_node].name.clone()
     } else {
         name.clone()
     }
 }
 
-fn brief(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(400).collect()
 }

@@ -1,4 +1,5 @@
-//! A workbench for one machine: flows that do as they are told, and a store that keeps their steps.
+//! A test harness for a single flow machine, with scripted flows and an in-memory store for their
+//! steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,8 +8,8 @@ use std::time::Duration;
 use quorate_flow::{
     Action, App, Checkpoint, Context, Envelope, Event, Finality, Flow, FlowError, FlowId,
     FlowRegistry, FlowStart, FlowTimeout, HostRequest, InboxId, Limits, LockTarget, Machine,
-    Origin, Owner, Responder, RetryPolicy, Session, SessionId, SessionMessage, SignaturePolicy,
-    StatesToRecord, StepCommit, Surroundings, standard,
+    NetworkView, Origin, Owner, Responder, RetryPolicy, Session, SessionId, SessionMessage,
+    SignaturePolicy, StatesToRecord, StepCommit, standard,
 };
 use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
@@ -19,7 +20,7 @@ use quorate_ledger::{
 };
 use serde::{Deserialize, Serialize};
 
-/// One thing that a scripted flow does.
+/// One operation of a scripted flow.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Op {
     Open(String),
@@ -52,7 +53,7 @@ pub(crate) enum Op {
     Progress(String),
     Fail(String),
     FailLater,
-    Care(String),
+    NeedsOperator(String),
     Notarise,
     Offer(usize),
     SendIdentities(usize, String),
@@ -77,13 +78,13 @@ pub(crate) fn name(organisation: &str) -> X500Name {
     X500Name::new(organisation, "Osaka", "JP").expect("a name")
 }
 
-/// A transaction that needs no notary, the same each time.
+/// Returns a fixed transaction that needs no notary signature.
 pub(crate) fn transaction() -> SignedTransaction {
     let me = party("Me");
     let state = TransactionState {
         contract: ContractRef {
             name: "bench.Things".to_owned(),
-            code: SecureHash::of(b"bench.Things"),
+            code: SecureHash::sha256(b"bench.Things"),
         },
         state_type: "bench.Thing".to_owned(),
         data: vec![1, 2, 3],
@@ -98,7 +99,7 @@ pub(crate) fn transaction() -> SignedTransaction {
     SignedTransaction::unsigned(wire)
 }
 
-/// One that spends what that one has made, with an attachment.
+/// Returns a transaction that has an attachment and spends the output of [`transaction`].
 pub(crate) fn successor() -> SignedTransaction {
     let wire = TransactionBuilder::new(party("Notary"))
         .add_input(StateRef::new(transaction().id(), 0))
@@ -109,7 +110,7 @@ pub(crate) fn successor() -> SignedTransaction {
     SignedTransaction::unsigned(wire)
 }
 
-/// Who was introduced, or why nobody was.
+/// Formats the names of the introduced organisations, or the error.
 fn organisations(introduced: Result<BTreeSet<X500Name>, FlowError>) -> String {
     match introduced {
         Ok(names) => {
@@ -125,10 +126,10 @@ async fn perform(
     sessions: &mut Vec<Session>,
     ops: Vec<Op>,
 ) -> Result<Vec<String>, FlowError> {
-    let mut said = Vec::new();
+    let mut results = Vec::new();
     for op in ops {
         let session = |n: usize| sessions[n].clone();
-        let words = match op {
+        let output = match op {
             Op::Open(peer) => {
                 sessions.push(ctx.session(&name(&peer)).await?);
                 "opened".to_owned()
@@ -151,11 +152,11 @@ async fn perform(
             Op::Close(n) => format!("{:?}", session(n).close().await),
             Op::Sleep(duration) => format!("{:?}", ctx.sleep(duration).await),
             Op::Now => format!("{:?}", ctx.now().await),
-            Op::Entropy => SecureHash::of(&ctx.entropy().await?).to_string(),
-            Op::Party(who) => format!("{:?}", ctx.party(&name(&who)).await),
+            Op::Entropy => SecureHash::sha256(&ctx.entropy().await?).to_string(),
+            Op::Party(organisation) => format!("{:?}", ctx.party(&name(&organisation)).await),
             Op::Notaries => format!("{}", ctx.notaries().await?.len()),
             Op::Parameters => format!("{:?}", ctx.network_parameters().await),
-            Op::Contract(which) => format!("{:?}", ctx.contract(&which).await),
+            Op::Contract(contract) => format!("{:?}", ctx.contract(&contract).await),
             Op::Sign => {
                 let me = ctx.me().owning_key;
                 let signed = ctx.sign(transaction().id(), vec![me]).await;
@@ -174,8 +175,8 @@ async fn perform(
                 let accepted = standard::send_transaction(ctx, &session, &transaction);
                 format!("{:?}", accepted.await)
             }
-            Op::SendIdentities(n, who) => {
-                let keys = [party(&who).owning_key];
+            Op::SendIdentities(n, organisation) => {
+                let keys = [party(&organisation).owning_key];
                 organisations(standard::send_identities(ctx, &session(n), keys).await)
             }
             Op::ReceiveIdentities(n) => {
@@ -190,7 +191,10 @@ async fn perform(
                 let verdict = ctx.verify(&transaction, SignaturePolicy::AllButNotary);
                 format!("{:?}", verdict.await)
             }
-            Op::Missing => format!("{:?}", ctx.missing(vec![transaction().id()]).await),
+            Op::Missing => format!(
+                "{:?}",
+                ctx.missing_transactions(vec![transaction().id()]).await
+            ),
             Op::Transactions => {
                 let found = ctx.transactions(vec![transaction().id()]).await;
                 format!("{:?}", found.map(|transactions| transactions.len()))
@@ -207,8 +211,8 @@ async fn perform(
             Op::StoreAttachment => {
                 format!("{:?}", ctx.store_attachment(b"file".to_vec()).await)
             }
-            Op::PartyOfKey(who) => {
-                let found = ctx.party_of_key(&party(&who).owning_key).await;
+            Op::PartyOfKey(organisation) => {
+                let found = ctx.party_of_key(&party(&organisation).owning_key).await;
                 format!("{:?}", found.map(|party| party.name.to_string()))
             }
             Op::SubFlow => {
@@ -228,16 +232,16 @@ async fn perform(
             }
             Op::Fail(reason) => return Err(FlowError::failed(reason)),
             Op::FailLater => {
-                let answer = ctx.side_effect::<_, String>("effect", &"please").await;
+                let result = ctx.side_effect::<_, String>("effect", &"please").await;
                 ctx.sleep(Duration::from_secs(1)).await?;
-                answer?
+                result?
             }
-            Op::Care(reason) => return Err(FlowError::NeedsCare(reason)),
+            Op::NeedsOperator(reason) => return Err(FlowError::NeedsOperator(reason)),
             Op::Panic(reason) => panic!("{reason}"),
         };
-        said.push(words);
+        results.push(output);
     }
-    Ok(said)
+    Ok(results)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -254,7 +258,7 @@ impl Flow for Script {
     }
 }
 
-/// A part of a script.
+/// A sub-flow of a script.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Part {
     ops: Vec<Op>,
@@ -269,10 +273,10 @@ impl Flow for Part {
     }
 }
 
-/// Receives a script and does it; its session is number 0.
-struct Obey;
+/// A responder that receives a script and runs it, with the initiating session as session 0.
+struct ScriptResponder;
 
-impl Responder for Obey {
+impl Responder for ScriptResponder {
     const INITIATED_BY: &'static str = Script::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
@@ -282,9 +286,9 @@ impl Responder for Obey {
     }
 }
 
-struct Bench0;
+struct ScriptApp;
 
-impl App for Bench0 {
+impl App for ScriptApp {
     fn name(&self) -> &str {
         "bench"
     }
@@ -298,50 +302,50 @@ impl App for Bench0 {
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
-        registry.flow::<Script>().responder::<Obey>();
+        registry.flow::<Script>().responder::<ScriptResponder>();
     }
 }
 
 pub(crate) fn registry() -> FlowRegistry {
     let mut registry = FlowRegistry::new();
-    registry.install(&Bench0).expect("one application");
+    registry.install(&ScriptApp).expect("one application");
     registry
 }
 
-pub(crate) struct Bench {
+pub(crate) struct Harness {
     pub(crate) machine: Machine,
     pub(crate) now: Timestamp,
-    /// What is durable of each flow.
+    /// The durable state of each flow.
     pub(crate) stored: BTreeMap<FlowId, Checkpoint>,
     /// Every step that was committed.
     pub(crate) steps: Vec<StepCommit>,
-    /// Messages that flows want to read again are given to them at once, unless a test wants to do that.
-    pub(crate) reads: bool,
-    mail: u64,
-    letters: BTreeMap<InboxId, Envelope>,
+    /// Whether the harness serves `Action::Fetch` automatically. If false, the test must do so.
+    pub(crate) auto_fetch: bool,
+    inbox_sequence: u64,
+    inbox_messages: BTreeMap<InboxId, Envelope>,
 }
 
 pub(crate) const LIMITS: Limits = Limits {
     flows: 3,
     system_flows: 1,
-    mail_per_session: 4,
+    messages_per_session: 4,
     waiting_messages: 1_000,
     waiting_bytes: 1_000_000,
     peer_bytes: usize::MAX,
 };
 
-impl Bench {
+impl Harness {
     pub(crate) fn new() -> Self {
-        Self::with(registry())
+        Self::with_registry(registry())
     }
 
-    /// What its flows see of the network, unless a test changes it.
-    pub(crate) fn surroundings() -> Surroundings {
-        Surroundings {
+    /// Returns the default view of the network for flows.
+    pub(crate) fn network_view() -> NetworkView {
+        NetworkView {
             me: party("Me"),
             services: Vec::new(),
             parties: ["Me", "You", "Other"]
-                .map(|who| (name(who), party(who)))
+                .map(|organisation| (name(organisation), party(organisation)))
                 .into(),
             providers: BTreeMap::new(),
             flow_timeout: FlowTimeout::default(),
@@ -349,20 +353,20 @@ impl Bench {
                 identity: party("Notary"),
                 validating: false,
             }],
-            parameters: Some(SecureHash::of(b"parameters")),
+            parameters: Some(SecureHash::sha256(b"parameters")),
             max_message_size: quorate_ledger::MAX_MESSAGE_BYTES,
             contracts: BTreeMap::from([(
                 "bench.Things".to_owned(),
-                SecureHash::of(b"bench.Things"),
+                SecureHash::sha256(b"bench.Things"),
             )]),
         }
     }
 
-    pub(crate) fn with(registry: FlowRegistry) -> Self {
-        Self::limited(registry, LIMITS)
+    pub(crate) fn with_registry(registry: FlowRegistry) -> Self {
+        Self::with_limits(registry, LIMITS)
     }
 
-    pub(crate) fn limited(registry: FlowRegistry, limits: Limits) -> Self {
+    pub(crate) fn with_limits(registry: FlowRegistry, limits: Limits) -> Self {
         let owner = Owner {
             instance: "host:/opt/quorate".to_owned(),
             generation: 4,
@@ -371,19 +375,19 @@ impl Bench {
             attempts: 3,
             ..RetryPolicy::default()
         };
-        let surroundings = Arc::new(Self::surroundings());
+        let network_view = Arc::new(Self::network_view());
         Self {
-            machine: Machine::new(Arc::new(registry), surroundings, owner, limits, retries),
+            machine: Machine::new(Arc::new(registry), network_view, owner, limits, retries),
             now: Timestamp::from_seconds(1_750_000_000),
             stored: BTreeMap::new(),
             steps: Vec::new(),
-            reads: true,
-            mail: 0,
-            letters: BTreeMap::new(),
+            auto_fetch: true,
+            inbox_sequence: 0,
+            inbox_messages: BTreeMap::new(),
         }
     }
 
-    /// The same store with a new machine, as after a crash.
+    /// Returns a harness with the same store and a new machine, as after a crash.
     pub(crate) fn restarted(self) -> Self {
         self.restarted_with(registry())
     }
@@ -392,23 +396,23 @@ impl Bench {
         Self {
             stored: self.stored,
             now: self.now,
-            reads: self.reads,
-            mail: self.mail,
-            letters: self.letters,
-            ..Self::with(registry)
+            auto_fetch: self.auto_fetch,
+            inbox_sequence: self.inbox_sequence,
+            inbox_messages: self.inbox_messages,
+            ..Self::with_registry(registry)
         }
     }
 
     pub(crate) fn handle(&mut self, event: Event) -> Vec<Action> {
         let mut actions = self.machine.handle(self.now, event);
         let fetches = |action: &Action| matches!(action, Action::Fetch { .. });
-        while self.reads
+        while self.auto_fetch
             && let Some(at) = actions.iter().position(fetches)
         {
             let Action::Fetch { flow, inbox } = actions.remove(at) else {
-                unreachable!("it was found to be one");
+                unreachable!("the action at this position is a fetch");
             };
-            let result = Ok(Box::new(self.letters[&inbox].clone()));
+            let result = Ok(Box::new(self.inbox_messages[&inbox].clone()));
             let event = Event::Fetched {
                 flow,
                 inbox,
@@ -420,7 +424,7 @@ impl Bench {
         for view in self.machine.views() {
             *recount.entry(view.status).or_insert(0) += 1;
         }
-        assert_eq!(self.machine.census(), recount);
+        assert_eq!(self.machine.counts(), recount);
         actions
     }
 
@@ -444,7 +448,7 @@ impl Bench {
         (flow, actions)
     }
 
-    /// Makes the commits among the actions durable and says so; what follows, without commits.
+    /// Applies all commits, including those that they trigger, and returns the other actions.
     pub(crate) fn settle(&mut self, actions: Vec<Action>) -> Vec<Action> {
         let mut rest = Vec::new();
         let mut todo = actions;
@@ -490,8 +494,8 @@ impl Bench {
         }
     }
 
-    /// Refuses the only commit among the actions.
-    pub(crate) fn refuse(&mut self, actions: Vec<Action>) -> Vec<Action> {
+    /// Fails the commit, which must be the only action.
+    pub(crate) fn reject_commit(&mut self, actions: Vec<Action>) -> Vec<Action> {
         let flow = only_commit(&actions).flow;
         self.handle(Event::CommitFailed {
             flow,
@@ -507,7 +511,8 @@ impl Bench {
         })
     }
 
-    /// Delivers a message of `from`, in the session and direction of `as_initiator`.
+    /// Delivers a session message from `from`. `as_initiator` is whether the sender initiated the
+    /// session.
     pub(crate) fn deliver(
         &mut self,
         from: &str,
@@ -516,10 +521,10 @@ impl Bench {
         sequence: u64,
         body: SessionMessage,
     ) -> (InboxId, Vec<Action>) {
-        self.mail += 1;
+        self.inbox_sequence += 1;
         let inbox = InboxId {
             peer: name(from),
-            sequence: self.mail,
+            sequence: self.inbox_sequence,
         };
         let owner = Owner {
             instance: "there".to_owned(),
@@ -527,7 +532,7 @@ impl Bench {
         };
         let ends = (session, as_initiator);
         let envelope = Envelope::new(name(from), name("Me"), ends, sequence, owner, body);
-        self.letters.insert(inbox.clone(), envelope.clone());
+        self.inbox_messages.insert(inbox.clone(), envelope.clone());
         let event = Event::Deliver {
             inbox: inbox.clone(),
             envelope: Box::new(envelope),
@@ -536,13 +541,13 @@ impl Bench {
         (inbox, self.handle(event))
     }
 
-    /// The messages that durable steps have taken.
+    /// Returns the inbox messages that committed steps have consumed.
     pub(crate) fn consumed(&self) -> Vec<InboxId> {
         let steps = self.steps.iter();
         steps.flat_map(|step| step.consumed.clone()).collect()
     }
 
-    /// The result that a flow ended with, in its last step.
+    /// Returns the result of a completed flow.
     pub(crate) fn result(&self, flow: FlowId) -> Vec<String> {
         use quorate_flow::FlowOutcome;
         let last = self.steps.iter().rfind(|step| step.flow == flow);
@@ -550,7 +555,7 @@ impl Bench {
             Some(FlowOutcome::Completed { result }) => {
                 serde_json::from_str(result).expect("a result")
             }
-            other => panic!("the flow came to {other:?}"),
+            other => panic!("the flow did not complete: {other:?}"),
         }
     }
 }
@@ -558,7 +563,7 @@ impl Bench {
 pub(crate) fn only_commit(actions: &[Action]) -> &StepCommit {
     match actions {
         [Action::Commit(step)] => step,
-        other => panic!("not one commit: {other:?}"),
+        other => panic!("expected exactly one commit: {other:?}"),
     }
 }
 
@@ -569,13 +574,13 @@ pub(crate) fn only_request(actions: &[Action]) -> (u32, &HostRequest) {
                 sequence, request, ..
             },
         ] => (*sequence, request),
-        other => panic!("not one request: {other:?}"),
+        other => panic!("expected exactly one request: {other:?}"),
     }
 }
 
-pub(crate) fn text(words: &str) -> SessionMessage {
+pub(crate) fn text(output: &str) -> SessionMessage {
     SessionMessage::Data {
-        payload: serde_json::to_vec(words).expect("text becomes JSON"),
+        payload: serde_json::to_vec(output).expect("a string serialises to JSON"),
         last: false,
     }
 }
@@ -584,6 +589,6 @@ pub(crate) fn initiate(ops: &[Op]) -> SessionMessage {
     SessionMessage::Initiate {
         flow: Script::NAME.to_owned(),
         app_version: 1,
-        first: Some(serde_json::to_vec(ops).expect("a script becomes JSON")),
+        first: Some(serde_json::to_vec(ops).expect("a script serialises to JSON")),
     }
 }

@@ -1,6 +1,6 @@
-//! Bytes from network and disk that are not what they should be: refused, never a panic.
+//! Fuzz tests: corrupt bytes from the network or the disk are rejected without a panic.
 
-use crate::bench::{Bench, Op, name, only_commit, text};
+use crate::bench::{Harness, Op, name, only_commit, text};
 use proptest::prelude::*;
 use quorate_flow::{
     Action, Checkpoint, Envelope, Event, FlowStatus, Owner, SessionId, SessionMessage,
@@ -40,11 +40,11 @@ fn envelope() -> impl Strategy<Value = Envelope> {
     )
 }
 
-/// Changes some bytes, cuts, or appends.
-fn damaged(mut bytes: Vec<u8>, changes: &[(usize, u8)], keep: usize, more: &[u8]) -> Vec<u8> {
+/// Truncates `bytes` to `keep` percent, applies `changes` and appends `more`.
+fn corrupt(mut bytes: Vec<u8>, changes: &[(usize, u8)], keep: usize, more: &[u8]) -> Vec<u8> {
     bytes.truncate(keep.max(1) * bytes.len() / 100);
-    for (place, value) in changes {
-        if let Some(byte) = bytes.len().checked_sub(1).map(|last| place % (last + 1)) {
+    for (position, value) in changes {
+        if let Some(byte) = bytes.len().checked_sub(1).map(|last| position % (last + 1)) {
             bytes[byte] ^= value;
         }
     }
@@ -60,28 +60,28 @@ fn damage() -> impl Strategy<Value = (Vec<(usize, u8)>, usize, Vec<u8>)> {
     )
 }
 
-/// A stored flow that waits for mail.
-fn stored() -> Checkpoint {
-    let mut bench = Bench::new();
+/// Returns the checkpoint of a flow that waits for a message.
+fn stored_checkpoint() -> Checkpoint {
+    let mut harness = Harness::new();
     let ops = [
         Op::Open("You".into()),
         Op::Now,
         Op::Send(0, "hello".into()),
         Op::ReceiveWithin(0, 1_000),
     ];
-    let (flow, actions) = bench.start(1, &ops);
-    bench.settle(actions);
-    bench.stored.remove(&flow).expect("stored")
+    let (flow, actions) = harness.start(1, &ops);
+    harness.settle(actions);
+    harness.stored.remove(&flow).expect("stored")
 }
 
-/// Restores a flow from bytes that may be anything: it goes on or is hospitalised, and can be
-/// killed; whatever happens, the machine lives.
-fn survive(checkpoint: Checkpoint) {
+/// Restores a flow from a possibly corrupt checkpoint. The flow must resume or be hospitalised, it
+/// must be possible to kill it, and the machine must not panic.
+fn assert_survives(checkpoint: Checkpoint) {
     let flow = checkpoint.flow;
-    let mut bench = Bench::new();
-    bench.stored.insert(flow, checkpoint);
-    let actions = bench.restore(flow);
-    let status = bench.machine.view(flow).map(|view| view.status);
+    let mut harness = Harness::new();
+    harness.stored.insert(flow, checkpoint);
+    let actions = harness.restore(flow);
+    let status = harness.machine.view(flow).map(|view| view.status);
     assert!(
         matches!(
             status,
@@ -92,17 +92,17 @@ fn survive(checkpoint: Checkpoint) {
     if !actions.is_empty() {
         only_commit(&actions);
     }
-    bench.settle(actions);
+    harness.settle(actions);
     let id = SessionId::opened_by(&name("Me"), flow, 0);
-    let (_, actions) = bench.deliver("You", id, false, 0, text("one"));
-    let left = bench.settle(actions);
+    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
+    let left = harness.settle(actions);
     assert!(
         left.iter()
             .all(|action| matches!(action, Action::Discard { .. }))
     );
-    let actions = bench.handle(Event::Kill { flow });
-    bench.settle(actions);
-    assert!(bench.machine.is_empty());
+    let actions = harness.handle(Event::Kill { flow });
+    harness.settle(actions);
+    assert!(harness.machine.is_empty());
 }
 
 proptest! {
@@ -120,9 +120,9 @@ proptest! {
     #[test]
     fn envelopes_are_read_from_nothing_else(envelope in envelope(), damage in damage()) {
         let whole = envelope.encode();
-        let bytes = damaged(whole.clone(), &damage.0, damage.1, &damage.2);
+        let bytes = corrupt(whole.clone(), &damage.0, damage.1, &damage.2);
         if let Ok(read) = Envelope::decode(&bytes) {
-            // One encoding for each envelope: nothing is ignored.
+            // Each envelope has exactly one encoding, so no byte is ignored.
             prop_assert_eq!(read.encode(), bytes);
         }
     }
@@ -136,35 +136,35 @@ proptest! {
 
     #[test]
     fn any_envelope_can_be_delivered(envelopes in proptest::collection::vec(envelope(), 1..6)) {
-        let mut bench = Bench::new();
-        let (_, actions) = bench.start(1, &[Op::Open("You".into()), Op::Receive(0), Op::Receive(0)]);
-        bench.settle(actions);
+        let mut harness = Harness::new();
+        let (_, actions) = harness.start(1, &[Op::Open("You".into()), Op::Receive(0), Op::Receive(0)]);
+        harness.settle(actions);
         for envelope in envelopes {
-            for session in [envelope.session, SessionId::opened_by(&name("Me"), bench.steps[0].flow, 0)] {
-                let (_, actions) = bench.deliver(
+            for session in [envelope.session, SessionId::opened_by(&name("Me"), harness.steps[0].flow, 0)] {
+                let (_, actions) = harness.deliver(
                     "You", session, envelope.from_initiator, envelope.sequence, envelope.body.clone(),
                 );
-                bench.settle(actions);
+                harness.settle(actions);
             }
         }
     }
 
     #[test]
     fn damaged_headers_harm_nobody(damage in damage()) {
-        let mut checkpoint = stored();
-        checkpoint.header = damaged(checkpoint.header, &damage.0, damage.1, &damage.2);
-        survive(checkpoint);
+        let mut checkpoint = stored_checkpoint();
+        checkpoint.header = corrupt(checkpoint.header, &damage.0, damage.1, &damage.2);
+        assert_survives(checkpoint);
     }
 
     #[test]
     fn damaged_journals_harm_nobody(which in 0..3_usize, damage in damage(), drop in any::<bool>()) {
-        let mut checkpoint = stored();
+        let mut checkpoint = stored_checkpoint();
         let entry = &mut checkpoint.entries[which].1;
-        *entry = damaged(entry.clone(), &damage.0, damage.1, &damage.2);
+        *entry = corrupt(entry.clone(), &damage.0, damage.1, &damage.2);
         let _ = describe_entry(entry);
         if drop {
             checkpoint.entries.remove(which);
         }
-        survive(checkpoint);
+        assert_survives(checkpoint);
     }
 }

@@ -1,16 +1,16 @@
-//! Bytes that outlive this program: journals, checkpoints and envelopes of version 1.
+//! Golden tests for version 1 of the journal, checkpoint and envelope formats.
 //!
-//! What is compared lies in `tests/golden`. A difference means that flows in flight could not be
-//! continued, or that nodes of different versions could not talk: give the new form a new version
-//! and keep reading the old one. `TEST_WRITE_GOLDEN=1 cargo test -p quorate-flow --test suite golden`
-//! writes the files anew, which is right only for what no node has ever stored.
+//! The expected bytes are in `tests/golden`. A difference means that running flows could not resume
+//! after an upgrade, or that nodes of different versions could not communicate. Give the new format
+//! a new version and keep reading the old one. `TEST_WRITE_GOLDEN=1 cargo test -p quorate-flow
+//! --test suite golden` regenerates the files. Do that only for a format that no node has stored.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::bench::{Bench, Op, name, only_request, party, text, transaction};
+use crate::bench::{Harness, Op, name, only_request, party, text, transaction};
 use quorate_flow::{
     Action, Checkpoint, Envelope, Event, FlowError, FlowId, FlowStart, FlowStatus, Origin, Owner,
     Reply, SessionId, SessionMessage, describe_entry,
@@ -19,7 +19,7 @@ use quorate_identity::{KeyPair, SecureHash};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{Page, StateStatus, VaultState};
 use quorate_ledger::{
-    AttachmentId, ConsumingTx, ContractRef, NotarisationAnswer, NotarisationRequest, NotaryError,
+    AttachmentId, ConsumingTx, ContractRef, NotarisationRequest, NotarisationResponse, NotaryError,
     SignedTransaction, StateAndRef, StateRef, Timestamp, UniqueId, sign_transaction,
 };
 use serde::{Deserialize, Serialize};
@@ -32,8 +32,8 @@ fn golden(file: &str, text: &str) {
         std::fs::write(&path, text).expect("golden files can be written");
     }
     let golden = std::fs::read_to_string(&path).expect("the golden file is there");
-    for (number, (now, then)) in text.lines().zip(golden.lines()).enumerate() {
-        assert_eq!(now, then, "{file}, line {}", number + 1);
+    for (number, (now, expected)) in text.lines().zip(golden.lines()).enumerate() {
+        assert_eq!(now, expected, "{file}, line {}", number + 1);
     }
     assert_eq!(text, golden, "{file}");
 }
@@ -50,7 +50,7 @@ fn state() -> StateAndRef {
     signed().wire().output(0).expect("one output")
 }
 
-/// Every kind of reply, and every kind of error.
+/// Returns every kind of reply and every kind of error.
 fn replies() -> Vec<Reply> {
     let tx = signed().id();
     let peer = name("You");
@@ -111,7 +111,7 @@ fn replies() -> Vec<Reply> {
         FlowError::Unknown {
             what: "party".into(),
         },
-        FlowError::NeedsCare("look".into()),
+        FlowError::NeedsOperator("look".into()),
         FlowError::TooLarge { bytes: 9, most: 8 },
         FlowError::Internal("no such key".into()),
     ];
@@ -120,24 +120,24 @@ fn replies() -> Vec<Reply> {
         Reply::Session(SessionId::from_bytes([5; 16])),
         Reply::Payload(vec![0, 1, 254, 255]),
         Reply::Time(moment),
-        Reply::Entropy(SecureHash::of(b"entropy")),
+        Reply::Entropy(SecureHash::sha256(b"entropy")),
         Reply::Party(party("You")),
         Reply::Notaries(vec![NotaryInfo {
             identity: party("Notary"),
             validating: true,
         }]),
         Reply::Hash(None),
-        Reply::Hash(Some(SecureHash::of(b"parameters"))),
+        Reply::Hash(Some(SecureHash::sha256(b"parameters"))),
         Reply::Contract(ContractRef {
             name: "bench.Things".into(),
-            code: SecureHash::of(b"code"),
+            code: SecureHash::sha256(b"code"),
         }),
-        Reply::RequestSignature(NotarisationRequest::of(signed().wire()).sign(&key())),
-        Reply::NotaryAnswer(NotarisationAnswer::Signed(vec![sign_transaction(
+        Reply::RequestSignature(NotarisationRequest::for_transaction(signed().wire()).sign(&key())),
+        Reply::NotaryAnswer(NotarisationResponse::Signed(vec![sign_transaction(
             &key(),
             &tx,
         )])),
-        Reply::NotaryAnswer(NotarisationAnswer::Refused(conflict)),
+        Reply::NotaryAnswer(NotarisationResponse::Refused(conflict)),
         Reply::Signatures(vec![sign_transaction(&key(), &tx)]),
         Reply::TxIds(vec![tx]),
         Reply::Transactions(vec![signed()]),
@@ -150,23 +150,24 @@ fn replies() -> Vec<Reply> {
     replies
 }
 
-/// Runs a script to its end; `answer` is asked for what the host is asked.
-fn run(bench: &mut Bench, ops: &[Op], answers: Vec<Reply>) -> (FlowId, Vec<Vec<u8>>) {
-    let mut answers = answers.into_iter();
-    let (flow, actions) = bench.start(1, ops);
-    let mut actions = bench.settle(actions);
+/// Runs a script to completion, using `replies` for its host requests. Returns the flow id and the
+/// journal entries.
+fn run(harness: &mut Harness, ops: &[Op], replies: Vec<Reply>) -> (FlowId, Vec<Vec<u8>>) {
+    let mut replies = replies.into_iter();
+    let (flow, actions) = harness.start(1, ops);
+    let mut actions = harness.settle(actions);
     while !actions.is_empty() {
         let (sequence, _) = only_request(&actions);
-        let answer = answers.next().expect("an answer for each request");
+        let reply = replies.next().expect("each request has a reply");
         let event = Event::HostResult {
             flow,
             sequence,
-            result: Ok(answer),
+            result: Ok(reply),
         };
-        actions = bench.handle(event);
-        actions = bench.settle(actions);
+        actions = harness.handle(event);
+        actions = harness.settle(actions);
     }
-    let entries = bench.steps.iter().flat_map(|step| &step.entries);
+    let entries = harness.steps.iter().flat_map(|step| &step.entries);
     (flow, entries.map(|(_, bytes)| bytes.clone()).collect())
 }
 
@@ -179,16 +180,16 @@ fn lines(entries: &[Vec<u8>]) -> String {
 }
 
 #[test]
-fn every_kind_of_reply_is_journaled_as_it_always_was() {
+fn reply_encoding_is_stable() {
     let replies = replies();
-    let mut bench = Bench::new();
-    // The host's answers are kept as they come, of whatever kind.
-    let (_, entries) = run(&mut bench, &vec![Op::Query; replies.len()], replies);
+    let mut harness = Harness::new();
+    // The journal stores the host's replies unchanged, whatever their type.
+    let (_, entries) = run(&mut harness, &vec![Op::Query; replies.len()], replies);
     golden("replies-v1.jsonl", &lines(&entries));
 }
 
 #[test]
-fn every_operation_has_the_fingerprint_that_it_always_had() {
+fn operation_fingerprints_are_stable() {
     let ops = [
         Op::Open("You".into()),
         Op::Send(0, "hello".into()),
@@ -215,7 +216,7 @@ fn every_operation_has_the_fingerprint_that_it_always_had() {
         Op::StoreAttachment,
         Op::Effect,
     ];
-    let answers = vec![
+    let replies = vec![
         Reply::Signatures(Vec::new()),
         Reply::Done,
         Reply::TxIds(Vec::new()),
@@ -228,17 +229,18 @@ fn every_operation_has_the_fingerprint_that_it_always_had() {
         Reply::Done,
         Reply::Json("\"done\"".into()),
     ];
-    // "Nobody" is unknown, so the script ends there; the rest follows without it.
-    let mut bench = Bench::new();
+    // The party "Nobody" is unknown, so the first script fails there. A second script runs the
+    // remaining operations.
+    let mut harness = Harness::new();
     let (first, rest) = ops.split_at(4);
-    let (_, entries) = run(&mut bench, first, Vec::new());
-    let mut bench = Bench::new();
-    let (_, more) = run(&mut bench, rest, answers);
+    let (_, entries) = run(&mut harness, first, Vec::new());
+    let mut harness = Harness::new();
+    let (_, more) = run(&mut harness, rest, replies);
     golden("operations-v1.jsonl", &lines(&[entries, more].concat()));
 }
 
 #[test]
-fn envelopes_are_encoded_as_they_always_were() {
+fn envelope_encoding_is_stable() {
     let bodies = [
         SessionMessage::Initiate {
             flow: "cash.Payment".into(),
@@ -281,9 +283,9 @@ fn envelopes_are_encoded_as_they_always_were() {
     golden("envelopes-v1.hex", &text);
 }
 
-/// A stored flow as a plain file.
+/// The checkpoint of a flow, as stored in the golden file.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredFlow {
     class: String,
     arguments: String,
     header: String,
@@ -304,16 +306,16 @@ fn wait_and_listen() -> Vec<Op> {
 }
 
 #[test]
-fn a_checkpoint_is_written_as_it_always_was_and_goes_on() {
-    let mut bench = Bench::new();
-    let (flow, actions) = bench.start(1, &wait_and_listen());
-    bench.settle(actions);
+fn checkpoint_format_is_stable_and_resumes() {
+    let mut harness = Harness::new();
+    let (flow, actions) = harness.start(1, &wait_and_listen());
+    harness.settle(actions);
     let id = SessionId::opened_by(&name("Me"), flow, 0);
-    let (_, actions) = bench.deliver("You", id, false, 0, text("one"));
-    bench.settle(actions);
-    let row = &bench.stored[&flow];
+    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
+    harness.settle(actions);
+    let row = &harness.stored[&flow];
     let utf8 = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("JSON");
-    let stored = Stored {
+    let stored = StoredFlow {
         class: row.start.class.clone(),
         arguments: row.start.arguments.clone(),
         header: utf8(&row.header),
@@ -323,13 +325,13 @@ fn a_checkpoint_is_written_as_it_always_was_and_goes_on() {
     file.push('\n');
     golden("checkpoint-v1.json", &file);
 
-    // What is in the file, not what was just made of it.
+    // Resumes from the golden file, not from the checkpoint that was just generated.
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/tests/golden/checkpoint-v1.json"
     );
     let file = std::fs::read_to_string(path).expect("the golden file is there");
-    let stored: Stored = serde_json::from_str(&file).expect("a stored flow");
+    let stored: StoredFlow = serde_json::from_str(&file).expect("a stored flow");
     let entries = stored.entries.into_iter().map(String::into_bytes);
     let checkpoint = Checkpoint {
         flow,
@@ -338,7 +340,7 @@ fn a_checkpoint_is_written_as_it_always_was_and_goes_on() {
             arguments: stored.arguments,
             client_id: None,
             origin: Origin::Service,
-            started_at: bench.now,
+            started_at: harness.now,
         },
         status: FlowStatus::Suspended,
         header: stored.header.into_bytes(),
@@ -346,17 +348,17 @@ fn a_checkpoint_is_written_as_it_always_was_and_goes_on() {
         entries: (0..).zip(entries).collect(),
         damage: None,
     };
-    let mut bench = Bench::new();
-    bench.stored.insert(flow, checkpoint);
-    assert_eq!(bench.restore(flow), [] as [Action; 0]);
+    let mut harness = Harness::new();
+    harness.stored.insert(flow, checkpoint);
+    assert_eq!(harness.restore(flow), [] as [Action; 0]);
     let due = Timestamp::from_seconds(1_750_000_090);
-    assert_eq!(bench.machine.next_wakeup(), Some(due));
+    assert_eq!(harness.machine.next_wakeup(), Some(due));
     let id = SessionId::opened_by(&name("Me"), flow, 1);
-    let (_, actions) = bench.deliver("Other", id, false, 0, text("two"));
-    bench.settle(actions);
-    let said = bench.result(flow);
-    assert_eq!((said[4].as_str(), said[6].as_str()), ("one", "two"));
-    let last = bench.steps.last().expect("the last step");
+    let (_, actions) = harness.deliver("Other", id, false, 0, text("two"));
+    harness.settle(actions);
+    let results = harness.result(flow);
+    assert_eq!((results[4].as_str(), results[6].as_str()), ("one", "two"));
+    let last = harness.steps.last().expect("the last step");
     let [bye] = last.outgoing.as_slice() else {
         panic!("{:?}", last.outgoing);
     };
@@ -365,12 +367,13 @@ fn a_checkpoint_is_written_as_it_always_was_and_goes_on() {
         panic!("{bye:?}");
     };
     assert_eq!((payload.as_slice(), *last), (b"\"bye\"".as_slice(), true));
-    assert_eq!(Duration::from_secs(90), due.since(bench.now));
+    assert_eq!(Duration::from_secs(90), due.since(harness.now));
 }
 
-/// Messages without a trace are what they always were, so that former releases read them; with one they are of version 2.
+/// Messages without a trace context keep version 1, so that older releases can read them. Messages
+/// with one use version 2.
 #[test]
-fn a_trace_changes_the_version_of_a_message_and_nothing_else() {
+fn trace_context_selects_envelope_version_2() {
     let owner = Owner {
         instance: "host:/opt/quorate".to_owned(),
         generation: 7,

@@ -1,8 +1,8 @@
-//! Parties are introduced: what the flows on both sides ask of their nodes, tell each other, and refuse.
+//! The exchange of node infos between flows: host requests, messages and rejections on both sides.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::bench::{Bench, Op, name, only_request, party, transaction};
+use crate::bench::{Harness, Op, name, only_request, party, transaction};
 use quorate_flow::standard::{MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest, parties_of};
 use quorate_flow::{Action, Event, FlowId, HostRequest, Reply, SessionId, SessionMessage};
 use quorate_identity::{CertificateAuthority, NodeKeys, SignatureScheme, UnixTime, X500Name};
@@ -11,13 +11,16 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 fn names(organisations: &[&str]) -> BTreeSet<X500Name> {
-    organisations.iter().map(|one| name(one)).collect()
+    organisations
+        .iter()
+        .map(|organisation| name(organisation))
+        .collect()
 }
 
 fn info(organisation: &str) -> SignedNodeInfo {
     let (scheme, now) = (SignatureScheme::Ed25519, UnixTime(1_750_000_000));
-    let authority = CertificateAuthority::generate(&name("Some Network"), scheme, now).unwrap();
-    let keys = NodeKeys::generate(&authority, &name(organisation), scheme, now).unwrap();
+    let ca = CertificateAuthority::generate(&name("Some Network"), scheme, now).unwrap();
+    let keys = NodeKeys::generate(&ca, &name(organisation), scheme, now).unwrap();
     let identity = keys.legal_identity();
     let info = NodeInfo {
         addresses: vec![NetworkHostAndPort::new("localhost", 10002).unwrap()],
@@ -28,50 +31,55 @@ fn info(organisation: &str) -> SignedNodeInfo {
     SignedNodeInfo::sign(&info, &[identity.key()]).unwrap()
 }
 
-/// A flow that talks to You.
-fn begin(bench: &mut Bench, op: Op) -> (FlowId, Vec<Action>) {
-    let (flow, actions) = bench.start(1, &[Op::Open("You".into()), op]);
-    (flow, bench.settle(actions))
+/// Starts a flow that opens a session with the party "You" and performs `op`.
+fn start_flow(harness: &mut Harness, op: Op) -> (FlowId, Vec<Action>) {
+    let (flow, actions) = harness.start(1, &[Op::Open("You".into()), op]);
+    (flow, harness.settle(actions))
 }
 
-/// You say something.
-fn hear(bench: &mut Bench, flow: FlowId, sequence: u64, words: &impl Serialize) -> Vec<Action> {
+/// Delivers a message from the party "You".
+fn deliver_from_peer(
+    harness: &mut Harness,
+    flow: FlowId,
+    sequence: u64,
+    payload: &impl Serialize,
+) -> Vec<Action> {
     let session = SessionId::opened_by(&name("Me"), flow, 0);
     let body = SessionMessage::Data {
-        payload: serde_json::to_vec(words).unwrap(),
+        payload: serde_json::to_vec(payload).unwrap(),
         last: false,
     };
-    let (_, actions) = bench.deliver("You", session, false, sequence, body);
-    bench.settle(actions)
+    let (_, actions) = harness.deliver("You", session, false, sequence, body);
+    harness.settle(actions)
 }
 
-/// The node is asked this, and answers.
-fn answer(
-    bench: &mut Bench,
+/// Checks that the flow made the expected host request, and returns `response` to it.
+fn respond(
+    harness: &mut Harness,
     flow: FlowId,
     actions: &[Action],
-    asked: &NodeInfoRequest,
-    answer: &Value,
+    expected_request: &NodeInfoRequest,
+    response: &Value,
 ) -> Vec<Action> {
     let (sequence, request) = only_request(actions);
     let expected = HostRequest::SideEffect {
         name: NODE_INFOS.to_owned(),
-        arguments: serde_json::to_string(asked).unwrap(),
+        arguments: serde_json::to_string(expected_request).unwrap(),
     };
     assert_eq!(*request, expected);
-    let result = Ok(Reply::Json(answer.to_string()));
-    let actions = bench.handle(Event::HostResult {
+    let result = Ok(Reply::Json(response.to_string()));
+    let actions = harness.handle(Event::HostResult {
         flow,
         sequence,
         result,
     });
-    bench.settle(actions)
+    harness.settle(actions)
 }
 
-/// What You were told last.
-fn said(bench: &Bench) -> Value {
-    let told = bench.steps.iter().flat_map(|step| &step.outgoing);
-    let mut payloads = told.filter_map(|envelope| match &envelope.body {
+/// Returns the last payload that the flow sent.
+fn last_sent(harness: &Harness) -> Value {
+    let output = harness.steps.iter().flat_map(|step| &step.outgoing);
+    let mut payloads = output.filter_map(|envelope| match &envelope.body {
         SessionMessage::Initiate { first, .. } => first.as_ref(),
         SessionMessage::Data { payload, .. } => Some(payload),
         _ => None,
@@ -80,85 +88,91 @@ fn said(bench: &Bench) -> Value {
 }
 
 #[test]
-fn only_what_is_lacking_is_asked_for() {
-    let mut bench = Bench::new();
-    let (flow, actions) = begin(&mut bench, Op::ReceiveIdentities(0));
+fn only_missing_node_infos_are_requested() {
+    let mut harness = Harness::new();
+    let (flow, actions) = start_flow(&mut harness, Op::ReceiveIdentities(0));
     assert_eq!(actions, []);
     let offered = BTreeMap::from([(name("Other"), 7), (name("You"), 3)]);
-    let actions = hear(&mut bench, flow, 0, &offered);
+    let actions = deliver_from_peer(&mut harness, flow, 0, &offered);
     let (lacking, other) = (NodeInfoRequest::Lacking(offered), names(&["Other"]));
-    let actions = answer(&mut bench, flow, &actions, &lacking, &json!(other));
+    let actions = respond(&mut harness, flow, &actions, &lacking, &json!(other));
     assert_eq!(actions, []);
-    assert_eq!(said(&bench), json!(other));
+    assert_eq!(last_sent(&harness), json!(other));
     let info = info("Other");
-    let actions = hear(&mut bench, flow, 1, &info);
+    let actions = deliver_from_peer(&mut harness, flow, 1, &info);
     let learn = NodeInfoRequest::Learn(vec![info]);
-    answer(&mut bench, flow, &actions, &learn, &json!({ "Ok": other }));
-    assert_eq!(said(&bench), json!(other));
-    assert_eq!(bench.result(flow)[1], "Other");
+    respond(
+        &mut harness,
+        flow,
+        &actions,
+        &learn,
+        &json!({ "Ok": other }),
+    );
+    assert_eq!(last_sent(&harness), json!(other));
+    assert_eq!(harness.result(flow)[1], "Other");
 }
 
 #[test]
-fn what_the_node_does_not_believe_ends_the_flow_with_the_reason() {
-    let mut bench = Bench::new();
-    let (flow, _) = begin(&mut bench, Op::ReceiveIdentities(0));
+fn untrusted_node_info_fails_the_flow() {
+    let mut harness = Harness::new();
+    let (flow, _) = start_flow(&mut harness, Op::ReceiveIdentities(0));
     let offered = BTreeMap::from([(name("Other"), 7)]);
-    let actions = hear(&mut bench, flow, 0, &offered);
+    let actions = deliver_from_peer(&mut harness, flow, 0, &offered);
     let lacking = NodeInfoRequest::Lacking(offered);
-    answer(
-        &mut bench,
+    respond(
+        &mut harness,
         flow,
         &actions,
         &lacking,
         &json!(names(&["Other"])),
     );
     let info = info("Other");
-    let actions = hear(&mut bench, flow, 1, &info);
+    let actions = deliver_from_peer(&mut harness, flow, 1, &info);
     let learn = NodeInfoRequest::Learn(vec![info]);
-    let refusal = json!({ "Err": "it is forged" });
-    answer(&mut bench, flow, &actions, &learn, &refusal);
-    let told = &bench.result(flow)[1];
+    let rejection = json!({ "Err": "it is forged" });
+    respond(&mut harness, flow, &actions, &learn, &rejection);
+    let output = &harness.result(flow)[1];
     assert!(
-        told.contains("O=You") && told.ends_with("not a node info to be believed: it is forged"),
-        "{told}"
+        output.contains("O=You") && output.ends_with("expected a trusted node info: it is forged"),
+        "{output}"
     );
 
-    // Nor is the node bothered with an offer without end.
-    let mut bench = Bench::new();
-    let (flow, _) = begin(&mut bench, Op::ReceiveIdentities(0));
-    let crowd = (0..=MAX_INTRODUCED).map(|n| (name(&format!("Party{n}")), 1));
-    let crowd: BTreeMap<X500Name, u64> = crowd.collect();
-    assert_eq!(hear(&mut bench, flow, 0, &crowd), []);
-    let told = &bench.result(flow)[1];
-    assert!(told.contains("names 101 nodes"), "{told}");
+    // An oversized offer is rejected without a host request.
+    let mut harness = Harness::new();
+    let (flow, _) = start_flow(&mut harness, Op::ReceiveIdentities(0));
+    let oversized = (0..=MAX_INTRODUCED).map(|n| (name(&format!("Party{n}")), 1));
+    let oversized: BTreeMap<X500Name, u64> = oversized.collect();
+    assert_eq!(deliver_from_peer(&mut harness, flow, 0, &oversized), []);
+    let output = &harness.result(flow)[1];
+    assert!(output.contains("lists 101 nodes"), "{output}");
 }
 
 #[test]
-fn nobody_is_told_of_who_was_not_offered() {
-    for (wanted, outcome) in [("Other", "Other"), ("Stranger", "was not offered")] {
-        let mut bench = Bench::new();
-        let (flow, actions) = begin(&mut bench, Op::SendIdentities(0, "Other".into()));
-        let of = NodeInfoRequest::Of(BTreeSet::from([party("Other").owning_key]));
+fn only_offered_node_infos_are_sent() {
+    for (requested, outcome) in [("Other", "Other"), ("Outsider", "was not offered")] {
+        let mut harness = Harness::new();
+        let (flow, actions) = start_flow(&mut harness, Op::SendIdentities(0, "Other".into()));
+        let request = NodeInfoRequest::Of(BTreeSet::from([party("Other").owning_key]));
         let offered = json!(BTreeMap::from([(name("Other"), 7)]));
-        let actions = answer(&mut bench, flow, &actions, &of, &offered);
+        let actions = respond(&mut harness, flow, &actions, &request, &offered);
         assert_eq!(actions, []);
-        assert_eq!(said(&bench), offered);
-        let wanted = names(&[wanted]);
-        let actions = hear(&mut bench, flow, 0, &wanted);
-        if wanted == names(&["Other"]) {
+        assert_eq!(last_sent(&harness), offered);
+        let requested = names(&[requested]);
+        let actions = deliver_from_peer(&mut harness, flow, 0, &requested);
+        if requested == names(&["Other"]) {
             let info = json!(info("Other"));
-            let signed = NodeInfoRequest::Signed(wanted.clone());
-            answer(&mut bench, flow, &actions, &signed, &json!([info]));
-            assert_eq!(said(&bench), info);
-            hear(&mut bench, flow, 1, &wanted);
+            let signed = NodeInfoRequest::Signed(requested.clone());
+            respond(&mut harness, flow, &actions, &signed, &json!([info]));
+            assert_eq!(last_sent(&harness), info);
+            deliver_from_peer(&mut harness, flow, 1, &requested);
         }
-        let told = &bench.result(flow)[1];
-        assert!(told.ends_with(outcome), "{told}");
+        let output = &harness.result(flow)[1];
+        assert!(output.ends_with(outcome), "{output}");
     }
 }
 
 #[test]
-fn participants_signers_and_notary_take_part() {
-    let keys = ["Me", "Notary"].map(|who| party(who).owning_key);
+fn parties_include_participants_signers_and_notary() {
+    let keys = ["Me", "Notary"].map(|organisation| party(organisation).owning_key);
     assert_eq!(parties_of(&transaction()), BTreeSet::from(keys));
 }

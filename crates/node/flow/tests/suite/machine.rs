@@ -1,19 +1,20 @@
-//! The machine by hand: one flow, one event at a time, in the orders that chance seldom finds.
+//! Drives the flow machine one event at a time, in orders that the random simulation rarely
+//! produces.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::bench::{
-    Bench, LIMITS, Op, initiate, name, only_commit, only_request, text, transaction,
+    Harness, LIMITS, Op, initiate, name, only_commit, only_request, text, transaction,
 };
 use quorate_flow::{
-    Action, App, Context, Event, Flow, FlowError, FlowId, FlowRegistry, FlowStatus, HostError,
-    HostRequest, Reply, SessionId, SessionMessage, Setback, StartRefused, Surroundings,
+    Action, App, Context, Event, Flow, FlowError, FlowId, FlowRegistry, FlowStartError, FlowStatus,
+    HostError, HostRequest, NetworkView, Reply, SessionId, SessionMessage, TransientFailure,
 };
 use quorate_ledger::{AttachmentId, Contract, NotaryError};
 use serde::{Deserialize, Serialize};
 
-fn talk() -> Vec<Op> {
+fn chat_script() -> Vec<Op> {
     vec![
         Op::Open("You".into()),
         Op::Send(0, "hello".into()),
@@ -26,71 +27,71 @@ fn session(flow: FlowId) -> SessionId {
     SessionId::opened_by(&name("Me"), flow, 0)
 }
 
-/// A flow that has said hello and waits for two answers.
-fn talking(bench: &mut Bench) -> (FlowId, SessionId) {
-    let (flow, actions) = bench.start(1, &talk());
-    assert_eq!(bench.settle(actions), []);
+/// Starts a flow that has sent a greeting and waits for two responses.
+fn start_chat(harness: &mut Harness) -> (FlowId, SessionId) {
+    let (flow, actions) = harness.start(1, &chat_script());
+    assert_eq!(harness.settle(actions), []);
     (flow, session(flow))
 }
 
 #[test]
-fn mail_of_an_abandoned_step_waits_again() {
-    let mut bench = Bench::new();
-    let (flow, id) = talking(&mut bench);
-    let (first, actions) = bench.deliver("You", id, false, 0, text("one"));
+fn failed_commit_requeues_messages() {
+    let mut harness = Harness::new();
+    let (flow, id) = start_chat(&mut harness);
+    let (first, actions) = harness.deliver("You", id, false, 0, text("one"));
     assert_eq!(only_commit(&actions).consumed, std::slice::from_ref(&first));
-    let actions = bench.refuse(actions);
+    let actions = harness.reject_commit(actions);
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
     assert_eq!(only_commit(&actions).consumed, []);
-    assert_eq!(bench.settle(actions), []);
-    // It receives messages in the hospital too.
-    let (second, actions) = bench.deliver("You", id, false, 1, text("two"));
+    assert_eq!(harness.settle(actions), []);
+    // A hospitalised flow still receives messages.
+    let (second, actions) = harness.deliver("You", id, false, 1, text("two"));
     assert_eq!(actions, []);
-    let actions = bench.handle(Event::Retry { flow });
+    let actions = harness.handle(Event::Retry { flow });
     assert_eq!(actions, [Action::Load { flow }]);
-    let actions = bench.restore(flow);
-    bench.settle(actions);
-    assert_eq!(bench.consumed(), [first, second]);
-    assert_eq!(bench.result(flow)[2..], ["one", "two"]);
-    assert!(bench.machine.is_empty());
+    let actions = harness.restore(flow);
+    harness.settle(actions);
+    assert_eq!(harness.consumed(), [first, second]);
+    assert_eq!(harness.result(flow)[2..], ["one", "two"]);
+    assert!(harness.machine.is_empty());
 }
 
 #[test]
-fn what_arrives_while_a_flow_ends_leaves_the_inbox() {
-    let mut bench = Bench::new();
-    let (flow, id) = talking(&mut bench);
-    let (_, actions) = bench.deliver("You", id, false, 0, text("one"));
-    bench.settle(actions);
-    let (_, actions) = bench.deliver("You", id, false, 1, text("two"));
+fn message_for_finishing_flow_is_discarded() {
+    let mut harness = Harness::new();
+    let (flow, id) = start_chat(&mut harness);
+    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
+    harness.settle(actions);
+    let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
     assert!(only_commit(&actions).outcome.is_some());
-    let (late, none) = bench.deliver("You", id, false, 2, text("three"));
+    let (late, none) = harness.deliver("You", id, false, 2, text("three"));
     assert_eq!(none, []);
     let discard = Action::Discard {
         inbox: late,
         reply: None,
     };
-    assert_eq!(bench.settle(actions), [discard]);
-    assert!(bench.machine.view(flow).is_none());
+    assert_eq!(harness.settle(actions), [discard]);
+    assert!(harness.machine.view(flow).is_none());
 }
 
 #[test]
-fn an_end_is_told_to_nobody_before_it_is_durable() {
-    let mut bench = Bench::new();
-    let (flow, id) = talking(&mut bench);
-    let (_, actions) = bench.deliver("You", id, false, 0, text("one"));
-    bench.settle(actions);
-    let (_, actions) = bench.deliver("You", id, false, 1, text("two"));
+fn outcome_is_hidden_until_durable() {
+    let mut harness = Harness::new();
+    let (flow, id) = start_chat(&mut harness);
+    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
+    harness.settle(actions);
+    let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
     assert!(only_commit(&actions).outcome.is_some());
-    let told = bench.machine.view(flow).map(|view| view.status);
-    assert_eq!(told, Some(FlowStatus::Runnable));
-    bench.settle(actions);
-    assert!(bench.machine.view(flow).is_none());
+    let observed = harness.machine.view(flow).map(|view| view.status);
+    assert_eq!(observed, Some(FlowStatus::Runnable));
+    harness.settle(actions);
+    assert!(harness.machine.view(flow).is_none());
 }
 
 #[test]
-fn an_end_that_the_store_refuses_loses_no_message() {
-    let mut bench = Bench::new();
-    let (flow, actions) = bench.start(
+fn failed_final_commit_loses_no_message() {
+    let mut harness = Harness::new();
+    let (flow, actions) = harness.start(
         1,
         &[
             Op::Open("You".into()),
@@ -98,118 +99,122 @@ fn an_end_that_the_store_refuses_loses_no_message() {
             Op::Receive(0),
         ],
     );
-    bench.settle(actions);
+    harness.settle(actions);
     let id = session(flow);
-    let (first, actions) = bench.deliver("You", id, false, 0, text("one"));
+    let (first, actions) = harness.deliver("You", id, false, 0, text("one"));
     assert!(only_commit(&actions).outcome.is_some());
-    let (second, _) = bench.deliver("You", id, false, 1, text("two"));
-    let actions = bench.refuse(actions);
-    bench.settle(actions);
-    let actions = bench.handle(Event::Kill { flow });
+    let (second, _) = harness.deliver("You", id, false, 1, text("two"));
+    let actions = harness.reject_commit(actions);
+    harness.settle(actions);
+    let actions = harness.handle(Event::Kill { flow });
     assert_eq!(
         only_commit(&actions).consumed,
         [first.clone(), second.clone()]
     );
-    let actions = bench.refuse(actions);
-    bench.settle(actions);
-    bench.handle(Event::Retry { flow });
-    let actions = bench.restore(flow);
-    bench.settle(actions);
-    assert_eq!(bench.consumed(), [first, second]);
-    assert_eq!(bench.result(flow)[2], "one");
+    let actions = harness.reject_commit(actions);
+    harness.settle(actions);
+    harness.handle(Event::Retry { flow });
+    let actions = harness.restore(flow);
+    harness.settle(actions);
+    assert_eq!(harness.consumed(), [first, second]);
+    assert_eq!(harness.result(flow)[2], "one");
 }
 
 #[test]
-fn an_answer_to_a_body_that_is_gone_is_not_believed() {
-    let mut bench = Bench::new();
-    let (flow, actions) = bench.start(1, &[Op::Entropy, Op::Sign]);
+fn stale_host_result_is_ignored() {
+    let mut harness = Harness::new();
+    let (flow, actions) = harness.start(1, &[Op::Entropy, Op::Sign]);
     let (sequence, _) = only_request(&actions);
-    let actions = bench.handle(Event::Pause { flow });
-    assert_eq!(bench.settle(actions), []);
-    bench.handle(Event::Retry { flow });
-    // The host has not answered yet: the new body's request waits for that.
-    assert_eq!(bench.restore(flow), []);
+    let actions = harness.handle(Event::Pause { flow });
+    assert_eq!(harness.settle(actions), []);
+    harness.handle(Event::Retry { flow });
+    // The earlier host request is still outstanding, so the restored flow's request waits for it.
+    assert_eq!(harness.restore(flow), []);
     let old = Event::HostResult {
         flow,
         sequence,
         result: Err(HostError::Failed(FlowError::failed("old"))),
     };
-    let actions = bench.handle(old);
+    let actions = harness.handle(old);
     let (sequence, _) = only_request(&actions);
     let new = Event::HostResult {
         flow,
         sequence,
         result: Ok(Reply::Signatures(Vec::new())),
     };
-    let actions = bench.handle(new);
-    bench.settle(actions);
-    assert_eq!(bench.result(flow)[1], "Ok(0)");
+    let actions = harness.handle(new);
+    harness.settle(actions);
+    assert_eq!(harness.result(flow)[1], "Ok(0)");
 }
 
 #[test]
-fn a_checkpoint_that_was_read_too_early_is_not_believed() {
-    let mut bench = Bench::new();
-    let (flow, id) = talking(&mut bench);
-    let actions = bench.handle(Event::Pause { flow });
-    bench.settle(actions);
-    bench.handle(Event::Retry { flow });
-    bench.handle(Event::Retry { flow });
-    let early = bench.stored[&flow].clone();
+fn stale_checkpoint_is_ignored() {
+    let mut harness = Harness::new();
+    let (flow, id) = start_chat(&mut harness);
+    let actions = harness.handle(Event::Pause { flow });
+    harness.settle(actions);
+    harness.handle(Event::Retry { flow });
+    harness.handle(Event::Retry { flow });
+    let early = harness.stored[&flow].clone();
     assert_eq!(
-        only_commit(&bench.restore(flow)).status,
+        only_commit(&harness.restore(flow)).status,
         FlowStatus::Suspended
     );
-    let restored = |bench: &mut Bench| {
-        bench.handle(Event::Restore {
+    let restored = |harness: &mut Harness| {
+        harness.handle(Event::Restore {
             checkpoint: Box::new(early.clone()),
             seed: [1; 32],
         })
     };
-    assert_eq!(restored(&mut bench), []);
-    let actions = bench.handle(Event::Committed { flow });
+    assert_eq!(restored(&mut harness), []);
+    let actions = harness.handle(Event::Committed { flow });
     assert_eq!(actions, []);
-    bench.deliver("You", id, false, 0, text("one"));
-    assert_eq!(bench.machine.len(), 1);
+    harness.deliver("You", id, false, 0, text("one"));
+    assert_eq!(harness.machine.len(), 1);
 
-    // Nor when the flow stands still again by the time it comes.
-    let mut bench = Bench::new();
-    let (flow, id) = talking(&mut bench);
-    let actions = bench.handle(Event::Pause { flow });
-    bench.settle(actions);
-    bench.handle(Event::Retry { flow });
-    bench.handle(Event::Retry { flow });
-    let actions = bench.restore(flow);
-    bench.settle(actions);
-    let (_, actions) = bench.deliver("You", id, false, 0, text("one"));
-    bench.settle(actions);
-    let actions = bench.handle(Event::Pause { flow });
-    bench.settle(actions);
-    assert_eq!(restored(&mut bench), [], "nobody wants it to run");
-    bench.handle(Event::Retry { flow });
-    assert_eq!(restored(&mut bench), [], "its last step is missing");
-    let actions = bench.restore(flow);
-    bench.settle(actions);
-    let (_, actions) = bench.deliver("You", id, false, 1, text("two"));
-    bench.settle(actions);
-    assert_eq!(bench.result(flow)[2..], ["one", "two"]);
+    // A stale checkpoint is also ignored if the flow is paused again when it arrives.
+    let mut harness = Harness::new();
+    let (flow, id) = start_chat(&mut harness);
+    let actions = harness.handle(Event::Pause { flow });
+    harness.settle(actions);
+    harness.handle(Event::Retry { flow });
+    harness.handle(Event::Retry { flow });
+    let actions = harness.restore(flow);
+    harness.settle(actions);
+    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
+    harness.settle(actions);
+    let actions = harness.handle(Event::Pause { flow });
+    harness.settle(actions);
+    assert_eq!(restored(&mut harness), [], "no retry was requested");
+    harness.handle(Event::Retry { flow });
+    assert_eq!(
+        restored(&mut harness),
+        [],
+        "the checkpoint lacks the last step"
+    );
+    let actions = harness.restore(flow);
+    harness.settle(actions);
+    let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
+    harness.settle(actions);
+    assert_eq!(harness.result(flow)[2..], ["one", "two"]);
 
-    // Nor does it bring a flow back that has ended meanwhile.
-    let mut bench = Bench::new();
-    let (flow, _) = talking(&mut bench);
-    let actions = bench.handle(Event::Pause { flow });
-    bench.settle(actions);
-    bench.handle(Event::Retry { flow });
-    let actions = bench.handle(Event::Kill { flow });
-    bench.settle(actions);
-    assert_eq!(restored(&mut bench), []);
-    assert!(bench.machine.is_empty());
+    // A stale checkpoint does not revive a flow that has finished.
+    let mut harness = Harness::new();
+    let (flow, _) = start_chat(&mut harness);
+    let actions = harness.handle(Event::Pause { flow });
+    harness.settle(actions);
+    harness.handle(Event::Retry { flow });
+    let actions = harness.handle(Event::Kill { flow });
+    harness.settle(actions);
+    assert_eq!(restored(&mut harness), []);
+    assert!(harness.machine.is_empty());
 }
 
 #[test]
-fn a_flow_that_cannot_be_read_keeps_its_mail() {
-    let mut bench = Bench::new();
-    let (flow, id) = talking(&mut bench);
-    let whole = bench.stored[&flow].clone();
+fn unreadable_flow_keeps_its_messages() {
+    let mut harness = Harness::new();
+    let (flow, id) = start_chat(&mut harness);
+    let whole = harness.stored[&flow].clone();
     for damage in ["header", "newer header", "journal"] {
         let mut stored = whole.clone();
         match damage {
@@ -217,24 +222,31 @@ fn a_flow_that_cannot_be_read_keeps_its_mail() {
             "newer header" => stored.header = br#"{"version":2,"more":[]}"#.to_vec(),
             _ => stored.entries[0].1 = b"?".to_vec(),
         }
-        bench.stored.insert(flow, stored);
-        let mut fresh = Bench::new().restarted();
-        fresh.stored = bench.stored.clone();
+        harness.stored.insert(flow, stored);
+        let mut fresh = Harness::new().restarted();
+        fresh.stored = harness.stored.clone();
         let actions = fresh.restore(flow);
         let step = only_commit(&actions);
         assert_eq!(step.status, FlowStatus::Hospitalised);
         if damage != "journal" {
-            assert_eq!(step.checkpoint, bench.stored[&flow].header);
+            assert_eq!(step.checkpoint, harness.stored[&flow].header);
         }
         let view = fresh.machine.view(flow).expect("it is held");
-        let why = view.ailment.expect("a reason");
-        assert!(why.contains("cannot be read"), "{why}");
-        assert_eq!(why.contains("version 2"), damage == "newer header", "{why}");
+        let reason = view.hospital_reason.expect("a reason");
+        assert!(
+            reason.contains("cannot read the flow's checkpoint"),
+            "{reason}"
+        );
+        assert_eq!(
+            reason.contains("version 2"),
+            damage == "newer header",
+            "{reason}"
+        );
         fresh.settle(actions);
         let (inbox, actions) = fresh.deliver("You", id, false, 0, text("one"));
         assert_eq!(actions, [], "{damage}");
 
-        // Mended, it goes on with its mail.
+        // Once the checkpoint is repaired, the flow resumes with its pending message.
         fresh.stored.insert(flow, whole.clone());
         assert_eq!(fresh.handle(Event::Retry { flow }), [Action::Load { flow }]);
         let actions = fresh.restore(flow);
@@ -249,194 +261,212 @@ fn a_flow_that_cannot_be_read_keeps_its_mail() {
 }
 
 #[test]
-fn a_flow_that_is_to_go_on_and_cannot_be_read_is_hospitalised() {
-    let mut bench = Bench::new();
-    let (flow, _) = talking(&mut bench);
-    let actions = bench.handle(Event::Pause { flow });
-    bench.settle(actions);
-    bench.handle(Event::Retry { flow });
-    let stored = bench.stored.get_mut(&flow).expect("stored");
+fn unreadable_flow_is_hospitalised_on_retry() {
+    let mut harness = Harness::new();
+    let (flow, _) = start_chat(&mut harness);
+    let actions = harness.handle(Event::Pause { flow });
+    harness.settle(actions);
+    harness.handle(Event::Retry { flow });
+    let stored = harness.stored.get_mut(&flow).expect("stored");
     stored.entries.clear();
     stored.damage = Some("its journal".to_owned());
-    assert_eq!(bench.restore(flow), [], "its rows are left as they are");
-    let view = bench.machine.view(flow).expect("it is held");
+    assert_eq!(
+        harness.restore(flow),
+        [],
+        "the stored rows are not modified"
+    );
+    let view = harness.machine.view(flow).expect("it is held");
     assert_eq!(view.status, FlowStatus::Hospitalised);
-    let why = view.ailment.expect("a reason");
-    assert!(why.contains("cannot be read: its journal"), "{why}");
+    let reason = view.hospital_reason.expect("a reason");
+    assert!(
+        reason.contains("cannot read the flow's checkpoint: its journal"),
+        "{reason}"
+    );
 }
 
 #[test]
-fn killing_a_flow_that_cannot_be_read_frees_its_mail() {
-    let mut bench = Bench::new();
-    let (flow, id) = talking(&mut bench);
-    bench.stored.get_mut(&flow).expect("stored").header = b"{".to_vec();
-    let mut bench = bench.restarted();
-    let actions = bench.restore(flow);
-    bench.settle(actions);
-    let (inbox, _) = bench.deliver("You", id, false, 0, text("one"));
-    let actions = bench.handle(Event::Kill { flow });
+fn killing_unreadable_flow_discards_messages() {
+    let mut harness = Harness::new();
+    let (flow, id) = start_chat(&mut harness);
+    harness.stored.get_mut(&flow).expect("stored").header = b"{".to_vec();
+    let mut harness = harness.restarted();
+    let actions = harness.restore(flow);
+    harness.settle(actions);
+    let (inbox, _) = harness.deliver("You", id, false, 0, text("one"));
+    let actions = harness.handle(Event::Kill { flow });
     let discard = Action::Discard { inbox, reply: None };
-    assert_eq!(bench.settle(actions), [discard]);
+    assert_eq!(harness.settle(actions), [discard]);
 }
 
 #[test]
-fn an_answering_flow_that_cannot_be_read_is_not_started_again() {
-    let mut bench = Bench::new();
+fn unreadable_responder_is_not_started_twice() {
+    let mut harness = Harness::new();
     let id = SessionId::from_bytes([3; 16]);
-    // Its first step is lost, so its first message is still in the inbox.
-    let ops = [Op::Care("look at me".into())];
-    let (_, actions) = bench.deliver("You", id, true, 0, initiate(&ops));
+    // The responder's first step is lost, so the initiating message is still in the inbox.
+    let ops = [Op::NeedsOperator("look at me".into())];
+    let (_, actions) = harness.deliver("You", id, true, 0, initiate(&ops));
     let flow = only_commit(&actions).flow;
     assert_eq!(only_commit(&actions).consumed, []);
-    bench.settle(actions);
-    bench.stored.get_mut(&flow).expect("stored").header = b"{".to_vec();
-    let mut bench = bench.restarted();
-    let actions = bench.restore(flow);
-    bench.settle(actions);
-    let (_, actions) = bench.deliver("You", id, true, 0, initiate(&ops));
+    harness.settle(actions);
+    harness.stored.get_mut(&flow).expect("stored").header = b"{".to_vec();
+    let mut harness = harness.restarted();
+    let actions = harness.restore(flow);
+    harness.settle(actions);
+    let (_, actions) = harness.deliver("You", id, true, 0, initiate(&ops));
     assert_eq!(actions, []);
-    assert_eq!(bench.machine.len(), 1);
+    assert_eq!(harness.machine.len(), 1);
 }
 
 #[test]
-fn numbers_that_no_honest_peer_sends_do_no_harm() {
+fn invalid_sequence_numbers_are_harmless() {
     for sequence in [1, u64::MAX - 1, u64::MAX] {
-        let mut bench = Bench::new();
-        let (flow, id) = talking(&mut bench);
-        let (_, actions) = bench.deliver("You", id, false, sequence, text("one"));
-        // Whoever sent it may wait for an answer.
-        let told = &only_commit(&actions).outgoing[0].body;
-        assert!(matches!(told, SessionMessage::Error { .. }), "{told:?}");
-        let (again, more) = bench.deliver("You", id, false, u64::MAX, text("two"));
+        let mut harness = Harness::new();
+        let (flow, id) = start_chat(&mut harness);
+        let (_, actions) = harness.deliver("You", id, false, sequence, text("one"));
+        // The sender is notified, because it may be waiting for a response.
+        let observed = &only_commit(&actions).outgoing[0].body;
+        assert!(
+            matches!(observed, SessionMessage::Error { .. }),
+            "{observed:?}"
+        );
+        let (again, more) = harness.deliver("You", id, false, u64::MAX, text("two"));
         let discard = Action::Discard {
             inbox: again,
             reply: None,
         };
         assert!(more.is_empty() || more == [discard]);
-        bench.settle(actions);
-        let said = bench.result(flow);
+        harness.settle(actions);
+        let results = harness.result(flow);
         assert!(
-            said[2].contains("message 0 of the session is missing"),
-            "{said:?}"
+            results[2].contains("message 0 of the session is missing"),
+            "{results:?}"
         );
     }
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     let id = SessionId::from_bytes([3; 16]);
-    let (inbox, actions) = bench.deliver("You", id, true, u64::MAX, initiate(&[]));
+    let (inbox, actions) = harness.deliver("You", id, true, u64::MAX, initiate(&[]));
     assert_eq!(actions, [Action::Discard { inbox, reply: None }]);
 }
 
-/// A node that was restored from a backup has forgotten how much it has said, and ends its flows all the same.
+/// A node restored from a backup has lost its sequence numbers, but must still be able to end its
+/// sessions.
 #[test]
-fn an_error_is_heard_whatever_its_number() {
+fn session_error_ignores_sequence_number() {
     for sequence in [0, 7] {
-        let mut bench = Bench::new();
-        let (flow, id) = talking(&mut bench);
-        let (_, actions) = bench.deliver("You", id, false, 0, text("one"));
-        bench.settle(actions);
+        let mut harness = Harness::new();
+        let (flow, id) = start_chat(&mut harness);
+        let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
+        harness.settle(actions);
         let body = SessionMessage::Error {
             message: "an operator killed the flow".into(),
         };
-        let (_, actions) = bench.deliver("You", id, false, sequence, body);
+        let (_, actions) = harness.deliver("You", id, false, sequence, body);
         let step = only_commit(&actions);
-        assert_eq!(step.outgoing, [], "the other side knows");
-        bench.settle(actions);
-        let said = bench.result(flow);
+        assert_eq!(step.outgoing, [], "the peer already knows of the failure");
+        harness.settle(actions);
+        let results = harness.result(flow);
         assert!(
-            said[3].ends_with("an error: an operator killed the flow"),
-            "{said:?}"
+            results[3].ends_with("an error: an operator killed the flow"),
+            "{results:?}"
         );
     }
 }
 
-/// What the flows on both sides are told of a message that the network does not carry.
+/// The flows on both sides get an error if the network cannot carry a message.
 #[test]
-fn a_message_that_cannot_be_delivered_ends_its_session() {
-    let mut bench = Bench::new();
-    let (flow, _) = talking(&mut bench);
-    let sent = bench.steps[0].outgoing[0].clone();
-    let (instead, answer) = sent.clone().undeliverable("too large");
+fn undeliverable_message_ends_session() {
+    let mut harness = Harness::new();
+    let (flow, _) = start_chat(&mut harness);
+    let sent = harness.steps[0].outgoing[0].clone();
+    let (instead, response) = sent.clone().undeliverable("too large");
     assert_eq!(
         (&instead.recipient, instead.session, instead.sequence),
         (&sent.recipient, sent.session, sent.sequence)
     );
     assert!(matches!(instead.body, SessionMessage::Error { .. }));
-    let ends = (answer.session, answer.from_initiator);
-    let (_, actions) = bench.deliver("You", ends.0, ends.1, answer.sequence, answer.body);
-    bench.settle(actions);
-    let said = bench.result(flow);
-    assert!(said[2].ends_with("an error: too large"), "{said:?}");
+    let ends = (response.session, response.from_initiator);
+    let (_, actions) = harness.deliver("You", ends.0, ends.1, response.sequence, response.body);
+    harness.settle(actions);
+    let results = harness.result(flow);
+    assert!(results[2].ends_with("an error: too large"), "{results:?}");
 }
 
 #[test]
-fn a_flood_ends_the_session_and_is_not_kept() {
-    let mut bench = Bench::new();
-    let mut ops = talk();
+fn flood_ends_session_and_is_discarded() {
+    let mut harness = Harness::new();
+    let mut ops = chat_script();
     ops.insert(2, Op::Sleep(Duration::from_secs(1)));
-    ops.extend(vec![Op::Receive(0); LIMITS.mail_per_session]);
-    let (flow, actions) = bench.start(1, &ops);
-    bench.settle(actions);
+    ops.extend(vec![Op::Receive(0); LIMITS.messages_per_session]);
+    let (flow, actions) = harness.start(1, &ops);
+    harness.settle(actions);
     let mut discarded = 0;
     for sequence in 0..20 {
-        let (_, actions) = bench.deliver("You", session(flow), false, sequence, text("spam"));
+        let (_, actions) = harness.deliver("You", session(flow), false, sequence, text("spam"));
         discarded += actions.len();
     }
-    assert_eq!(discarded, 20 - LIMITS.mail_per_session - 1);
-    bench.now = bench.now + Duration::from_secs(1);
-    let actions = bench.handle(Event::Tick);
-    bench.settle(actions);
-    let said = bench.result(flow);
-    assert_eq!(said[3..7], ["spam"; 4]);
-    assert!(said[7].contains("more than 4 messages wait"), "{said:?}");
-    assert!(said[8].contains("ended while this flow waited"), "{said:?}");
+    assert_eq!(discarded, 20 - LIMITS.messages_per_session - 1);
+    harness.now = harness.now + Duration::from_secs(1);
+    let actions = harness.handle(Event::Tick);
+    harness.settle(actions);
+    let results = harness.result(flow);
+    assert_eq!(results[3..7], ["spam"; 4]);
+    assert!(
+        results[7].contains("more than 4 messages are pending"),
+        "{results:?}"
+    );
+    assert!(
+        results[8].contains("ended while this flow was waiting"),
+        "{results:?}"
+    );
 }
 
-/// Otherwise a peer could have a flow's journal grow for as long as it likes to ask.
+/// Otherwise a peer could grow a flow's journal without limit by repeating its requests.
 #[test]
-fn history_and_attachments_are_handed_out_once() {
-    // The second and the fourth of what the two sides of an exchange say to each other.
-    let history = borsh::to_vec(&(1_u8, vec![transaction().id()]));
+fn backchain_and_attachments_are_sent_once() {
+    // The second and fourth variants of the transaction exchange message, encoded by hand.
+    let backchain = borsh::to_vec(&(1_u8, vec![transaction().id()]));
     let file = borsh::to_vec(&(3_u8, AttachmentId::of(b"file")));
-    for (question, answer) in [
-        (history, Reply::Transactions(vec![transaction()])),
+    for (request_message, response) in [
+        (backchain, Reply::Transactions(vec![transaction()])),
         (file, Reply::Payload(b"file".to_vec())),
     ] {
-        let question = SessionMessage::Data {
-            payload: question.unwrap(),
+        let request_message = SessionMessage::Data {
+            payload: request_message.unwrap(),
             last: false,
         };
-        let mut bench = Bench::new();
-        let (flow, actions) = bench.start(1, &[Op::Open("You".into()), Op::Offer(0)]);
-        assert_eq!(bench.settle(actions), []);
-        let (_, actions) = bench.deliver("You", session(flow), false, 0, question.clone());
-        let actions = bench.settle(actions);
+        let mut harness = Harness::new();
+        let (flow, actions) = harness.start(1, &[Op::Open("You".into()), Op::Offer(0)]);
+        assert_eq!(harness.settle(actions), []);
+        let (_, actions) = harness.deliver("You", session(flow), false, 0, request_message.clone());
+        let actions = harness.settle(actions);
         let event = Event::HostResult {
             flow,
             sequence: only_request(&actions).0,
-            result: Ok(answer),
+            result: Ok(response),
         };
-        let actions = bench.handle(event);
-        assert_eq!(bench.settle(actions), []);
-        let (_, actions) = bench.deliver("You", session(flow), false, 1, question);
-        assert_eq!(bench.settle(actions), []);
-        let said = bench.result(flow);
-        assert!(said[1].contains("was delivered before"), "{said:?}");
+        let actions = harness.handle(event);
+        assert_eq!(harness.settle(actions), []);
+        let (_, actions) = harness.deliver("You", session(flow), false, 1, request_message);
+        assert_eq!(harness.settle(actions), []);
+        let results = harness.result(flow);
+        assert!(results[1].contains("was already delivered"), "{results:?}");
     }
 }
 
-/// What is read stays in the flow's journal. The rest of a long history would be there again with each delivery.
+/// Everything that a flow reads is journaled. Without the limit, each delivery would journal the
+/// rest of a long backchain again.
 #[test]
-fn no_more_history_is_read_than_a_message_can_hold() {
-    let mut bench = Bench::new();
-    let (flow, actions) = bench.start(1, &[Op::Open("You".into()), Op::Offer(0)]);
-    assert_eq!(bench.settle(actions), []);
-    // The second of what the two sides of an exchange say to each other.
-    let question = SessionMessage::Data {
+fn backchain_read_is_limited_to_one_message() {
+    let mut harness = Harness::new();
+    let (flow, actions) = harness.start(1, &[Op::Open("You".into()), Op::Offer(0)]);
+    assert_eq!(harness.settle(actions), []);
+    // The second variant of the transaction exchange message, encoded by hand.
+    let request_message = SessionMessage::Data {
         payload: borsh::to_vec(&(1_u8, vec![transaction().id()])).unwrap(),
         last: false,
     };
-    let (_, actions) = bench.deliver("You", session(flow), false, 0, question);
-    let actions = bench.settle(actions);
+    let (_, actions) = harness.deliver("You", session(flow), false, 0, request_message);
+    let actions = harness.settle(actions);
     let (_, request) = only_request(&actions);
     let HostRequest::Transactions { max_bytes, .. } = request else {
         panic!("{request:?}");
@@ -444,60 +474,60 @@ fn no_more_history_is_read_than_a_message_can_hold() {
     assert!(*max_bytes <= quorate_ledger::MAX_MESSAGE_BYTES);
 }
 
-/// A flood does not keep a flow from hearing its other partners: the notary, say.
+/// A flood must not block messages from a flow's other counterparties, such as the notary.
 #[test]
-fn a_flood_in_one_session_leaves_the_others_alone() {
-    let mut bench = Bench::new();
+fn flood_does_not_affect_other_sessions() {
+    let mut harness = Harness::new();
     let ops = [
         Op::Open("You".into()),
         Op::Open("Other".into()),
         Op::Send(0, "hello".into()),
         Op::Receive(1),
     ];
-    let (flow, actions) = bench.start(1, &ops);
-    bench.settle(actions);
-    for sequence in 0..=LIMITS.mail_per_session as u64 {
-        bench.deliver("You", session(flow), false, sequence, text("spam"));
+    let (flow, actions) = harness.start(1, &ops);
+    harness.settle(actions);
+    for sequence in 0..=LIMITS.messages_per_session as u64 {
+        harness.deliver("You", session(flow), false, sequence, text("spam"));
     }
     let other = SessionId::opened_by(&name("Me"), flow, 1);
-    let (_, actions) = bench.deliver("Other", other, false, 0, text("here I am"));
-    bench.settle(actions);
-    assert_eq!(bench.result(flow)[3], "here I am");
+    let (_, actions) = harness.deliver("Other", other, false, 0, text("here I am"));
+    harness.settle(actions);
+    assert_eq!(harness.result(flow)[3], "here I am");
 }
 
 #[test]
-fn strangers_and_repetitions_are_not_heard() {
-    let mut bench = Bench::new();
-    let (flow, id) = talking(&mut bench);
-    let (inbox, actions) = bench.deliver("Other", id, false, 0, text("I am You"));
+fn wrong_sender_and_duplicates_are_discarded() {
+    let mut harness = Harness::new();
+    let (flow, id) = start_chat(&mut harness);
+    let (inbox, actions) = harness.deliver("Other", id, false, 0, text("I am You"));
     assert_eq!(actions, [Action::Discard { inbox, reply: None }]);
-    let (_, actions) = bench.deliver("You", id, false, 0, text("one"));
-    bench.settle(actions);
-    let (inbox, actions) = bench.deliver("You", id, false, 0, text("one again"));
+    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
+    harness.settle(actions);
+    let (inbox, actions) = harness.deliver("You", id, false, 0, text("one again"));
     assert_eq!(actions, [Action::Discard { inbox, reply: None }]);
-    let (_, actions) = bench.deliver("You", id, false, 1, text("two"));
-    bench.settle(actions);
-    assert_eq!(bench.result(flow)[2..], ["one", "two"]);
+    let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
+    harness.settle(actions);
+    assert_eq!(harness.result(flow)[2..], ["one", "two"]);
 }
 
 #[test]
-fn bad_news_stops_the_sender() {
-    let news = [
+fn error_or_rejection_fails_later_sends() {
+    let cases = [
         (
             SessionMessage::Error {
                 message: "no".into(),
             },
-            "answered with an error: no",
+            "reported an error: no",
         ),
         (
             SessionMessage::Reject {
                 reason: "never".into(),
             },
-            "refused the session: never",
+            "rejected the session: never",
         ),
     ];
-    for (body, expected) in news {
-        let mut bench = Bench::new();
+    for (body, expected) in cases {
+        let mut harness = Harness::new();
         let ops = [
             Op::Open("You".into()),
             Op::Send(0, "hello".into()),
@@ -506,26 +536,26 @@ fn bad_news_stops_the_sender() {
             Op::Receive(0),
             Op::Receive(0),
         ];
-        let (flow, actions) = bench.start(1, &ops);
-        bench.settle(actions);
-        let (_, actions) = bench.deliver("You", session(flow), false, 0, body);
+        let (flow, actions) = harness.start(1, &ops);
+        harness.settle(actions);
+        let (_, actions) = harness.deliver("You", session(flow), false, 0, body);
         assert_eq!(actions, []);
-        bench.now = bench.now + Duration::from_secs(1);
-        let actions = bench.handle(Event::Tick);
+        harness.now = harness.now + Duration::from_secs(1);
+        let actions = harness.handle(Event::Tick);
         let step = only_commit(&actions);
-        assert_eq!(step.outgoing, [], "the other side knows");
-        bench.settle(actions);
-        let said = bench.result(flow);
-        assert!(said[3].starts_with("Err"), "{said:?}");
-        assert!(said[4].contains(expected), "{said:?}");
-        assert!(said[5].contains("ended"), "{said:?}");
+        assert_eq!(step.outgoing, [], "the peer already knows of the failure");
+        harness.settle(actions);
+        let results = harness.result(flow);
+        assert!(results[3].starts_with("Err"), "{results:?}");
+        assert!(results[4].contains(expected), "{results:?}");
+        assert!(results[5].contains("ended"), "{results:?}");
     }
 }
 
-/// What a flow tells the other sides of its two sessions when it ends with what the host has answered. The node restarts
-/// before that, so the answer comes from the journal.
-fn last_words(answer: &HostError) -> [String; 2] {
-    let mut bench = Bench::new();
+/// Returns the error messages that a flow sends on its two sessions when it fails with the given
+/// host error. The node restarts before the flow fails, so the error is replayed from the journal.
+fn errors_sent_to_peers(response: &HostError) -> [String; 2] {
+    let mut harness = Harness::new();
     let ops = [
         Op::Open("You".into()),
         Op::Open("Other".into()),
@@ -533,51 +563,60 @@ fn last_words(answer: &HostError) -> [String; 2] {
         Op::Send(1, "hello".into()),
         Op::FailLater,
     ];
-    let (flow, actions) = bench.start(1, &ops);
-    let mut actions = bench.settle(actions);
+    let (flow, actions) = harness.start(1, &ops);
+    let mut actions = harness.settle(actions);
     loop {
         let (sequence, _) = only_request(&actions);
-        let answered = bench.handle(Event::HostResult {
+        let answered = harness.handle(Event::HostResult {
             flow,
             sequence,
-            result: Err(answer.clone()),
+            result: Err(response.clone()),
         });
-        assert_eq!(bench.settle(answered), []);
-        let due = bench.machine.next_wakeup();
-        let view = bench.machine.view(flow).expect("it has not ended");
-        if view.setback.is_none() {
+        assert_eq!(harness.settle(answered), []);
+        let due = harness.machine.next_wakeup();
+        let view = harness
+            .machine
+            .view(flow)
+            .expect("the flow is still running");
+        if view.transient_failure.is_none() {
             break;
         }
-        bench.now = due.expect("another attempt");
-        actions = bench.handle(Event::Tick);
+        harness.now = due.expect("another attempt");
+        actions = harness.handle(Event::Tick);
     }
-    let mut bench = bench.restarted();
-    assert_eq!(bench.restore(flow), []);
-    bench.now = bench.machine.next_wakeup().expect("it sleeps");
-    let actions = bench.handle(Event::Tick);
+    let mut harness = harness.restarted();
+    assert_eq!(harness.restore(flow), []);
+    harness.now = harness.machine.next_wakeup().expect("it sleeps");
+    let actions = harness.handle(Event::Tick);
     let step = only_commit(&actions);
-    ["You", "Other"].map(|who| {
+    ["You", "Other"].map(|organisation| {
         let mut messages = step.outgoing.iter();
-        let told = messages.find(|envelope| envelope.recipient == name(who));
-        match told.map(|envelope| &envelope.body) {
+        let observed = messages.find(|envelope| envelope.recipient == name(organisation));
+        match observed.map(|envelope| &envelope.body) {
             Some(SessionMessage::Error { message }) => message.clone(),
-            other => panic!("{who} is told {other:?}"),
+            other => panic!("{organisation} received {other:?}"),
         }
     })
 }
 
 #[test]
-fn others_hear_of_an_error_what_concerns_them() {
+fn errors_are_disclosed_selectively() {
     let flow = FlowId::from_bytes([1; 16]);
     let (you, tx) = (name("You"), transaction().id());
-    let why = || "a reason".to_owned();
-    for (error, hear) in [
-        (FlowError::failed(why()), [true, true]),
-        (FlowError::Verification { tx, reason: why() }, [true, true]),
+    let reason = || "a reason".to_owned();
+    for (error, disclosed) in [
+        (FlowError::failed(reason()), [true, true]),
+        (
+            FlowError::Verification {
+                tx,
+                reason: reason(),
+            },
+            [true, true],
+        ),
         (
             FlowError::Notary {
                 tx,
-                error: NotaryError::General(why()),
+                error: NotaryError::General(reason()),
             },
             [true, true],
         ),
@@ -585,18 +624,18 @@ fn others_hear_of_an_error_what_concerns_them() {
             FlowError::Malformed {
                 peer: you.clone(),
                 expected: "a number".to_owned(),
-                reason: why(),
+                reason: reason(),
             },
             [true, false],
         ),
         (
             FlowError::Counterparty {
                 peer: you,
-                message: why(),
+                message: reason(),
             },
             [true, false],
         ),
-        (FlowError::internal(why()), [false, false]),
+        (FlowError::internal(reason()), [false, false]),
         (FlowError::unknown("a state"), [false, false]),
         (
             FlowError::Insufficient {
@@ -606,174 +645,195 @@ fn others_hear_of_an_error_what_concerns_them() {
             [false, false],
         ),
     ] {
-        let expected = hear.map(|hears| match hears {
+        let expected = disclosed.map(|is_disclosed| match is_disclosed {
             true => error.to_string(),
-            false => format!("its flow {flow} has failed; its operator can see why"),
+            false => format!(
+                "flow {flow} failed with an internal error; ask the operator of its node for \
+                 details"
+            ),
         });
-        assert_eq!(last_words(&HostError::Failed(error)), expected);
+        assert_eq!(errors_sent_to_peers(&HostError::Failed(error)), expected);
     }
-    // What a device says that keeps keys names what else it keeps.
-    let device = HostError::KeyUnavailable("the token 'vault' is away".to_owned());
-    for told in last_words(&device) {
-        assert!(!told.contains("vault"), "{told}");
+    // HSM errors are not disclosed, because they can name tokens and other keys.
+    let hsm_error = HostError::KeyUnavailable("the token 'vault' is away".to_owned());
+    for observed in errors_sent_to_peers(&hsm_error) {
+        assert!(!observed.contains("vault"), "{observed}");
     }
 }
 
 #[test]
-fn an_end_can_come_with_the_last_words() {
-    let mut bench = Bench::new();
-    let (flow, id) = talking(&mut bench);
+fn last_message_can_end_session() {
+    let mut harness = Harness::new();
+    let (flow, id) = start_chat(&mut harness);
     let body = SessionMessage::Data {
         payload: b"\"bye\"".to_vec(),
         last: true,
     };
-    let (_, actions) = bench.deliver("You", id, false, 0, body);
+    let (_, actions) = harness.deliver("You", id, false, 0, body);
     let step = only_commit(&actions);
-    assert_eq!(step.outgoing, [], "the other side is gone");
-    bench.settle(actions);
-    let said = bench.result(flow);
-    assert_eq!(said[2], "bye");
-    assert!(said[3].contains("ended while this flow waited"), "{said:?}");
+    assert_eq!(step.outgoing, [], "the peer's flow has finished");
+    harness.settle(actions);
+    let results = harness.result(flow);
+    assert_eq!(results[2], "bye");
+    assert!(
+        results[3].contains("ended while this flow was waiting"),
+        "{results:?}"
+    );
 }
 
 #[test]
-fn a_closed_session_is_neither_opened_nor_heard() {
-    let mut bench = Bench::new();
+fn closed_session_cannot_be_used() {
+    let mut harness = Harness::new();
     let ops = [
         Op::Open("You".into()),
         Op::Close(0),
         Op::Receive(0),
         Op::Send(0, "x".into()),
     ];
-    let (flow, actions) = bench.start(1, &ops);
+    let (flow, actions) = harness.start(1, &ops);
     assert_eq!(only_commit(&actions).outgoing, []);
-    bench.settle(actions);
-    let said = bench.result(flow);
-    assert!(said[2].contains("was closed by this flow"), "{said:?}");
-    assert!(said[3].contains("was closed by this flow"), "{said:?}");
+    harness.settle(actions);
+    let results = harness.result(flow);
+    assert!(
+        results[2].contains("was closed by this flow"),
+        "{results:?}"
+    );
+    assert!(
+        results[3].contains("was closed by this flow"),
+        "{results:?}"
+    );
 }
 
-/// The network carries messages of this size from now on.
-fn permit(bench: &mut Bench, max_message_size: usize) {
-    let surroundings = Surroundings {
+/// Sets the network's maximum message size, in bytes.
+fn set_max_message_size(harness: &mut Harness, max_message_size: usize) {
+    let network_view = NetworkView {
         max_message_size,
-        ..Bench::surroundings()
+        ..Harness::network_view()
     };
-    bench.machine.set_surroundings(Arc::new(surroundings));
+    harness.machine.set_network_view(Arc::new(network_view));
 }
 
 #[test]
-fn what_could_never_be_delivered_is_not_sent() {
+fn oversized_message_is_not_sent() {
     let (small, large) = (200_000, quorate_ledger::MAX_MESSAGE_BYTES);
     for (limit, later) in [(small, large), (large, small)] {
-        let mut bench = Bench::new();
-        permit(&mut bench, limit);
+        let mut harness = Harness::new();
+        set_max_message_size(&mut harness, limit);
         let ops = [
             Op::Open("You".into()),
             Op::SendBytes(0, limit - 65_535),
             Op::SendBytes(0, limit - 65_536),
             Op::Receive(0),
         ];
-        let (flow, actions) = bench.start(1, &ops);
+        let (flow, actions) = harness.start(1, &ops);
         let step = only_commit(&actions);
         assert_eq!(step.outgoing.len(), 1);
         assert!(step.outgoing[0].encode().len() <= limit);
-        bench.settle(actions);
-        // What a flow was told it is told again, whatever the network permits by then.
-        let mut bench = bench.restarted();
-        permit(&mut bench, later);
-        assert_eq!(bench.restore(flow), []);
-        let (_, actions) = bench.deliver("You", session(flow), false, 0, text("one"));
-        bench.settle(actions);
-        let said = bench.result(flow);
-        assert!(said[1].starts_with("Err(TooLarge"), "{said:?}");
-        assert_eq!(said[2..], ["Ok(())", "one"]);
+        harness.settle(actions);
+        // Replay returns the same results, even if the size limit has changed.
+        let mut harness = harness.restarted();
+        set_max_message_size(&mut harness, later);
+        assert_eq!(harness.restore(flow), []);
+        let (_, actions) = harness.deliver("You", session(flow), false, 0, text("one"));
+        harness.settle(actions);
+        let results = harness.result(flow);
+        assert!(results[1].starts_with("Err(TooLarge"), "{results:?}");
+        assert_eq!(results[2..], ["Ok(())", "one"]);
     }
 }
 
 #[test]
-fn a_paused_flow_stays_paused_and_an_ill_one_is_tried_again() {
-    let mut bench = Bench::new();
-    let (flow, id) = talking(&mut bench);
-    let actions = bench.handle(Event::Pause { flow });
-    bench.settle(actions);
-    let mut bench = bench.restarted();
-    assert_eq!(bench.restore(flow), []);
-    let (_, actions) = bench.deliver("You", id, false, 0, text("one"));
+fn restart_keeps_paused_and_retries_hospitalised() {
+    let mut harness = Harness::new();
+    let (flow, id) = start_chat(&mut harness);
+    let actions = harness.handle(Event::Pause { flow });
+    harness.settle(actions);
+    let mut harness = harness.restarted();
+    assert_eq!(harness.restore(flow), []);
+    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
     assert_eq!(actions, []);
     assert_eq!(
-        bench.machine.view(flow).map(|view| view.status),
+        harness.machine.view(flow).map(|view| view.status),
         Some(FlowStatus::Paused)
     );
-    assert_eq!(bench.handle(Event::Retry { flow }), [Action::Load { flow }]);
-    let actions = bench.restore(flow);
-    bench.settle(actions);
-    let (_, actions) = bench.deliver("You", id, false, 1, text("two"));
-    bench.settle(actions);
-    assert_eq!(bench.result(flow)[2..], ["one", "two"]);
+    assert_eq!(
+        harness.handle(Event::Retry { flow }),
+        [Action::Load { flow }]
+    );
+    let actions = harness.restore(flow);
+    harness.settle(actions);
+    let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
+    harness.settle(actions);
+    assert_eq!(harness.result(flow)[2..], ["one", "two"]);
 
-    let (ill, actions) = bench.start(2, &[Op::Now, Op::Care("look".into())]);
-    bench.settle(actions);
-    let mut bench = bench.restarted();
-    let actions = bench.restore(ill);
+    let (failing, actions) = harness.start(2, &[Op::Now, Op::NeedsOperator("look".into())]);
+    harness.settle(actions);
+    let mut harness = harness.restarted();
+    let actions = harness.restore(failing);
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
-    let view = bench.machine.view(ill).expect("it is there");
-    assert_eq!((view.visits, view.ailment.as_deref()), (2, Some("look")));
+    let view = harness.machine.view(failing).expect("it is there");
+    assert_eq!(
+        (view.admissions, view.hospital_reason.as_deref()),
+        (2, Some("look"))
+    );
 }
 
 #[test]
-fn orders_that_come_during_a_commit_are_followed_after_it() {
+fn commands_during_commit_are_deferred() {
     // A retry right after a pause is not lost.
-    let mut bench = Bench::new();
-    let (flow, _) = talking(&mut bench);
-    let pausing = bench.handle(Event::Pause { flow });
-    assert_eq!(bench.handle(Event::Retry { flow }), []);
-    assert_eq!(bench.settle(pausing), [Action::Load { flow }]);
+    let mut harness = Harness::new();
+    let (flow, _) = start_chat(&mut harness);
+    let pausing = harness.handle(Event::Pause { flow });
+    assert_eq!(harness.handle(Event::Retry { flow }), []);
+    assert_eq!(harness.settle(pausing), [Action::Load { flow }]);
 
-    // A kill stays a kill.
-    let mut bench = Bench::new();
-    let (flow, actions) = bench.start(1, &talk());
+    // Later commands do not override a kill.
+    let mut harness = Harness::new();
+    let (flow, actions) = harness.start(1, &chat_script());
     for event in [
         Event::Kill { flow },
         Event::Pause { flow },
         Event::Retry { flow },
     ] {
-        assert_eq!(bench.handle(event), []);
+        assert_eq!(harness.handle(event), []);
     }
-    bench.settle(actions);
-    assert!(bench.machine.is_empty());
-    let last = bench.steps.last().expect("steps");
+    harness.settle(actions);
+    assert!(harness.machine.is_empty());
+    let last = harness.steps.last().expect("steps");
     assert_eq!(last.status, FlowStatus::Killed);
-    let told = &last.outgoing[0].body;
-    assert!(matches!(told, SessionMessage::Error { .. }), "{told:?}");
-}
-
-#[test]
-fn a_start_that_the_store_refuses_leaves_nothing_behind() {
-    let mut bench = Bench::new();
-    let (_, actions) = bench.start(1, &talk());
-    assert_eq!(bench.refuse(actions), []);
-    assert!(bench.machine.is_empty());
-    assert_eq!(bench.machine.next_wakeup(), None);
-    // One that answers a peer is kept: the peer's message is in the inbox.
-    let id = SessionId::from_bytes([3; 16]);
-    let (inbox, actions) = bench.deliver("You", id, true, 0, initiate(&[Op::Now]));
-    let actions = bench.refuse(actions);
-    let flow = only_commit(&actions).flow;
-    assert_eq!(bench.refuse(actions), []);
-    let actions = bench.handle(Event::Retry { flow });
-    assert!(only_commit(&actions).start.is_some());
-    bench.settle(actions);
-    assert_eq!(bench.consumed(), [inbox]);
-    assert!(bench.machine.is_empty());
-}
-
-#[test]
-fn a_drained_node_lets_only_its_own_flows_go_on() {
-    let mut bench = Bench::new();
-    bench.machine.set_draining(true);
+    let observed = &last.outgoing[0].body;
     assert!(
-        bench
+        matches!(observed, SessionMessage::Error { .. }),
+        "{observed:?}"
+    );
+}
+
+#[test]
+fn failed_start_leaves_no_state() {
+    let mut harness = Harness::new();
+    let (_, actions) = harness.start(1, &chat_script());
+    assert_eq!(harness.reject_commit(actions), []);
+    assert!(harness.machine.is_empty());
+    assert_eq!(harness.machine.next_wakeup(), None);
+    // A responder flow is kept, because the peer's message is still in the inbox.
+    let id = SessionId::from_bytes([3; 16]);
+    let (inbox, actions) = harness.deliver("You", id, true, 0, initiate(&[Op::Now]));
+    let actions = harness.reject_commit(actions);
+    let flow = only_commit(&actions).flow;
+    assert_eq!(harness.reject_commit(actions), []);
+    let actions = harness.handle(Event::Retry { flow });
+    assert!(only_commit(&actions).start.is_some());
+    harness.settle(actions);
+    assert_eq!(harness.consumed(), [inbox]);
+    assert!(harness.machine.is_empty());
+}
+
+#[test]
+fn draining_node_starts_only_local_responders() {
+    let mut harness = Harness::new();
+    harness.machine.set_draining(true);
+    assert!(
+        harness
             .machine
             .check_start("bench.Script", r#"{"ops":[]}"#)
             .is_err()
@@ -783,139 +843,142 @@ fn a_drained_node_lets_only_its_own_flows_go_on() {
         SessionId::from_bytes([4; 16]),
     );
     let ops = [Op::Receive(0)];
-    let (_, actions) = bench.deliver("You", theirs, true, 0, initiate(&ops));
+    let (_, actions) = harness.deliver("You", theirs, true, 0, initiate(&ops));
     assert_eq!(actions, []);
-    let (_, actions) = bench.deliver("You", theirs, true, 1, text("more"));
+    let (_, actions) = harness.deliver("You", theirs, true, 1, text("more"));
     assert_eq!(actions, []);
-    assert_eq!(bench.machine.held(), 2);
-    let (_, actions) = bench.deliver("Me", ours, true, 0, initiate(&[]));
+    assert_eq!(harness.machine.held(), 2);
+    let (_, actions) = harness.deliver("Me", ours, true, 0, initiate(&[]));
     assert!(only_commit(&actions).outcome.is_some());
-    bench.settle(actions);
-    bench.machine.set_draining(false);
-    let actions = bench.handle(Event::Tick);
-    bench.settle(actions);
-    assert_eq!(bench.machine.held(), 0);
-    assert!(bench.machine.is_empty());
+    harness.settle(actions);
+    harness.machine.set_draining(false);
+    let actions = harness.handle(Event::Tick);
+    harness.settle(actions);
+    assert_eq!(harness.machine.held(), 0);
+    assert!(harness.machine.is_empty());
     assert_eq!(
-        bench.steps.last().map(|step| step.status),
+        harness.steps.last().map(|step| step.status),
         Some(FlowStatus::Completed)
     );
 }
 
 #[test]
-fn sessions_beyond_the_limit_wait_their_turn() {
-    let mut bench = Bench::new();
+fn sessions_beyond_limit_are_queued() {
+    let mut harness = Harness::new();
     let id = |n: u8| SessionId::from_bytes([n; 16]);
     for n in 0..5 {
-        let (_, actions) = bench.deliver("You", id(n), true, 0, initiate(&[Op::Receive(0)]));
-        bench.settle(actions);
+        let (_, actions) = harness.deliver("You", id(n), true, 0, initiate(&[Op::Receive(0)]));
+        harness.settle(actions);
     }
-    // One peer has as many places as are left free, and no more.
-    assert_eq!((bench.machine.len(), bench.machine.held()), (2, 3));
-    // Another one finds the place, and then waits like everybody.
+    // A peer gets a slot only while it holds no more slots than are free.
+    assert_eq!((harness.machine.len(), harness.machine.held()), (2, 3));
+    // A second peer gets the remaining slot, and its next session is queued.
     for n in 5..7 {
-        let (_, actions) = bench.deliver("Other", id(n), true, 0, initiate(&[Op::Receive(0)]));
-        bench.settle(actions);
+        let (_, actions) = harness.deliver("Other", id(n), true, 0, initiate(&[Op::Receive(0)]));
+        harness.settle(actions);
     }
     assert_eq!(
-        (bench.machine.len(), bench.machine.held()),
+        (harness.machine.len(), harness.machine.held()),
         (LIMITS.flows, 4)
     );
-    // Flows that are started here have places of their own.
+    // Locally started flows have their own slots.
     assert!(
-        bench
+        harness
             .machine
             .check_start("bench.Script", r#"{"ops":[]}"#)
             .is_ok()
     );
     for n in 0..7 {
-        let who = if n < 5 { "You" } else { "Other" };
-        let (_, actions) = bench.deliver(who, id(n), true, 1, text("go"));
-        bench.settle(actions);
+        let organisation = if n < 5 { "You" } else { "Other" };
+        let (_, actions) = harness.deliver(organisation, id(n), true, 1, text("go"));
+        harness.settle(actions);
     }
-    assert_eq!((bench.machine.len(), bench.machine.held()), (0, 0));
-    let ended = bench.steps.iter().filter(|step| step.outcome.is_some());
+    assert_eq!((harness.machine.len(), harness.machine.held()), (0, 0));
+    let ended = harness.steps.iter().filter(|step| step.outcome.is_some());
     assert_eq!(ended.count(), 7);
 }
 
-/// A peer with a long queue of sessions does not keep the few of others waiting until all of its own are done.
+/// A peer with many queued sessions does not starve other peers.
 #[test]
-fn places_go_to_the_peer_that_has_the_fewest() {
-    let mut bench = Bench::new();
+fn free_slot_goes_to_peer_with_fewest() {
+    let mut harness = Harness::new();
     let id = |n: u8| SessionId::from_bytes([n; 16]);
     for n in 0..20 {
-        let (_, actions) = bench.deliver("You", id(n), true, 0, initiate(&[Op::Receive(0)]));
-        bench.settle(actions);
+        let (_, actions) = harness.deliver("You", id(n), true, 0, initiate(&[Op::Receive(0)]));
+        harness.settle(actions);
     }
     for n in 20..22 {
-        let (_, actions) = bench.deliver("Other", id(n), true, 0, initiate(&[Op::Receive(0)]));
-        bench.settle(actions);
+        let (_, actions) = harness.deliver("Other", id(n), true, 0, initiate(&[Op::Receive(0)]));
+        harness.settle(actions);
     }
-    let answering = |bench: &Bench, who: &str| {
-        let views = bench.machine.views();
-        views.filter(|view| view.peers.contains(&name(who))).count()
+    let responders = |harness: &Harness, organisation: &str| {
+        let views = harness.machine.views();
+        views
+            .filter(|view| view.peers.contains(&name(organisation)))
+            .count()
     };
     assert_eq!(
-        (answering(&bench, "You"), answering(&bench, "Other")),
+        (responders(&harness, "You"), responders(&harness, "Other")),
         (2, 1)
     );
-    let (_, actions) = bench.deliver("Other", id(20), true, 1, text("go"));
-    bench.settle(actions);
+    let (_, actions) = harness.deliver("Other", id(20), true, 1, text("go"));
+    harness.settle(actions);
     assert_eq!(
-        (answering(&bench, "You"), answering(&bench, "Other")),
+        (responders(&harness, "You"), responders(&harness, "Other")),
         (2, 1),
-        "the place goes to the one who has none, however many of the other wait"
+        "the slot goes to the peer that has none, however many sessions the other has queued"
     );
 }
 
-/// The node's own checks find their places when clients and peers have taken all others.
+/// The node's self-checks can start even if clients and peers occupy all other slots.
 #[test]
-fn the_nodes_own_checks_have_places_of_their_own() {
-    let mut bench = Bench::new();
+fn system_flows_have_reserved_slots() {
+    let mut harness = Harness::new();
     for n in 1..=LIMITS.flows {
-        let (_, actions) = bench.start(n as u8, &[Op::Sleep(Duration::MAX)]);
-        bench.settle(actions);
+        let (_, actions) = harness.start(n as u8, &[Op::Sleep(Duration::MAX)]);
+        harness.settle(actions);
     }
-    let check = |bench: &Bench, class| bench.machine.check_start(class, r#"{"ops":[]}"#);
-    assert!(check(&bench, "bench.Script").is_err());
-    let system = bench.machine.check_start("quorate.SelfCheck", "{}");
-    // The bench has no such flow; what is refused is not the place.
+    let check = |harness: &Harness, class| harness.machine.check_start(class, r#"{"ops":[]}"#);
+    assert!(check(&harness, "bench.Script").is_err());
+    let system = harness.machine.check_start("quorate.SelfCheck", "{}");
+    // The harness has no such flow. The start fails for that reason, not for lack of a slot.
     assert!(
-        matches!(system, Err(StartRefused::UnknownFlow { .. })),
+        matches!(system, Err(FlowStartError::UnknownFlow { .. })),
         "{system:?}"
     );
 }
 
 #[test]
-fn what_is_known_by_its_number_is_asked_for_only_when_the_number_is_durable() {
+fn idempotency_key_is_durable_before_request() {
     for (op, name) in [(Op::Lock, "lock"), (Op::Effect, "effect")] {
-        let mut bench = Bench::new();
-        let (_, actions) = bench.start(1, &[Op::Entropy, op]);
+        let mut harness = Harness::new();
+        let (_, actions) = harness.start(1, &[Op::Entropy, op]);
         assert_eq!(only_commit(&actions).entries.len(), 1, "{name}");
-        let actions = bench.settle(actions);
+        let actions = harness.settle(actions);
         assert_eq!(only_request(&actions).0, 1);
     }
-    // What has been recorded is durable before the store is asked about it.
-    let mut bench = Bench::new();
-    let (_, actions) = bench.start(1, &[Op::Record, Op::Query]);
+    // Recorded transactions are durable before the flow queries the store.
+    let mut harness = Harness::new();
+    let (_, actions) = harness.start(1, &[Op::Record, Op::Query]);
     assert_eq!(only_commit(&actions).recordings.len(), 1);
-    let (_, actions) = bench.start(2, &[Op::Now, Op::Query]);
+    let (_, actions) = harness.start(2, &[Op::Now, Op::Query]);
     assert!(matches!(only_request(&actions).1, HostRequest::Query(_)));
 }
 
-/// The store keeps it as text, which is not made of all characters that a peer may have sent.
+/// The store keeps the progress step as text, which cannot hold every character that a peer may
+/// send.
 #[test]
-fn a_step_has_a_printable_name() {
+fn progress_step_is_sanitised() {
     let step = Op::Progress("paid\0 by\u{1b} You".into());
-    let (_, actions) = Bench::new().start(1, &[step]);
+    let (_, actions) = Harness::new().start(1, &[step]);
     let progress = &only_commit(&actions).progress;
     assert_eq!(progress.as_deref(), Some("paid by You"));
 }
 
 #[test]
-fn what_is_recorded_stays_recorded_when_the_flow_fails() {
-    let mut bench = Bench::new();
-    let (_, actions) = bench.start(1, &[Op::Record, Op::Fail("after all".into())]);
+fn recordings_survive_flow_failure() {
+    let mut harness = Harness::new();
+    let (_, actions) = harness.start(1, &[Op::Record, Op::Fail("after all".into())]);
     let step = only_commit(&actions);
     assert_eq!(step.status, FlowStatus::Failed);
     assert_eq!(step.recordings.len(), 1);
@@ -923,158 +986,167 @@ fn what_is_recorded_stays_recorded_when_the_flow_fails() {
 
 #[test]
 fn an_endless_sleep_survives_a_restart() {
-    let mut bench = Bench::new();
-    let (flow, actions) = bench.start(1, &[Op::Sleep(Duration::MAX)]);
-    bench.settle(actions);
-    let mut bench = bench.restarted();
-    assert_eq!(bench.restore(flow), []);
+    let mut harness = Harness::new();
+    let (flow, actions) = harness.start(1, &[Op::Sleep(Duration::MAX)]);
+    harness.settle(actions);
+    let mut harness = harness.restarted();
+    assert_eq!(harness.restore(flow), []);
     assert_eq!(
-        bench.machine.view(flow).map(|view| view.status),
+        harness.machine.view(flow).map(|view| view.status),
         Some(FlowStatus::Suspended)
     );
 }
 
 #[test]
-fn a_restart_does_not_lengthen_a_wait() {
+fn restart_does_not_extend_timeout() {
     let ops = [
         Op::Open("You".into()),
         Op::Send(0, "hello".into()),
         Op::ReceiveWithin(0, 1_000),
     ];
-    let mut bench = Bench::new();
-    let (flow, actions) = bench.start(1, &ops);
-    bench.settle(actions);
-    let due = bench.machine.next_wakeup();
-    bench.now = bench.now + Duration::from_millis(600);
-    // A stay in the hospital or a pause does not either.
-    let actions = bench.handle(Event::Pause { flow });
-    bench.settle(actions);
-    assert_eq!(bench.machine.next_wakeup(), None);
-    bench.handle(Event::Retry { flow });
-    let actions = bench.restore(flow);
-    bench.settle(actions);
-    assert_eq!(bench.machine.next_wakeup(), due);
-    let mut bench = bench.restarted();
-    bench.restore(flow);
-    assert_eq!(bench.machine.next_wakeup(), due);
-    bench.now = due.expect("a deadline");
-    let actions = bench.handle(Event::Tick);
-    bench.settle(actions);
-    assert!(bench.result(flow)[2].contains("did not answer within 1000 ms"));
-    assert_eq!(bench.machine.next_wakeup(), None);
+    let mut harness = Harness::new();
+    let (flow, actions) = harness.start(1, &ops);
+    harness.settle(actions);
+    let due = harness.machine.next_wakeup();
+    harness.now = harness.now + Duration::from_millis(600);
+    // Pausing or hospitalising a flow does not extend its timeout either.
+    let actions = harness.handle(Event::Pause { flow });
+    harness.settle(actions);
+    assert_eq!(harness.machine.next_wakeup(), None);
+    harness.handle(Event::Retry { flow });
+    let actions = harness.restore(flow);
+    harness.settle(actions);
+    assert_eq!(harness.machine.next_wakeup(), due);
+    let mut harness = harness.restarted();
+    harness.restore(flow);
+    assert_eq!(harness.machine.next_wakeup(), due);
+    harness.now = due.expect("a deadline");
+    let actions = harness.handle(Event::Tick);
+    harness.settle(actions);
+    assert!(harness.result(flow)[2].contains("did not respond within 1000 ms"));
+    assert_eq!(harness.machine.next_wakeup(), None);
 }
 
-/// The node was down for longer than its flows wanted to wait, and had received one of the answers before.
+/// The node was down for longer than its flows' timeouts, and one response was already in its
+/// inbox.
 #[test]
-fn an_answer_that_had_come_is_heard_whatever_the_time_is_now() {
-    let mut bench = Bench::new();
+fn stored_response_wins_over_expired_timeout() {
+    let mut harness = Harness::new();
     let ops = [
         Op::Open("You".into()),
         Op::Send(0, "hello".into()),
         Op::ReceiveWithin(0, 1_000),
     ];
     let [answered, alone] = [1, 2].map(|id| {
-        let (flow, actions) = bench.start(id, &ops);
-        bench.settle(actions);
+        let (flow, actions) = harness.start(id, &ops);
+        harness.settle(actions);
         flow
     });
-    let mut bench = bench.restarted();
-    bench.machine.set_taking_up(true);
-    bench.now = bench.now + Duration::from_secs(60);
+    let mut harness = harness.restarted();
+    harness.machine.set_replaying_inbox(true);
+    harness.now = harness.now + Duration::from_secs(60);
     for flow in [answered, alone] {
-        assert_eq!(bench.restore(flow), []);
+        assert_eq!(harness.restore(flow), []);
     }
-    assert_eq!(bench.machine.next_wakeup(), None);
-    assert_eq!(bench.handle(Event::Tick), []);
-    let (_, actions) = bench.deliver("You", session(answered), false, 0, text("one"));
-    bench.settle(actions);
-    assert_eq!(bench.result(answered)[2], "one");
-    bench.machine.set_taking_up(false);
-    let actions = bench.handle(Event::Tick);
-    bench.settle(actions);
-    assert!(bench.result(alone)[2].contains("did not answer within 1000 ms"));
+    assert_eq!(harness.machine.next_wakeup(), None);
+    assert_eq!(harness.handle(Event::Tick), []);
+    let (_, actions) = harness.deliver("You", session(answered), false, 0, text("one"));
+    harness.settle(actions);
+    assert_eq!(harness.result(answered)[2], "one");
+    harness.machine.set_replaying_inbox(false);
+    let actions = harness.handle(Event::Tick);
+    harness.settle(actions);
+    assert!(harness.result(alone)[2].contains("did not respond within 1000 ms"));
 }
 
 #[test]
-fn flows_that_wake_up_together_leave_others_their_turn() {
-    let (mut bench, second) = (Bench::new(), Duration::from_secs(1));
+fn simultaneous_timers_span_several_ticks() {
+    let (mut harness, second) = (Harness::new(), Duration::from_secs(1));
     for id in 0..200 {
-        let (_, actions) = bench.start(id, &[Op::Sleep(second)]);
-        bench.settle(actions);
+        let (_, actions) = harness.start(id, &[Op::Sleep(second)]);
+        harness.settle(actions);
     }
-    bench.now = bench.now + second;
+    harness.now = harness.now + second;
     let mut ticks = 0;
-    while !bench.machine.is_empty() {
-        let due = bench.machine.next_wakeup();
-        assert!(due.is_some_and(|at| at <= bench.now), "{due:?}");
-        let actions = bench.handle(Event::Tick);
-        bench.settle(actions);
+    while !harness.machine.is_empty() {
+        let due = harness.machine.next_wakeup();
+        assert!(due.is_some_and(|at| at <= harness.now), "{due:?}");
+        let actions = harness.handle(Event::Tick);
+        harness.settle(actions);
         ticks += 1;
     }
     assert!(ticks > 1);
 }
 
 #[test]
-fn a_request_that_fails_for_now_is_repeated_and_then_cared_for() {
-    let mut bench = Bench::new();
-    let (flow, mut actions) = bench.start(1, &[Op::Query]);
-    let since = bench.now;
+fn transient_failure_is_retried_then_hospitalised() {
+    let mut harness = Harness::new();
+    let (flow, mut actions) = harness.start(1, &[Op::Query]);
+    let since = harness.now;
     for failures in 1..=2 {
         let (sequence, _) = only_request(&actions);
         let result = Err(HostError::Transient("no database".into()));
         assert_eq!(
-            bench.handle(Event::HostResult {
+            harness.handle(Event::HostResult {
                 flow,
                 sequence,
                 result
             }),
             []
         );
-        let next_attempt = bench.machine.next_wakeup();
-        let setback = |next_attempt| Setback {
+        let next_attempt = harness.machine.next_wakeup();
+        let transient_failure = |next_attempt| TransientFailure {
             operation: "query",
             reason: "no database".to_owned(),
             failures,
             since,
             next_attempt,
         };
-        let told = |bench: &Bench| bench.machine.view(flow).and_then(|view| view.setback);
-        assert_eq!(told(&bench), Some(setback(next_attempt)));
-        bench.now = next_attempt.expect("another attempt");
-        actions = bench.handle(Event::Tick);
-        assert_eq!(told(&bench), Some(setback(None)));
+        let observed = |harness: &Harness| {
+            harness
+                .machine
+                .view(flow)
+                .and_then(|view| view.transient_failure)
+        };
+        assert_eq!(observed(&harness), Some(transient_failure(next_attempt)));
+        harness.now = next_attempt.expect("another attempt");
+        actions = harness.handle(Event::Tick);
+        assert_eq!(observed(&harness), Some(transient_failure(None)));
     }
     let (sequence, _) = only_request(&actions);
-    let actions = bench.handle(Event::HostResult {
+    let actions = harness.handle(Event::HostResult {
         flow,
         sequence,
         result: Err(HostError::Transient("no database".into())),
     });
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
-    let view = bench.machine.view(flow).expect("in the hospital");
-    assert_eq!(view.setback, None);
-    assert_eq!(view.ailment.as_deref(), Some("no database (tried 3 times)"));
-    bench.settle(actions);
-    assert_eq!(bench.machine.next_wakeup(), None);
+    let view = harness.machine.view(flow).expect("in the hospital");
+    assert_eq!(view.transient_failure, None);
+    assert_eq!(
+        view.hospital_reason.as_deref(),
+        Some("no database (tried 3 times)")
+    );
+    harness.settle(actions);
+    assert_eq!(harness.machine.next_wakeup(), None);
 }
 
 #[test]
-fn code_that_panics_harms_its_own_flow_only() {
-    let mut bench = Bench::new();
-    let (well, id) = talking(&mut bench);
-    let (ill, actions) = bench.start(2, &[Op::Now, Op::Panic("index out of bounds".into())]);
+fn panic_affects_only_its_flow() {
+    let mut harness = Harness::new();
+    let (healthy, id) = start_chat(&mut harness);
+    let (failing, actions) = harness.start(2, &[Op::Now, Op::Panic("index out of bounds".into())]);
     assert_eq!(only_commit(&actions).entries, []);
-    bench.settle(actions);
-    let view = bench.machine.view(ill).expect("in the hospital");
+    harness.settle(actions);
+    let view = harness.machine.view(failing).expect("in the hospital");
     assert_eq!(
-        view.ailment.as_deref(),
-        Some("its code panicked: index out of bounds")
+        view.hospital_reason.as_deref(),
+        Some("the flow's code panicked: index out of bounds")
     );
     for (sequence, word) in ["one", "two"].into_iter().enumerate() {
-        let (_, actions) = bench.deliver("You", id, false, sequence as u64, text(word));
-        bench.settle(actions);
+        let (_, actions) = harness.deliver("You", id, false, sequence as u64, text(word));
+        harness.settle(actions);
     }
-    assert_eq!(bench.result(well)[2..], ["one", "two"]);
+    assert_eq!(harness.result(healthy)[2..], ["one", "two"]);
 }
 
 /// Another version of the same flow.
@@ -1112,58 +1184,58 @@ impl App for Upgrade {
 }
 
 #[test]
-fn code_that_has_changed_is_noticed() {
+fn changed_flow_code_is_detected() {
     let second = Duration::from_secs(1);
     let cases = [
         (
             vec![Op::Entropy, Op::Sleep(second)],
-            "has 'entropy' and its code now asks for 'now'",
+            "as 'entropy', but its code now requests 'now'",
         ),
         (
             vec![Op::Now, Op::Now, Op::Sleep(second)],
-            "now ends where its journal has 1 more",
+            "finished although its journal has 1 more",
         ),
     ];
     for (ops, expected) in cases {
-        let mut bench = Bench::new();
-        let (flow, actions) = bench.start(1, &ops);
-        bench.settle(actions);
+        let mut harness = Harness::new();
+        let (flow, actions) = harness.start(1, &ops);
+        harness.settle(actions);
         let mut registry = FlowRegistry::new();
         registry.install(&Upgrade).expect("one application");
-        let mut changed = bench.restarted_with(registry);
+        let mut changed = harness.restarted_with(registry);
         let actions = changed.restore(flow);
         assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
         let view = changed.machine.view(flow).expect("in the hospital");
-        let why = view.ailment.expect("a reason");
+        let reason = view.hospital_reason.expect("a reason");
         assert!(
-            why.contains("not deterministic") && why.contains(expected),
-            "{why}"
+            reason.contains("not deterministic") && reason.contains(expected),
+            "{reason}"
         );
         changed.settle(actions);
-        // The old version brings it to its end.
-        let mut bench = changed.restarted();
-        let actions = bench.restore(flow);
-        bench.settle(actions);
-        bench.now = bench.now + second;
-        let actions = bench.handle(Event::Tick);
-        bench.settle(actions);
-        assert_eq!(bench.result(flow).len(), ops.len());
+        // The flow completes once the old version is installed again.
+        let mut harness = changed.restarted();
+        let actions = harness.restore(flow);
+        harness.settle(actions);
+        harness.now = harness.now + second;
+        let actions = harness.handle(Event::Tick);
+        harness.settle(actions);
+        assert_eq!(harness.result(flow).len(), ops.len());
     }
 }
 
-/// Arguments that the code which reads them cannot digest.
+/// A flow whose arguments panic during deserialisation.
 #[derive(Serialize, Deserialize)]
 #[serde(from = "serde_json::Value")]
-struct Indigestible {}
+struct PanickingArguments {}
 
-impl From<serde_json::Value> for Indigestible {
+impl From<serde_json::Value> for PanickingArguments {
     fn from(arguments: serde_json::Value) -> Self {
-        assert!(arguments.is_null(), "more than there is");
+        assert!(arguments.is_null(), "unexpected arguments");
         Self {}
     }
 }
 
-impl Flow for Indigestible {
+impl Flow for PanickingArguments {
     const NAME: &'static str = "bench.Script";
     type Output = ();
 
@@ -1173,37 +1245,39 @@ impl Flow for Indigestible {
 }
 
 #[test]
-fn what_is_wrong_with_arguments_is_said_in_words() {
-    let refused = Bench::new().machine.check_start("bench.Script", "{}");
-    let refused = refused.expect_err("there are none").to_string();
+fn invalid_arguments_are_explained() {
+    let rejection = Harness::new().machine.check_start("bench.Script", "{}");
+    let rejection = rejection
+        .expect_err("the arguments are missing")
+        .to_string();
     assert_eq!(
-        refused,
-        "arguments of flow bench.Script: missing field `ops`"
+        rejection,
+        "invalid arguments for flow bench.Script: missing field `ops`"
     );
 }
 
 #[test]
-fn arguments_over_which_code_panics_harm_their_own_flow_only() {
-    let mut bench = Bench::new();
-    let (flow, actions) = bench.start(1, &[Op::Sleep(Duration::MAX)]);
-    bench.settle(actions);
+fn argument_panic_affects_only_its_flow() {
+    let mut harness = Harness::new();
+    let (flow, actions) = harness.start(1, &[Op::Sleep(Duration::MAX)]);
+    harness.settle(actions);
     let mut registry = FlowRegistry::new();
-    registry.flow::<Indigestible>();
-    let mut bench = bench.restarted_with(registry);
-    let refused = bench.machine.check_start("bench.Script", "{}");
-    let refused = refused.expect_err("it cannot be read").to_string();
+    registry.flow::<PanickingArguments>();
+    let mut harness = harness.restarted_with(registry);
+    let rejection = harness.machine.check_start("bench.Script", "{}");
+    let rejection = rejection.expect_err("deserialisation panics").to_string();
     assert!(
-        refused.contains("panicked: more than there is"),
-        "{refused}"
+        rejection.contains("panicked: unexpected arguments"),
+        "{rejection}"
     );
-    // A flow that the release before has begun.
-    let actions = bench.restore(flow);
+    // A flow that the previous release started is hospitalised.
+    let actions = harness.restore(flow);
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
 }
 
 #[test]
-fn time_does_not_run_backwards_on_the_machine_that_takes_over() {
-    let mut bench = Bench::new();
+fn flow_time_is_monotonic_across_failover() {
+    let mut harness = Harness::new();
     let ops = [
         Op::Open("You".into()),
         Op::Now,
@@ -1211,32 +1285,35 @@ fn time_does_not_run_backwards_on_the_machine_that_takes_over() {
         Op::Now,
         Op::Sleep(Duration::from_secs(5)),
     ];
-    let (flow, actions) = bench.start(1, &ops);
-    bench.settle(actions);
-    let began = bench.now;
-    let mut bench = bench.restarted();
-    bench.now = began - Duration::from_secs(3_600);
-    bench.restore(flow);
-    let (_, actions) = bench.deliver("You", session(flow), false, 0, text("one"));
-    bench.settle(actions);
-    let due = began + Duration::from_secs(5);
-    assert_eq!(bench.machine.next_wakeup(), Some(due));
-    bench.now = due;
-    let actions = bench.handle(Event::Tick);
-    bench.settle(actions);
-    assert_eq!(bench.result(flow)[3], format!("{:?}", Ok::<_, ()>(began)));
+    let (flow, actions) = harness.start(1, &ops);
+    harness.settle(actions);
+    let started = harness.now;
+    let mut harness = harness.restarted();
+    harness.now = started - Duration::from_secs(3_600);
+    harness.restore(flow);
+    let (_, actions) = harness.deliver("You", session(flow), false, 0, text("one"));
+    harness.settle(actions);
+    let due = started + Duration::from_secs(5);
+    assert_eq!(harness.machine.next_wakeup(), Some(due));
+    harness.now = due;
+    let actions = harness.handle(Event::Tick);
+    harness.settle(actions);
+    assert_eq!(
+        harness.result(flow)[3],
+        format!("{:?}", Ok::<_, ()>(started))
+    );
 }
 
 #[test]
-fn flows_that_nobody_answers_are_told_so() {
-    let mut bench = Bench::new();
+fn session_without_responder_is_rejected() {
+    let mut harness = Harness::new();
     let body = SessionMessage::Initiate {
         flow: "other.Flow".into(),
         app_version: 1,
         first: None,
     };
     let id = SessionId::from_bytes([3; 16]);
-    let (mail, actions) = bench.deliver("You", id, true, 0, body);
+    let (inbox_id, actions) = harness.deliver("You", id, true, 0, body);
     let [
         Action::Discard {
             inbox,
@@ -1246,10 +1323,10 @@ fn flows_that_nobody_answers_are_told_so() {
     else {
         panic!("{actions:?}");
     };
-    assert_eq!(*inbox, mail);
+    assert_eq!(*inbox, inbox_id);
     assert_eq!((&reply.recipient, reply.sequence), (&name("You"), 0));
     let SessionMessage::Reject { reason } = &reply.body else {
         panic!("{reply:?}");
     };
-    assert!(reason.contains("no application here answers the flow 'other.Flow'"));
+    assert!(reason.contains("no responder for the flow 'other.Flow' is installed"));
 }

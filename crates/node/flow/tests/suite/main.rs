@@ -1,9 +1,10 @@
-//! The machine by hand, and the bytes that outlive this program. (Its simulation is a target of its own.)
+//! Step-by-step tests of the flow machine and golden tests of its formats. The simulation is a
+//! separate test target.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "all of this is tests, their helpers included"
+    reason = "this crate contains only tests and their helpers"
 )]
 
 mod bench;

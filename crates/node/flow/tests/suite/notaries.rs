@@ -1,42 +1,43 @@
-//! A flow that asks a notary of several nodes: one after the other, and the first answer counts.
+//! Failover between the workers of a notary: the flow tries each in turn and uses the first
+//! response.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::bench::{Bench, Op, key, name, only_request, transaction};
+use crate::bench::{Harness, Op, key, name, only_request, transaction};
 use quorate_flow::{
     Action, Event, FlowId, HostRequest, Reply, SessionId, SessionMessage, StepCommit,
 };
 use quorate_identity::X500Name;
-use quorate_ledger::{NotarisationAnswer, NotarisationRequest, sign_transaction};
+use quorate_ledger::{NotarisationRequest, NotarisationResponse, sign_transaction};
 
-/// The notary's nodes from now on.
-fn provided_by(bench: &mut Bench, nodes: &[&str]) {
-    let mut surroundings = Bench::surroundings();
+/// Sets the nodes that provide the notary service.
+fn set_notary_workers(harness: &mut Harness, nodes: &[&str]) {
+    let mut network_view = Harness::network_view();
     let nodes = nodes.iter().map(|node| name(node)).collect();
-    surroundings.providers.insert(name("Notary"), nodes);
-    bench.machine.set_surroundings(Arc::new(surroundings));
+    network_view.providers.insert(name("Notary"), nodes);
+    harness.machine.set_network_view(Arc::new(network_view));
 }
 
-/// A flow that has asked the notary.
-fn asking(bench: &mut Bench) -> FlowId {
-    let (flow, actions) = bench.start(1, &[Op::Notarise]);
+/// Starts a flow that has sent a notarisation request.
+fn start_notarisation(harness: &mut Harness) -> FlowId {
+    let (flow, actions) = harness.start(1, &[Op::Notarise]);
     let (sequence, request) = only_request(&actions);
     assert!(matches!(request, HostRequest::SignNotarisation { .. }));
-    let request = NotarisationRequest::of(transaction().wire());
+    let request = NotarisationRequest::for_transaction(transaction().wire());
     let signature = request.sign(&key("Me"));
     let result = Ok(Reply::RequestSignature(signature));
-    let actions = bench.handle(Event::HostResult {
+    let actions = harness.handle(Event::HostResult {
         flow,
         sequence,
         result,
     });
-    assert_eq!(bench.settle(actions), []);
+    assert_eq!(harness.settle(actions), []);
     flow
 }
 
-/// Whom a step asks to open which session.
-fn asked(step: &StepCommit) -> Vec<(X500Name, SessionId)> {
+/// Returns the recipient and session of each notarisation request in a step.
+fn notary_requests(step: &StepCommit) -> Vec<(X500Name, SessionId)> {
     let opened = step.outgoing.iter().filter(|envelope| {
         matches!(&envelope.body, SessionMessage::Initiate { flow, .. } if flow == "quorate.Notarise")
     });
@@ -45,118 +46,128 @@ fn asked(step: &StepCommit) -> Vec<(X500Name, SessionId)> {
         .collect()
 }
 
-fn everybody_asked(bench: &Bench) -> Vec<(X500Name, SessionId)> {
-    bench.steps.iter().flat_map(asked).collect()
+fn all_notary_requests(harness: &Harness) -> Vec<(X500Name, SessionId)> {
+    harness.steps.iter().flat_map(notary_requests).collect()
 }
 
-/// Lets the wait end, and returns how long it was.
-fn wait_in_vain(bench: &mut Bench) -> Duration {
-    let due = bench.machine.next_wakeup().expect("a limited wait");
-    let waited = due.since(bench.now);
-    bench.now = due;
-    let actions = bench.handle(Event::Tick);
-    assert_eq!(bench.settle(actions), []);
+/// Advances the clock to the next timeout, and returns the elapsed time.
+fn expire_timeout(harness: &mut Harness) -> Duration {
+    let due = harness.machine.next_wakeup().expect("a timeout is pending");
+    let waited = due.since(harness.now);
+    harness.now = due;
+    let actions = harness.handle(Event::Tick);
+    assert_eq!(harness.settle(actions), []);
     waited
 }
 
-fn answer(bench: &mut Bench, from: &X500Name, session: SessionId) -> Vec<Action> {
+fn deliver_signature(harness: &mut Harness, from: &X500Name, session: SessionId) -> Vec<Action> {
     let signature = sign_transaction(&key("Notary"), &transaction().id());
     let body = SessionMessage::Data {
-        payload: NotarisationAnswer::Signed(vec![signature]).encode(),
+        payload: NotarisationResponse::Signed(vec![signature]).encode(),
         last: true,
     };
-    let (_, actions) = bench.deliver(from.organisation(), session, false, 0, body);
+    let (_, actions) = harness.deliver(from.organisation(), session, false, 0, body);
     actions
 }
 
 #[test]
-fn waits_grow_and_survive_restarts() {
-    let mut bench = Bench::new();
-    provided_by(&mut bench, &["You", "Other"]);
-    let flow = asking(&mut bench);
+fn backoff_grows_and_survives_restarts() {
+    let mut harness = Harness::new();
+    set_notary_workers(&mut harness, &["You", "Other"]);
+    let flow = start_notarisation(&mut harness);
     let mut longest = 30.0;
     for round in 1..=9 {
-        let before = bench.machine.next_wakeup();
-        // A restart neither lengthens the wait nor asks again.
-        bench = bench.restarted();
-        provided_by(&mut bench, &["You", "Other"]);
-        bench.restore(flow);
-        assert_eq!(bench.machine.next_wakeup(), before);
-        let waited = wait_in_vain(&mut bench).as_secs_f64();
+        let before = harness.machine.next_wakeup();
+        // A restart neither extends the timeout nor resends the request.
+        harness = harness.restarted();
+        set_notary_workers(&mut harness, &["You", "Other"]);
+        harness.restore(flow);
+        assert_eq!(harness.machine.next_wakeup(), before);
+        let waited = expire_timeout(&mut harness).as_secs_f64();
         assert!(
             (longest..=longest * 1.5).contains(&waited),
             "{round}: {waited}"
         );
-        // After six times the waits grow no more.
+        // The timeout stops growing after six increases.
         longest = if round < 7 {
             30.0 * 1.8_f64.powi(round)
         } else {
             longest
         };
-        assert_eq!(asked(bench.steps.last().unwrap()).len(), 1, "{round}");
+        assert_eq!(
+            notary_requests(harness.steps.last().unwrap()).len(),
+            1,
+            "{round}"
+        );
     }
 }
 
 #[test]
-fn the_next_node_is_asked_and_the_first_answer_counts() {
-    let mut bench = Bench::new();
-    provided_by(&mut bench, &["You", "Other"]);
-    let flow = asking(&mut bench);
-    wait_in_vain(&mut bench);
-    wait_in_vain(&mut bench);
-    let requests = everybody_asked(&bench);
+fn failover_accepts_first_response() {
+    let mut harness = Harness::new();
+    set_notary_workers(&mut harness, &["You", "Other"]);
+    let flow = start_notarisation(&mut harness);
+    expire_timeout(&mut harness);
+    expire_timeout(&mut harness);
+    let requests = all_notary_requests(&harness);
     assert_eq!(requests.len(), 3);
-    assert_ne!(requests[0].0, requests[1].0, "the next one is asked");
-    assert_eq!(requests[0].0, requests[2].0, "and then the first again");
-    // The second one answers, although the third was asked meanwhile.
+    assert_ne!(
+        requests[0].0, requests[1].0,
+        "the second request goes to the next worker"
+    );
+    assert_eq!(
+        requests[0].0, requests[2].0,
+        "the third request goes to the first worker again"
+    );
+    // The response to the second request is accepted after the third has been sent.
     let (from, session) = requests[1].clone();
-    let actions = answer(&mut bench, &from, session);
-    bench.settle(actions);
-    assert_eq!(bench.result(flow), ["Ok(1)"]);
-    assert!(bench.machine.is_empty());
+    let actions = deliver_signature(&mut harness, &from, session);
+    harness.settle(actions);
+    assert_eq!(harness.result(flow), ["Ok(1)"]);
+    assert!(harness.machine.is_empty());
 }
 
 #[test]
-fn a_notary_of_one_node_is_asked_once_until_there_is_another_one() {
-    let mut bench = Bench::new();
-    provided_by(&mut bench, &["You"]);
-    let flow = asking(&mut bench);
+fn single_worker_gets_one_request() {
+    let mut harness = Harness::new();
+    set_notary_workers(&mut harness, &["You"]);
+    let flow = start_notarisation(&mut harness);
     for _ in 0..4 {
-        wait_in_vain(&mut bench);
+        expire_timeout(&mut harness);
     }
     assert_eq!(
-        everybody_asked(&bench).len(),
+        all_notary_requests(&harness).len(),
         1,
-        "its queue has the request"
+        "the request is already in the worker's queue"
     );
-    provided_by(&mut bench, &["You", "Other"]);
-    wait_in_vain(&mut bench);
-    let requests = everybody_asked(&bench);
+    set_notary_workers(&mut harness, &["You", "Other"]);
+    expire_timeout(&mut harness);
+    let requests = all_notary_requests(&harness);
     assert_eq!(requests.len(), 2);
     let (from, session) = requests[1].clone();
-    let actions = answer(&mut bench, &from, session);
-    bench.settle(actions);
-    assert_eq!(bench.result(flow), ["Ok(1)"]);
+    let actions = deliver_signature(&mut harness, &from, session);
+    harness.settle(actions);
+    assert_eq!(harness.result(flow), ["Ok(1)"]);
 }
 
 #[test]
-fn one_node_that_refuses_to_talk_does_not_drown_the_answer_of_another() {
-    let mut bench = Bench::new();
-    provided_by(&mut bench, &["You", "Other"]);
-    let flow = asking(&mut bench);
-    wait_in_vain(&mut bench);
-    let requests = everybody_asked(&bench);
+fn rejection_by_one_worker_does_not_fail_flow() {
+    let mut harness = Harness::new();
+    set_notary_workers(&mut harness, &["You", "Other"]);
+    let flow = start_notarisation(&mut harness);
+    expire_timeout(&mut harness);
+    let requests = all_notary_requests(&harness);
     let (first, session) = requests[0].clone();
     let reason = "not today".to_owned();
     let body = SessionMessage::Reject { reason };
-    let (_, actions) = bench.deliver(first.organisation(), session, false, 0, body);
-    bench.settle(actions);
+    let (_, actions) = harness.deliver(first.organisation(), session, false, 0, body);
+    harness.settle(actions);
     assert!(
-        !bench.machine.is_empty(),
-        "the other one is still waited for"
+        !harness.machine.is_empty(),
+        "the flow still waits for the other worker"
     );
     let (second, session) = requests[1].clone();
-    let actions = answer(&mut bench, &second, session);
-    bench.settle(actions);
-    assert_eq!(bench.result(flow), ["Ok(1)"]);
+    let actions = deliver_signature(&mut harness, &second, session);
+    harness.settle(actions);
+    assert_eq!(harness.result(flow), ["Ok(1)"]);
 }

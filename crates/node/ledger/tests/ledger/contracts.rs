@@ -1,18 +1,18 @@
-//! Verification by contracts, and notary changes.
+//! Contract verification and notary changes.
 
 use std::sync::Arc;
 
 use quorate_identity::SecureHash;
 use quorate_ledger::{
-    Attachment, AttachmentId, BuildError, Command, Contract, ContractViolation, Contracts,
+    Attachment, AttachmentId, BuildError, Command, Contract, ContractRegistry, ContractViolation,
     LedgerTransaction, ResolutionError, StateAndRef, StateRef, TransactionBuilder,
     TransactionState, VerificationError, WireTransaction, notary_change,
 };
 
 use crate::sample::{CoinContract, coin, full, issue, key, party, payment};
 
-fn contracts() -> Contracts {
-    let mut contracts = Contracts::new();
+fn contracts() -> ContractRegistry {
+    let mut contracts = ContractRegistry::new();
     contracts.register(Arc::new(CoinContract)).unwrap();
     contracts
 }
@@ -39,35 +39,35 @@ fn pay(outputs: &[TransactionState], signer: &str) -> WireTransaction {
         .unwrap()
 }
 
-fn refusal(wire: WireTransaction) -> String {
+fn rejection_reason(wire: WireTransaction) -> String {
     match resolve(wire).verify(&contracts()) {
-        Err(VerificationError::Refused { source, .. }) => source.to_string(),
+        Err(VerificationError::ContractRejected { source, .. }) => source.to_string(),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn contracts_judge() {
+fn contracts_accept_and_reject() {
     assert_eq!(resolve(issue(5)).verify(&contracts()), Ok(()));
     assert_eq!(resolve(payment()).verify(&contracts()), Ok(()));
     assert_eq!(
-        refusal(pay(&[coin(101, "Bob")], "Alice")),
-        "coins are neither made nor lost"
+        rejection_reason(pay(&[coin(101, "Bob")], "Alice")),
+        "coins must be neither created nor destroyed"
     );
     assert_eq!(
-        refusal(pay(&[coin(100, "Bob")], "Bob")),
+        rejection_reason(pay(&[coin(100, "Bob")], "Bob")),
         "every owner signs"
     );
-    // An output that says it is a coin and is not.
+    // An output that has the coin type but invalid data.
     let broken = TransactionState {
         data: vec![1],
         ..coin(100, "Bob")
     };
-    assert!(refusal(pay(&[broken], "Alice")).contains("cannot be read"));
+    assert!(rejection_reason(pay(&[broken], "Alice")).contains("cannot decode the data"));
 }
 
 #[test]
-fn a_coin_of_another_contract_is_no_coin() {
+fn state_type_is_scoped_to_its_contract() {
     // The type's name alone does not make an output count as a coin, so the sum does not add up.
     let mut fake = coin(100, "Bob");
     fake.contract.name = "anything.Goes".into();
@@ -88,14 +88,14 @@ fn a_coin_of_another_contract_is_no_coin() {
     let tx = resolve(pay(&[fake], "Alice"));
     assert!(matches!(
         tx.verify(&contracts),
-        Err(VerificationError::Refused { .. })
+        Err(VerificationError::ContractRejected { .. })
     ));
 }
 
 #[test]
-fn unknown_contracts_and_other_code_are_named() {
+fn unknown_contract_or_code_is_reported() {
     let tx = resolve(payment());
-    let error = tx.verify(&Contracts::new()).unwrap_err();
+    let error = tx.verify(&ContractRegistry::new()).unwrap_err();
     assert_eq!(
         error,
         VerificationError::UnknownContract {
@@ -103,26 +103,26 @@ fn unknown_contracts_and_other_code_are_named() {
         }
     );
     let mut newer = coin(100, "Bob");
-    newer.contract.code = SecureHash::of(b"newer");
+    newer.contract.code = SecureHash::sha256(b"newer");
     let error = resolve(pay(&[newer], "Alice"))
         .verify(&contracts())
         .unwrap_err();
     assert!(
-        matches!(error, VerificationError::OtherCode { code, .. } if code == SecureHash::of(b"newer")),
+        matches!(error, VerificationError::CodeMismatch { code, .. } if code == SecureHash::sha256(b"newer")),
         "{error}"
     );
     assert!(contracts().register(Arc::new(CoinContract)).is_err());
 }
 
 #[test]
-fn what_is_not_at_hand_is_listed() {
+fn missing_dependencies_are_listed() {
     let unknown = LedgerTransaction::resolve(full(), |_| None, |_| None).unwrap_err();
     assert!(matches!(unknown, ResolutionError::States { missing, .. } if missing.len() == 5));
     let paper = AttachmentId::of(b"the contract on paper");
     let unknown =
         LedgerTransaction::resolve(full(), |_| Some(coin(1, "Bob")), |_| None).unwrap_err();
     assert!(matches!(unknown, ResolutionError::Attachments { missing, .. } if missing == [paper]));
-    // A lookup that answers with something else is not believed.
+    // An attachment that does not match the requested hash is rejected.
     let other = |_: &AttachmentId| Some(Attachment::new(b"something else".as_slice()).unwrap());
     assert!(LedgerTransaction::resolve(full(), |_| Some(coin(1, "Bob")), other).is_err());
     let paper =
@@ -132,7 +132,7 @@ fn what_is_not_at_hand_is_listed() {
 }
 
 #[test]
-fn inputs_of_another_notary_are_refused() {
+fn inputs_of_another_notary_are_rejected() {
     let stray = TransactionState {
         notary: party("Other"),
         ..coin(100, "Alice")
@@ -140,12 +140,12 @@ fn inputs_of_another_notary_are_refused() {
     let tx = LedgerTransaction::resolve(payment(), |_| Some(stray.clone()), |_| None).unwrap();
     assert!(matches!(
         tx.verify(&contracts()),
-        Err(VerificationError::ForeignNotary { .. })
+        Err(VerificationError::NotaryMismatch { .. })
     ));
 }
 
 #[test]
-fn a_notary_change_changes_the_notary_and_nothing_else() {
+fn notary_change_alters_only_the_notary() {
     let issued = issue(100);
     let from = issued.output(0).unwrap();
     let wire = notary_change::build(std::slice::from_ref(&from), &party("Other"), [5; 32]).unwrap();
@@ -162,9 +162,9 @@ fn a_notary_change_changes_the_notary_and_nothing_else() {
     assert_eq!(wire.required_signers(), signers.into());
     assert_eq!(WireTransaction::decode(&wire.encode()).unwrap(), wire);
     assert_eq!(
-        resolve(wire).verify(&Contracts::new()),
+        resolve(wire).verify(&ContractRegistry::new()),
         Ok(()),
-        "no contract is asked"
+        "no contract is run"
     );
 
     let change = |output: TransactionState, signer: &str| {
@@ -181,15 +181,15 @@ fn a_notary_change_changes_the_notary_and_nothing_else() {
         notary: party("Other"),
         ..state
     };
-    let refused = |wire| resolve(wire).verify(&Contracts::new()).unwrap_err();
+    let rejection = |wire| resolve(wire).verify(&ContractRegistry::new()).unwrap_err();
     let stolen = change(moved(coin(100, "Bob")), "Alice").unwrap();
     assert!(matches!(
-        refused(stolen),
+        rejection(stolen),
         VerificationError::NotaryChange(_)
     ));
     let unsigned = change(moved(coin(100, "Alice")), "Bob").unwrap();
     assert!(matches!(
-        refused(unsigned),
+        rejection(unsigned),
         VerificationError::NotaryChange(_)
     ));
     assert!(matches!(
@@ -201,7 +201,8 @@ fn a_notary_change_changes_the_notary_and_nothing_else() {
     let other = StateAndRef::new(moved(coin(1, "Bob")), StateRef::new(issued.id(), 9));
     assert!(notary_change::build(&[from.clone(), other], &party("Third"), [0; 32]).is_err());
 
-    // The command cannot hide among others to escape from contracts.
+    // A notary change command cannot be combined with other commands to bypass contract
+    // verification.
     let smuggled = TransactionBuilder::new(party("Notary"))
         .add_input(from.reference)
         .add_output(moved(coin(100, "Bob")))

@@ -1,10 +1,10 @@
-//! The bytes that are stored, sent, hashed and signed, as they have been since version 1. If one of these tests fails,
-//! the change breaks ledgers that exist: add a version beside the old one instead.
+//! Golden tests for the bytes that are stored, sent, hashed and signed. A failure means that the
+//! change breaks existing ledgers: add a new format version instead.
 
 use quorate_identity::{CertificatePath, Identity, Party, PublicKey, Signature, X500Name};
 use quorate_ledger::{
-    Component, FilteredTransaction, NotarisationAnswer, NotarisationMessage, NotarisationPayload,
-    NotarisationRequest, NotaryError, SignatureMetadata, SignedTransaction, Timestamp,
+    Component, FilteredTransaction, NotarisationMessage, NotarisationPayload, NotarisationRequest,
+    NotarisationResponse, NotaryError, SignatureMetadata, SignedTransaction, Timestamp,
     TransactionSignature, TxId, WireTransaction,
     network::{
         NetworkParameters, NodeInfo, NotaryInfo, ParametersUpdate, SignedNetworkParameters,
@@ -15,7 +15,7 @@ use quorate_ledger::{
 
 use crate::sample::{coin, full, issue, key, party, payment, signed};
 
-/// Bytes as lines of hexadecimal digits.
+/// Formats bytes as lines of hexadecimal digits.
 fn dump(bytes: &[u8]) -> String {
     bytes
         .chunks(32)
@@ -69,12 +69,12 @@ fn batch_signature() {
 }
 
 #[test]
-fn p256_signatures_of_the_past_still_hold() {
-    // ECDSA draws randomness, so this one was made once and kept.
+fn stored_p256_signature_verifies() {
+    // ECDSA signatures are randomised, so this one was generated once and stored.
     let public: PublicKey = P256_KEY.parse().unwrap();
     let signature = TransactionSignature {
         signature: Signature::from_bytes(&hex::decode(P256_SIGNATURE).unwrap()).unwrap(),
-        metadata: SignatureMetadata::of(public.scheme()),
+        metadata: SignatureMetadata::for_scheme(public.scheme()),
         by: public,
         proof: None,
     };
@@ -95,7 +95,7 @@ fn tear_off() {
 
 #[test]
 fn notarisation() {
-    let request = NotarisationRequest::of(&full());
+    let request = NotarisationRequest::for_transaction(&full());
     insta::assert_snapshot!("request", dump(&request.encode()));
     insta::assert_snapshot!("request_signature", request.sign(&key("Alice")).signature);
     let message = NotarisationMessage::new(
@@ -111,16 +111,17 @@ fn notarisation() {
         "message_in_full",
         dump(&NotarisationMessage::new(full, &key("Alice")).encode())
     );
-    let answer =
-        NotarisationAnswer::Signed(vec![sign_transaction(&key("Notary"), &payment().id())]);
-    insta::assert_snapshot!("answer", dump(&answer.encode()));
-    let refusal = NotarisationAnswer::Refused(NotaryError::Overloaded {
+    let response =
+        NotarisationResponse::Signed(vec![sign_transaction(&key("Notary"), &payment().id())]);
+    insta::assert_snapshot!("answer", dump(&response.encode()));
+    let rejection = NotarisationResponse::Refused(NotaryError::Overloaded {
         retry_after_millis: 1500,
     });
-    insta::assert_snapshot!("refusal", dump(&refusal.encode()));
+    insta::assert_snapshot!("refusal", dump(&rejection.encode()));
 }
 
-/// A path of the development authority, kept as a file: what it holds does not matter here, only that it stays.
+/// Returns a fixed certificate path from the development CA. Its content is irrelevant, but must
+/// not change.
 fn path() -> CertificatePath {
     serde_json::from_str(include_str!("certificate_path.json")).unwrap()
 }
@@ -155,7 +156,8 @@ fn network_parameters() {
         identity,
         validating: true,
     }];
-    let mut parameters = NetworkParameters::first(notaries, Timestamp::from_seconds(1_700_000_000));
+    let mut parameters =
+        NetworkParameters::initial(notaries, Timestamp::from_seconds(1_700_000_000));
     parameters.max_transaction_size = 1_000_000;
     insta::assert_snapshot!("network_parameters", dump(&parameters.encode()));
     insta::assert_snapshot!("network_parameters_hash", parameters.hash());
@@ -169,7 +171,7 @@ fn network_parameters() {
     let signed = SignedParametersUpdate::sign(&update, &self::identity()).unwrap();
     insta::assert_snapshot!("signed_parameters_update", dump(&signed.encode()));
 
-    // Version 2 is version 1 and the former notaries.
+    // Version 2 is version 1 followed by the former notaries.
     let first = parameters.encode();
     parameters.former_notaries = [party("Alice")].into();
     let former = borsh::to_vec(&parameters.former_notaries).unwrap();
@@ -177,7 +179,7 @@ fn network_parameters() {
     assert_eq!(parameters.encode(), second);
 }
 
-/// The snapshots above compare what is written; here the same bytes are read.
+/// The other tests check encoding against the snapshots. This test decodes the same snapshots.
 #[test]
 fn old_bytes_are_read() {
     fn stored(snapshot: &str) -> Vec<u8> {

@@ -1,6 +1,7 @@
-//! The ledger at its boundary: what is built, hashed, signed, sent, torn off, verified, and what is refused.
+//! Tests of the ledger's public API: building, hashing, signing, encoding, tear-offs and
+//! verification.
 
-// Clippy allows these in test functions by itself, but not in the functions that they share.
+// Clippy allows these in test functions, but not in their helpers.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 mod contracts;

@@ -1,4 +1,5 @@
-//! Node infos and network parameters: believed only with certificates that lead to the trust root.
+//! Node infos and network parameters are trusted only if their certificates chain to the trust
+//! root.
 
 use quorate_identity::{
     CertificateAuthority, Identity, NodeKeys, SignatureScheme, UnixTime, X500Name,
@@ -17,7 +18,7 @@ use crate::sample::party;
 
 const NOW: UnixTime = UnixTime(1_790_000_000);
 
-fn authority(name: &str) -> CertificateAuthority {
+fn test_ca(name: &str) -> CertificateAuthority {
     CertificateAuthority::generate(
         &X500Name::new(name, "London", "GB").unwrap(),
         SignatureScheme::Ed25519,
@@ -26,9 +27,9 @@ fn authority(name: &str) -> CertificateAuthority {
     .unwrap()
 }
 
-fn node(authority: &CertificateAuthority, name: &str) -> NodeKeys {
+fn node(ca: &CertificateAuthority, name: &str) -> NodeKeys {
     NodeKeys::generate(
-        authority,
+        ca,
         &X500Name::new(name, "Osaka", "JP").unwrap(),
         SignatureScheme::Ed25519,
         NOW,
@@ -49,8 +50,8 @@ fn info(identities: &[&Identity]) -> NodeInfo {
 }
 
 #[test]
-fn a_node_info_is_believed_under_its_root_only() {
-    let network = authority("Network");
+fn node_info_verifies_only_under_its_root() {
+    let network = test_ca("Network");
     let node = node(&network, "PartyA");
     let service = network
         .service_identity(
@@ -69,7 +70,7 @@ fn a_node_info_is_believed_under_its_root_only() {
     let json = serde_json::to_string(&info).unwrap();
     assert_eq!(serde_json::from_str::<NodeInfo>(&json).unwrap(), info);
 
-    let foreign = authority("Other");
+    let foreign = test_ca("Other");
     assert!(matches!(
         signed.verify(foreign.root(), NOW),
         Err(NetworkError::Path { .. })
@@ -79,7 +80,7 @@ fn a_node_info_is_believed_under_its_root_only() {
         signed.verify(network.root(), late),
         Err(NetworkError::Path { .. })
     ));
-    // Every identity signs; a service alone is not a node.
+    // Every identity must sign, and a service identity alone is not a valid node.
     assert!(matches!(
         SignedNodeInfo::sign(&info, &keys[..1]),
         Err(NetworkError::Keys(_))
@@ -89,7 +90,7 @@ fn a_node_info_is_believed_under_its_root_only() {
         alone.verify(network.root(), NOW),
         Err(NetworkError::Path { .. })
     ));
-    // A TLS certificate proves nothing on the ledger.
+    // A TLS certificate is not valid as a ledger identity.
     let tls = SignedNodeInfo::sign(&self::info(&[node.tls()]), &[node.tls().key()]).unwrap();
     assert!(matches!(
         tls.verify(network.root(), NOW),
@@ -99,7 +100,7 @@ fn a_node_info_is_believed_under_its_root_only() {
 
 #[test]
 fn no_byte_of_a_node_info_can_be_changed() {
-    let network = authority("Network");
+    let network = test_ca("Network");
     let node = node(&network, "PartyA");
     let signed = SignedNodeInfo::sign(
         &info(&[node.legal_identity()]),
@@ -110,16 +111,16 @@ fn no_byte_of_a_node_info_can_be_changed() {
     for at in 0..bytes.len() {
         let mut forged = bytes.clone();
         forged[at] ^= 1 << (at % 8);
-        let believed = SignedNodeInfo::decode(&forged)
+        let verified = SignedNodeInfo::decode(&forged)
             .is_ok_and(|forged| forged.verify(network.root(), NOW).is_ok());
-        assert!(!believed, "byte {at}");
+        assert!(!verified, "byte {at}");
         assert!(SignedNodeInfo::decode(&bytes[..at]).is_err(), "cut at {at}");
     }
 }
 
 #[test]
-fn impossible_node_infos_are_refused() {
-    let network = authority("Network");
+fn invalid_node_infos_are_rejected() {
+    let network = test_ca("Network");
     let node = node(&network, "PartyA");
     let identity = node.legal_identity();
     for bad in [
@@ -149,12 +150,12 @@ fn parameters() -> NetworkParameters {
         identity: party("Notary"),
         validating: false,
     }];
-    NetworkParameters::first(notaries, Timestamp::from_seconds(NOW.0))
+    NetworkParameters::initial(notaries, Timestamp::from_seconds(NOW.0))
 }
 
 #[test]
 fn parameters_are_signed_by_the_network() {
-    let network = authority("Network");
+    let network = test_ca("Network");
     let signed = SignedNetworkParameters::sign(&parameters(), network.network_map()).unwrap();
     let again = SignedNetworkParameters::decode(&signed.encode()).unwrap();
     assert_eq!(again.verify(network.root(), NOW).unwrap(), parameters());
@@ -166,7 +167,8 @@ fn parameters_are_signed_by_the_network() {
         parameters()
     );
 
-    // Former notaries have a version of their own, which says nothing that the first one can say.
+    // Former notaries need version 2 of the format, which is invalid without any, so each value has
+    // one encoding.
     let later = NetworkParameters {
         former_notaries: [party("Alice")].into(),
         ..parameters()
@@ -174,19 +176,20 @@ fn parameters_are_signed_by_the_network() {
     assert!(!later.is_notary(&party("Alice")) && later.is_or_was_notary(&party("Alice")));
     assert!(later.is_or_was_notary(&party("Notary")) && !later.is_or_was_notary(&party("Bob")));
     assert_eq!(NetworkParameters::decode(&later.encode()).unwrap(), later);
-    let mut nobody = parameters().encode();
-    nobody[0] = 1;
-    nobody.extend([0; 4]);
-    assert!(NetworkParameters::decode(&nobody).is_err());
+    let mut no_former_notaries = parameters().encode();
+    no_former_notaries[0] = 1;
+    no_former_notaries.extend([0; 4]);
+    assert!(NetworkParameters::decode(&no_former_notaries).is_err());
 
     let node = node(&network, "PartyA");
-    let usurped = SignedNetworkParameters::sign(&parameters(), node.legal_identity()).unwrap();
+    let wrongly_signed =
+        SignedNetworkParameters::sign(&parameters(), node.legal_identity()).unwrap();
     assert!(matches!(
-        usurped.verify(network.root(), NOW),
+        wrongly_signed.verify(network.root(), NOW),
         Err(NetworkError::Path { .. })
     ));
     assert!(matches!(
-        signed.verify(authority("Other").root(), NOW),
+        signed.verify(test_ca("Other").root(), NOW),
         Err(NetworkError::Path { .. })
     ));
     let newer = NetworkParameters {
@@ -196,11 +199,11 @@ fn parameters_are_signed_by_the_network() {
     let newer = SignedNetworkParameters::sign(&newer, network.network_map()).unwrap();
     assert!(matches!(
         newer.verify(network.root(), NOW),
-        Err(NetworkError::PlatformVersion { wanted: 99 })
+        Err(NetworkError::PlatformVersion { required: 99 })
     ));
 
-    // The certificates stand beside what is signed, and X.509 leaves their encoding some freedom that proves nothing.
-    // What must hold is that nobody believes anything else than what was signed.
+    // The signature does not cover the certificates, and X.509 allows some variation in their
+    // encoding. A modified copy may therefore verify, but it must yield the signed parameters.
     let bytes = signed.encode();
     for at in 0..bytes.len() {
         let mut forged = bytes.clone();
@@ -208,9 +211,9 @@ fn parameters_are_signed_by_the_network() {
         let Ok(forged) = SignedNetworkParameters::decode(&forged) else {
             continue;
         };
-        if let Ok(believed) = forged.verify(network.root(), NOW) {
+        if let Ok(verified) = forged.verify(network.root(), NOW) {
             assert_eq!(
-                (believed, forged.hash()),
+                (verified, forged.hash()),
                 (parameters(), parameters().hash()),
                 "byte {at}"
             );
@@ -219,8 +222,8 @@ fn parameters_are_signed_by_the_network() {
 }
 
 #[test]
-fn a_proposal_is_signed_by_whoever_signs_the_parameters() {
-    let network = authority("Network");
+fn update_requires_parameters_signer() {
+    let network = test_ca("Network");
     let update = ParametersUpdate {
         parameters: SignedNetworkParameters::sign(&parameters(), network.network_map()).unwrap(),
         description: "One more notary".to_owned(),
@@ -228,35 +231,35 @@ fn a_proposal_is_signed_by_whoever_signs_the_parameters() {
     };
     let signed = SignedParametersUpdate::sign(&update, network.network_map()).unwrap();
     let again = SignedParametersUpdate::decode(&signed.encode()).unwrap();
-    let believed = again.verify(network.root(), NOW).unwrap();
-    assert_eq!(believed, (update.clone(), parameters()));
+    let verified = again.verify(network.root(), NOW).unwrap();
+    assert_eq!(verified, (update.clone(), parameters()));
 
     let node = node(&network, "PartyA");
-    let usurped = SignedParametersUpdate::sign(&update, node.legal_identity()).unwrap();
+    let wrongly_signed = SignedParametersUpdate::sign(&update, node.legal_identity()).unwrap();
     assert!(matches!(
-        usurped.verify(network.root(), NOW),
+        wrongly_signed.verify(network.root(), NOW),
         Err(NetworkError::Signature { .. })
     ));
-    assert!(signed.verify(authority("Other").root(), NOW).is_err());
+    assert!(signed.verify(test_ca("Other").root(), NOW).is_err());
     let bytes = signed.encode();
     for at in 0..bytes.len() {
         let mut forged = bytes.clone();
         forged[at] ^= 1 << (at % 8);
-        let believed = SignedParametersUpdate::decode(&forged)
+        let verified = SignedParametersUpdate::decode(&forged)
             .ok()
             .and_then(|forged| forged.verify(network.root(), NOW).ok());
-        assert_eq!(believed, None, "byte {at}");
+        assert_eq!(verified, None, "byte {at}");
     }
-    let wordy = ParametersUpdate {
+    let oversized = ParametersUpdate {
         description: "x".repeat(5_000),
         ..update
     };
-    assert!(SignedParametersUpdate::sign(&wordy, network.network_map()).is_err());
+    assert!(SignedParametersUpdate::sign(&oversized, network.network_map()).is_err());
 }
 
 #[test]
-fn parameters_cannot_promise_the_impossible() {
-    let signer = authority("Network");
+fn invalid_parameters_are_rejected() {
+    let signer = test_ca("Network");
     for bad in [
         NetworkParameters {
             max_message_size: MAX_MESSAGE_BYTES as u64 + 1,

@@ -1,18 +1,18 @@
-//! What a notary sees, and what it answers.
+//! Tear-offs, notarisation requests and notarisation responses.
 
 use std::collections::BTreeMap;
 
 use quorate_identity::SecureHash;
 use quorate_ledger::{
-    Component, ComponentGroup, ConsumingTx, FilteredTransaction, NotarisationAnswer,
-    NotarisationMessage, NotarisationPayload, NotarisationRequest, NotaryError, StateRef,
+    Component, ComponentGroup, ConsumingTx, FilteredTransaction, NotarisationMessage,
+    NotarisationPayload, NotarisationRequest, NotarisationResponse, NotaryError, StateRef,
     TearOffError, TimeWindow, Timestamp, TxId, limits::MAX_REASON_BYTES, sign_transaction,
 };
 
 use crate::sample::{full, issue, key, party, payment, signed};
 
 #[test]
-fn a_tear_off_shows_what_was_chosen_and_proves_it() {
+fn tear_off_proves_selected_components() {
     let wire = full();
     let outputs = |component: &Component| matches!(component, Component::Output(_));
     let filtered = FilteredTransaction::build(&wire, outputs).unwrap();
@@ -34,11 +34,11 @@ fn a_tear_off_shows_what_was_chosen_and_proves_it() {
     );
 
     let nothing = FilteredTransaction::build(&wire, |_| false);
-    assert_eq!(nothing, Err(TearOffError::Nothing(wire.id())));
+    assert_eq!(nothing, Err(TearOffError::Empty(wire.id())));
 }
 
 #[test]
-fn hiding_one_of_a_group_is_noticed() {
+fn hidden_component_is_detected() {
     let wire = full();
     for hidden in wire.inputs() {
         let keep =
@@ -56,7 +56,7 @@ fn hiding_one_of_a_group_is_noticed() {
                 .is_err()
         );
     }
-    // A group that the transaction lacks is not hidden.
+    // An empty group does not count as hidden.
     let filtered = FilteredTransaction::build(&issue(1), |_| true).unwrap();
     assert!(
         ComponentGroup::ALL
@@ -66,14 +66,14 @@ fn hiding_one_of_a_group_is_noticed() {
 }
 
 #[test]
-fn a_signer_sees_which_commands_ask() {
+fn signer_can_check_its_commands_are_visible() {
     let wire = full();
     let shown = |kind: &'static str| {
         FilteredTransaction::build(&wire, move |component| matches!(component, Component::Command(command) if command.kind == kind))
             .unwrap()
     };
     let public = |name| key(name).public().clone();
-    // Signers come along with a command.
+    // Revealing a command also reveals the signers.
     assert_eq!(
         shown("coin.Note").check_commands_visible(&public("Carol")),
         Ok(())
@@ -98,7 +98,10 @@ fn a_non_validating_notary_sees_only_what_it_needs() {
     let wire = full();
     let payload = NotarisationPayload::filtered(&wire).unwrap();
     assert_eq!(payload.check_complete(), Ok(()));
-    assert_eq!(payload.request(), NotarisationRequest::of(&wire));
+    assert_eq!(
+        payload.request(),
+        NotarisationRequest::for_transaction(&wire)
+    );
     assert_eq!(
         (payload.id(), payload.notary(), payload.time_window()),
         (wire.id(), wire.notary(), wire.time_window())
@@ -111,7 +114,7 @@ fn a_non_validating_notary_sees_only_what_it_needs() {
     let bytes = payload_bytes(&payload);
     assert!(
         !contains(&bytes, wire.privacy_salt()),
-        "the salt must not travel"
+        "the salt must not be sent"
     );
     assert!(!contains(&bytes, b"coin.Move") && !contains(&bytes, &wire.outputs()[0].data));
 }
@@ -149,20 +152,20 @@ fn a_request_is_signed_by_the_requester() {
     );
     assert!(request.verify(&again.request_signature).is_ok());
     assert!(
-        NotarisationRequest::of(&full())
+        NotarisationRequest::for_transaction(&full())
             .verify(&again.request_signature)
             .is_err()
     );
-    // Signatures of one kind are worthless as the other, though the same key makes both.
+    // A transaction signature is not valid as a request signature, even with the same key.
     let mut borrowed = again.request_signature.clone();
     borrowed.signature = sign_transaction(&key("Alice"), &payment().id()).signature;
     assert!(request.verify(&borrowed).is_err());
 }
 
 fn conflict() -> NotaryError {
-    let state = |n: u8| StateRef::new(TxId::new(SecureHash::of(&[n])), u32::from(n));
+    let state = |n: u8| StateRef::new(TxId::new(SecureHash::sha256(&[n])), u32::from(n));
     let by = ConsumingTx {
-        tx: TxId::new(SecureHash::of(b"winner")),
+        tx: TxId::new(SecureHash::sha256(b"winner")),
         as_reference: false,
     };
     NotaryError::Conflict {
@@ -205,18 +208,18 @@ fn answers_read_back() {
         },
         NotaryError::General("disk full".into()),
     ];
-    let refused = errors.map(NotarisationAnswer::Refused);
+    let rejections = errors.map(NotarisationResponse::Refused);
     let signed =
-        NotarisationAnswer::Signed(vec![sign_transaction(&key("Notary"), &payment().id())]);
-    for answer in refused.into_iter().chain([signed]) {
+        NotarisationResponse::Signed(vec![sign_transaction(&key("Notary"), &payment().id())]);
+    for response in rejections.into_iter().chain([signed]) {
         assert_eq!(
-            NotarisationAnswer::decode(&answer.encode()).unwrap(),
-            answer
+            NotarisationResponse::decode(&response.encode()).unwrap(),
+            response
         );
-        let json = serde_json::to_string(&answer).unwrap();
+        let json = serde_json::to_string(&response).unwrap();
         assert_eq!(
-            serde_json::from_str::<NotarisationAnswer>(&json).unwrap(),
-            answer,
+            serde_json::from_str::<NotarisationResponse>(&json).unwrap(),
+            response,
             "{json}"
         );
     }
@@ -224,10 +227,10 @@ fn answers_read_back() {
 }
 
 #[test]
-fn long_reasons_are_cut_when_sent_and_refused_when_received() {
-    let long = NotarisationAnswer::Refused(NotaryError::General("é".repeat(MAX_REASON_BYTES)));
-    let NotarisationAnswer::Refused(NotaryError::General(reason)) =
-        NotarisationAnswer::decode(&long.encode()).unwrap()
+fn long_reasons_are_truncated() {
+    let long = NotarisationResponse::Refused(NotaryError::General("é".repeat(MAX_REASON_BYTES)));
+    let NotarisationResponse::Refused(NotaryError::General(reason)) =
+        NotarisationResponse::decode(&long.encode()).unwrap()
     else {
         panic!()
     };
@@ -235,7 +238,7 @@ fn long_reasons_are_cut_when_sent_and_refused_when_received() {
 }
 
 #[test]
-fn which_refusals_may_pass() {
+fn transient_errors_are_classified() {
     let window =
         TimeWindow::between(Timestamp::from_seconds(10), Timestamp::from_seconds(20)).unwrap();
     let early = NotaryError::TimeWindowInvalid {

@@ -1,4 +1,4 @@
-//! What holds for any transaction, not only for the samples.
+//! Property tests over arbitrary transactions.
 
 use proptest::{collection::vec, prelude::*};
 use quorate_identity::SecureHash;
@@ -11,14 +11,15 @@ use crate::sample::{coin, key, party, signed};
 
 const NAMES: [&str; 4] = ["Alice", "Bob", "Carol", "Dave"];
 
-/// Sizes of all groups, with bounds small enough to be quick and large enough for trees of every shape.
+/// Generates transactions that are small enough for fast tests and large enough to cover every
+/// Merkle tree shape.
 fn transaction() -> impl Strategy<Value = WireTransaction> {
     let sizes = (0u32..9, 0u32..6, 0usize..9, 0u32..4);
     let commands = vec((any::<[bool; 4]>(), vec(any::<u8>(), 0..40)), 1..5);
     let window = proptest::option::of((0i64..1000, 1i64..1000));
     (sizes, commands, window, any::<bool>(), any::<[u8; 32]>()).prop_map(
         |((inputs, references, outputs, attachments), commands, window, parameters, salt)| {
-            let state = |n: u32| StateRef::new(TxId::new(SecureHash::of(&n.to_be_bytes())), n);
+            let state = |n: u32| StateRef::new(TxId::new(SecureHash::sha256(&n.to_be_bytes())), n);
             let mut builder = TransactionBuilder::new(party("Notary"));
             for n in 0..inputs {
                 builder = builder.add_input(state(n));
@@ -26,17 +27,17 @@ fn transaction() -> impl Strategy<Value = WireTransaction> {
             for n in 0..references {
                 builder = builder.add_reference(state(100 + n));
             }
-            // An output more than asked for, so that there is always something.
+            // Adds one extra output, so that the transaction is never empty.
             for n in 0..=outputs {
                 builder = builder.add_output(coin(n as u64, NAMES[n % NAMES.len()]));
             }
             for n in 0..attachments {
                 builder = builder.add_attachment(AttachmentId::of(&n.to_be_bytes()));
             }
-            for (who, data) in commands {
+            for (signer_flags, data) in commands {
                 let chosen = NAMES
                     .iter()
-                    .zip(who)
+                    .zip(signer_flags)
                     .filter(|(_, chosen)| *chosen)
                     .map(|(name, _)| *name);
                 let signers = chosen
@@ -49,7 +50,7 @@ fn transaction() -> impl Strategy<Value = WireTransaction> {
                 builder = builder.time_window(TimeWindow::between(from, until).unwrap());
             }
             if parameters {
-                builder = builder.parameters(SecureHash::of(b"parameters"));
+                builder = builder.parameters(SecureHash::sha256(b"parameters"));
             }
             builder.build(salt).unwrap()
         },
@@ -74,7 +75,8 @@ proptest! {
         wire in transaction(),
         choice in vec(any::<bool>(), 64),
     ) {
-        // The filter sees components in order, so a counter turns the list of choices into a filter.
+        // The filter sees components in order, so a counter turns the list of choices into a
+        // filter.
         let position = std::cell::Cell::new(0);
         let keep = |_: &_| choice[position.replace(position.get() + 1) % choice.len()];
         let Ok(filtered) = FilteredTransaction::build(&wire, keep) else { return Ok(()) };
@@ -92,10 +94,10 @@ proptest! {
 
     #[test]
     fn a_batch_signature_holds_for_its_transactions_only(count in 1usize..40, at: proptest::sample::Index) {
-        let ids: Vec<_> = (0..=count).map(|n| TxId::new(SecureHash::of(&n.to_be_bytes()))).collect();
-        let (stranger, ids) = ids.split_last().unwrap();
+        let ids: Vec<_> = (0..=count).map(|n| TxId::new(SecureHash::sha256(&n.to_be_bytes()))).collect();
+        let (excluded, ids) = ids.split_last().unwrap();
         let signature = &sign_batch(&key("Notary"), ids)[at.index(count)];
         prop_assert!(signature.verify(&ids[at.index(count)]).is_ok());
-        prop_assert!(signature.verify(stranger).is_err());
+        prop_assert!(signature.verify(excluded).is_err());
     }
 }

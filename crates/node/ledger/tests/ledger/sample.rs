@@ -1,4 +1,4 @@
-//! A small application (coins that add up), parties with fixed keys, and transactions made of them.
+//! Test fixtures: a small coin contract, parties with fixed keys, and sample transactions.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{KeyPair, Party, PublicKey, SecureHash, X500Name};
@@ -10,7 +10,7 @@ use quorate_ledger::{
 use serde::{Deserialize, Serialize};
 
 pub(crate) fn key(name: &str) -> KeyPair {
-    KeyPair::ed25519_from_seed(SecureHash::of(name.as_bytes()).as_bytes())
+    KeyPair::ed25519_from_seed(SecureHash::sha256(name.as_bytes()).as_bytes())
 }
 
 pub(crate) fn party(name: &str) -> Party {
@@ -21,7 +21,7 @@ pub(crate) fn party(name: &str) -> Party {
 }
 
 pub(crate) fn code() -> SecureHash {
-    SecureHash::of(b"coin contract")
+    SecureHash::sha256(b"coin contract")
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub(crate) fn coin(amount: u64, owner: &str) -> TransactionState {
     TransactionState::new(&coin, code(), party("Notary"))
 }
 
-/// Coins move by the will of their owners, and their sum stays the same.
+/// A contract that requires a move to be signed by the owners and to preserve the total amount.
 pub(crate) struct CoinContract;
 
 impl Contract for CoinContract {
@@ -60,7 +60,7 @@ impl Contract for CoinContract {
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
         if !tx.commands_of("coin.Issue").is_empty() {
-            return ContractViolation::unless(tx.inputs().is_empty(), "an issue consumes nothing");
+            return ContractViolation::require(tx.inputs().is_empty(), "an issue consumes nothing");
         }
         tx.single_command("coin.Move")?;
         let (inputs, outputs) = (tx.inputs_of::<Coin>()?, tx.outputs_of::<Coin>()?);
@@ -70,17 +70,17 @@ impl Contract for CoinContract {
                 .map(|coin| u128::from(coin.amount))
                 .sum::<u128>()
         };
-        ContractViolation::unless(
+        ContractViolation::require(
             sum(&inputs) == sum(&outputs),
-            "coins are neither made nor lost",
+            "coins must be neither created nor destroyed",
         )?;
         let signers = tx.signers_of("coin.Move");
         let signed = inputs.iter().all(|coin| signers.contains(&coin.owner));
-        ContractViolation::unless(signed, "every owner signs")
+        ContractViolation::require(signed, "every owner signs")
     }
 }
 
-/// Alice gets a coin of this amount.
+/// Returns a transaction that issues a coin of this amount to Alice.
 pub(crate) fn issue(amount: u64) -> WireTransaction {
     TransactionBuilder::new(party("Notary"))
         .add_output(coin(amount, "Alice"))
@@ -89,7 +89,7 @@ pub(crate) fn issue(amount: u64) -> WireTransaction {
         .unwrap()
 }
 
-/// Alice pays 30 of her 100 to Bob.
+/// Returns a transaction in which Alice pays 30 of her 100 to Bob.
 pub(crate) fn payment() -> WireTransaction {
     TransactionBuilder::new(party("Notary"))
         .add_input(StateRef::new(issue(100).id(), 0))
@@ -107,9 +107,9 @@ pub(crate) fn signed(wire: WireTransaction, by: &[&str]) -> SignedTransaction {
         })
 }
 
-/// A transaction with something in every group, more than one where possible.
+/// Returns a transaction that uses every component group, with several components in most of them.
 pub(crate) fn full() -> WireTransaction {
-    let state = |n: u8| StateRef::new(TxId::new(SecureHash::of(&[n])), u32::from(n));
+    let state = |n: u8| StateRef::new(TxId::new(SecureHash::sha256(&[n])), u32::from(n));
     TransactionBuilder::new(party("Notary"))
         .add_input(state(1))
         .add_input(state(2))
@@ -133,7 +133,7 @@ pub(crate) fn full() -> WireTransaction {
             )
             .unwrap(),
         )
-        .parameters(SecureHash::of(b"parameters"))
+        .parameters(SecureHash::sha256(b"parameters"))
         .build([3; 32])
         .unwrap()
 }

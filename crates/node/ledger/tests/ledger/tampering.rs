@@ -1,8 +1,8 @@
-//! Bytes from strangers: nothing panics, and nothing that was changed passes for what it was.
+//! Untrusted input: decoders never panic, and modified bytes never verify as the original.
 
 use proptest::prelude::*;
 use quorate_ledger::{
-    Component, FilteredTransaction, NotarisationAnswer, NotarisationMessage, NotarisationPayload,
+    Component, FilteredTransaction, NotarisationMessage, NotarisationPayload, NotarisationResponse,
     SignedTransaction, TransactionState, WireTransaction,
     network::{
         NetworkParameters, NodeInfo, SignedNetworkParameters, SignedNodeInfo,
@@ -36,7 +36,7 @@ fn any_change_to_a_transaction_changes_its_id() {
 }
 
 #[test]
-fn any_change_to_a_signed_transaction_is_noticed() {
+fn modified_signed_transaction_is_rejected() {
     let wire = payment();
     let batch = sign_batch(&key("Notary"), &[issue(1).id(), wire.id(), full().id()]);
     let signed = signed(wire, &["Alice"])
@@ -52,7 +52,7 @@ fn any_change_to_a_signed_transaction_is_noticed() {
 }
 
 #[test]
-fn any_change_to_a_tear_off_is_refused() {
+fn modified_tear_off_is_rejected() {
     let wire = full();
     let some = |component: &Component| match component {
         Component::Input(input) => input == &wire.inputs()[1],
@@ -66,15 +66,16 @@ fn any_change_to_a_tear_off_is_refused() {
 }
 
 #[test]
-fn a_component_of_another_transaction_does_not_fit() {
-    // Two transactions that differ in one output; the tear-off of one does not pass with the bytes of the other.
-    let (one, other) = (issue(100), issue(101));
+fn substituted_component_is_rejected() {
+    // The two transactions differ in one output. A tear-off of the first must not accept the output
+    // of the second.
+    let (first, other) = (issue(100), issue(101));
     let tear = |wire| {
         FilteredTransaction::build(wire, |component| matches!(component, Component::Output(_)))
             .unwrap()
     };
-    let mut bytes = tear(&one).encode();
-    let (data, replacement) = (&one.outputs()[0].data, &other.outputs()[0].data);
+    let mut bytes = tear(&first).encode();
+    let (data, replacement) = (&first.outputs()[0].data, &other.outputs()[0].data);
     let at = bytes
         .windows(data.len())
         .position(|window| window == data)
@@ -84,7 +85,7 @@ fn a_component_of_another_transaction_does_not_fit() {
 }
 
 #[test]
-fn any_change_to_a_notarisation_message_is_noticed() {
+fn modified_notarisation_message_is_rejected() {
     let payload = NotarisationPayload::filtered(&payment()).unwrap();
     let message = NotarisationMessage::new(payload, &key("Alice"));
     each_flip(&message.encode(), |forged, at| {
@@ -102,7 +103,7 @@ fn any_change_to_a_notarisation_message_is_noticed() {
 }
 
 #[test]
-fn every_cut_and_every_addition_is_refused() {
+fn truncated_or_extended_bytes_are_rejected() {
     let signed = signed(full(), &["Alice", "Notary"]);
     let message = NotarisationMessage::new(
         NotarisationPayload::Full {
@@ -132,14 +133,14 @@ fn every_cut_and_every_addition_is_refused() {
     }
 }
 
-/// Every decoder for bytes that come from outside.
+/// Runs every decoder that handles untrusted bytes.
 fn decode_as_everything(bytes: &[u8]) {
     let _ = WireTransaction::decode(bytes);
     let _ = SignedTransaction::decode(bytes);
     let _ = FilteredTransaction::decode(bytes);
     let _ = TransactionState::decode(bytes);
     let _ = NotarisationMessage::decode(bytes);
-    let _ = NotarisationAnswer::decode(bytes);
+    let _ = NotarisationResponse::decode(bytes);
     let _ = NodeInfo::decode(bytes);
     let _ = SignedNodeInfo::decode(bytes);
     let _ = NetworkParameters::decode(bytes);

@@ -1,4 +1,4 @@
-//! Building, hashing, signing, and reading back.
+//! Building, hashing, signing and decoding transactions.
 
 use quorate_identity::{KeyPair, SecureHash, SignatureScheme};
 use quorate_ledger::{
@@ -12,7 +12,7 @@ use quorate_ledger::{
 use crate::sample::{Coin, coin, full, issue, key, party, payment, signed};
 
 fn state(n: u32) -> StateRef {
-    StateRef::new(TxId::new(SecureHash::of(b"some transaction")), n)
+    StateRef::new(TxId::new(SecureHash::sha256(b"some transaction")), n)
 }
 
 fn valid() -> TransactionBuilder {
@@ -23,7 +23,7 @@ fn valid() -> TransactionBuilder {
 }
 
 #[test]
-fn bytes_and_text_read_back_to_the_same() {
+fn binary_and_json_round_trip() {
     for wire in [issue(5), payment(), full()] {
         let again = WireTransaction::decode(&wire.encode()).unwrap();
         assert_eq!((again.id(), again.encode()), (wire.id(), wire.encode()));
@@ -82,29 +82,29 @@ fn the_id_depends_on_everything() {
 }
 
 #[test]
-fn transactions_that_cannot_be() {
-    let refused = |builder: TransactionBuilder| builder.build([0; 32]).unwrap_err();
+fn invalid_transactions_are_rejected() {
+    let rejection = |builder: TransactionBuilder| builder.build([0; 32]).unwrap_err();
     let alice = || key("Alice").public().clone();
     let command = || Command::new("coin.Move", [alice()]);
 
     assert_eq!(
-        refused(TransactionBuilder::new(party("Notary")).add_command(command())),
+        rejection(TransactionBuilder::new(party("Notary")).add_command(command())),
         BuildError::Empty
     );
     assert_eq!(
-        refused(TransactionBuilder::new(party("Notary")).add_input(state(0))),
+        rejection(TransactionBuilder::new(party("Notary")).add_input(state(0))),
         BuildError::NoCommand
     );
     assert_eq!(
-        refused(valid().add_input(state(0))),
+        rejection(valid().add_input(state(0))),
         BuildError::Duplicate(state(0).to_string())
     );
     assert_eq!(
-        refused(valid().add_reference(state(0))),
+        rejection(valid().add_reference(state(0))),
         BuildError::InputAndReference(state(0))
     );
     assert_eq!(
-        refused(
+        rejection(
             TransactionBuilder::without_notary()
                 .add_input(state(0))
                 .add_command(command())
@@ -112,11 +112,11 @@ fn transactions_that_cannot_be() {
         BuildError::NoNotary
     );
     assert!(matches!(
-        refused(valid().add_command(Command::new("coin.Move", []))),
+        rejection(valid().add_command(Command::new("coin.Move", []))),
         BuildError::NoSigners { .. }
     ));
     assert!(matches!(
-        refused(valid().add_command(Command::new("a b", [alice()]))),
+        rejection(valid().add_command(Command::new("a b", [alice()]))),
         BuildError::Component(_)
     ));
     let stray = TransactionState {
@@ -124,20 +124,20 @@ fn transactions_that_cannot_be() {
         ..coin(1, "Bob")
     };
     assert!(matches!(
-        refused(valid().add_output(stray)),
+        rejection(valid().add_output(stray)),
         BuildError::OutputNotary { index: 1, .. }
     ));
-    let nobody = TransactionState {
+    let no_participants = TransactionState {
         participants: vec![],
         ..coin(1, "Bob")
     };
     assert!(matches!(
-        refused(valid().add_output(nobody)),
+        rejection(valid().add_output(no_participants)),
         BuildError::Component(_)
     ));
     let many = (1..=MAX_INPUTS as u32).fold(valid(), |builder, n| builder.add_input(state(n)));
     assert!(matches!(
-        refused(many),
+        rejection(many),
         BuildError::TooMany { what: "input", .. }
     ));
     let large = TransactionState {
@@ -145,11 +145,11 @@ fn transactions_that_cannot_be() {
         ..coin(1, "Bob")
     };
     assert!(matches!(
-        refused(valid().add_output(large)),
+        rejection(valid().add_output(large)),
         BuildError::TooLarge { .. }
     ));
 
-    // Issuing needs no notary to sign, so it may do without.
+    // An issuance needs no notary signature, so the notary is optional.
     let issue = TransactionBuilder::without_notary()
         .add_output(coin(1, "Bob"))
         .add_command(command());
@@ -158,7 +158,7 @@ fn transactions_that_cannot_be() {
 
 #[test]
 fn rules_hold_for_decoded_transactions_too() {
-    // The same bytes with the first input repeated in place of the second: nobody could have built it.
+    // Replaces the second input with the first, which the builder would reject.
     let wire = full();
     let mut bytes = wire.encode();
     let [first, second] = [0, 1].map(|n| canonical::encode(&wire.inputs()[n]));
@@ -175,7 +175,7 @@ fn rules_hold_for_decoded_transactions_too() {
 }
 
 #[test]
-fn what_a_notary_signs_is_not_its_consent() {
+fn notary_cannot_be_a_command_signer() {
     let by = |name: &str| Command::new("coin.Issue", [key(name).public().clone()]);
     let notarys_coin = || TransactionBuilder::new(party("Notary")).add_output(coin(100, "Notary"));
     let window = TimeWindow::from_time(Timestamp::EPOCH);
@@ -184,14 +184,14 @@ fn what_a_notary_signs_is_not_its_consent() {
         notarys_coin().add_reference(state(0)),
         notarys_coin().time_window(window),
     ] {
-        let refused = notarised.clone().add_command(by("Notary")).build([0; 32]);
-        let error = refused.unwrap_err();
+        let rejection = notarised.clone().add_command(by("Notary")).build([0; 32]);
+        let error = rejection.unwrap_err();
         assert!(
-            matches!(&error, BuildError::NotaryConsent { notary, .. } if *notary == party("Notary")),
+            matches!(&error, BuildError::NotaryAsSigner { notary, .. } if *notary == party("Notary")),
             "{error}"
         );
 
-        // Nor can a forger have it signed who puts the bytes together himself.
+        // The rule also holds for bytes that a forger assembles without the builder.
         let wire = notarised.add_command(by("Forger")).build([0; 32]).unwrap();
         let mut bytes = SignedTransaction::unsigned(wire).encode();
         let [forger, notary] =
@@ -202,34 +202,37 @@ fn what_a_notary_signs_is_not_its_consent() {
             .unwrap();
         bytes[at..at + forger.len()].copy_from_slice(&notary);
         let error = SignedTransaction::decode(&bytes).unwrap_err();
-        assert!(error.to_string().contains("is no consent"), "{error}");
+        assert!(
+            error.to_string().contains("does not express consent"),
+            "{error}"
+        );
     }
 
-    // Nobody asks it to notarise this one: if it signs, it agrees.
+    // This transaction needs no notarisation, so the notary's signature does express consent.
     let issued = notarys_coin().add_command(by("Notary")).build([0; 32]);
     let issued = issued.unwrap();
     assert!(!issued.needs_notary());
-    // What it owns can go to another notary, and be spent there.
+    // The notary can move its own states to another notary and spend them there.
     let states = issued.outputs_with_refs();
     notary_change::build(&states, &party("Other"), [0; 32]).unwrap();
 }
 
 #[test]
-fn the_largest_transaction_is_within_bounds() {
+fn largest_transaction_is_within_limits() {
     let large = (1..MAX_INPUTS as u32).fold(valid(), |builder, n| builder.add_input(state(n)));
     let wire = large.build([0; 32]).unwrap();
     assert_eq!(WireTransaction::decode(&wire.encode()).unwrap(), wire);
 
     let ids: Vec<TxId> = (0..MAX_BATCH as u32)
-        .map(|n| TxId::new(SecureHash::of(&n.to_be_bytes())))
+        .map(|n| TxId::new(SecureHash::sha256(&n.to_be_bytes())))
         .collect();
-    let ids = &ids[..1 + MAX_BATCH / 2]; // as deep as it gets
+    let ids = &ids[..1 + MAX_BATCH / 2]; // gives the deepest Merkle proof
     let signature = &sign_batch(&KeyPair::generate(SignatureScheme::EcdsaP256), ids)[0];
     assert!(canonical::encode(signature).len() <= MAX_SIGNATURE_BYTES);
 }
 
 #[test]
-fn who_must_sign_and_has() {
+fn required_and_missing_signers() {
     let (alice, notary) = (
         key("Alice").public().clone(),
         key("Notary").public().clone(),
@@ -254,7 +257,7 @@ fn who_must_sign_and_has() {
 
     let all = one.sign(&key("Notary")).unwrap();
     assert!(all.verify_required_signatures().is_ok());
-    // More signatures than needed do no harm as long as they hold; a bad one is never ignored.
+    // Extra signatures are allowed if they are valid. An invalid signature is never ignored.
     assert!(
         all.sign(&key("Carol"))
             .unwrap()
@@ -268,7 +271,7 @@ fn who_must_sign_and_has() {
         foreign.verify_required_signatures(),
         Err(SignaturesError::Invalid { .. })
     ));
-    // A signature that is here stays.
+    // An existing signature is not replaced.
     let same = all
         .with_signatures([sign_transaction(&key("Alice"), &issue(1).id())])
         .unwrap();
@@ -285,7 +288,7 @@ fn one_signature_for_a_batch() {
         let notary = KeyPair::generate(scheme);
         for count in [0u32, 1, 2, 5, 8, 33] {
             let ids: Vec<TxId> = (0..count)
-                .map(|n| TxId::new(SecureHash::of(&n.to_be_bytes())))
+                .map(|n| TxId::new(SecureHash::sha256(&n.to_be_bytes())))
                 .collect();
             let signatures = sign_batch(&notary, &ids);
             assert_eq!(signatures.len(), ids.len());
@@ -311,25 +314,26 @@ fn one_signature_for_a_batch() {
 
 #[test]
 fn a_batch_root_is_not_a_transaction() {
-    // Without its proof, the signature is over the root of the batch; it must not serve as one over any id.
+    // Without its proof, the signature covers the batch's Merkle root. It must not verify for any
+    // transaction id.
     let ids = [
-        TxId::new(SecureHash::of(b"a")),
-        TxId::new(SecureHash::of(b"b")),
+        TxId::new(SecureHash::sha256(b"a")),
+        TxId::new(SecureHash::sha256(b"b")),
     ];
     let mut signature = sign_batch(&key("Notary"), &ids).remove(0);
     let root = signature
         .proof
         .take()
         .unwrap()
-        .root(&[SecureHash::twice(ids[0].as_bytes())])
+        .root(&[SecureHash::double_hash(ids[0].as_bytes())])
         .unwrap();
     assert!(ids.iter().all(|id| signature.verify(id).is_err()));
-    // The root itself is what was signed, but it is the root over leaves hashed twice, never over ids.
+    // The signed root is computed from double-hashed leaves, never directly from ids.
     assert_ne!(root, ids[0].hash().concat(ids[1].hash()));
 }
 
 #[test]
-fn states_are_read_only_as_what_they_are() {
+fn state_decodes_only_as_its_own_type() {
     let state = coin(7, "Alice");
     assert_eq!(state.read::<Coin>().unwrap().amount, 7);
     assert_eq!(TransactionState::decode(&state.encode()).unwrap(), state);
@@ -342,7 +346,7 @@ fn states_are_read_only_as_what_they_are() {
     other.contract.name = "coin.Fake".into();
     assert!(matches!(
         other.read::<Coin>(),
-        Err(StateError::OtherType { .. })
+        Err(StateError::TypeMismatch { .. })
     ));
     let other = TransactionState {
         participants: vec![key("Bob").public().clone()],
@@ -350,19 +354,22 @@ fn states_are_read_only_as_what_they_are() {
     };
     assert!(matches!(
         other.read::<Coin>(),
-        Err(StateError::Participants { .. })
+        Err(StateError::ParticipantMismatch { .. })
     ));
     let other = TransactionState {
         data: [state.data.as_slice(), &[0]].concat(),
         ..state
     };
-    assert!(matches!(other.read::<Coin>(), Err(StateError::Data { .. })));
+    assert!(matches!(
+        other.read::<Coin>(),
+        Err(StateError::InvalidData { .. })
+    ));
 }
 
 #[test]
 fn views_show_everything_but_the_salt() {
     let signed = signed(full(), &["Alice"]);
-    let view = quorate_ledger::view::TransactionView::of_signed(&signed, |state| {
+    let view = quorate_ledger::view::TransactionView::from_signed(&signed, |state| {
         serde_json::to_value(state.read::<Coin>().ok()?).ok()
     });
     insta::assert_json_snapshot!(view);

@@ -1,7 +1,9 @@
-//! The audit log: every connection of a peer, with who, whence, whither, how long and how much.
+//! The firewall's audit log, which records the identity, address, direction, duration and traffic
+//! volume of every peer connection.
 //!
-//! One JSON object to a line, in a file of its own, bounded in size. Contents of messages are never in it. Strangers can
-//! make lines faster than anybody reads them, so refusals beyond a rate are counted and not told one by one.
+//! The log is a separate file of limited size with one JSON object per line. It never contains
+//! message content. Unauthenticated clients could flood the log, so rejections above a rate limit
+//! are only counted.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,66 +19,66 @@ use quorate_runtime::{Clock, Metrics};
 use serde_json::{Map, Value, json};
 
 use crate::service::lock;
-use crate::tunnel::pipe::Piped;
+use crate::tunnel::pipe::RelaySummary;
 
-/// Refusals that are told within one second.
-const MAX_REFUSALS_PER_SECOND: u64 = 50;
+/// Maximum number of rejected connections that are logged individually per second.
+const MAX_LOGGED_REJECTIONS_PER_SECOND: u64 = 50;
 
-/// Which way a peer's connection was opened.
+/// The direction in which a peer connection was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
-    /// By the peer.
-    In,
-    /// By the bridge.
-    Out,
+pub(super) enum Direction {
+    /// The peer opened the connection.
+    Inbound,
+    /// The bridge opened the connection.
+    Outbound,
 }
 
-impl Way {
-    fn text(self) -> &'static str {
+impl Direction {
+    fn as_str(self) -> &'static str {
         match self {
-            Self::In => "inbound",
-            Self::Out => "outbound",
+            Self::Inbound => "inbound",
+            Self::Outbound => "outbound",
         }
     }
 }
 
-/// Where everything is told.
-pub(super) struct Audit {
+/// Records peer connections in the audit file, the process log and the metrics.
+pub(super) struct AuditLog {
     clock: Clock,
     file: Option<RollingFile>,
     silenced: Vec<IpAddr>,
-    refusals: Mutex<Refusals>,
+    rejections: Mutex<RejectionRateLimit>,
     open: AtomicI64,
     connected: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
     received: AtomicU64,
     sent: AtomicU64,
     metrics: AuditMetrics,
 }
 
 #[derive(Default)]
-struct Refusals {
+struct RejectionRateLimit {
     second: i64,
-    told: u64,
-    untold: u64,
+    logged: u64,
+    suppressed: u64,
 }
 
 struct AuditMetrics {
     connections: IntCounterVec,
-    refused: IntCounter,
+    rejected: IntCounter,
     bytes: IntCounterVec,
     open: IntGauge,
 }
 
-/// One connection of a peer.
-pub(super) struct Connection<'a> {
-    audit: &'a Audit,
-    way: Way,
-    facts: Map<String, Value>,
-    began: Duration,
+/// The audit state of one open peer connection.
+pub(super) struct AuditedConnection<'a> {
+    audit: &'a AuditLog,
+    direction: Direction,
+    fields: Map<String, Value>,
+    started: Duration,
 }
 
-impl Audit {
+impl AuditLog {
     pub(super) fn new(
         clock: Clock,
         file: Option<RollingFile>,
@@ -87,111 +89,124 @@ impl Audit {
             clock,
             file,
             silenced,
-            refusals: Mutex::default(),
+            rejections: Mutex::default(),
             open: AtomicI64::new(0),
             connected: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),
             metrics: AuditMetrics {
                 connections: metrics.counter_family(
                     "quorate_firewall_connections_total",
-                    "Connections of authenticated peers that were passed on.",
+                    "Connections of authenticated peers that were forwarded.",
                     &["direction"],
                 ),
-                refused: metrics.counter(
+                rejected: metrics.counter(
                     "quorate_firewall_refused_total",
-                    "Connections that were refused or came to nothing.",
+                    "Connections that were rejected or failed.",
                 ),
                 bytes: metrics.counter_family(
                     "quorate_firewall_bytes_total",
-                    "Bytes of peers that were passed on, counted when their connection ends.",
+                    "Bytes forwarded from and to peers, counted when the connection closes.",
                     &["direction"],
                 ),
                 open: metrics.gauge(
                     "quorate_firewall_connections_open",
-                    "Connections of authenticated peers that are open.",
+                    "Open connections of authenticated peers.",
                 ),
             },
         }
     }
 
-    /// Whether connections from here are of no interest, such as a load balancer's probes.
+    /// Returns whether failed connections from this address are excluded from the log, as is useful
+    /// for load balancer probes.
     pub(super) fn is_silenced(&self, from: SocketAddr) -> bool {
         self.silenced.contains(&from.ip().to_canonical())
     }
 
-    /// A connection came to nothing.
-    pub(super) fn refused(&self, way: Way, address: &str, peer: Option<&X500Name>, reason: &str) {
-        self.refused.fetch_add(1, Ordering::Relaxed);
-        self.metrics.refused.inc();
+    /// Records a connection that was rejected or failed.
+    pub(super) fn rejected(
+        &self,
+        connection_direction: Direction,
+        address: &str,
+        peer: Option<&X500Name>,
+        reason: &str,
+    ) {
+        self.rejected.fetch_add(1, Ordering::Relaxed);
+        self.metrics.rejected.inc();
         let second = self.clock.now_seconds();
-        let untold = {
-            let mut refusals = lock(&self.refusals);
-            if refusals.second != second {
-                refusals.second = second;
-                refusals.told = 0;
+        let suppressed = {
+            let mut rejections = lock(&self.rejections);
+            if rejections.second != second {
+                rejections.second = second;
+                rejections.logged = 0;
             }
-            if refusals.told >= MAX_REFUSALS_PER_SECOND {
-                refusals.untold += 1;
+            if rejections.logged >= MAX_LOGGED_REJECTIONS_PER_SECOND {
+                rejections.suppressed += 1;
                 return;
             }
-            refusals.told += 1;
-            std::mem::take(&mut refusals.untold)
+            rejections.logged += 1;
+            std::mem::take(&mut rejections.suppressed)
         };
-        // Strangers and probes come all the time; here is for who reads the log of a process that does its work.
+        // Unauthenticated clients and probes connect constantly, so only failures of known peers
+        // are logged at info level.
         match peer {
             Some(peer) => {
-                tracing::info!(direction = way.text(), address, %peer, "refused: {reason}");
+                tracing::info!(direction = connection_direction.as_str(), address, %peer, "connection rejected: {reason}");
             }
-            None => tracing::debug!(direction = way.text(), address, "refused: {reason}"),
+            None => tracing::debug!(
+                direction = connection_direction.as_str(),
+                address,
+                "connection rejected: {reason}"
+            ),
         }
-        let mut facts = self.facts("refused", way);
-        facts.insert("address".into(), address.into());
+        let mut fields = self.fields("refused", connection_direction);
+        fields.insert("address".into(), address.into());
         if let Some(peer) = peer {
-            facts.insert("peer".into(), peer.to_string().into());
+            fields.insert("peer".into(), peer.to_string().into());
         }
-        facts.insert("reason".into(), reason.into());
-        if untold > 0 {
-            facts.insert("untold_before".into(), untold.into());
+        fields.insert("reason".into(), reason.into());
+        if suppressed > 0 {
+            fields.insert("suppressed_before".into(), suppressed.into());
         }
-        self.tell(facts);
+        self.write_record(fields);
     }
 
-    /// A peer is connected, and its bytes are passed on from now on.
+    /// Records that a peer is connected and that its traffic is now being forwarded.
     pub(super) fn connected(
         &self,
-        way: Way,
+        connection_direction: Direction,
         address: &str,
         peer: &X500Name,
         identity: &X500Name,
-        took: Duration,
-    ) -> Connection<'_> {
+        handshake_time: Duration,
+    ) -> AuditedConnection<'_> {
         self.connected.fetch_add(1, Ordering::Relaxed);
         self.metrics
             .connections
-            .with_label_values(&[way.text()])
+            .with_label_values(&[connection_direction.as_str()])
             .inc();
         self.metrics
             .open
             .set(self.open.fetch_add(1, Ordering::Relaxed) + 1);
-        tracing::info!(direction = way.text(), address, %peer, %identity, "connected");
-        let mut facts = self.facts("connected", way);
-        facts.insert("address".into(), address.into());
-        facts.insert("peer".into(), peer.to_string().into());
-        facts.insert("identity".into(), identity.to_string().into());
-        let connection = Connection {
+        tracing::info!(direction = connection_direction.as_str(), address, %peer, %identity, "connected");
+        let mut fields = self.fields("connected", connection_direction);
+        fields.insert("address".into(), address.into());
+        fields.insert("peer".into(), peer.to_string().into());
+        fields.insert("identity".into(), identity.to_string().into());
+        let connection = AuditedConnection {
             audit: self,
-            way,
-            facts: facts.clone(),
-            began: self.clock.monotonic(),
+            direction: connection_direction,
+            fields: fields.clone(),
+            started: self.clock.monotonic(),
         };
-        facts.insert("handshake_millis".into(), millis(took));
-        self.tell(facts);
+        fields.insert("handshake_millis".into(), millis(handshake_time));
+        self.write_record(fields);
         connection
     }
 
-    /// What has happened since the start, for the log.
+    /// Returns the connection and byte counters since the process started, for the periodic
+    /// statistics log.
     pub(super) fn statistics(&self) -> BTreeMap<&'static str, u64> {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         BTreeMap::from([
@@ -200,37 +215,37 @@ impl Audit {
                 u64::try_from(self.open.load(Ordering::Relaxed)).unwrap_or_default(),
             ),
             ("connected", load(&self.connected)),
-            ("refused", load(&self.refused)),
+            ("refused", load(&self.rejected)),
             ("received", load(&self.received)),
             ("sent", load(&self.sent)),
         ])
     }
 
-    fn facts(&self, event: &str, way: Way) -> Map<String, Value> {
-        let mut facts = Map::new();
-        facts.insert("time".into(), self.clock.rfc3339().into());
-        facts.insert("event".into(), event.into());
-        facts.insert("direction".into(), way.text().into());
-        facts
+    fn fields(&self, event: &str, direction: Direction) -> Map<String, Value> {
+        let mut fields = Map::new();
+        fields.insert("time".into(), self.clock.rfc3339().into());
+        fields.insert("event".into(), event.into());
+        fields.insert("direction".into(), direction.as_str().into());
+        fields
     }
 
-    fn tell(&self, facts: Map<String, Value>) {
+    fn write_record(&self, fields: Map<String, Value>) {
         let Some(file) = &self.file else { return };
-        let line = format!("{}\n", Value::Object(facts));
+        let line = format!("{}\n", Value::Object(fields));
         if let Err(error) = file.write_line(line.as_bytes()) {
-            tracing::error!("the audit log cannot be written: {error}; is the disk full?");
+            tracing::error!("cannot write the audit log: {error}; check that the disk is not full");
         }
     }
 }
 
-impl Connection<'_> {
-    /// It has ended.
-    pub(super) fn ended(mut self, piped: &Piped) {
-        let Piped {
+impl AuditedConnection<'_> {
+    /// Records that the connection has closed, with its traffic volume and the reason.
+    pub(super) fn record_disconnect(mut self, summary: &RelaySummary) {
+        let RelaySummary {
             received,
             sent,
             reason,
-        } = piped;
+        } = summary;
         let audit = self.audit;
         audit.received.fetch_add(*received, Ordering::Relaxed);
         audit.sent.fetch_add(*sent, Ordering::Relaxed);
@@ -242,32 +257,32 @@ impl Connection<'_> {
                 .inc_by(*count);
         }
         let peer = self
-            .facts
+            .fields
             .get("peer")
             .and_then(Value::as_str)
             .unwrap_or_default();
         tracing::info!(
-            direction = self.way.text(),
+            direction = self.direction.as_str(),
             peer,
             received,
             sent,
             "disconnected: {reason}"
         );
-        self.facts.insert("event".into(), "disconnected".into());
-        self.facts
+        self.fields.insert("event".into(), "disconnected".into());
+        self.fields
             .insert("time".into(), audit.clock.rfc3339().into());
-        self.facts.insert("received".into(), (*received).into());
-        self.facts.insert("sent".into(), (*sent).into());
-        self.facts.insert(
+        self.fields.insert("received".into(), (*received).into());
+        self.fields.insert("sent".into(), (*sent).into());
+        self.fields.insert(
             "lasted_millis".into(),
-            millis(audit.clock.monotonic().saturating_sub(self.began)),
+            millis(audit.clock.monotonic().saturating_sub(self.started)),
         );
-        self.facts.insert("reason".into(), reason.as_str().into());
-        audit.tell(std::mem::take(&mut self.facts));
+        self.fields.insert("reason".into(), reason.as_str().into());
+        audit.write_record(std::mem::take(&mut self.fields));
     }
 }
 
-impl Drop for Connection<'_> {
+impl Drop for AuditedConnection<'_> {
     fn drop(&mut self) {
         let audit = self.audit;
         audit

@@ -1,4 +1,4 @@
-//! `firewall.conf`: HOCON with the keys of Corda's firewall.
+//! Parses `firewall.conf`, a HOCON file with the same keys as the Corda firewall's configuration.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,8 @@ use quorate_identity::{
 };
 use quorate_runtime::Secret;
 use quorate_runtime::config::{
-    Findings, OnUnknownKeys, Problems, Report, Section, apply_environment, expand_dotted_keys,
+    ConfigError, DecodeSummary, OnUnknownKeys, Report, Section, apply_environment,
+    expand_dotted_keys,
 };
 use quorate_runtime::hocon::{self, Environment, Value};
 
@@ -22,37 +23,38 @@ use crate::options::{
     DEFAULT_HANDSHAKE_TIMEOUT, DEFAULT_MAX_CONNECTIONS, DEFAULT_MAX_PENDING_HANDSHAKES, HostAndPort,
 };
 
-/// The name of the file in the base directory.
+/// The name of the firewall's configuration file in the base directory.
 pub const FILE_NAME: &str = "firewall.conf";
-/// Nodes, and machines of nodes, that one bridge may be linked to.
+/// Maximum number of node addresses, including standby instances, that one bridge can link to.
 const MAX_NODES: usize = 64;
-/// Floats that one bridge may be linked to.
+/// Maximum number of floats that one bridge can link to.
 const MAX_FLOATS: usize = 16;
 /// Default of `artemisReconnectionIntervalMin`.
 const DEFAULT_RECONNECTION_MIN: Duration = Duration::from_secs(1);
-/// Default of `artemisReconnectionIntervalMax`. Shorter than Corda's, for it bounds how late a takeover is noticed.
+/// Default of `artemisReconnectionIntervalMax`. It is shorter than Corda's, because it limits how
+/// long the bridge takes to notice a node failover.
 const DEFAULT_RECONNECTION_MAX: Duration = Duration::from_secs(10);
 /// Default of `auditServiceConfiguration.loggingIntervalSec`.
 const DEFAULT_STATISTICS_INTERVAL: Duration = Duration::from_secs(60);
 /// Default of `outboundConfig.proxyConfig.proxyTimeoutMS`.
 const DEFAULT_PROXY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many days before the certificates of a link expire that is warned of.
+/// A warning is logged if a link's certificates expire within this many days.
 const EXPIRY_WARNING_DAYS: i64 = 30;
-/// The longest `healthCheckPhrase`.
+/// Maximum length of `healthCheckPhrase` in bytes.
 const MAX_PHRASE_BYTES: usize = 256;
 
-/// `firewallMode`
+/// The firewall components that a process runs (`firewallMode`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FirewallMode {
-    /// Bridge and float in one process.
+    /// The bridge and the float run in one process.
     SenderReceiver,
-    /// The bridge alone, inside.
+    /// Only the bridge runs, in the internal network.
     BridgeInner,
-    /// The float alone, in the DMZ.
+    /// Only the float runs, in the DMZ.
     FloatOuter,
 }
 
-/// A word that is no mode.
+/// The error for an unknown `firewallMode` value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("must be one of SenderReceiver, BridgeInner, FloatOuter")]
 pub struct FirewallModeError;
@@ -80,142 +82,146 @@ impl std::fmt::Display for FirewallMode {
     }
 }
 
-/// What the command line and the environment contribute.
+/// Settings from the command line and the environment that affect how the configuration is loaded.
 #[derive(Debug, Clone, Default)]
 pub struct LoadOptions {
-    /// For substitutions and overrides.
+    /// The environment variables, used for HOCON substitutions and configuration overrides.
     pub environment: Environment,
-    /// Variables that are not overrides.
+    /// The names of environment variables that are not treated as configuration overrides.
     pub reserved_variables: Vec<&'static str>,
-    /// What to do about unknown keys.
+    /// How to handle unknown configuration keys.
     pub on_unknown_keys: OnUnknownKeys,
 }
 
-/// Why there is no configuration.
+/// An error from loading the firewall configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigurationError {
-    /// The file cannot be read as HOCON.
+    /// The file cannot be read or is not valid HOCON.
     #[error(transparent)]
     Unreadable(#[from] hocon::Error),
-    /// Something in it is wrong.
+    /// The configuration has missing, invalid or conflicting values.
     #[error(transparent)]
-    Invalid(#[from] Problems),
+    Invalid(#[from] ConfigError),
 }
 
-/// One firewall process's configuration, complete with defaults and free of contradictions.
+/// The validated configuration of a firewall process, with defaults applied.
 #[derive(Debug, Clone)]
 pub struct Configuration {
-    /// The process's directory.
+    /// The base directory of the firewall process.
     pub base_directory: PathBuf,
-    /// Which part it is.
+    /// Whether the process runs the bridge, the float or both.
     pub mode: FirewallMode,
-    /// The side towards peers that connect: float.
+    /// The settings for accepting peer connections. Present if the process runs a float.
     pub inbound: Option<InboundConfig>,
-    /// The side towards nodes, and peers that are dialled: bridge.
+    /// The settings for connecting to nodes and dialling peers. Present if the process runs a
+    /// bridge.
     pub outbound: Option<OutboundConfig>,
-    /// The link to floats, of a bridge.
+    /// The settings for connecting to floats. Present in `BridgeInner` mode.
     pub bridge_inner: Option<BridgeInnerConfig>,
-    /// The link to bridges, of a float.
+    /// The settings for accepting bridges. Present in `FloatOuter` mode.
     pub float_outer: Option<FloatOuterConfig>,
-    /// Pauses before a link is tried again: the first, and the longest.
-    pub reconnection: (Duration, Duration),
-    /// How long a peer may take for its TLS handshake.
+    /// The initial and maximum backoff before a link to a node or float is reconnected.
+    pub reconnect_backoff: (Duration, Duration),
+    /// Timeout for the TLS handshake of an inbound connection.
     pub handshake_timeout: Duration,
-    /// After what time a peer's connection is opened anew, if ever.
+    /// The maximum lifetime of a peer connection, after which it is closed and must be reopened.
+    /// `None` means no limit.
     pub connection_ttl: Option<Duration>,
-    /// How often statistics are logged.
+    /// The interval at which connection statistics are logged.
     pub statistics_interval: Duration,
-    /// Where connections come from that nobody wants to read of.
+    /// The IP addresses, such as those of load balancers, whose failed connections are not logged.
     pub silenced_ips: Vec<IpAddr>,
-    /// What a probe says to hear it back.
+    /// The phrase that the float echoes when a health probe sends it to the peer port.
     pub health_check_phrase: Option<String>,
-    /// Where health, metrics and log levels are served, if anywhere.
+    /// The address of the operations endpoint for health, metrics and log levels, if it is enabled.
     pub operations_address: Option<HostAndPort>,
-    /// Warnings, notes and every effective value.
-    pub findings: Findings,
+    /// The warnings and notes from loading the configuration, and the effective value of every key.
+    pub findings: DecodeSummary,
 }
 
-/// `inboundConfig`
+/// The float's settings for accepting peer connections (`inboundConfig`).
 #[derive(Debug, Clone)]
 pub struct InboundConfig {
-    /// Where peers are accepted.
+    /// The address on which the float listens for peers.
     pub listening_address: HostAndPort,
-    /// Connections whose handshake is not finished; the oldest makes room.
+    /// Maximum number of connections with an incomplete TLS handshake. A further connection evicts
+    /// the oldest.
     pub max_pending_handshakes: usize,
-    /// Connections of peers.
+    /// Maximum number of authenticated peer connections.
     pub max_connections: usize,
 }
 
-/// `outboundConfig`
+/// The bridge's settings for connecting to nodes and peers (`outboundConfig`).
 #[derive(Debug, Clone)]
 pub struct OutboundConfig {
-    /// Where nodes, and the machines of nodes, await bridges.
+    /// The addresses on which the nodes, including their standby instances, listen for bridges.
     pub nodes: Vec<HostAndPort>,
-    /// What the bridge shows nodes.
+    /// The key store and trust store for the bridge's connections to nodes.
     pub link: LinkFiles,
-    /// The way to peers.
+    /// The proxy for outbound connections to peers, if any.
     pub proxy: Option<Proxy>,
 }
 
-/// `bridgeInnerConfig`
+/// The bridge's settings for connecting to floats (`bridgeInnerConfig`).
 #[derive(Debug, Clone)]
 pub struct BridgeInnerConfig {
-    /// Where floats await bridges.
+    /// The addresses on which the floats listen for bridges.
     pub float_addresses: Vec<HostAndPort>,
-    /// As whom a float must show itself.
+    /// The subject that a float's certificate must have.
     pub expected_subject: X500Name,
-    /// What the bridge shows floats.
+    /// The key store and trust store for the bridge's connections to floats.
     pub link: LinkFiles,
 }
 
-/// `floatOuterConfig`
+/// The float's settings for accepting bridges (`floatOuterConfig`).
 #[derive(Debug, Clone)]
 pub struct FloatOuterConfig {
-    /// Where bridges are awaited.
+    /// The address on which the float listens for bridges.
     pub float_address: HostAndPort,
-    /// As whom a bridge must show itself.
+    /// The subject that a bridge's certificate must have.
     pub expected_subject: X500Name,
-    /// What the float shows bridges.
+    /// The key store and trust store for the float's connections from bridges.
     pub link: LinkFiles,
 }
 
-/// Why the keys of a link are of no use.
+/// An error from loading the TLS keys of an internal firewall link.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// A file.
+    /// The key store or the trust store cannot be read.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
-    /// What is in it.
-    #[error("the other side of the link would not believe the certificates in {}", path.display())]
+    /// The certificates in the key store fail validation against the trust store.
+    #[error("the other side of the link would not trust the certificates in {}", path.display())]
     Certificates {
-        /// The key store.
+        /// The path of the key store.
         path: PathBuf,
-        /// Why not.
+        /// The certificate validation error.
         #[source]
         source: PathError,
     },
 }
 
-/// Key store and trust store of a link.
+/// The key store and trust store that secure a link between a bridge and a node or float.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkFiles {
-    /// The key.
+    /// The path of the key store with the link's TLS key.
     pub key_store: PathBuf,
-    /// Protects it.
+    /// The password of the key store.
     pub key_store_password: Secret,
-    /// The root that is believed in.
+    /// The path of the trust store with the link's root certificate.
     pub trust_store: PathBuf,
-    /// Protects it.
+    /// The password of the trust store.
     pub trust_store_password: Secret,
-    /// Whether the link has files of its own; otherwise they are copies of a node's.
-    pub private: bool,
+    /// Whether the link has dedicated stores. If not, it uses copies of a node's stores.
+    pub has_own_keys: bool,
 }
 
 impl Configuration {
-    /// Reads `firewall.conf` in the base directory, or `file`.
+    /// Loads the configuration from `file`, or from `firewall.conf` in the base directory if `file`
+    /// is `None`.
     ///
     /// # Errors
-    /// The file cannot be read, or something in it is wrong.
+    /// Returns an error if the file cannot be read or the configuration is invalid.
     pub fn load(
         base_directory: &Path,
         file: Option<&Path>,
@@ -226,10 +232,10 @@ impl Configuration {
         Self::from_tree(tree, base_directory, options)
     }
 
-    /// Reads a configuration from text, which `source` names in errors.
+    /// Parses a configuration from HOCON text. `source` names the text in error messages.
     ///
     /// # Errors
-    /// The text is malformed, or something in it is wrong.
+    /// Returns an error if the text is malformed or the configuration is invalid.
     pub fn parse(
         text: &str,
         source: &str,
@@ -257,7 +263,7 @@ impl Configuration {
         let decoded = decode(&root, base);
         root.finish();
         let findings = report.finish()?;
-        // Whatever is missing has been reported as a problem above.
+        // Any missing value was reported as a problem, which caused the early return above.
         let configuration = decoded.expect("a configuration without problems is complete");
         Ok(Self {
             findings,
@@ -265,56 +271,61 @@ impl Configuration {
         })
     }
 
-    /// The configuration in force, one key to a line with where it comes from, secrets redacted.
+    /// Returns the effective configuration with one key per line, showing the origin of each value
+    /// and redacting secrets.
     pub fn describe(&self) -> String {
         self.findings.describe()
     }
 }
 
-/// `None` only if a problem has been reported.
+/// Decodes the configuration. Returns `None` only after reporting a problem.
 fn decode(root: &Section<'_>, base: &Path) -> Option<Configuration> {
-    foreign(root);
+    check_unsupported_keys(root);
     let mode = root.required::<FirewallMode>(
         "firewallMode",
-        "write SenderReceiver, BridgeInner or FloatOuter",
+        "specify SenderReceiver, BridgeInner or FloatOuter",
     );
     let defaults = Defaults::read(root, base);
-    // A section that is of no use in this mode is not looked into.
-    let part = |key: &str, modes: &[FirewallMode]| {
+    // A section that does not apply to this mode is not decoded.
+    let mode_section = |key: &str, modes: &[FirewallMode]| {
         let present = root.has(key);
         let mode = mode?;
         match (modes.contains(&mode), present) {
             (true, true) => return Some(root.section(key)),
-            (true, false) => root.problem(key, format!("is missing; a {mode} needs it")),
-            (false, true) => root.problem(key, format!("must not be there in a {mode}; remove it")),
+            (true, false) => {
+                root.report_problem(key, format!("is missing; mode {mode} requires it"))
+            }
+            (false, true) => {
+                root.report_problem(key, format!("is not allowed in mode {mode}; remove it"))
+            }
             (false, false) => {}
         }
         None
     };
     use FirewallMode::{BridgeInner, FloatOuter, SenderReceiver};
-    let inbound = part("inboundConfig", &[SenderReceiver, FloatOuter]).and_then(inbound);
-    let outbound = part("outboundConfig", &[SenderReceiver, BridgeInner])
+    let inbound = mode_section("inboundConfig", &[SenderReceiver, FloatOuter]).and_then(inbound);
+    let outbound = mode_section("outboundConfig", &[SenderReceiver, BridgeInner])
         .and_then(|section| outbound(section, &defaults));
-    let bridge_inner = part("bridgeInnerConfig", &[BridgeInner])
+    let bridge_inner = mode_section("bridgeInnerConfig", &[BridgeInner])
         .and_then(|section| bridge_inner(section, &defaults));
-    let float_outer =
-        part("floatOuterConfig", &[FloatOuter]).and_then(|section| float_outer(section, &defaults));
+    let float_outer = mode_section("floatOuterConfig", &[FloatOuter])
+        .and_then(|section| float_outer(section, &defaults));
 
-    let pauses = || Duration::from_millis(10)..=Duration::from_secs(3600);
-    let least = root.duration_or(
+    let backoff_range = || Duration::from_millis(10)..=Duration::from_secs(3600);
+    let min_backoff = root.duration_or(
         "artemisReconnectionIntervalMin",
         "milliseconds",
         DEFAULT_RECONNECTION_MIN,
-        pauses(),
+        backoff_range(),
     );
-    let most = root.duration_or(
+    let max_backoff = root.duration_or(
         "artemisReconnectionIntervalMax",
         "milliseconds",
-        DEFAULT_RECONNECTION_MAX.max(least),
-        pauses(),
+        DEFAULT_RECONNECTION_MAX.max(min_backoff),
+        backoff_range(),
     );
-    if most < least {
-        root.problem(
+    if max_backoff < min_backoff {
+        root.report_problem(
             "artemisReconnectionIntervalMax",
             "must not be less than artemisReconnectionIntervalMin",
         );
@@ -337,7 +348,7 @@ fn decode(root: &Section<'_>, base: &Path) -> Option<Configuration> {
     if let Some(phrase) = &phrase
         && !(1..=MAX_PHRASE_BYTES).contains(&phrase.len())
     {
-        root.problem(
+        root.report_problem(
             "healthCheckPhrase",
             format!("must have between 1 and {MAX_PHRASE_BYTES} bytes"),
         );
@@ -352,18 +363,18 @@ fn decode(root: &Section<'_>, base: &Path) -> Option<Configuration> {
         outbound,
         bridge_inner,
         float_outer,
-        reconnection: (least, most),
+        reconnect_backoff: (min_backoff, max_backoff),
         handshake_timeout,
         connection_ttl: (ttl > 0).then(|| Duration::from_secs(ttl)),
         statistics_interval: Duration::from_secs(statistics_interval),
         silenced_ips: root.parsed_list("silencedIPs"),
         health_check_phrase: phrase,
         operations_address,
-        findings: Findings::default(),
+        findings: DecodeSummary::default(),
     })
 }
 
-/// Key store and trust store at the top, which links without their own use.
+/// The top-level key store and trust store, used by links that do not configure their own.
 struct Defaults<'a> {
     base: &'a Path,
     link: LinkFiles,
@@ -385,12 +396,13 @@ impl<'a> Defaults<'a> {
                 "trustStorePassword",
                 DEVELOPMENT_TRUST_STORE_PASSWORD,
             ),
-            private: false,
+            has_own_keys: false,
         };
         Self { base, link }
     }
 
-    /// The files of one link.
+    /// Returns the stores configured in the section `key`, or the top-level stores if that section
+    /// is absent.
     fn link(&self, section: &Section<'_>, key: &str) -> Option<LinkFiles> {
         let link = section.section(key);
         if link.is_present() {
@@ -402,16 +414,21 @@ impl<'a> Defaults<'a> {
 }
 
 impl LinkFiles {
-    /// A section with the stores of one link, relative to `base`; `None` only if a problem has been reported.
+    /// Decodes a section that configures a link's key store and trust store, resolving paths
+    /// against `base`. Returns `None` only after reporting a problem.
     pub fn decode(link: Section<'_>, base: &Path) -> Option<Self> {
-        link.unneeded("keyStorePrivateKeyPassword", "a key store has one password");
-        link.unneeded("crlCheck", "certificate revocation lists are not consulted");
-        let key_store = link.required::<String>("sslKeystore", "name the link's key store");
-        let trust_store = link.required::<String>("trustStoreFile", "name the link's trust store");
+        link.note_unneeded(
+            "keyStorePrivateKeyPassword",
+            "a key store has only one password",
+        );
+        link.note_unneeded("crlCheck", "CRLs are not checked");
+        let key_store = link.required::<String>("sslKeystore", "specify the link's key store");
+        let trust_store =
+            link.required::<String>("trustStoreFile", "specify the link's trust store");
         let secret = |key: &str| {
             let secret = link.secret(key);
             if secret.is_none() {
-                link.problem(key, "is missing; write the password of the link's store");
+                link.report_problem(key, "is missing; specify the password of the link's store");
             }
             secret
         };
@@ -423,14 +440,16 @@ impl LinkFiles {
             key_store_password: key_store_password?,
             trust_store: base.join(trust_store?),
             trust_store_password: trust_store_password?,
-            private: true,
+            has_own_keys: true,
         })
     }
 
-    /// Reads the stores, and judges the certificates as the other side will.
+    /// Loads the key store and trust store, and validates the certificates as the other side of the
+    /// link will.
     ///
     /// # Errors
-    /// See [`LinkError`].
+    /// Returns an error if a store cannot be read or the certificates are invalid at the time
+    /// `now`.
     pub fn load(&self, now: UnixTime) -> Result<TlsParty, LinkError> {
         let party = link_keys::load(
             (&self.key_store, self.key_store_password.expose()),
@@ -443,11 +462,11 @@ impl LinkFiles {
                 source,
             }
         })?;
-        let expires = path.expires();
+        let expires = path.expires_at();
         if expires < now.plus_days(EXPIRY_WARNING_DAYS) {
             tracing::warn!(
-                "the certificates in {} expire in less than {EXPIRY_WARNING_DAYS} days, on {expires}; make new ones for \
-                 all ends of the link",
+                "the certificates in {} expire in less than {EXPIRY_WARNING_DAYS} days, on \
+                 {expires}; generate new ones for all ends of the link",
                 self.key_store.display()
             );
         }
@@ -462,7 +481,7 @@ fn password(root: &Section<'_>, key: &str, development: &str) -> Secret {
 fn inbound(section: Section<'_>) -> Option<InboundConfig> {
     let listening_address = section.required::<HostAndPort>(
         "listeningAddress",
-        "write host and port where peers are to be accepted",
+        "specify the host and port on which to listen for peers",
     );
     let count = |key: &str, default: usize| {
         let count = section.integer_or(key, default as u64, 1..=65_536);
@@ -481,11 +500,11 @@ fn inbound(section: Section<'_>) -> Option<InboundConfig> {
 fn outbound(section: Section<'_>, defaults: &Defaults<'_>) -> Option<OutboundConfig> {
     let first = section.required::<HostAndPort>(
         "artemisBrokerAddress",
-        "write the node's messagingServerAddress as this machine reaches it",
+        "specify the node's messagingServerAddress as reachable from this host",
     );
     let others = section.parsed_list::<HostAndPort>("alternateArtemisBrokerAddresses");
     let nodes: Vec<_> = first.iter().cloned().chain(others).collect();
-    distinct(
+    check_address_list(
         &section,
         "alternateArtemisBrokerAddresses",
         &nodes,
@@ -506,9 +525,9 @@ fn proxy(section: Section<'_>) -> Option<Proxy> {
     if !section.is_present() {
         return None;
     }
-    let version = section.required::<ProxyVersion>("version", "write SOCKS4, SOCKS5 or HTTP");
+    let version = section.required::<ProxyVersion>("version", "specify SOCKS4, SOCKS5 or HTTP");
     let address =
-        section.required::<HostAndPort>("proxyAddress", "write the proxy's host and port");
+        section.required::<HostAndPort>("proxyAddress", "specify the proxy's host and port");
     let (user, password) = (section.text("userName"), section.secret("password"));
     let timeout = section.duration_or(
         "proxyTimeoutMS",
@@ -517,12 +536,12 @@ fn proxy(section: Section<'_>) -> Option<Proxy> {
         Duration::from_millis(100)..=Duration::from_secs(120),
     );
     if password.is_some() && user.is_none() {
-        section.problem("password", "is of no use without userName");
+        section.report_problem("password", "requires userName");
     }
     if password.is_some() && version == Some(ProxyVersion::Socks4) {
-        section.problem(
+        section.report_problem(
             "password",
-            "is not known to SOCKS4; use SOCKS5, or remove it",
+            "is not supported by SOCKS4; use SOCKS5 or remove it",
         );
     }
     let too_long = |text: &str| text.len() > MAX_CREDENTIAL_BYTES || text.contains('\0');
@@ -530,22 +549,22 @@ fn proxy(section: Section<'_>) -> Option<Proxy> {
         .as_deref()
         .is_some_and(|user| too_long(user) || user.is_empty())
     {
-        section.problem(
+        section.report_problem(
             "userName",
-            format!("must have between 1 and {MAX_CREDENTIAL_BYTES} bytes, and no zero among them"),
+            format!("must have between 1 and {MAX_CREDENTIAL_BYTES} bytes and no NUL character"),
         );
     }
     if version == Some(ProxyVersion::Http) && user.as_deref().is_some_and(|user| user.contains(':'))
     {
-        section.problem("userName", "must not contain a colon for an HTTP proxy");
+        section.report_problem("userName", "must not contain a colon for an HTTP proxy");
     }
     if password
         .as_ref()
         .is_some_and(|password| too_long(password.expose()))
     {
-        section.problem(
+        section.report_problem(
             "password",
-            format!("must have at most {MAX_CREDENTIAL_BYTES} bytes, and no zero among them"),
+            format!("must have at most {MAX_CREDENTIAL_BYTES} bytes and no NUL character"),
         );
     }
     section.finish();
@@ -561,9 +580,9 @@ fn proxy(section: Section<'_>) -> Option<Proxy> {
 fn bridge_inner(section: Section<'_>, defaults: &Defaults<'_>) -> Option<BridgeInnerConfig> {
     let float_addresses = section.parsed_list::<HostAndPort>("floatAddresses");
     if float_addresses.is_empty() {
-        section.problem("floatAddresses", "must name at least one float");
+        section.report_problem("floatAddresses", "must list at least one float");
     }
-    distinct(&section, "floatAddresses", &float_addresses, MAX_FLOATS);
+    check_address_list(&section, "floatAddresses", &float_addresses, MAX_FLOATS);
     let expected = expected_subject(&section, "the floats' certificates");
     let link = defaults.link(&section, "tunnelSSLConfiguration");
     section.finish();
@@ -577,14 +596,15 @@ fn bridge_inner(section: Section<'_>, defaults: &Defaults<'_>) -> Option<BridgeI
 fn float_outer(section: Section<'_>, defaults: &Defaults<'_>) -> Option<FloatOuterConfig> {
     let float_address = section.required::<HostAndPort>(
         "floatAddress",
-        "write host and port where bridges are to be accepted, on the inner interface",
+        "specify the host and port on the internal interface on which to listen for bridges",
     );
     let expected = expected_subject(&section, "the bridges' certificates");
     let link = defaults.link(&section, "tunnelSSLConfiguration");
-    if link.as_ref().is_some_and(|link| !link.private) {
-        section.warning(
+    if link.as_ref().is_some_and(|link| !link.has_own_keys) {
+        section.report_warning(
             "tunnelSSLConfiguration",
-            "is missing, so a key of the network lies in the DMZ; make keys for the link with quorate firewall \
+            "is missing, so a TLS key of the Corda network is stored in the DMZ; generate \
+             dedicated keys for the link with quorate firewall \
              generate-internal-tunnel-ssl-keystores",
         );
     }
@@ -596,60 +616,67 @@ fn float_outer(section: Section<'_>, defaults: &Defaults<'_>) -> Option<FloatOut
     })
 }
 
-fn expected_subject(section: &Section<'_>, whose: &str) -> Option<X500Name> {
+fn expected_subject(section: &Section<'_>, owner: &str) -> Option<X500Name> {
     section.required(
         "expectedCertificateSubject",
         &format!(
-            "write the subject of {whose}, for example \"CN=float, O=Tunnel, L=London, C=GB\""
+            "specify the subject of {owner}, for example \"CN=float, O=Tunnel, L=London, \
+             C=GB\""
         ),
     )
 }
 
-fn distinct(section: &Section<'_>, key: &str, addresses: &[HostAndPort], most: usize) {
+fn check_address_list(section: &Section<'_>, key: &str, addresses: &[HostAndPort], limit: usize) {
     for (index, address) in addresses.iter().enumerate() {
         if addresses[..index].contains(address) {
-            section.problem(key, format!("{address} is given twice"));
+            section.report_problem(key, format!("{address} is listed twice"));
         }
     }
-    if addresses.len() > most {
-        section.problem(key, format!("there may be at most {most}"));
+    if addresses.len() > limit {
+        section.report_problem(key, format!("at most {limit} addresses are allowed"));
     }
 }
 
-/// Keys of Corda's that mean nothing here, so that existing files are accepted, and those that cannot be.
-fn foreign(root: &Section<'_>) {
-    let node_tells =
-        "nodes tell their bridges, and bridges their floats, how large a message may be";
-    root.unneeded("networkParametersPath", node_tells);
-    root.unneeded(
+/// Handles Corda keys that Quorate does not use. Harmless keys are accepted, so that existing files
+/// work, and keys that require an unsupported feature are rejected.
+fn check_unsupported_keys(root: &Section<'_>) {
+    let size_limit_reason = "the firewall receives the maximum message size from the nodes";
+    root.note_unneeded("networkParametersPath", size_limit_reason);
+    root.note_unneeded(
         "haConfig",
-        "all bridges and floats of a node are active at once, and none is elected",
+        "all bridges and floats of a node are active at the same time, without leader \
+         election",
     );
-    root.unneeded(
+    root.note_unneeded(
         "p2pTlsSigningCryptoServiceConfig",
-        "nodes sign for handshakes, with their own hardware security module",
+        "nodes sign TLS handshakes themselves, using their own HSM",
     );
-    root.unneeded("healthCheck", "health is served at operations.address");
-    root.unneeded("p2pConfirmationWindowSize", "there is no broker");
-    root.unneeded("custom", "there is no JVM here");
+    root.note_unneeded(
+        "healthCheck",
+        "health checks are served at operations.address",
+    );
+    root.note_unneeded("p2pConfirmationWindowSize", "Quorate has no message broker");
+    root.note_unneeded("custom", "Quorate does not run on a JVM");
     for key in ["artemisCryptoServiceConfig", "tunnelingCryptoServiceConfig"] {
-        root.refused(
+        root.reject_if_set(
             key,
-            "keys of links are in files, and of no value outside of their link; remove this section",
+            "link keys are stored in files and are valid only for their link; remove this \
+             section",
         );
     }
-    root.refused_if_true(
+    root.reject_if_true(
         "enableAMQPPacketTrace",
-        "frames are not logged; remove this key",
+        "AMQP frame logging is not supported; remove this key",
     );
     let revocation = root.section("revocationConfig");
     match revocation.text("mode").as_deref() {
-        Some("HARD_FAIL") => revocation.problem(
+        Some("HARD_FAIL") => revocation.report_problem(
             "mode",
-            "certificate revocation lists are not consulted, so a check cannot be enforced; write OFF to go without",
+            "CRLs are not checked, so revocation cannot be enforced; set OFF to run without \
+             the check",
         ),
         None | Some("OFF" | "SOFT_FAIL" | "EXTERNAL_SOURCE") => {}
-        Some(_) => revocation.problem("mode", "must be OFF or SOFT_FAIL"),
+        Some(_) => revocation.report_problem("mode", "must be OFF or SOFT_FAIL"),
     }
     revocation.finish();
 }

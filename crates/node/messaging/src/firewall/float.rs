@@ -1,19 +1,20 @@
-//! The outer side: accepts peers, and hands them to a bridge.
+//! The float, which runs in the DMZ, accepts peer connections and forwards them to a bridge.
 //!
-//! Everything here may fall into foreign hands. So it has no key of the node's (it has signatures made inside), keeps
-//! nothing, dials nobody, and lets nothing through but AMQP frames of peers that have proved who they are. It listens
-//! for peers only while there is an identity to be served, so that a load balancer sees where peers can be sent.
+//! The float is assumed to be open to compromise. It therefore holds no node key and requests
+//! handshake signatures through a bridge. It stores nothing, opens no connections, and forwards
+//! only AMQP frames from authenticated peers. It listens for peers only while it has an identity to
+//! serve, so that a load balancer can detect which floats are usable.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_identity::tls::peer_refusal;
+use quorate_identity::tls::peer_rejection;
 use quorate_identity::{
     Certificate, Clock as CertificateClock, Identity, SigningKey, TlsParty, X500Name,
 };
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, Tasks};
 use rustls::server::Acceptor;
 use tokio::io::AsyncWriteExt;
@@ -23,46 +24,47 @@ use tokio::time::sleep;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::audit::{Audit, Way};
-use crate::accept::{self, Connections, Entry, Pending};
-use crate::dial::tune;
-use crate::guard::{Guard, Side};
-use crate::security::name_of;
+use super::audit::{AuditLog, Direction};
+use crate::accept::{self, ConnectionLimiter, HandshakeSlot, PendingHandshakes};
+use crate::dial::configure_socket;
+use crate::guard::{FrameGuard, Side};
+use crate::security::peer_legal_name;
 use crate::service::listen;
 use crate::tunnel::BoxStream;
-use crate::tunnel::control::DistantKey;
-use crate::tunnel::frame::{Arrival, Opening, Service};
+use crate::tunnel::control::RemoteKey;
+use crate::tunnel::frame::{InboundPeer, OpenRequest, Service};
 use crate::tunnel::hub::Hub;
-use crate::tunnel::pipe::pipe;
+use crate::tunnel::pipe::relay;
 
-/// Pause before the port for peers is tried again.
-const LISTEN_PAUSE: Duration = Duration::from_secs(1);
+/// Delay before retrying after the peer port could not be bound.
+const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A float's side towards the peers.
+/// The float's listener for peer connections.
 pub(super) struct Float {
     pub(super) listen: SocketAddr,
     pub(super) hub: Arc<Hub<BoxStream>>,
     pub(super) clock: CertificateClock,
-    pub(super) audit: Arc<Audit>,
-    pub(super) pending: Arc<Pending>,
-    pub(super) connections: Connections,
+    pub(super) audit: Arc<AuditLog>,
+    pub(super) pending: Arc<PendingHandshakes>,
+    pub(super) connections: ConnectionLimiter,
     pub(super) handshake_timeout: Duration,
     pub(super) lifetime: Option<Duration>,
-    /// What a probe says to hear it back.
+    /// The phrase that is echoed when a health probe sends it.
     pub(super) health_check_phrase: Option<String>,
-    /// Where peers are accepted now.
+    /// The address on which peers are currently accepted, or `None` while the float is not
+    /// listening.
     pub(super) listening: watch::Sender<Option<SocketAddr>>,
 }
 
-/// A peer that has proved who it is.
-struct Peer {
+/// A peer that has completed its TLS handshake, with the identity that it requested.
+struct AuthenticatedPeer {
     tls: TlsStream<TcpStream>,
     name: X500Name,
     service: Service,
 }
 
 impl Float {
-    /// Listens for peers whenever there is an identity to be served.
+    /// Listens for peers whenever a linked bridge has an identity to serve.
     pub(super) async fn run(self: Arc<Self>, tasks: Tasks) {
         let shutdown = tasks.shutdown().clone();
         let mut services = self.hub.services();
@@ -76,68 +78,81 @@ impl Float {
                 Ok(listener) => listener,
                 Err(error) => {
                     tracing::error!(
-                        "cannot listen for peers on {}: {error}; is another process using the port?",
+                        "cannot listen for peers on {}: {error}; check whether another \
+                         process uses the port",
                         self.listen
                     );
                     tokio::select! {
                         () = shutdown.requested() => return,
-                        () = sleep(LISTEN_PAUSE) => continue,
+                        () = sleep(LISTEN_RETRY_DELAY) => continue,
                     }
                 }
             };
             let address = listener.local_addr().ok();
             self.listening.send_replace(address);
-            tracing::info!("peers are accepted on {}", address.unwrap_or(self.listen));
+            tracing::info!("listening for peers on {}", address.unwrap_or(self.listen));
             {
-                let serve = |tcp, from, entry| {
+                let serve = |tcp, from, slot| {
                     let (float, shutdown) = (Arc::clone(&self), shutdown.clone());
-                    async move { float.serve(tcp, from, entry, &shutdown).await }
+                    async move { float.serve(tcp, from, slot, &shutdown).await }
                 };
-                let accepting = accept::each(listener, &self.pending, &tasks, serve);
+                let accepting = accept::accept_loop(listener, &self.pending, &tasks, serve);
                 tokio::select! {
                     () = accepting => {}
                     _ = services.wait_for(Vec::is_empty) => {}
                 }
             }
             self.listening.send_replace(None);
-            tracing::info!("no peers are accepted any more: no bridge has an identity to serve");
+            tracing::info!("stopped listening for peers: no bridge has an identity to serve");
         }
     }
 
-    async fn serve(&self, tcp: TcpStream, from: SocketAddr, entry: Entry, shutdown: &Shutdown) {
+    async fn serve(
+        &self,
+        tcp: TcpStream,
+        from: SocketAddr,
+        slot: HandshakeSlot,
+        shutdown: &Shutdown,
+    ) {
         let silenced = self.audit.is_silenced(from);
-        let began = Instant::now();
+        let started = Instant::now();
         let address = from.to_string();
-        let refused = |peer: Option<&X500Name>, reason: &str| {
+        let reject = |peer: Option<&X500Name>, reason: &str| {
             if !silenced {
-                self.audit.refused(Way::In, &address, peer, reason);
+                self.audit
+                    .rejected(Direction::Inbound, &address, peer, reason);
             }
         };
-        // Whatever comes of it is told here, and so the handshake's own outcome is no error.
-        let shaken = async { Ok(self.handshake(tcp).await) };
+        // Handshake errors are audited below, so they are wrapped in `Ok` to keep the slot from
+        // logging them.
+        let handshaking = async { Ok(self.handshake(tcp).await) };
         let limit = self.handshake_timeout;
-        let peer = match entry.admit(shaken, limit, from, shutdown).await {
+        let peer = match slot
+            .await_handshake(handshaking, limit, from, shutdown)
+            .await
+        {
             Some(Ok(Some(peer))) => peer,
-            // A probe.
+            // The connection was a health probe.
             Some(Ok(None)) => return,
             Some(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return refused(None, "it left before its TLS handshake was finished");
+                return reject(None, "the client disconnected during the TLS handshake");
             }
-            Some(Err(error)) => return refused(None, &reason_of(&error)),
-            None => return refused(None, "its TLS handshake was not finished in time"),
+            Some(Err(error)) => return reject(None, &handshake_failure_reason(&error)),
+            None => return reject(None, "the TLS handshake did not finish in time"),
         };
-        let Some(_place) = self.connections.admit(&peer.name) else {
-            return refused(Some(&peer.name), "there are too many connections");
+        let Some(_permit) = self.connections.try_acquire(&peer.name) else {
+            return reject(Some(&peer.name), "the connection limit is reached");
         };
         tokio::select! {
             () = shutdown.requested() => {}
-            () = self.pass_on(peer, from, began, refused) => {}
+            () = self.forward(peer, from, started, reject) => {}
         }
     }
 
-    /// TLS in the name of the identity that is asked for. `None` for a probe that was answered.
-    async fn handshake(&self, mut tcp: TcpStream) -> io::Result<Option<Peer>> {
-        tune(&tcp)?;
+    /// Performs the TLS handshake as the identity that the client requests by SNI. Returns `None`
+    /// after responding to a health probe.
+    async fn handshake(&self, mut tcp: TcpStream) -> io::Result<Option<AuthenticatedPeer>> {
+        configure_socket(&tcp)?;
         if let Some(phrase) = &self.health_check_phrase
             && starts_with(&tcp, phrase.as_bytes()).await?
         {
@@ -147,107 +162,115 @@ impl Float {
         }
         let start = LazyConfigAcceptor::new(Acceptor::default(), tcp).await?;
         let hello = start.client_hello();
-        let wanted = hello.server_name().map(str::to_owned);
-        let service = self.wanted(wanted.as_deref())?;
+        let select_service = hello.server_name().map(str::to_owned);
+        let service = self.select_service(select_service.as_deref())?;
         let tls = start
-            .into_stream(self.party(&service)?.server_config(self.clock.clone()))
+            .into_stream(self.tls_party(&service)?.server_config(self.clock.clone()))
             .await?;
-        let name = name_of(tls.get_ref().1.peer_certificates()).map_err(io::Error::other)?;
-        Ok(Some(Peer { tls, name, service }))
+        let name =
+            peer_legal_name(tls.get_ref().1.peer_certificates()).map_err(io::Error::other)?;
+        Ok(Some(AuthenticatedPeer { tls, name, service }))
     }
 
-    /// The identity of this name; the only one, for who gives no name.
-    fn wanted(&self, host: Option<&str>) -> io::Result<Service> {
+    /// Returns the identity that matches the SNI host name. Without SNI, succeeds only if exactly
+    /// one identity is served.
+    fn select_service(&self, host: Option<&str>) -> io::Result<Service> {
         let services = self.hub.services();
         let services = services.borrow();
         let found = match (host, services.as_slice()) {
-            (Some(host), services) => services.iter().find(|service| service.answers_to(host)),
+            (Some(host), services) => services.iter().find(|service| service.matches_sni(host)),
             (None, [only]) => Some(only),
             (None, _) => None,
         };
         found.cloned().ok_or_else(|| {
             io::Error::other(match host {
-                Some(_) => "it asks for an identity that is not served here",
-                None => "it does not say which identity it asks for",
+                Some(_) => "the client requested an identity that is not served here",
+                None => "the client did not request an identity (no SNI)",
             })
         })
     }
 
-    /// What is shown in a handshake: the certificates of the identity, with a key that is far away.
-    fn party(&self, service: &Service) -> io::Result<TlsParty> {
-        party(
+    /// Builds the TLS credentials of `service`, which request their signatures through a bridge.
+    fn tls_party(&self, service: &Service) -> io::Result<TlsParty> {
+        remote_tls_party(
             service,
-            DistantKey {
+            RemoteKey {
                 key: service.key(),
-                signatory: Arc::new(self.hub.clone()),
+                signer: Arc::new(self.hub.clone()),
             },
         )
     }
 
-    async fn pass_on(
+    async fn forward(
         &self,
-        peer: Peer,
+        peer: AuthenticatedPeer,
         from: SocketAddr,
-        began: Instant,
-        refused: impl Fn(Option<&X500Name>, &str),
+        started: Instant,
+        reject: impl Fn(Option<&X500Name>, &str),
     ) {
-        let Peer { tls, name, service } = peer;
+        let AuthenticatedPeer { tls, name, service } = peer;
         let certificates = tls.get_ref().1.peer_certificates().unwrap_or_default();
-        let arrival = Arrival {
+        let arrival = InboundPeer {
             certificates: certificates.iter().map(|der| der.to_vec()).collect(),
             from: from.to_string(),
-            wanted: service.key(),
+            requested: service.key(),
         };
-        let opening = Opening::Arrival(arrival);
-        let (inside, _) = match self.hub.open(Some(service.key()), &opening).await {
+        let request = OpenRequest::InboundPeer(arrival);
+        let (inside, _) = match self.hub.open(Some(service.key()), &request).await {
             Ok(opened) => opened,
-            Err(error) => return refused(Some(&name), &chain(&error)),
+            Err(error) => return reject(Some(&name), &error_chain(&error)),
         };
         let identity = service.path.leaf().subject();
         let address = from.to_string();
-        let connection = self
-            .audit
-            .connected(Way::In, &address, &name, identity, began.elapsed());
-        let guard = Guard::relay(Side::Receiver, service.max_message);
-        let piped = pipe(tls, inside, guard, self.lifetime).await;
-        connection.ended(&piped);
+        let connection = self.audit.connected(
+            Direction::Inbound,
+            &address,
+            &name,
+            identity,
+            started.elapsed(),
+        );
+        let guard = FrameGuard::relay(Side::Receiver, service.max_message);
+        let summary = relay(tls, inside, guard, self.lifetime).await;
+        connection.record_disconnect(&summary);
     }
 }
 
-/// Why a handshake failed: our own reason, if it was we who refused.
-fn reason_of(error: &io::Error) -> String {
-    let refusal = error
+/// Describes a failed TLS handshake, preferring the certificate verifier's reason if the float
+/// rejected the peer.
+fn handshake_failure_reason(error: &io::Error) -> String {
+    let rejection = error
         .get_ref()
         .and_then(|cause| cause.downcast_ref::<rustls::Error>())
-        .and_then(peer_refusal);
-    refusal.map_or_else(|| error.to_string(), |refusal| chain(refusal))
+        .and_then(peer_rejection);
+    rejection.map_or_else(|| error.to_string(), |rejection| error_chain(rejection))
 }
 
-/// What is shown in handshakes in the name of `service`, with signatures made elsewhere.
-pub(super) fn party(service: &Service, key: DistantKey) -> io::Result<TlsParty> {
+/// Builds TLS credentials from the certificates of `service` and a remote signing key.
+pub(super) fn remote_tls_party(service: &Service, key: RemoteKey) -> io::Result<TlsParty> {
     let root = Certificate::from_der(&service.root).map_err(io::Error::other)?;
     let public = service.path.leaf().public_key().clone();
     let key = SigningKey::remote(public, Arc::new(key));
     let identity = Identity::new(key, service.path.clone()).map_err(io::Error::other)?;
     Ok(TlsParty::new(identity, root)
-        .serving(service.names.clone())
-        .newest_only())
+        .with_served_names(service.names.clone())
+        .tls13_only())
 }
 
-/// Whether the first bytes are these. None is taken; as many as differ from it are not waited for.
+/// Returns whether the stream starts with `phrase`, without consuming any bytes. Returns as soon as
+/// a byte differs.
 async fn starts_with(tcp: &TcpStream, phrase: &[u8]) -> io::Result<bool> {
-    /// How long to wait before looking again, when a part has come.
-    const AGAIN: Duration = Duration::from_millis(20);
-    let mut seen = vec![0; phrase.len()];
+    /// Poll interval while only a prefix of the phrase has arrived.
+    const PEEK_INTERVAL: Duration = Duration::from_millis(20);
+    let mut peeked = vec![0; phrase.len()];
     loop {
-        let length = tcp.peek(&mut seen).await?;
-        if length == 0 || !phrase.starts_with(&seen[..length]) {
+        let length = tcp.peek(&mut peeked).await?;
+        if length == 0 || !phrase.starts_with(&peeked[..length]) {
             return Ok(false);
         }
         if length == phrase.len() {
             return Ok(true);
         }
-        // Readiness stays as long as something is there, so it cannot be waited for.
-        sleep(AGAIN).await;
+        // The socket stays readable while it has unread bytes, so waiting for readiness would spin.
+        sleep(PEEK_INTERVAL).await;
     }
 }

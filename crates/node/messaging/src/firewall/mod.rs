@@ -1,15 +1,18 @@
-//! The firewall of a node, as a process or two of its own: a float in the DMZ, a bridge inside.
+//! A node's firewall, which runs in one or two separate processes: a float in the DMZ and a bridge
+//! in the internal network.
 //!
-//! A float accepts peers, finishes their TLS handshakes, checks every AMQP frame, and hands the frames to a bridge. The
-//! bridge has opened the connections for that beforehand, so that nothing is ever dialled from the DMZ to the inside. It
-//! judges the peer once more and carries the frames to the node. Outgoing connections take the bridge's way out, through
-//! a proxy if there is one. Both may serve many nodes, and of both there may be several at once.
+//! The float accepts peers, completes their TLS handshakes, checks every AMQP frame and forwards
+//! the frames to a bridge. The bridge opens the connections for this in advance, so no connection
+//! is ever opened from the DMZ to the internal network. The bridge validates the peer again and
+//! forwards the frames to the node. It also dials outbound connections, optionally through a proxy.
+//! Floats and bridges can serve many nodes, and several of each can be active at the same time.
 //!
-//! Neither keeps anything: no message, no acknowledgement, no key of a node. A message is accepted by the receiving
-//! node, and nobody on the way; so the death of a float or bridge is to a peer what a broken cable is.
+//! Neither component stores messages, acknowledgements or node keys. Only the receiving node
+//! acknowledges a message, so to a peer the failure of a float or bridge is just a broken
+//! connection.
 //!
-//! [`Configuration`] is `firewall.conf`, [`Firewall`] the service. `float` and `bridge` are the two sides, `proxy` the
-//! way out, `audit` what is written down; what they speak with each other is in `tunnel`.
+//! [`Configuration`] represents `firewall.conf`, and [`Firewall`] is the service. The components
+//! communicate through the tunnel protocol.
 
 mod audit;
 mod bridge;
@@ -23,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_identity::{Clock as CertificateClock, TlsParty, UnixTime, X500Name};
-use quorate_runtime::operations::ReadyReport;
+use quorate_runtime::operations::ReadinessReport;
 use quorate_runtime::telemetry::RollingFile;
 use quorate_runtime::{Clock, Entropy, Metrics, Shutdown, Tasks, in_use};
 use tokio::io::duplex;
@@ -32,13 +35,13 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
-use crate::accept::{self, Connections, Entry, Pending, handshake};
+use crate::accept::{self, ConnectionLimiter, HandshakeSlot, PendingHandshakes, handshake};
 use crate::options::HostAndPort;
 use crate::service::listen;
 use crate::tunnel::BoxStream;
-use crate::tunnel::hub::{Hub, NoSignatory};
-use crate::tunnel::keeper::{Keeper, Owner, Reach, TlsReach};
-use audit::Audit;
+use crate::tunnel::hub::{Hub, NoSigner};
+use crate::tunnel::reconnect::{Endpoint, LinkHandler, Reconnector, TlsEndpoint};
+use audit::AuditLog;
 use bridge::{Bridge, FloatLink, NodeLink};
 use float::Float;
 
@@ -48,71 +51,72 @@ pub use config::{
 };
 pub use proxy::{Proxy, ProxyVersion};
 
-/// How long a bridge tries to connect to a peer: less than the node that asked for it waits.
+/// Timeout for a bridge's connection attempt to a peer. It is shorter than the requesting node's
+/// connect timeout.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
-/// Bytes on their way between bridge and float within one process.
-const MEMORY_BYTES: usize = 64 * 1024;
-/// Bridges of one float whose handshake is not finished.
+/// Buffer size in bytes of a stream between a bridge and a float in the same process.
+const IN_PROCESS_BUFFER_BYTES: usize = 64 * 1024;
+/// Maximum number of bridge connections with an incomplete TLS handshake on one float.
 const MAX_PENDING_BRIDGES: usize = 64;
 
-/// Why a firewall cannot run.
+/// An error that prevents the firewall from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
-    /// A key store or trust store of a link.
-    #[error("the keys of {link} cannot be used")]
+    /// The key store or trust store of a link cannot be used.
+    #[error("cannot load the keys of {link}")]
     Keys {
-        /// Which link, by its key in the configuration.
+        /// The configuration key of the affected link.
         link: &'static str,
-        /// Why not.
+        /// The error from loading or validating the stores.
         #[source]
         source: Box<LinkError>,
     },
-    /// An address of ours leads nowhere.
+    /// A configured listening address cannot be resolved or bound.
     #[error("`{key}` = {address} cannot be used")]
     Address {
-        /// Its key in the configuration.
+        /// The configuration key of the address.
         key: &'static str,
-        /// What it says.
+        /// The configured address.
         address: HostAndPort,
-        /// Why not.
+        /// The error from resolving or binding the address.
         #[source]
         source: io::Error,
     },
 }
 
-/// What a firewall needs of its process.
-pub struct Surroundings {
-    /// The time.
+/// The process-wide services that a firewall uses.
+pub struct FirewallContext {
+    /// The clock for audit timestamps and certificate validation.
     pub clock: Clock,
-    /// Randomness.
+    /// The source of randomness for link session ids and backoff jitter.
     pub entropy: Entropy,
-    /// Where its metrics are registered.
+    /// The registry for the firewall's metrics.
     pub metrics: Metrics,
-    /// Where connections are written down; see `audit` for the form.
+    /// The file in which peer connections are audited as JSON lines, if any.
     pub audit_log: Option<RollingFile>,
 }
 
-/// A firewall process that is ready to run.
+/// A configured firewall that is ready to start.
 pub struct Firewall {
     mode: FirewallMode,
     clock: CertificateClock,
     entropy: Entropy,
-    reconnection: (Duration, Duration),
+    reconnect_backoff: (Duration, Duration),
     statistics_interval: Duration,
-    audit: Arc<Audit>,
+    audit: Arc<AuditLog>,
     float: Option<Arc<Float>>,
-    bridge: Option<BridgeSide>,
-    /// Where a float awaits its bridges.
-    door: Option<Door>,
+    bridge: Option<BridgeLinks>,
+    /// The listener for bridge connections. Present in `FloatOuter` mode.
+    bridge_acceptor: Option<BridgeAcceptor>,
 }
 
-struct BridgeSide {
+struct BridgeLinks {
     bridge: Arc<Bridge>,
-    nodes: Vec<Reach>,
-    floats: Vec<Reach>,
+    nodes: Vec<Endpoint>,
+    floats: Vec<Endpoint>,
 }
 
-struct Door {
+struct BridgeAcceptor {
     listener: TcpListener,
     address: SocketAddr,
     link: TlsParty,
@@ -120,24 +124,24 @@ struct Door {
     handshake_timeout: Duration,
 }
 
-/// How a firewall process stands.
+/// A snapshot of the state of a firewall process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirewallStatus {
-    /// Which part it is.
+    /// Whether the process runs the bridge, the float or both.
     pub mode: FirewallMode,
-    /// Where peers are accepted now, by a float.
+    /// The address on which the float currently accepts peers, if it is listening.
     pub listening: Option<SocketAddr>,
-    /// Bridges that are linked, to a float.
+    /// The number of bridges that are linked to this float.
     pub bridges: usize,
-    /// Nodes that are linked, to a bridge.
+    /// The number of nodes that are linked to this bridge.
     pub nodes: usize,
-    /// Floats that are linked, to a bridge.
+    /// The number of floats that are linked to this bridge.
     pub floats: usize,
-    /// Peers whose handshake is not finished, at a float.
+    /// The number of peer connections to this float with an incomplete TLS handshake.
     pub pending_handshakes: usize,
 }
 
-/// What others hold of a running firewall; cheap to clone.
+/// A handle to a running firewall. It is cheap to clone.
 #[derive(Clone)]
 pub struct FirewallHandle {
     mode: FirewallMode,
@@ -147,22 +151,24 @@ pub struct FirewallHandle {
 }
 
 impl Firewall {
-    /// Reads the keys of the links and binds the port for bridges, of a float. Waits briefly if that port is in use.
+    /// Loads the link keys and, for a float, binds the port for bridges. Retries briefly if that
+    /// port is in use.
     ///
     /// # Errors
-    /// See [`FirewallError`].
+    /// Returns an error if a link's keys cannot be loaded, or if a listening address cannot be
+    /// resolved or bound.
     pub async fn prepare(
         configuration: &Configuration,
-        surroundings: Surroundings,
+        context: FirewallContext,
     ) -> Result<Self, FirewallError> {
-        let Surroundings {
+        let FirewallContext {
             clock,
             entropy,
             metrics,
             audit_log,
-        } = surroundings;
+        } = context;
         let silenced = configuration.silenced_ips.clone();
-        let audit = Arc::new(Audit::new(clock.clone(), audit_log, silenced, &metrics));
+        let audit = Arc::new(AuditLog::new(clock.clone(), audit_log, silenced, &metrics));
         let certificate_clock: CertificateClock = {
             let clock = clock.clone();
             Arc::new(move || UnixTime(clock.now_seconds()))
@@ -173,11 +179,11 @@ impl Firewall {
                     "inboundConfig.listeningAddress",
                     &inbound.listening_address,
                 )?,
-                hub: Hub::new(Vec::new(), Arc::new(NoSignatory)),
+                hub: Hub::new(Vec::new(), Arc::new(NoSigner)),
                 clock: certificate_clock.clone(),
                 audit: audit.clone(),
-                pending: Pending::new(inbound.max_pending_handshakes),
-                connections: Connections::new(inbound.max_connections),
+                pending: PendingHandshakes::new(inbound.max_pending_handshakes),
+                connections: ConnectionLimiter::new(inbound.max_connections),
                 handshake_timeout: configuration.handshake_timeout,
                 lifetime: configuration.connection_ttl,
                 health_check_phrase: configuration.health_check_phrase.clone(),
@@ -193,7 +199,7 @@ impl Firewall {
             })
         };
         let tls = |address: &HostAndPort, party: &TlsParty, expected: Option<&X500Name>| {
-            Reach::Tls(Arc::new(TlsReach {
+            Endpoint::Tls(Arc::new(TlsEndpoint {
                 address: address.clone(),
                 party: party.clone(),
                 expected: expected.cloned(),
@@ -203,12 +209,13 @@ impl Firewall {
         let bridge = match &configuration.outbound {
             Some(outbound) => {
                 let party = load("outboundConfig.artemisSSLConfiguration", &outbound.link)?;
-                // Who shows a node's own key is that node, and talks to nobody else.
-                let own = (!outbound.link.private).then(|| party.identity().name().clone());
+                // A bridge that uses a copy of a node's TLS key connects only to that node.
+                let own_name =
+                    (!outbound.link.has_own_keys).then(|| party.identity().name().clone());
                 let nodes = outbound
                     .nodes
                     .iter()
-                    .map(|address| tls(address, &party, own.as_ref()))
+                    .map(|address| tls(address, &party, own_name.as_ref()))
                     .collect();
                 let floats = match &configuration.bridge_inner {
                     Some(inner) => {
@@ -229,7 +236,7 @@ impl Firewall {
                     configuration.connection_ttl,
                     float.is_some(),
                 );
-                Some(BridgeSide {
+                Some(BridgeLinks {
                     bridge,
                     nodes,
                     floats,
@@ -237,19 +244,19 @@ impl Firewall {
             }
             None => None,
         };
-        let door = match &configuration.float_outer {
+        let bridge_acceptor = match &configuration.float_outer {
             Some(outer) => {
                 const KEY: &str = "floatOuterConfig.floatAddress";
-                let refused = |source| FirewallError::Address {
+                let address_error = |source| FirewallError::Address {
                     key: KEY,
                     address: outer.float_address.clone(),
                     source,
                 };
                 let address = socket_address(KEY, &outer.float_address)?;
                 let listener =
-                    in_use::retry_bind(|| async { listen(address).map_err(refused) }).await?;
-                Some(Door {
-                    address: listener.local_addr().map_err(refused)?,
+                    in_use::retry_bind(|| async { listen(address).map_err(address_error) }).await?;
+                Some(BridgeAcceptor {
+                    address: listener.local_addr().map_err(address_error)?,
                     listener,
                     link: load("floatOuterConfig.tunnelSSLConfiguration", &outer.link)?,
                     expected: outer.expected_subject.clone(),
@@ -262,70 +269,75 @@ impl Firewall {
             mode: configuration.mode,
             clock: certificate_clock,
             entropy,
-            reconnection: configuration.reconnection,
+            reconnect_backoff: configuration.reconnect_backoff,
             statistics_interval: configuration.statistics_interval,
             audit,
             float,
             bridge,
-            door,
+            bridge_acceptor,
         })
     }
 
-    /// Starts everything, with tasks in `tasks`.
+    /// Starts the firewall, spawning its tasks in `tasks`.
     pub fn start(self, tasks: &Tasks) -> FirewallHandle {
         let Self {
             mode,
             clock,
             entropy,
-            reconnection,
+            reconnect_backoff,
             statistics_interval,
             audit,
             float,
             bridge,
-            door,
+            bridge_acceptor,
         } = self;
         let handle = FirewallHandle {
             mode,
             float: float.clone(),
-            bridge: bridge.as_ref().map(|side| side.bridge.clone()),
-            tunnel: door.as_ref().map(|door| door.address),
+            bridge: bridge.as_ref().map(|links| links.bridge.clone()),
+            tunnel: bridge_acceptor
+                .as_ref()
+                .map(|bridge_acceptor| bridge_acceptor.address),
         };
         if let Some(float) = float.clone() {
             tasks.spawn_essential("float", float.run(tasks.clone()));
         }
-        if let (Some(door), Some(float)) = (door, float.clone()) {
-            tasks.spawn_essential("bridges", door.run(float.hub.clone(), clock, tasks.clone()));
+        if let (Some(bridge_acceptor), Some(float)) = (bridge_acceptor, float.clone()) {
+            tasks.spawn_essential(
+                "bridges",
+                bridge_acceptor.run(float.hub.clone(), clock, tasks.clone()),
+            );
         }
-        let keep = |reach: Reach, owner: Arc<dyn Owner>, name: String| {
-            let keeper = Keeper {
-                reach,
-                owner,
+        let spawn_link = |endpoint: Endpoint, handler: Arc<dyn LinkHandler>, name: String| {
+            let reconnector = Reconnector {
+                endpoint,
+                handler,
                 entropy: entropy.clone(),
-                pauses: reconnection,
+                backoff: reconnect_backoff,
                 tasks: tasks.clone(),
             };
-            tasks.spawn_essential(name, keeper.run());
+            tasks.spawn_essential(name, reconnector.run());
         };
-        if let Some(BridgeSide {
+        if let Some(BridgeLinks {
             bridge,
             nodes,
             mut floats,
         }) = bridge
         {
-            for (index, reach) in nodes.into_iter().enumerate() {
-                let name = format!("link to node {reach}");
+            for (index, endpoint) in nodes.into_iter().enumerate() {
+                let name = format!("link to node {endpoint}");
                 let link = NodeLink {
                     bridge: bridge.clone(),
                     index,
-                    reach: reach.clone(),
+                    endpoint: endpoint.clone(),
                 };
-                keep(reach, Arc::new(link), name);
+                spawn_link(endpoint, Arc::new(link), name);
             }
-            floats.extend(float.map(|float| within(float.hub.clone(), tasks.clone())));
-            for reach in floats {
-                let name = format!("link to float {reach}");
+            floats.extend(float.map(|float| in_process_endpoint(float.hub.clone(), tasks.clone())));
+            for endpoint in floats {
+                let name = format!("link to float {endpoint}");
                 let bridge = bridge.clone();
-                keep(reach, Arc::new(FloatLink { bridge }), name);
+                spawn_link(endpoint, Arc::new(FloatLink { bridge }), name);
             }
         }
         let shutdown = tasks.shutdown().clone();
@@ -335,7 +347,7 @@ impl Firewall {
                     () = shutdown.requested() => return,
                     () = sleep(statistics_interval) => {}
                 }
-                tracing::info!("connections of peers: {:?}", audit.statistics());
+                tracing::info!("peer connection statistics: {:?}", audit.statistics());
             }
         });
         handle
@@ -343,7 +355,7 @@ impl Firewall {
 }
 
 impl FirewallHandle {
-    /// How it stands.
+    /// Returns a snapshot of the firewall's state.
     pub fn status(&self) -> FirewallStatus {
         let float = self.float.as_ref();
         let bridge = self.bridge.as_ref();
@@ -357,13 +369,15 @@ impl FirewallHandle {
         }
     }
 
-    /// Where a float awaits its bridges: the port that was asked for, or the free one that was found.
+    /// Returns the address on which a float listens for bridges, with the actual port if port 0 was
+    /// configured.
     pub fn tunnel_address(&self) -> Option<SocketAddr> {
         self.tunnel
     }
 
-    /// Whether peers can come through, for load balancers and whoever watches.
-    pub fn readiness(&self) -> ReadyReport {
+    /// Reports whether the firewall can forward peer connections, for load balancers and
+    /// monitoring.
+    pub fn readiness(&self) -> ReadinessReport {
         let status = self.status();
         let (ready, text) = match status.mode {
             FirewallMode::FloatOuter if status.bridges == 0 => (false, "no bridge is connected"),
@@ -376,74 +390,83 @@ impl FirewallHandle {
             FirewallMode::BridgeInner if status.floats == 0 => (false, "no float is connected"),
             _ => (true, "active"),
         };
-        ReadyReport::new(ready, text)
-            .with("mode", status.mode.to_string())
-            .with("bridges", status.bridges)
-            .with("nodes", status.nodes)
-            .with("floats", status.floats)
+        ReadinessReport::new(ready, text)
+            .with_detail("mode", status.mode.to_string())
+            .with_detail("bridges", status.bridges)
+            .with_detail("nodes", status.nodes)
+            .with_detail("floats", status.floats)
     }
 }
 
-impl Door {
-    /// Accepts bridges until stopping is requested.
+impl BridgeAcceptor {
+    /// Accepts connections from bridges until shutdown is requested.
     async fn run(self, hub: Arc<Hub<BoxStream>>, clock: CertificateClock, tasks: Tasks) {
-        tracing::info!("bridges are accepted on {}", self.address);
+        tracing::info!("listening for bridges on {}", self.address);
         let acceptor = TlsAcceptor::from(self.link.server_config(clock));
-        let pending = Pending::new(MAX_PENDING_BRIDGES);
+        let pending = PendingHandshakes::new(MAX_PENDING_BRIDGES);
         let shutdown = tasks.shutdown().clone();
-        let (expected, limit) = (Arc::new(self.expected), self.handshake_timeout);
-        accept::each(self.listener, &pending, &tasks, |tcp, from, entry| {
-            let bridge = Incoming {
+        let (expected, handshake_timeout) = (Arc::new(self.expected), self.handshake_timeout);
+        accept::accept_loop(self.listener, &pending, &tasks, |tcp, from, slot| {
+            let bridge = BridgeConnection {
                 hub: hub.clone(),
                 expected: expected.clone(),
-                limit,
+                handshake_timeout,
                 shutdown: shutdown.clone(),
             };
-            bridge.serve(acceptor.clone(), tcp, from, entry)
+            bridge.serve(acceptor.clone(), tcp, from, slot)
         })
         .await;
     }
 }
 
-/// A connection on the port for bridges.
-struct Incoming {
+/// An inbound connection on a float's port for bridges.
+struct BridgeConnection {
     hub: Arc<Hub<BoxStream>>,
     expected: Arc<X500Name>,
-    limit: Duration,
+    handshake_timeout: Duration,
     shutdown: Shutdown,
 }
 
-impl Incoming {
-    async fn serve(self, acceptor: TlsAcceptor, tcp: TcpStream, from: SocketAddr, entry: Entry) {
-        let shaken = handshake(&acceptor, tcp);
-        let Some((tls, name)) = entry.admit(shaken, self.limit, from, &self.shutdown).await else {
+impl BridgeConnection {
+    async fn serve(
+        self,
+        acceptor: TlsAcceptor,
+        tcp: TcpStream,
+        from: SocketAddr,
+        slot: HandshakeSlot,
+    ) {
+        let handshaking = handshake(&acceptor, tcp);
+        let Some((tls, name)) = slot
+            .await_handshake(handshaking, self.handshake_timeout, from, &self.shutdown)
+            .await
+        else {
             return;
         };
         if name != *self.expected {
-            tracing::warn!(%from, "refused a bridge: it is {name}, and {} was expected", self.expected);
+            tracing::warn!(%from, "rejected a bridge: its certificate subject is {name}, but {} was expected", self.expected);
             return;
         }
         let stream: BoxStream = Box::new(tls);
         let from = from.to_string();
-        let arrived = self.hub.receive(stream, &name, &from, &self.shutdown).await;
-        if arrived.is_some() {
+        let arrival = self.hub.receive(stream, &name, &from, &self.shutdown).await;
+        if arrival.is_some() {
             tracing::warn!(
                 from,
-                "a bridge has sent what only a node may be sent; it is refused"
+                "rejected a bridge's request that is valid only towards a node"
             );
         }
     }
 }
 
-/// The way from a bridge to a float in the same process.
-fn within(hub: Arc<Hub<BoxStream>>, tasks: Tasks) -> Reach {
+/// Creates an in-memory endpoint through which a bridge connects to a float in the same process.
+fn in_process_endpoint(hub: Arc<Hub<BoxStream>>, tasks: Tasks) -> Endpoint {
     let name: X500Name = "O=Bridge, L=Inside, C=US"
         .parse()
-        .expect("the name has all that a name needs");
-    Reach::Here(Arc::new(move || {
-        let (inner, outer) = duplex(MEMORY_BYTES);
+        .expect("the constant is a valid X.500 name");
+    Endpoint::InProcess(Arc::new(move || {
+        let (inner, outer) = duplex(IN_PROCESS_BUFFER_BYTES);
         let (hub, name, shutdown) = (hub.clone(), name.clone(), tasks.shutdown().clone());
-        tasks.spawn("tunnel within this process", async move {
+        tasks.spawn("in-process tunnel", async move {
             let outer: BoxStream = Box::new(outer);
             hub.receive(outer, &name, "this process", &shutdown).await;
         });
@@ -452,15 +475,15 @@ fn within(hub: Arc<Hub<BoxStream>>, tasks: Tasks) -> Reach {
 }
 
 fn socket_address(key: &'static str, address: &HostAndPort) -> Result<SocketAddr, FirewallError> {
-    let refused = |source| FirewallError::Address {
+    let address_error = |source| FirewallError::Address {
         key,
         address: address.clone(),
         source,
     };
     let mut found = (address.host.as_str(), address.port)
         .to_socket_addrs()
-        .map_err(refused)?;
+        .map_err(address_error)?;
     found
         .next()
-        .ok_or_else(|| refused(io::Error::other("the name leads to no address")))
+        .ok_or_else(|| address_error(io::Error::other("the host name resolves to no address")))
 }

@@ -1,7 +1,8 @@
-//! Outgoing connections through a proxy: SOCKS 4 and 4a, SOCKS 5 (RFC 1928, 1929), HTTP CONNECT.
+//! Opens outbound connections through a SOCKS4, SOCKS4a, SOCKS5 (RFC 1928, 1929) or HTTP CONNECT
+//! proxy.
 //!
-//! The proxy looks up host names, because the inside may not be able to. What it says is believed no further than that
-//! it has connected somewhere: the TLS handshake behind it proves where.
+//! The proxy resolves host names, because the internal network may be unable to. The proxy is not
+//! trusted to connect to the right host: the TLS handshake that follows authenticates the peer.
 
 use std::fmt;
 use std::io;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_runtime::Secret;
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -20,23 +21,23 @@ use tokio::time::timeout;
 use crate::dial::connect;
 use crate::options::HostAndPort;
 
-/// The longest head of an HTTP proxy's answer.
+/// Maximum size in bytes of the status line and headers of an HTTP proxy's response.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
-/// The longest user name or password that SOCKS 5 has room for.
+/// Maximum length in bytes of a SOCKS5 user name or password.
 pub(super) const MAX_CREDENTIAL_BYTES: usize = 255;
 
-/// `proxyConfig.version`
+/// The protocol of a proxy (`proxyConfig.version`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProxyVersion {
-    /// With host names as in SOCKS 4a.
+    /// SOCKS4, with the SOCKS4a extension for host names.
     Socks4,
-    /// RFC 1928.
+    /// SOCKS5, as defined in RFC 1928.
     Socks5,
-    /// HTTP CONNECT.
+    /// An HTTP proxy that supports the CONNECT method.
     Http,
 }
 
-/// A word that is no kind of proxy.
+/// The error for an unknown proxy protocol name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("must be one of SOCKS4, SOCKS5, HTTP")]
 pub struct ProxyVersionError;
@@ -64,32 +65,35 @@ impl fmt::Display for ProxyVersion {
     }
 }
 
-/// `outboundConfig.proxyConfig`
+/// The proxy for outbound peer connections (`outboundConfig.proxyConfig`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proxy {
-    /// What it speaks.
+    /// The protocol of the proxy.
     pub version: ProxyVersion,
-    /// Where it is.
+    /// The host and port of the proxy.
     pub address: HostAndPort,
-    /// Who we are to it.
+    /// The user name for authenticating to the proxy.
     pub user: Option<String>,
-    /// The proof.
+    /// The password for authenticating to the proxy.
     pub password: Option<Secret>,
-    /// How long it may take.
+    /// Timeout for establishing a connection through the proxy.
     pub timeout: Duration,
 }
 
-/// Connects to `address`, by way of `proxy` if there is one.
-pub(super) async fn reach(proxy: Option<&Proxy>, address: &HostAndPort) -> io::Result<TcpStream> {
-    let direct = |to: HostAndPort| async move {
-        connect(&to)
+/// Connects to `address` through `proxy`, or directly if `proxy` is `None`.
+pub(super) async fn connect_via(
+    proxy: Option<&Proxy>,
+    address: &HostAndPort,
+) -> io::Result<TcpStream> {
+    let direct = |target: HostAndPort| async move {
+        connect(&target)
             .await
-            .map_err(|error| io::Error::other(chain(&error)))
+            .map_err(|error| io::Error::other(error_chain(&error)))
     };
     let Some(proxy) = proxy else {
         return direct(address.clone()).await;
     };
-    let through = async {
+    let via_proxy = async {
         let mut tcp = direct(proxy.address.clone()).await?;
         match proxy.version {
             ProxyVersion::Socks4 => socks4(&mut tcp, proxy, address).await?,
@@ -98,10 +102,10 @@ pub(super) async fn reach(proxy: Option<&Proxy>, address: &HostAndPort) -> io::R
         }
         Ok(tcp)
     };
-    let outcome = match timeout(proxy.timeout, through).await {
+    let outcome = match timeout(proxy.timeout, via_proxy).await {
         Ok(outcome) => outcome,
-        Err(_) => Err(refused(format!(
-            "it has not connected within {:?}",
+        Err(_) => Err(proxy_error(format!(
+            "the connection was not established within {:?}",
             proxy.timeout
         ))),
     };
@@ -113,18 +117,22 @@ pub(super) async fn reach(proxy: Option<&Proxy>, address: &HostAndPort) -> io::R
     })
 }
 
-fn refused(reason: impl Into<String>) -> io::Error {
+fn proxy_error(reason: impl Into<String>) -> io::Error {
     io::Error::other(reason.into())
 }
 
-async fn socks4(tcp: &mut TcpStream, proxy: &Proxy, to: &HostAndPort) -> io::Result<()> {
+async fn socks4(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> io::Result<()> {
     let mut request = vec![4, 1];
-    request.extend(to.port.to_be_bytes());
-    let (address, name) = match to.host.parse::<IpAddr>() {
+    request.extend(target.port.to_be_bytes());
+    let (address, name) = match target.host.parse::<IpAddr>() {
         Ok(IpAddr::V4(address)) => (address, None),
-        Ok(IpAddr::V6(_)) => return Err(refused("SOCKS4 knows no IPv6 addresses; use SOCKS5")),
-        // 4a: an address that cannot be says that a name follows.
-        Err(_) => (Ipv4Addr::new(0, 0, 0, 1), Some(&to.host)),
+        Ok(IpAddr::V6(_)) => {
+            return Err(proxy_error(
+                "SOCKS4 does not support IPv6 addresses; use SOCKS5",
+            ));
+        }
+        // In SOCKS4a, the invalid address 0.0.0.1 signals that a host name follows.
+        Err(_) => (Ipv4Addr::new(0, 0, 0, 1), Some(&target.host)),
     };
     request.extend(address.octets());
     request.extend(proxy.user.as_deref().unwrap_or_default().as_bytes());
@@ -134,19 +142,19 @@ async fn socks4(tcp: &mut TcpStream, proxy: &Proxy, to: &HostAndPort) -> io::Res
         request.push(0);
     }
     tcp.write_all(&request).await?;
-    let mut answer = [0; 8];
-    tcp.read_exact(&mut answer).await?;
-    match (answer[0], answer[1]) {
+    let mut response = [0; 8];
+    tcp.read_exact(&mut response).await?;
+    match (response[0], response[1]) {
         (0, 90) => Ok(()),
-        (0, 91) => Err(refused(format!(
-            "it could not or would not connect to {to}"
+        (0, 91) => Err(proxy_error(format!(
+            "the request to connect to {target} was rejected or failed"
         ))),
-        (0, 92 | 93) => Err(refused("it does not believe who we are")),
-        _ => Err(refused("it does not speak SOCKS4")),
+        (0, 92 | 93) => Err(proxy_error("the identd check failed")),
+        _ => Err(proxy_error("the response is not valid SOCKS4")),
     }
 }
 
-async fn socks5(tcp: &mut TcpStream, proxy: &Proxy, to: &HostAndPort) -> io::Result<()> {
+async fn socks5(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> io::Result<()> {
     const NO_AUTHENTICATION: u8 = 0;
     const PASSWORD: u8 = 2;
     const NONE_ACCEPTABLE: u8 = 0xff;
@@ -164,25 +172,25 @@ async fn socks5(tcp: &mut TcpStream, proxy: &Proxy, to: &HostAndPort) -> io::Res
             let mut request = vec![1];
             for text in [user, password] {
                 let length = u8::try_from(text.len())
-                    .map_err(|_| refused("user name and password must be shorter"))?;
+                    .map_err(|_| proxy_error("the user name or password is too long"))?;
                 request.push(length);
                 request.extend(text.as_bytes());
             }
             tcp.write_all(&request).await?;
-            let mut answer = [0; 2];
-            tcp.read_exact(&mut answer).await?;
-            if answer[1] != 0 {
-                return Err(refused("it does not accept user name and password"));
+            let mut response = [0; 2];
+            tcp.read_exact(&mut response).await?;
+            if response[1] != 0 {
+                return Err(proxy_error("the user name or password was rejected"));
             }
         }
         ([5, NONE_ACCEPTABLE], Some(_)) => {
-            return Err(refused("it does not take a user name and password"));
+            return Err(proxy_error("password authentication is not supported"));
         }
-        ([5, _], _) => return Err(refused("it wants a user name and a password")),
-        _ => return Err(refused("it does not speak SOCKS5")),
+        ([5, _], _) => return Err(proxy_error("a user name and password are required")),
+        _ => return Err(proxy_error("the response is not valid SOCKS5")),
     }
     let mut request = vec![5, 1, 0];
-    match to.host.parse::<IpAddr>() {
+    match target.host.parse::<IpAddr>() {
         Ok(IpAddr::V4(address)) => {
             request.push(1);
             request.extend(address.octets());
@@ -192,48 +200,48 @@ async fn socks5(tcp: &mut TcpStream, proxy: &Proxy, to: &HostAndPort) -> io::Res
             request.extend(address.octets());
         }
         Err(_) => {
-            let length = u8::try_from(to.host.len())
-                .map_err(|_| refused("the host name is too long for SOCKS5"))?;
+            let length = u8::try_from(target.host.len())
+                .map_err(|_| proxy_error("the host name is too long for SOCKS5"))?;
             request.extend([3, length]);
-            request.extend(to.host.as_bytes());
+            request.extend(target.host.as_bytes());
         }
     }
-    request.extend(to.port.to_be_bytes());
+    request.extend(target.port.to_be_bytes());
     tcp.write_all(&request).await?;
     let mut head = [0; 4];
     tcp.read_exact(&mut head).await?;
     if head[0] != 5 {
-        return Err(refused("it does not speak SOCKS5"));
+        return Err(proxy_error("the response is not valid SOCKS5"));
     }
-    let why = match head[1] {
+    let reason = match head[1] {
         0 => None,
-        1 => Some("it failed"),
-        2 => Some("its rules do not allow it"),
+        1 => Some("general SOCKS server failure"),
+        2 => Some("not allowed by the proxy's rules"),
         3 => Some("the network cannot be reached"),
         4 => Some("the host cannot be reached"),
         5 => Some("the connection was refused"),
-        6 => Some("it took too long"),
-        7 => Some("it does not know the command"),
-        8 => Some("it does not know this kind of address"),
-        _ => Some("it gives an unknown reason"),
+        6 => Some("TTL expired"),
+        7 => Some("command not supported"),
+        8 => Some("address type not supported"),
+        _ => Some("unknown reply code"),
     };
-    if let Some(why) = why {
-        return Err(refused(format!("no connection to {to}: {why}")));
+    if let Some(reason) = reason {
+        return Err(proxy_error(format!("cannot connect to {target}: {reason}")));
     }
-    // The address from which it has connected: read, because it is in the way, and of no use.
+    // Read and discard the proxy's bound address, which precedes the peer's data.
     let length = match head[3] {
         1 => 4,
         4 => 16,
         3 => usize::from(tcp.read_u8().await?),
-        _ => return Err(refused("it does not speak SOCKS5")),
+        _ => return Err(proxy_error("the response is not valid SOCKS5")),
     };
     let mut bound = vec![0; length + 2];
     tcp.read_exact(&mut bound).await?;
     Ok(())
 }
 
-async fn http(tcp: &mut TcpStream, proxy: &Proxy, to: &HostAndPort) -> io::Result<()> {
-    let mut request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n");
+async fn http(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> io::Result<()> {
+    let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
     if let Some(user) = &proxy.user {
         let password = proxy.password.as_ref().map_or("", Secret::expose);
         let credentials = BASE64.encode(format!("{user}:{password}"));
@@ -241,28 +249,29 @@ async fn http(tcp: &mut TcpStream, proxy: &Proxy, to: &HostAndPort) -> io::Resul
     }
     request.push_str("\r\n");
     tcp.write_all(request.as_bytes()).await?;
-    // Byte by byte, so that nothing of the peer's is taken; a head is short.
+    // Read byte by byte, so that none of the peer's data is consumed. The header is short.
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() >= MAX_HEAD_BYTES {
-            return Err(refused("the head of its answer does not end"));
+            return Err(proxy_error("the response header is too long"));
         }
         head.push(tcp.read_u8().await?);
     }
     let head = String::from_utf8_lossy(&head);
     let line = head.lines().next().unwrap_or_default();
-    let mut words = line.split(' ');
-    let version = words.next().unwrap_or_default();
+    let mut fields = line.split(' ');
+    let version = fields.next().unwrap_or_default();
     if !version.starts_with("HTTP/1.") {
-        return Err(refused("it does not speak HTTP"));
+        return Err(proxy_error("the response is not valid HTTP"));
     }
-    match words.next().unwrap_or_default() {
+    match fields.next().unwrap_or_default() {
         code if code.len() == 3 && code.starts_with('2') => Ok(()),
-        "407" => Err(refused(
-            "it wants another user name and password (407 Proxy Authentication Required)",
+        "407" => Err(proxy_error(
+            "the user name or password is missing or was rejected (407 Proxy Authentication \
+             Required)",
         )),
-        _ => Err(refused(format!(
-            "no connection to {to}: {}",
+        _ => Err(proxy_error(format!(
+            "cannot connect to {target}: {}",
             line.escape_debug()
                 .to_string()
                 .chars()

@@ -1,4 +1,4 @@
-//! The conversation on a control connection, the same on both sides.
+//! The protocol on the tunnel's control connection, which is the same at both ends.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,27 +9,28 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use quorate_identity::{RemoteError, RemoteSigner, SecureHash};
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use tokio::io::split;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::frame::{Frame, MAX_SERVICES, Service, plain, read_frame, write_frame};
-use super::{BEAT, SILENCE, Stream};
+use super::frame::{ControlFrame, MAX_SERVICES, Service, read_frame, sanitise, write_frame};
+use super::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Stream};
 use crate::service::lock;
 
-/// Frames that wait to be written.
-const MAX_QUEUED: usize = 512;
-/// Signatures that one side may have asked for and not got yet.
-const MAX_SIGNING: usize = 256;
-/// How long a signature may take, from one end of the tunnel to the other. Longer than most hardware takes, shorter than
-/// a peer waits for its handshake.
+/// Maximum number of control frames that are queued for writing.
+const MAX_QUEUED_FRAMES: usize = 512;
+/// Maximum number of outstanding signing requests from one side of a control connection.
+const MAX_PENDING_SIGNATURES: usize = 256;
+/// End-to-end timeout for a signing request through the tunnel. It is longer than most HSMs need,
+/// and shorter than a peer's handshake timeout.
 const SIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whoever can have signatures made.
-pub(crate) trait Signatory: Send + Sync {
-    /// Signs `message` for a handshake in the name of `key`.
+/// Produces TLS handshake signatures, either locally or by forwarding the request.
+pub(crate) trait Signer: Send + Sync {
+    /// Signs the TLS handshake `message` with the key of the certificate whose fingerprint is
+    /// `key`.
     fn sign(
         &self,
         key: SecureHash,
@@ -37,146 +38,153 @@ pub(crate) trait Signatory: Send + Sync {
     ) -> BoxFuture<'static, Result<Vec<u8>, String>>;
 }
 
-/// What one side does for the other.
-pub(crate) trait Office: Signatory {
-    /// These identities are served behind the other side, and no others.
-    fn serve(&self, services: Vec<Service>);
+/// Handles the requests that arrive on a control connection.
+pub(crate) trait ControlHandler: Signer {
+    /// Replaces the set of identities that the other end of the connection serves.
+    fn set_services(&self, services: Vec<Service>);
 }
 
-/// What others hold of a control connection; of no use any more when it has ended.
+/// A handle for sending requests on a control connection. Its requests fail once the connection has
+/// closed.
 pub(crate) struct Control {
-    frames: mpsc::Sender<Frame>,
-    waiting: Mutex<Waiting>,
+    frames: mpsc::Sender<ControlFrame>,
+    pending: Mutex<PendingSignatures>,
 }
 
 #[derive(Default)]
-struct Waiting {
-    next: u64,
+struct PendingSignatures {
+    last_id: u64,
     closed: bool,
-    answers: BTreeMap<u64, oneshot::Sender<Result<Vec<u8>, String>>>,
+    responders: BTreeMap<u64, oneshot::Sender<Result<Vec<u8>, String>>>,
 }
 
 impl Control {
-    /// A handle, and what [`Control::converse`] needs.
-    pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<Frame>) {
-        let (frames, queue) = mpsc::channel(MAX_QUEUED);
+    /// Creates a handle and the queue of outgoing frames to pass to [`Control::run`].
+    pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<ControlFrame>) {
+        let (frames, queue) = mpsc::channel(MAX_QUEUED_FRAMES);
         let control = Self {
             frames,
-            waiting: Mutex::default(),
+            pending: Mutex::default(),
         };
         (Arc::new(control), queue)
     }
 
-    /// Says which identities are served behind us.
+    /// Announces the identities that this end of the connection serves.
     pub(crate) async fn announce(&self, mut services: Vec<Service>) {
         if services.len() > MAX_SERVICES {
             tracing::error!(
-                "{} identities are served here, and only {MAX_SERVICES} can be announced",
+                "{} identities are served, but only {MAX_SERVICES} can be announced",
                 services.len()
             );
             services.truncate(MAX_SERVICES);
         }
-        // Nobody listens when the connection has ended.
-        let _ = self.frames.send(Frame::Serve(services)).await;
+        // The send fails only if the connection has closed.
+        let _ = self.frames.send(ControlFrame::Announce(services)).await;
     }
 
-    /// Has the other side sign. Dropping the future leaves the answer to be thrown away.
+    /// Requests a signature from the other end of the connection. If the future is dropped, the
+    /// response is discarded.
     pub(crate) async fn sign(&self, key: SecureHash, message: Vec<u8>) -> Result<Vec<u8>, String> {
-        let (answer, answered) = oneshot::channel();
+        let (responder, response) = oneshot::channel();
         let id = {
-            let mut waiting = lock(&self.waiting);
-            if waiting.closed {
+            let mut pending = lock(&self.pending);
+            if pending.closed {
                 return Err("the link is down".to_owned());
             }
-            if waiting.answers.len() >= MAX_SIGNING {
-                // Those that nobody waits for any more make room.
-                waiting.answers.retain(|_, answer| !answer.is_closed());
-                if waiting.answers.len() >= MAX_SIGNING {
-                    return Err("too many signatures are asked for at once".to_owned());
+            if pending.responders.len() >= MAX_PENDING_SIGNATURES {
+                // Free the slots of requests whose callers have stopped waiting.
+                pending
+                    .responders
+                    .retain(|_, responder| !responder.is_closed());
+                if pending.responders.len() >= MAX_PENDING_SIGNATURES {
+                    return Err("too many concurrent signing requests".to_owned());
                 }
             }
-            waiting.next += 1;
-            let id = waiting.next;
-            waiting.answers.insert(id, answer);
+            pending.last_id += 1;
+            let id = pending.last_id;
+            pending.responders.insert(id, responder);
             id
         };
-        let asked = async {
-            let sent = self.frames.send(Frame::Sign { id, key, message }).await;
+        let request = async {
+            let sent = self
+                .frames
+                .send(ControlFrame::Sign { id, key, message })
+                .await;
             sent.map_err(|_| "the link is down".to_owned())?;
-            answered
+            response
                 .await
                 .unwrap_or_else(|_| Err("the link broke".to_owned()))
         };
-        match timeout(SIGN_TIMEOUT, asked).await {
+        match timeout(SIGN_TIMEOUT, request).await {
             Ok(outcome) => outcome,
             Err(_) => {
-                lock(&self.waiting).answers.remove(&id);
-                Err("no signature came in time".to_owned())
+                lock(&self.pending).responders.remove(&id);
+                Err("the signing request timed out".to_owned())
             }
         }
     }
 
-    /// Runs the conversation until it breaks, and says why it did.
-    pub(crate) async fn converse(
+    /// Exchanges control frames on `stream` until the connection fails, and returns the reason.
+    pub(crate) async fn run(
         &self,
         stream: impl Stream,
-        mut queue: mpsc::Receiver<Frame>,
-        office: &dyn Office,
+        mut queue: mpsc::Receiver<ControlFrame>,
+        handler: &dyn ControlHandler,
     ) -> String {
         let (mut input, mut output) = split(stream);
-        let (arrived, mut frames) = mpsc::channel(1);
+        let (frame_sender, mut frames) = mpsc::channel(1);
         let read = async {
             loop {
-                match timeout(SILENCE, read_frame::<Frame>(&mut input)).await {
+                match timeout(HEARTBEAT_TIMEOUT, read_frame::<ControlFrame>(&mut input)).await {
                     Ok(Ok(frame)) => {
-                        if arrived.send(frame).await.is_err() {
-                            return "the conversation has ended".to_owned();
+                        if frame_sender.send(frame).await.is_err() {
+                            return "the control connection has closed".to_owned();
                         }
                     }
-                    Ok(Err(error)) => return chain(&error),
-                    Err(_) => return format!("nothing was heard for {SILENCE:?}"),
+                    Ok(Err(error)) => return error_chain(&error),
+                    Err(_) => return format!("nothing was received for {HEARTBEAT_TIMEOUT:?}"),
                 }
             }
         };
         let write = async {
             loop {
-                let frame = match timeout(BEAT, queue.recv()).await {
+                let frame = match timeout(HEARTBEAT_INTERVAL, queue.recv()).await {
                     Ok(Some(frame)) => frame,
-                    Ok(None) => return "the link is not needed any more".to_owned(),
-                    Err(_) => Frame::Beat,
+                    Ok(None) => return "the link is no longer needed".to_owned(),
+                    Err(_) => ControlFrame::Heartbeat,
                 };
-                match timeout(SILENCE, write_frame(&mut output, &frame)).await {
+                match timeout(HEARTBEAT_TIMEOUT, write_frame(&mut output, &frame)).await {
                     Ok(Ok(())) => {}
-                    Ok(Err(error)) => return chain(&error),
-                    Err(_) => return "the other side does not read".to_owned(),
+                    Ok(Err(error)) => return error_chain(&error),
+                    Err(_) => return "timed out writing to the control connection".to_owned(),
                 }
             }
         };
-        let answer = async {
+        let dispatch = async {
             let mut signing = FuturesUnordered::new();
             loop {
                 tokio::select! {
                     Some((id, outcome)) = signing.next(), if !signing.is_empty() => {
-                        let _ = self.frames.send(Frame::Signed { id, outcome }).await;
+                        let _ = self.frames.send(ControlFrame::Signed { id, outcome }).await;
                     }
                     frame = frames.recv() => match frame {
-                        Some(Frame::Beat) => {}
-                        Some(Frame::Serve(services)) => office.serve(services),
-                        Some(Frame::Sign { id, .. }) if signing.len() >= MAX_SIGNING => {
-                            let outcome = Err("too many signatures are asked for at once".to_owned());
-                            let _ = self.frames.send(Frame::Signed { id, outcome }).await;
+                        Some(ControlFrame::Heartbeat) => {}
+                        Some(ControlFrame::Announce(services)) => handler.set_services(services),
+                        Some(ControlFrame::Sign { id, .. }) if signing.len() >= MAX_PENDING_SIGNATURES => {
+                            let outcome = Err("too many concurrent signing requests".to_owned());
+                            let _ = self.frames.send(ControlFrame::Signed { id, outcome }).await;
                         }
-                        Some(Frame::Sign { id, key, message }) => {
-                            let signature = office.sign(key, message);
+                        Some(ControlFrame::Sign { id, key, message }) => {
+                            let signature = handler.sign(key, message);
                             signing.push(async move { (id, signature.await) });
                         }
-                        Some(Frame::Signed { id, outcome }) => {
-                            if let Some(answer) = lock(&self.waiting).answers.remove(&id) {
-                                // Nobody may be left who waits for it.
-                                let _ = answer.send(outcome.map_err(|reason| plain(&reason)));
+                        Some(ControlFrame::Signed { id, outcome }) => {
+                            if let Some(dispatch) = lock(&self.pending).responders.remove(&id) {
+                                // The caller may have stopped waiting.
+                                let _ = dispatch.send(outcome.map_err(|reason| sanitise(&reason)));
                             }
                         }
-                        None => return "the conversation has ended".to_owned(),
+                        None => return "the control connection has closed".to_owned(),
                     }
                 }
             }
@@ -184,16 +192,16 @@ impl Control {
         let reason = tokio::select! {
             reason = read => reason,
             reason = write => reason,
-            reason = answer => reason,
+            reason = dispatch => reason,
         };
-        let mut waiting = lock(&self.waiting);
-        waiting.closed = true;
-        waiting.answers.clear();
+        let mut pending = lock(&self.pending);
+        pending.closed = true;
+        pending.responders.clear();
         reason
     }
 }
 
-impl Signatory for Arc<Control> {
+impl Signer for Arc<Control> {
     fn sign(
         &self,
         key: SecureHash,
@@ -204,18 +212,19 @@ impl Signatory for Arc<Control> {
     }
 }
 
-/// A key at the other end of the tunnel, for a handshake at this one.
+/// A TLS key that is held at the other end of the tunnel and signs handshakes for this end.
 ///
-/// The TLS library wants a signature at once, so the thread waits for it; meanwhile others do what it has to. How many
-/// wait is bounded where the library asks, for every key that is not here.
-pub(crate) struct DistantKey {
+/// The TLS library signs synchronously, so the thread blocks while other runtime threads take over
+/// its tasks. The number of blocked threads is limited where the TLS library requests the
+/// signature, for all remote keys together.
+pub(crate) struct RemoteKey {
     pub(crate) key: SecureHash,
-    pub(crate) signatory: Arc<dyn Signatory>,
+    pub(crate) signer: Arc<dyn Signer>,
 }
 
-impl RemoteSigner for DistantKey {
+impl RemoteSigner for RemoteKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, RemoteError> {
-        let signature = self.signatory.sign(self.key, message.to_vec());
+        let signature = self.signer.sign(self.key, message.to_vec());
         tokio::task::block_in_place(|| Handle::current().block_on(signature)).map_err(|reason| {
             RemoteError {
                 reason,
@@ -225,9 +234,9 @@ impl RemoteSigner for DistantKey {
     }
 }
 
-impl fmt::Debug for DistantKey {
+impl fmt::Debug for RemoteKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DistantKey")
+        f.debug_struct("RemoteKey")
             .field("key", &self.key)
             .finish_non_exhaustive()
     }

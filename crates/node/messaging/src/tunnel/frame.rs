@@ -1,7 +1,7 @@
-//! What travels through the tunnel before and beside the peers' own bytes.
+//! The wire format of the tunnel's own frames, as opposed to the peer traffic that it relays.
 //!
-//! Every frame is a length (four bytes, big-endian) and a value in borsh. The first frame of every connection is the
-//! dialling side's [`Greeting`], which carries the version.
+//! Each frame is a four-byte big-endian length followed by a Borsh-encoded value. Every connection
+//! starts with a [`Greeting`] from the dialling side, which carries the protocol version.
 
 use std::io;
 
@@ -9,18 +9,20 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{CertificatePath, SecureHash, TlsParty, X500Name};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The version of everything in this module. Both sides must have the same.
+/// The version of the tunnel protocol. Both ends must use the same version.
 const VERSION: u16 = 1;
-/// What every connection of the tunnel begins with, so that somebody else's is recognised at once.
+/// The magic bytes at the start of a greeting, which allow other protocols to be rejected
+/// immediately.
 const MAGIC: [u8; 4] = *b"QRTN";
-/// The largest frame: the certificates of many identities fit in.
+/// Maximum size of a tunnel frame in bytes. It is large enough for the certificates of many
+/// identities.
 const MAX_FRAME_BYTES: u32 = 1024 * 1024;
-/// Identities that one link may serve.
+/// Maximum number of identities that one link can announce.
 pub(crate) const MAX_SERVICES: usize = 256;
-/// The longest reason that is passed on.
+/// Maximum length in characters of an error text received from another process.
 const MAX_REASON_CHARS: usize = 500;
 
-/// The first frame of a connection, from the side that dialled.
+/// The first frame on a tunnel connection, sent by the dialling side.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Greeting {
     magic: [u8; 4],
@@ -28,132 +30,138 @@ pub(crate) struct Greeting {
     pub(crate) purpose: Purpose,
 }
 
-/// Names one life of a link, so that spare connections find their control connection.
-pub(crate) type Session = [u8; 16];
+/// A random id that associates a link's spare connections with its control connection. It changes
+/// on every reconnect.
+pub(crate) type SessionId = [u8; 16];
 
-/// What a connection is for.
+/// The purpose of a tunnel connection, as declared in its greeting.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) enum Purpose {
-    /// The one connection of a link that is not a peer's.
-    Control { session: Session },
-    /// Waits to be used by the other side.
-    Spare { session: Session },
-    /// Carries the bytes of a peer that has arrived.
-    Arrival(Arrival),
+    /// The link's control connection, which carries no peer traffic.
+    Control { session: SessionId },
+    /// An idle connection that the listening side can later use for a peer.
+    Spare { session: SessionId },
+    /// A connection that relays the traffic of an inbound peer to a node.
+    InboundPeer(InboundPeer),
 }
 
-/// A peer that has connected, and has proved who it is.
+/// An inbound peer connection that has completed its TLS handshake at the float.
 #[derive(Debug, Clone, BorshSerialize, BorshDeserialize)]
-pub(crate) struct Arrival {
-    /// The certificates that it has shown, leaf first.
+pub(crate) struct InboundPeer {
+    /// The DER certificates that the peer presented, leaf first.
     pub(crate) certificates: Vec<Vec<u8>>,
-    /// Address and port from which it came.
+    /// The peer's IP address and port.
     pub(crate) from: String,
-    /// Whom it wants: the key of a [`Service`].
-    pub(crate) wanted: SecureHash,
+    /// The identity that the peer requested, given as the key of a [`Service`].
+    pub(crate) requested: SecureHash,
 }
 
-/// What a spare connection is used for: the first frame on it from the side that listens.
+/// The request with which the listening side puts a spare connection to use. It is that side's
+/// first frame on the connection.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
-pub(crate) enum Opening {
-    /// From a float: a peer.
-    Arrival(Arrival),
-    /// From a node: a peer is to be dialled.
+pub(crate) enum OpenRequest {
+    /// A float's request to forward an inbound peer connection.
+    InboundPeer(InboundPeer),
+    /// A node's request to dial a peer.
     Dial {
-        /// `host:port`
+        /// The peer's address, as `host:port`.
         address: String,
-        /// Whom to ask for.
-        wanted: X500Name,
-        /// Who may answer.
+        /// The party to request by SNI.
+        requested: X500Name,
+        /// The legal names that the peer's certificate may have.
         expected: Vec<X500Name>,
-        /// Largest message of the network in bytes, its envelope included.
+        /// The network's maximum message size in bytes, including the message overhead.
         max_message: u64,
     },
 }
 
-/// The answer to an [`Opening`], and to a greeting for an arrival. After `Opened` the connection is the peer's.
+/// The response to an [`OpenRequest`] or to the greeting for an inbound peer. After `Opened`, the
+/// connection carries only that peer's traffic.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
-pub(crate) enum Answer {
-    /// The certificates of the peer that was dialled, leaf first; none for an arrival.
+pub(crate) enum OpenResponse {
+    /// The request succeeded. For a dialled peer, this holds its certificates, leaf first. For an
+    /// inbound peer, the list is empty.
     Opened { certificates: Vec<Vec<u8>> },
-    /// Why not.
+    /// The request failed for this reason.
     Failed(String),
 }
 
-/// What is said on a control connection.
+/// A frame on the tunnel's control connection.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
-pub(crate) enum Frame {
-    /// A sign of life.
-    Beat,
-    /// All identities that are served behind the sender; replaces what was said before.
-    Serve(Vec<Service>),
-    /// Asks for a signature.
+pub(crate) enum ControlFrame {
+    /// Keeps an otherwise idle control connection alive.
+    Heartbeat,
+    /// Lists all identities that the sender serves, replacing any previous list.
+    Announce(Vec<Service>),
+    /// Requests a TLS handshake signature.
     Sign {
         id: u64,
         key: SecureHash,
         message: Vec<u8>,
     },
-    /// The answer.
+    /// The response to the signing request with the same id.
     Signed {
         id: u64,
         outcome: Result<Vec<u8>, String>,
     },
 }
 
-/// An identity to be served: what a float shows to peers, and whom it lets in.
+/// A node identity that the firewall serves: the certificates that it presents to peers, and the
+/// root that peers must chain to.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Service {
-    /// The certificates of the TLS key, leaf first.
+    /// The certificate path of the node's TLS key, leaf first.
     pub(crate) path: CertificatePath,
-    /// The network's root (DER).
+    /// The network's root certificate, in DER.
     pub(crate) root: Vec<u8>,
-    /// The names under which peers may ask for it.
+    /// The legal names by which peers can request this identity.
     pub(crate) names: Vec<X500Name>,
-    /// Largest message in bytes, its envelope included.
+    /// Maximum message size in bytes, including the message overhead.
     pub(crate) max_message: u64,
 }
 
 impl Service {
-    /// What a node lets the firewall know of itself.
-    pub(crate) fn of(party: &TlsParty, max_message: u64) -> Self {
+    /// Creates the description of a node's identity that is announced to the firewall.
+    pub(crate) fn from_party(party: &TlsParty, max_message: u64) -> Self {
         Self {
             path: party.identity().path().clone(),
             root: party.trust_root().der().to_vec(),
-            names: party.served().to_vec(),
+            names: party.served_names().to_vec(),
             max_message,
         }
     }
 
-    /// What it goes by in the tunnel: the fingerprint of the TLS certificate.
+    /// Returns the fingerprint of the TLS certificate, which identifies this service in the tunnel.
     pub(crate) fn key(&self) -> SecureHash {
         self.path.leaf().fingerprint()
     }
 
-    /// Whether a client that gives this as the server's name means it.
-    pub(crate) fn answers_to(&self, host: &str) -> bool {
+    /// Returns whether the SNI host name `host` refers to this service.
+    pub(crate) fn matches_sni(&self, host: &str) -> bool {
         self.names
             .iter()
             .any(|name| name.sni_hash().eq_ignore_ascii_case(host))
     }
 }
 
-/// Why a frame could not be read.
+/// An error from reading a tunnel frame.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("the connection broke")]
     Io(#[from] io::Error),
     #[error("the connection was closed")]
     Closed,
-    #[error("a frame of {0} bytes is not one of the tunnel")]
+    #[error("a tunnel frame of {0} bytes exceeds the size limit")]
     Size(u32),
-    #[error("what arrived is not a frame of the tunnel")]
+    #[error("received a malformed tunnel frame")]
     Malformed(#[source] io::Error),
     #[error(
-        "the other side speaks version {0} of the tunnel, and this one version {VERSION}; run the same release on both"
+        "the other side uses tunnel protocol version {0}, but this side uses version \
+         {VERSION}; run the same release on both"
     )]
     Version(u16),
-    #[error("this is not a connection of the tunnel")]
-    Foreign,
+    #[error("the other side does not use the tunnel protocol")]
+    BadMagic,
 }
 
 impl Greeting {
@@ -165,30 +173,31 @@ impl Greeting {
         }
     }
 
-    /// Reads the first frame of a connection.
+    /// Reads and validates the greeting of a tunnel connection, and returns the declared purpose.
     pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> Result<Purpose, FrameError> {
         let bytes = read_bytes(stream).await?;
         let Some((magic, rest)) = bytes.split_first_chunk::<4>() else {
-            return Err(FrameError::Foreign);
+            return Err(FrameError::BadMagic);
         };
         if *magic != MAGIC {
-            return Err(FrameError::Foreign);
+            return Err(FrameError::BadMagic);
         }
-        // Looked at first: the rest may be of another form in another version.
+        // Check the version before decoding, because other versions may use a different format.
         match rest
             .first_chunk::<2>()
             .map(|bytes| u16::from_le_bytes(*bytes))
         {
             Some(VERSION) => {}
             Some(other) => return Err(FrameError::Version(other)),
-            None => return Err(FrameError::Foreign),
+            None => return Err(FrameError::BadMagic),
         }
         let greeting: Self = borsh::from_slice(&bytes).map_err(FrameError::Malformed)?;
         Ok(greeting.purpose)
     }
 }
 
-/// Reads a frame. Not to be dropped halfway by whoever wants to go on reading.
+/// Reads one tunnel frame. This is not cancellation-safe: the stream is unusable if the future is
+/// dropped midway.
 pub(crate) async fn read_frame<T: BorshDeserialize>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<T, FrameError> {
@@ -207,7 +216,7 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, Fr
     if length > MAX_FRAME_BYTES {
         return Err(FrameError::Size(length));
     }
-    // Memory is taken as bytes arrive, not as they are announced.
+    // Allocate as bytes arrive, instead of trusting the announced length.
     let mut bytes = Vec::new();
     stream
         .take(u64::from(length))
@@ -219,7 +228,7 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, Fr
     Ok(bytes)
 }
 
-/// Writes a frame and sees it off.
+/// Writes one tunnel frame and flushes the stream.
 pub(crate) async fn write_frame<T: BorshSerialize>(
     stream: &mut (impl AsyncWrite + Unpin),
     frame: &T,
@@ -229,14 +238,16 @@ pub(crate) async fn write_frame<T: BorshSerialize>(
     let length = u32::try_from(bytes.len() - 4)
         .ok()
         .filter(|length| *length <= MAX_FRAME_BYTES)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "a frame is too large"))?;
+        .ok_or_else(|| {
+            io::Error::new(io::ErrorKind::InvalidInput, "the tunnel frame is too large")
+        })?;
     bytes[..4].copy_from_slice(&length.to_be_bytes());
     stream.write_all(&bytes).await?;
     stream.flush().await
 }
 
-/// A reason that comes from another process: bounded, and without control characters.
-pub(crate) fn plain(reason: &str) -> String {
+/// Truncates an error text from another process and replaces its control characters with spaces.
+pub(crate) fn sanitise(reason: &str) -> String {
     reason
         .chars()
         .map(|character| {
@@ -261,25 +272,28 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_read_as_they_were_written() {
+    fn frames_round_trip() {
         let mut bytes = Vec::new();
-        let frame = Frame::Sign {
+        let frame = ControlFrame::Sign {
             id: 7,
-            key: SecureHash::of(b"key"),
+            key: SecureHash::sha256(b"key"),
             message: vec![1, 2, 3],
         };
         futures::executor::block_on(write_frame(&mut bytes, &frame)).unwrap();
-        match read::<Frame>(&bytes).unwrap() {
-            Frame::Sign { id: 7, message, .. } => assert_eq!(message, [1, 2, 3]),
+        match read::<ControlFrame>(&bytes).unwrap() {
+            ControlFrame::Sign { id: 7, message, .. } => assert_eq!(message, [1, 2, 3]),
             other => panic!("{other:?}"),
         }
-        for cut in 0..bytes.len() {
-            assert!(read::<Frame>(&bytes[..cut]).is_err(), "cut at {cut}");
+        for length in 0..bytes.len() {
+            assert!(
+                read::<ControlFrame>(&bytes[..length]).is_err(),
+                "a frame truncated to {length} bytes was accepted"
+            );
         }
     }
 
     #[test]
-    fn another_version_is_named_and_foreigners_are_told_apart() {
+    fn greeting_rejects_other_versions_and_protocols() {
         let mut bytes = Vec::new();
         let greeting = Greeting {
             version: VERSION + 1,
@@ -289,7 +303,7 @@ mod tests {
         let read = |mut bytes: &[u8]| futures::executor::block_on(Greeting::read(&mut bytes));
         assert!(matches!(read(&bytes), Err(FrameError::Version(2))));
         bytes[4] = b'X';
-        assert!(matches!(read(&bytes), Err(FrameError::Foreign)));
+        assert!(matches!(read(&bytes), Err(FrameError::BadMagic)));
         assert!(matches!(
             read(b"GET / HTTP/1.1\r\n"),
             Err(FrameError::Size(_))
@@ -298,9 +312,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nonsense_is_refused_without_harm(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
-            let _ = read::<Frame>(&bytes);
-            let _ = read::<Opening>(&bytes);
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+            let _ = read::<ControlFrame>(&bytes);
+            let _ = read::<OpenRequest>(&bytes);
             let _ = futures::executor::block_on(Greeting::read(&mut &bytes[..]));
         }
     }

@@ -1,7 +1,7 @@
-//! The listening side of the tunnel: a float's towards its bridges, and a node's.
+//! The listening end of the tunnel, with which a float or a node accepts connections from bridges.
 //!
-//! Bridges come and go; each has a link here as long as its control connection lives. What the link has ready is used up
-//! in the order in which it came, and the links take turns.
+//! A bridge is linked for as long as its control connection is open. Each link's spare connections
+//! are used in FIFO order, and the links are used round-robin.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -12,33 +12,34 @@ use quorate_runtime::Shutdown;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use super::control::{Control, Office, Signatory};
+use super::control::{Control, ControlHandler, Signer};
 use super::frame::{
-    Answer, Arrival, FrameError, Greeting, Opening, Purpose, Service, Session, plain, read_frame,
-    write_frame,
+    FrameError, Greeting, InboundPeer, OpenRequest, OpenResponse, Purpose, Service, SessionId,
+    read_frame, sanitise, write_frame,
 };
 use super::{STEP_TIMEOUT, Stream};
 use crate::service::lock;
 
-/// Bridges that may be linked at a time.
+/// Maximum number of bridges that can be linked at the same time.
 const MAX_LINKS: usize = 32;
-/// Spare connections that are kept of one bridge.
+/// Maximum number of spare connections that are kept per bridge.
 const MAX_SPARES: usize = 64;
 
-/// The links of all bridges. `S` is what their connections are.
+/// Tracks the linked bridges and their spare connections. `S` is the stream type of the
+/// connections.
 pub(crate) struct Hub<S> {
     links: Mutex<Links<S>>,
-    /// A spare connection has come, or a link.
+    /// Notified when a spare connection arrives or the set of links changes.
     ready: Notify,
     services: watch::Sender<Vec<Service>>,
-    /// What this side serves itself.
-    own: Vec<Service>,
-    signatory: Arc<dyn Signatory>,
+    /// The identities that this end announces to bridges.
+    own_services: Vec<Service>,
+    signer: Arc<dyn Signer>,
 }
 
 struct Links<S> {
-    of: BTreeMap<Session, Link<S>>,
-    turn: usize,
+    by_session: BTreeMap<SessionId, Link<S>>,
+    round_robin: usize,
 }
 
 struct Link<S> {
@@ -49,70 +50,72 @@ struct Link<S> {
     spares: VecDeque<S>,
 }
 
-/// Why nothing could be opened through the tunnel.
+/// An error from opening a peer connection through the tunnel.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenError {
-    #[error("no bridge is connected that could do it")]
+    #[error("no suitable bridge is connected")]
     NoBridge,
-    #[error("the bridges have no connection to spare")]
+    #[error("timed out waiting for a spare connection from a bridge")]
     NoSpare,
-    #[error("the bridge has not answered in time")]
-    Late,
+    #[error("the bridge did not respond in time")]
+    Timeout,
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 impl<S: Stream> Hub<S> {
-    /// A hub that announces `own` to bridges and signs for them with `signatory`.
-    pub(crate) fn new(own: Vec<Service>, signatory: Arc<dyn Signatory>) -> Arc<Self> {
+    /// Creates a hub that announces `own_services` to bridges and serves their signing requests
+    /// with `signer`.
+    pub(crate) fn new(own_services: Vec<Service>, signer: Arc<dyn Signer>) -> Arc<Self> {
         Arc::new(Self {
             links: Mutex::new(Links {
-                of: BTreeMap::new(),
-                turn: 0,
+                by_session: BTreeMap::new(),
+                round_robin: 0,
             }),
             ready: Notify::new(),
             services: watch::Sender::default(),
-            own,
-            signatory,
+            own_services,
+            signer,
         })
     }
 
-    /// All identities that are served behind the bridges.
+    /// Subscribes to the identities that the linked bridges serve.
     pub(crate) fn services(&self) -> watch::Receiver<Vec<Service>> {
         self.services.subscribe()
     }
 
-    /// How many bridges are linked.
+    /// Returns the number of linked bridges.
     pub(crate) fn count(&self) -> usize {
-        lock(&self.links).of.len()
+        lock(&self.links).by_session.len()
     }
 
-    /// Serves a connection of an authenticated bridge: to its end, if it is a control connection. An arrival is given
-    /// back, for the caller to [answer](Answer).
+    /// Handles a new connection from an authenticated bridge. A control connection is served until
+    /// it closes, and a spare connection is stored. A connection for an inbound peer is returned,
+    /// and the caller must send the [`OpenResponse`].
     pub(crate) async fn receive(
         self: &Arc<Self>,
         mut stream: S,
         name: &X500Name,
         from: &str,
         shutdown: &Shutdown,
-    ) -> Option<(Arrival, S)> {
+    ) -> Option<(InboundPeer, S)> {
         let purpose = match timeout(STEP_TIMEOUT, Greeting::read(&mut stream)).await {
             Ok(Ok(purpose)) => purpose,
             Ok(Err(FrameError::Closed)) => return None,
             Ok(Err(error)) => {
-                tracing::warn!(bridge = %name, from, "a connection of the tunnel is refused: {error}");
+                tracing::warn!(bridge = %name, from, "rejected a tunnel connection: {error}");
                 return None;
             }
             Err(_) => {
-                tracing::debug!(bridge = %name, from, "a connection of the tunnel says nothing");
+                tracing::debug!(bridge = %name, from, "a tunnel connection sent no greeting in time");
                 return None;
             }
         };
         match purpose {
-            Purpose::Arrival(arrival) => return Some((arrival, stream)),
+            Purpose::InboundPeer(arrival) => return Some((arrival, stream)),
             Purpose::Spare { session } => {
-                // A spare of a link that has just ended is of no use to anybody.
-                if let Some(link) = lock(&self.links).of.get_mut(&session)
+                // A spare connection whose link has just closed is dropped.
+                if let Some(link) = lock(&self.links).by_session.get_mut(&session)
                     && link.spares.len() < MAX_SPARES
                 {
                     link.spares.push_back(stream);
@@ -120,16 +123,17 @@ impl<S: Stream> Hub<S> {
                 self.ready.notify_waiters();
             }
             Purpose::Control { session } => {
-                self.converse(stream, session, name, from, shutdown).await;
+                self.run_control(stream, session, name, from, shutdown)
+                    .await;
             }
         }
         None
     }
 
-    async fn converse(
+    async fn run_control(
         self: &Arc<Self>,
         stream: S,
-        session: Session,
+        session: SessionId,
         name: &X500Name,
         from: &str,
         shutdown: &Shutdown,
@@ -137,8 +141,8 @@ impl<S: Stream> Hub<S> {
         let (control, queue) = Control::new();
         {
             let mut links = lock(&self.links);
-            if links.of.len() >= MAX_LINKS || links.of.contains_key(&session) {
-                tracing::warn!(bridge = %name, from, "a bridge is refused: {MAX_LINKS} are linked already");
+            if links.by_session.len() >= MAX_LINKS || links.by_session.contains_key(&session) {
+                tracing::warn!(bridge = %name, from, "rejected a bridge: the limit of {MAX_LINKS} linked bridges is reached");
                 return;
             }
             let link = Link {
@@ -148,81 +152,85 @@ impl<S: Stream> Hub<S> {
                 services: Vec::new(),
                 spares: VecDeque::new(),
             };
-            links.of.insert(session, link);
+            links.by_session.insert(session, link);
         }
         tracing::info!(bridge = %name, from, "a bridge is linked");
         self.ready.notify_waiters();
-        control.announce(self.own.clone()).await;
-        let desk = Desk { hub: self, session };
+        control.announce(self.own_services.clone()).await;
+        let handler = BridgeSession { hub: self, session };
         let reason = tokio::select! {
             biased;
             () = shutdown.requested() => "this process is stopping".to_owned(),
-            reason = control.converse(stream, queue, &desk) => reason,
+            reason = control.run(stream, queue, &handler) => reason,
         };
-        lock(&self.links).of.remove(&session);
-        self.publish();
+        lock(&self.links).by_session.remove(&session);
+        self.publish_services();
         self.ready.notify_waiters();
-        tracing::info!(bridge = %name, from, "a bridge is not linked any more: {reason}");
+        tracing::info!(bridge = %name, from, "a bridge is no longer linked: {reason}");
     }
 
-    /// Tells what is served now.
-    fn publish(&self) {
-        tell_services(&self.services, || {
+    /// Publishes the identities that the linked bridges currently serve.
+    fn publish_services(&self) {
+        update_services(&self.services, || {
             let links = lock(&self.links);
-            let services = links.of.values().flat_map(|link| &link.services);
+            let services = links.by_session.values().flat_map(|link| &link.services);
             services.cloned().collect()
         });
     }
 
-    /// Uses a spare connection of a bridge, of one that serves `key` if that is given. The connection is the peer's when
-    /// this returns; with it come the certificates of a peer that was dialled.
+    /// Sends `request` on a spare connection, choosing a bridge that serves `key` if given. Returns
+    /// the connection, which then carries the peer's traffic, and the peer's certificates if it was
+    /// dialled.
     pub(crate) async fn open(
         &self,
         key: Option<SecureHash>,
-        opening: &Opening,
+        request: &OpenRequest,
     ) -> Result<(S, Vec<Vec<u8>>), OpenError> {
         loop {
-            let mut stream = match timeout(STEP_TIMEOUT, self.spare(key)).await {
+            let mut stream = match timeout(STEP_TIMEOUT, self.take_spare(key)).await {
                 Ok(Some(stream)) => stream,
                 Ok(None) => return Err(OpenError::NoBridge),
                 Err(_) => return Err(OpenError::NoSpare),
             };
             let exchange = async {
-                write_frame(&mut stream, opening).await?;
-                read_frame::<Answer>(&mut stream).await
+                write_frame(&mut stream, request).await?;
+                read_frame::<OpenResponse>(&mut stream).await
             };
             match timeout(2 * STEP_TIMEOUT, exchange).await {
-                Ok(Ok(Answer::Opened { certificates })) => return Ok((stream, certificates)),
-                Ok(Ok(Answer::Failed(reason))) => return Err(OpenError::Refused(plain(&reason))),
-                // It died while it waited. The others may be as dead, but then they are soon used up.
-                Ok(Err(error)) => tracing::debug!("a spare connection was of no use: {error}"),
-                Err(_) => return Err(OpenError::Late),
+                Ok(Ok(OpenResponse::Opened { certificates })) => return Ok((stream, certificates)),
+                Ok(Ok(OpenResponse::Failed(reason))) => {
+                    return Err(OpenError::Rejected(sanitise(&reason)));
+                }
+                // The spare connection broke while it was idle. Others may be broken too, but the
+                // loop soon discards them.
+                Ok(Err(error)) => tracing::debug!("a spare connection was broken: {error}"),
+                Err(_) => return Err(OpenError::Timeout),
             }
         }
     }
 
-    /// The next spare connection; `None` if there is no bridge that could have one.
-    async fn spare(&self, key: Option<SecureHash>) -> Option<S> {
+    /// Waits for the next spare connection. Returns `None` if no suitable bridge is linked.
+    async fn take_spare(&self, key: Option<SecureHash>) -> Option<S> {
         loop {
             let ready = self.ready.notified();
             tokio::pin!(ready);
-            // Before looking, so that nothing is missed.
+            // Register before checking the links, so that no notification is missed.
             ready.as_mut().enable();
             {
                 let mut links = lock(&self.links);
-                links.turn = links.turn.wrapping_add(1);
-                let turn = links.turn;
-                let mut fitting: Vec<&mut Link<S>> = links
-                    .of
+                links.round_robin = links.round_robin.wrapping_add(1);
+                let round_robin = links.round_robin;
+                let mut eligible: Vec<&mut Link<S>> = links
+                    .by_session
                     .values_mut()
                     .filter(|link| link.serves(key))
                     .collect();
-                if fitting.is_empty() {
+                if eligible.is_empty() {
                     return None;
                 }
-                let count = fitting.len();
-                fitting.rotate_left(turn % count);
-                if let Some(spare) = fitting.iter_mut().find_map(|link| link.spares.pop_front()) {
+                let count = eligible.len();
+                eligible.rotate_left(round_robin % count);
+                if let Some(spare) = eligible.iter_mut().find_map(|link| link.spares.pop_front()) {
                     return Some(spare);
                 }
             }
@@ -232,14 +240,14 @@ impl<S: Stream> Hub<S> {
 
     fn control_for(&self, key: SecureHash) -> Option<Arc<Control>> {
         let mut links = lock(&self.links);
-        links.turn = links.turn.wrapping_add(1);
+        links.round_robin = links.round_robin.wrapping_add(1);
         let serving: Vec<_> = links
-            .of
+            .by_session
             .values()
             .filter(|link| link.serves(Some(key)))
             .collect();
-        // In turn: one of them may hang.
-        let link = serving.get(links.turn % serving.len().max(1))?;
+        // Choose round-robin, because one bridge may be unresponsive.
+        let link = serving.get(links.round_robin % serving.len().max(1))?;
         Some(link.control.clone())
     }
 }
@@ -250,27 +258,29 @@ impl<S> Link<S> {
     }
 }
 
-/// Tells all whom `served` finds, each once: two machines of one node may both be there for a moment.
-pub(crate) fn tell_services(
-    told: &watch::Sender<Vec<Service>>,
+/// Publishes the identities that `served` returns, without duplicates. Two instances of one node
+/// may briefly be linked at the same time.
+pub(crate) fn update_services(
+    sender: &watch::Sender<Vec<Service>>,
     served: impl FnOnce() -> Vec<Service>,
 ) {
-    told.send_if_modified(|services| {
-        // Looked for in here, where there is one at a time: what somebody found a moment ago must not be told last.
-        let mut all: Vec<Service> = Vec::new();
+    sender.send_if_modified(|services| {
+        // Collect the identities while holding the channel's lock, so that a stale list cannot
+        // overwrite a newer one.
+        let mut unique: Vec<Service> = Vec::new();
         for service in served() {
-            if !all.iter().any(|known| known.key() == service.key()) {
-                all.push(service);
+            if !unique.iter().any(|known| known.key() == service.key()) {
+                unique.push(service);
             }
         }
-        let changed = *services != all;
-        *services = all;
+        let changed = *services != unique;
+        *services = unique;
         changed
     });
 }
 
-/// Signs with the keys behind the bridges.
-impl<S: Stream + 'static> Signatory for Arc<Hub<S>> {
+/// Forwards signing requests to a bridge that serves the key.
+impl<S: Stream + 'static> Signer for Arc<Hub<S>> {
     fn sign(
         &self,
         key: SecureHash,
@@ -280,54 +290,54 @@ impl<S: Stream + 'static> Signatory for Arc<Hub<S>> {
         Box::pin(async move {
             match control {
                 Some(control) => Control::sign(&control, key, message).await,
-                None => Err("no bridge serves this identity any more".to_owned()),
+                None => Err("no bridge currently serves this identity".to_owned()),
             }
         })
     }
 }
 
-/// What a hub does for one bridge.
-struct Desk<'a, S> {
+/// Handles the control connection of one bridge on a hub.
+struct BridgeSession<'a, S> {
     hub: &'a Arc<Hub<S>>,
-    session: Session,
+    session: SessionId,
 }
 
-impl<S: Stream> Signatory for Desk<'_, S> {
+impl<S: Stream> Signer for BridgeSession<'_, S> {
     fn sign(
         &self,
         key: SecureHash,
         message: Vec<u8>,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
-        self.hub.signatory.sign(key, message)
+        self.hub.signer.sign(key, message)
     }
 }
 
-impl<S: Stream> Office for Desk<'_, S> {
-    fn serve(&self, services: Vec<Service>) {
-        if let Some(link) = lock(&self.hub.links).of.get_mut(&self.session) {
+impl<S: Stream> ControlHandler for BridgeSession<'_, S> {
+    fn set_services(&self, services: Vec<Service>) {
+        if let Some(link) = lock(&self.hub.links).by_session.get_mut(&self.session) {
             tracing::info!(
                 bridge = %link.name,
                 from = link.from,
                 identities = services.len(),
-                "a bridge says whom it serves"
+                "a bridge announced its identities"
             );
             link.services = services;
         }
-        self.hub.publish();
+        self.hub.publish_services();
         self.hub.ready.notify_waiters();
     }
 }
 
-/// Signs nothing.
-pub(crate) struct NoSignatory;
+/// A signer that rejects all requests, for a process without node keys.
+pub(crate) struct NoSigner;
 
-impl Signatory for NoSignatory {
+impl Signer for NoSigner {
     fn sign(
         &self,
         _key: SecureHash,
         _message: Vec<u8>,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
-        Box::pin(async { Err("this process has no keys of peers' handshakes".to_owned()) })
+        Box::pin(async { Err("this process has no keys for signing peer handshakes".to_owned()) })
     }
 }
 
@@ -340,13 +350,14 @@ mod tests {
 
     use super::*;
 
-    /// Neither says it again: an identity that is not told now has no open port for as long as both live.
+    /// Bridges do not repeat an announcement, so a lost update would leave an identity unserved for
+    /// the lifetime of both links.
     #[test]
-    fn what_two_bridges_say_at_the_same_moment_is_told_of_both() {
-        let authority = CertificateAuthority::development();
-        let root = authority.root();
+    fn concurrent_announcements_are_both_published() {
+        let ca = CertificateAuthority::development();
+        let root = ca.root();
         let paths = [
-            authority.network_map().path().clone(),
+            ca.network_map().path().clone(),
             CertificatePath::new(vec![root.clone()]).unwrap(),
         ];
         let services = paths.map(|path| Service {
@@ -356,7 +367,7 @@ mod tests {
             max_message: 1,
         });
         for _ in 0..200 {
-            let hub = Hub::<DuplexStream>::new(Vec::new(), Arc::new(NoSignatory));
+            let hub = Hub::<DuplexStream>::new(Vec::new(), Arc::new(NoSigner));
             for session in 0..2 {
                 let link = Link {
                     name: root.subject().clone(),
@@ -365,26 +376,30 @@ mod tests {
                     services: Vec::new(),
                     spares: VecDeque::new(),
                 };
-                lock(&hub.links).of.insert([session; 16], link);
+                lock(&hub.links).by_session.insert([session; 16], link);
             }
-            let has_said = |session: u8| !lock(&hub.links).of[&[session; 16]].services.is_empty();
-            let told = hub.services();
+            let has_announced = |session: u8| {
+                !lock(&hub.links).by_session[&[session; 16]]
+                    .services
+                    .is_empty()
+            };
+            let receiver = hub.services();
             thread::scope(|scope| {
-                // Nobody can be told anything while somebody reads.
-                let reading = told.borrow();
+                // Holding the read guard blocks both threads from publishing.
+                let read_guard = receiver.borrow();
                 for (session, service) in (0..).zip(&services) {
                     let hub = &hub;
                     scope.spawn(move || {
                         let session = [session; 16];
-                        Desk { hub, session }.serve(vec![service.clone()]);
+                        BridgeSession { hub, session }.set_services(vec![service.clone()]);
                     });
-                    while !has_said(session) {
+                    while !has_announced(session) {
                         thread::yield_now();
                     }
                 }
-                drop(reading);
+                drop(read_guard);
             });
-            assert_eq!(told.borrow().len(), services.len());
+            assert_eq!(receiver.borrow().len(), services.len());
         }
     }
 }

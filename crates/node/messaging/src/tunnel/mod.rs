@@ -1,45 +1,50 @@
-//! The way through an organisation's own firewall: float, bridge, node.
+//! The tunnel protocol that connects the float, the bridge and the node within an organisation's
+//! firewall.
 //!
-//! A float in the DMZ and a node inside both only listen; a bridge dials both. So no connection is ever begun towards
-//! the inside. What the outer side wants of the inner one, it puts on a connection that the inner side has opened
-//! beforehand:
+//! The float in the DMZ and the node only listen, and the bridge dials both. No connection is
+//! therefore ever opened from the DMZ to the internal network. The listening side sends its
+//! requests over connections that the bridge has opened in advance. There are three kinds of
+//! connection:
 //!
-//! * one *control* connection per bridge: which identities are served ([`frame::Service`]), requests to sign for a TLS
-//!   handshake, signs of life;
-//! * a few *spare* connections, idle until the outer side has a use for one. Each use takes one up and has the bridge
-//!   open another. From then on the connection carries one peer's AMQP bytes, and ends with them;
-//! * towards a node, whose peers come from the bridge's side, *arrivals*: connections dialled for one peer each.
+//! * One *control* connection per link carries the served identities ([`frame::Service`]), signing
+//!   requests for TLS handshakes, and heartbeats.
+//! * A few *spare* connections stay idle until the listening side needs one, and the bridge then
+//!   opens a replacement. From then on, the connection carries the AMQP traffic of one peer and
+//!   closes with it.
+//! * For each *inbound peer*, the bridge opens a new connection to the node.
 //!
-//! One connection per peer, not many peers over one: flow control, the end of a connection and fairness between peers
-//! are TCP's, and a peer that is slow or hostile costs its own connection and nothing else. Nothing here is durable, and
-//! nothing here acknowledges anything: AMQP's accepted disposition travels from the receiving node to the sending one.
+//! Each peer has its own connection instead of being multiplexed. TCP therefore provides flow
+//! control, connection shutdown and fairness, and a slow or malicious peer affects only its own
+//! connection. The tunnel stores and acknowledges nothing: AMQP's accepted disposition travels end
+//! to end, from the receiving node to the sending node.
 //!
-//! `hub` is the side that listens, `keeper` the one that dials, `control` what both say to each other, `frame` the bytes,
-//! `pipe` what moves a peer's.
+//! [`hub::Hub`] is the listening end, and [`reconnect::Reconnector`] is the dialling end.
 
 pub(crate) mod control;
 pub(crate) mod frame;
 pub(crate) mod hub;
-pub(crate) mod keeper;
 pub(crate) mod pipe;
+pub(crate) mod reconnect;
 
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Each side of a control connection says something at least so often.
-pub(crate) const BEAT: Duration = Duration::from_secs(2);
-/// A control connection on which nothing has arrived for so long is dead.
-pub(crate) const SILENCE: Duration = Duration::from_secs(10);
-/// How long one step of opening a connection of the tunnel may take: TLS, greeting, answer.
+/// Maximum interval between frames on a control connection. An idle side sends a heartbeat.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// The time after which a control connection that has received nothing is considered dead.
+pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for each step of opening a tunnel connection: the TLS handshake, the greeting and the
+/// response.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Connections that a bridge keeps ready for each process that it is linked to.
-pub(crate) const SPARES: usize = 8;
+/// Number of idle spare connections that a bridge keeps open to each linked float or node.
+pub(crate) const SPARE_CONNECTIONS: usize = 8;
 
-/// A connection, whatever it is made of.
+/// A bidirectional byte stream of any type.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// A connection of the tunnel: TLS between processes, memory within one.
+/// A tunnel connection, which uses TLS between processes and an in-memory stream within one
+/// process.
 pub(crate) type BoxStream = Box<dyn Stream>;

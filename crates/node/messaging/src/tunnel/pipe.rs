@@ -1,4 +1,4 @@
-//! Moves one peer's bytes between two connections.
+//! Relays one peer's traffic between two connections.
 
 use std::io;
 use std::time::Duration;
@@ -7,46 +7,48 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 use tokio::time::{sleep, timeout};
 
 use super::Stream;
-use crate::guard::Guard;
+use crate::guard::FrameGuard;
 
-/// Read at a time.
+/// Minimum buffer space in bytes for one read.
 const CHUNK_BYTES: usize = 16 * 1024;
-/// How long the second direction may go on after the first has ended: a goodbye's time.
+/// How long one direction may continue after the other has closed, so that a graceful close can
+/// finish.
 const LINGER: Duration = Duration::from_secs(3);
-/// AMQP peers give signs of life every few seconds. A connection without any is dead, or was never meant well.
-const IDLE: Duration = Duration::from_secs(120);
+/// Timeout for a read or write on a relayed connection. AMQP peers send heartbeats every few
+/// seconds, so a connection that is idle for this long is dead or malicious.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What went through, and why no more will.
+/// The traffic volume of a relayed connection and the reason why it closed.
 #[derive(Debug)]
-pub(crate) struct Piped {
-    /// Bytes from the peer.
+pub(crate) struct RelaySummary {
+    /// The number of bytes received from the peer.
     pub(crate) received: u64,
-    /// Bytes to the peer.
+    /// The number of bytes sent to the peer.
     pub(crate) sent: u64,
-    /// In words.
+    /// A description of why the connection closed.
     pub(crate) reason: String,
 }
 
-/// Moves bytes both ways until one end closes. What comes from the `peer` passes `guard`, frame by frame, before it goes
-/// `inside`.
-pub(crate) async fn pipe(
+/// Relays bytes in both directions until one side closes or `lifetime` expires. `guard` validates
+/// each frame from `peer` before it is forwarded to `inside`.
+pub(crate) async fn relay(
     peer: impl Stream,
     inside: impl Stream,
-    guard: Guard,
+    guard: FrameGuard,
     lifetime: Option<Duration>,
-) -> Piped {
+) -> RelaySummary {
     let (mut from_peer, mut to_peer) = split(peer);
     let (mut from_inside, mut to_inside) = split(inside);
     let (mut received, mut sent) = (0, 0);
     let reason = {
-        let inward = checked(&mut from_peer, &mut to_inside, guard, &mut received);
-        let outward = copied(&mut from_inside, &mut to_peer, &mut sent);
+        let inward = copy_checked(&mut from_peer, &mut to_inside, guard, &mut received);
+        let outward = copy_unchecked(&mut from_inside, &mut to_peer, &mut sent);
         tokio::pin!(inward, outward);
-        let ended = |whose: &str, outcome: io::Result<()>| match outcome {
-            Ok(()) => format!("{whose} has closed the connection"),
-            Err(error) => format!("{whose}: {error}"),
+        let describe_close = |side: &str, outcome: io::Result<()>| match outcome {
+            Ok(()) => format!("{side} has closed the connection"),
+            Err(error) => format!("{side}: {error}"),
         };
-        let aged = async {
+        let expired = async {
             match lifetime {
                 Some(lifetime) => sleep(lifetime).await,
                 None => std::future::pending().await,
@@ -57,83 +59,86 @@ pub(crate) async fn pipe(
                 if outcome.is_ok() {
                     let _ = timeout(LINGER, outward).await;
                 }
-                ended("the peer", outcome)
+                describe_close("the peer", outcome)
             }
             outcome = &mut outward => {
                 if outcome.is_ok() {
                     let _ = timeout(LINGER, inward).await;
                 }
-                ended("the inside", outcome)
+                describe_close("the internal side", outcome)
             }
-            () = aged => "it has reached its age and is opened anew".to_owned(),
+            () = expired => "the connection reached its maximum lifetime".to_owned(),
         }
     };
-    Piped {
+    RelaySummary {
         received,
         sent,
         reason,
     }
 }
 
-async fn next(from: &mut (impl AsyncRead + Unpin), buffer: &mut Vec<u8>) -> io::Result<usize> {
+async fn read_with_timeout(
+    from: &mut (impl AsyncRead + Unpin),
+    buffer: &mut Vec<u8>,
+) -> io::Result<usize> {
     buffer.reserve(CHUNK_BYTES);
-    match timeout(IDLE, from.read_buf(buffer)).await {
+    match timeout(IDLE_TIMEOUT, from.read_buf(buffer)).await {
         Ok(read) => read,
         Err(_) => Err(io::Error::new(
             io::ErrorKind::TimedOut,
-            "nothing has come for too long",
+            "timed out waiting for data",
         )),
     }
 }
 
-/// A side that takes nothing for long is as dead as one that says nothing.
-async fn give(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
-    let given = async {
+/// Writes and flushes `bytes`. A side that stops reading is treated as dead after the idle timeout.
+async fn write_with_timeout(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    let write = async {
         to.write_all(bytes).await?;
         to.flush().await
     };
-    match timeout(IDLE, given).await {
-        Ok(given) => given,
+    match timeout(IDLE_TIMEOUT, write).await {
+        Ok(write) => write,
         Err(_) => Err(io::Error::new(
             io::ErrorKind::TimedOut,
-            "nothing has been taken for too long",
+            "timed out writing data",
         )),
     }
 }
 
-async fn copied(
+async fn copy_unchecked(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
     count: &mut u64,
 ) -> io::Result<()> {
     let mut buffer = Vec::new();
     loop {
-        if next(from, &mut buffer).await? == 0 {
+        if read_with_timeout(from, &mut buffer).await? == 0 {
             return to.shutdown().await;
         }
-        give(to, &buffer).await?;
+        write_with_timeout(to, &buffer).await?;
         *count += buffer.len() as u64;
         buffer.clear();
     }
 }
 
-async fn checked(
+async fn copy_checked(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
-    mut guard: Guard,
+    mut guard: FrameGuard,
     count: &mut u64,
 ) -> io::Result<()> {
-    // Holds one incomplete frame at most, besides what was read last.
+    // The buffer holds at most one incomplete frame plus the latest read.
     let mut buffer = Vec::new();
     loop {
-        if next(from, &mut buffer).await? == 0 {
+        if read_with_timeout(from, &mut buffer).await? == 0 {
             return to.shutdown().await;
         }
-        let good = guard
+        let valid_len = guard
             .check(&mut buffer)
             .map_err(|violation| io::Error::new(io::ErrorKind::InvalidData, violation))?;
-        give(to, &buffer[..good]).await?;
-        *count += good as u64;
-        buffer.drain(..good);
+        write_with_timeout(to, &buffer[..valid_len]).await?;
+        *count += valid_len as u64;
+        buffer.drain(..valid_len);
     }
 }

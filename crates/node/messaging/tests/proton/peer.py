@@ -1,8 +1,11 @@
-"""An AMQP 1.0 peer built on Qpid Proton, an implementation that has nothing in common with ours.
+"""An AMQP 1.0 peer built on Qpid Proton, an independent implementation, for interoperability tests.
 
-send HOST PORT SNI ADDRESS SENDER RECIPIENT COUNT   sends COUNT messages, the last of them large, and waits for answers
-receive PORT CREDIT COUNT                           listens, accepts COUNT messages with little credit
-The working directory holds own.pem, own.key and root.pem. Prints one line per result.
+send HOST PORT SNI ADDRESS SENDER RECIPIENT COUNT
+    Sends COUNT messages and waits for their delivery outcomes. The last message is large.
+receive PORT CREDIT COUNT
+    Listens on PORT and accepts COUNT messages, with a link credit of CREDIT.
+
+The working directory must contain own.pem, own.key and root.pem. Prints one line per result.
 """
 import sys
 
@@ -15,11 +18,11 @@ def domain(mode):
     ssl = SSLDomain(mode)
     ssl.set_credentials("own.pem", "own.key", None)
     if mode == SSLDomain.MODE_CLIENT:
-        # Our certificates carry legal names, not host names; the hash of one is all that Proton could compare.
+        # Skip host name verification: Quorate's certificates carry legal names, not host names.
         ssl.set_trusted_ca_db("root.pem")
         ssl.set_peer_authentication(SSLDomain.VERIFY_PEER)
     else:
-        # Only a verified client is offered the mechanism EXTERNAL.
+        # Proton offers SASL EXTERNAL only to a client whose certificate it has verified.
         ssl.set_trusted_ca_db("root.pem")
         ssl.set_peer_authentication(SSLDomain.VERIFY_PEER, "root.pem")
     return ssl

@@ -1,16 +1,16 @@
-//! Parties that exchange messages over real sockets and real TLS.
+//! Integration tests in which parties exchange messages over real sockets and TLS.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::print_stdout,
-    reason = "all of this is tests, their helpers included"
+    reason = "this crate contains only tests and their helpers"
 )]
 
 mod delivery;
 mod firewall;
+mod hostile;
 mod proton;
 mod storm;
-mod strangers;
 mod support;
 mod throughput;

@@ -1,10 +1,12 @@
-//! Interoperation with Qpid Proton, in both directions: AMQP as somebody else has understood it. Needs a Python with its
-//! `proton` module, named by the variable `TEST_PROTON_PYTHON`; otherwise that of the system, for which Debian has it.
+//! Interoperability with Qpid Proton, an independent AMQP implementation, in both directions.
+//!
+//! These tests need a Python interpreter with the `proton` module, which Debian packages.
+//! `TEST_PROTON_PYTHON` names the interpreter, and the default is the system's.
 
 use std::path::Path;
 use std::process::Stdio;
 
-use crate::support::{PATIENCE, Party, free_address, keys, name};
+use crate::support::{Party, TIMEOUT, free_address, keys, name};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_identity::NodeKeys;
@@ -26,23 +28,23 @@ fn pem(label: &str, der: &[u8]) -> String {
     )
 }
 
-fn write_keys(folder: &Path, keys: &NodeKeys) {
+fn write_keys(dir: &Path, keys: &NodeKeys) {
     let path = keys.tls().path().certificates();
     let chain: String = path
         .iter()
         .map(|certificate| pem("CERTIFICATE", certificate.der()))
         .collect();
-    std::fs::write(folder.join("own.pem"), chain).unwrap();
+    std::fs::write(dir.join("own.pem"), chain).unwrap();
     let root = pem("CERTIFICATE", keys.trust_root().der());
-    std::fs::write(folder.join("root.pem"), root).unwrap();
+    std::fs::write(dir.join("root.pem"), root).unwrap();
     std::fs::write(
-        folder.join("own.key"),
+        dir.join("own.key"),
         pem("PRIVATE KEY", &keys.tls().key().pair().unwrap().to_pkcs8()),
     )
     .unwrap();
 }
 
-fn peer(folder: &Path, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
+fn spawn_peer(dir: &Path, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
     let python =
         std::env::var("TEST_PROTON_PYTHON").unwrap_or_else(|_| "/usr/bin/python3".to_owned());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/proton/peer.py");
@@ -50,9 +52,9 @@ fn peer(folder: &Path, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdou
     command
         .arg(script)
         .args(arguments)
-        .current_dir(folder)
+        .current_dir(dir)
         .stdout(Stdio::piped())
-        .stderr(create_log(&folder.join("proton.log")).unwrap())
+        .stderr(create_log(&dir.join("proton.log")).unwrap())
         .kill_on_drop(true);
     let mut child = command.spawn().expect("Python can be started");
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -60,30 +62,30 @@ fn peer(folder: &Path, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdou
 }
 
 async fn line(lines: &mut Lines<BufReader<ChildStdout>>) -> String {
-    timeout(PATIENCE, lines.next_line())
+    timeout(TIMEOUT, lines.next_line())
         .await
-        .expect("an answer comes")
+        .expect("the Proton peer prints a line")
         .unwrap()
         .unwrap_or_default()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: needs Qpid Proton"]
-async fn proton_can_send_to_us() {
-    let (folder, receiver, own) = (
+async fn receives_from_proton() {
+    let (dir, receiver, proton_name) = (
         TestDir::new().unwrap(),
         Party::start("Receiver"),
         name("Proton"),
     );
-    write_keys(folder.path(), &keys(&own));
+    write_keys(dir.path(), &keys(&proton_name));
     let (port, sni) = (
         receiver.address.port().to_string(),
         receiver.name.sni_hash(),
     );
     let address = format!("internal.peers.{sni}");
-    let (sender, recipient) = (own.to_string(), receiver.name.to_string());
-    let (_child, mut lines) = peer(
-        folder.path(),
+    let (sender, recipient) = (proton_name.to_string(), receiver.name.to_string());
+    let (_child, mut lines) = spawn_peer(
+        dir.path(),
         &[
             "send",
             "127.0.0.1",
@@ -102,29 +104,29 @@ async fn proton_can_send_to_us() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: needs Qpid Proton"]
-async fn we_can_send_to_proton_also_when_it_gives_little_credit() {
-    let (folder, sender, own) = (
+async fn sends_to_proton_with_little_credit() {
+    let (dir, sender, proton_name) = (
         TestDir::new().unwrap(),
         Party::start("Sender"),
         name("Proton"),
     );
-    write_keys(folder.path(), &keys(&own));
+    write_keys(dir.path(), &keys(&proton_name));
     let address = free_address();
     let port = address.port().to_string();
-    let (_child, mut lines) = peer(folder.path(), &["receive", &port, "10", "1000"]);
+    let (_child, mut lines) = spawn_peer(dir.path(), &["receive", &port, "10", "1000"]);
     assert_eq!(line(&mut lines).await, "listening");
-    sender.knows_at(&own, &[address]);
+    sender.add_peer_at(&proton_name, &[address]);
     for _ in 0..999 {
-        sender.queue.put(&own, vec![7; 100]);
+        sender.queue.put(&proton_name, vec![7; 100]);
     }
-    sender.send(&own, vec![7; 3_000_000]);
+    sender.send(&proton_name, vec![7; 3_000_000]);
     assert_eq!(line(&mut lines).await, "received 1000 3000000");
-    sender.settled(&own).await;
-    let status = sender.handle.peer_status(&own).unwrap();
+    sender.wait_until_settled(&proton_name).await;
+    let status = sender.handle.peer_status(&proton_name).unwrap();
     assert_eq!(
         (status.sent, status.accepted),
         (1000, 1000),
         "nothing was sent twice"
     );
-    assert!(sender.handle.shutdown(PATIENCE).await.is_clean());
+    assert!(sender.handle.shutdown(TIMEOUT).await.is_clean());
 }

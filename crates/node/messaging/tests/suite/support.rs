@@ -1,4 +1,4 @@
-//! Parties for the tests: a queue and an inbox in memory, over real sockets and real TLS.
+//! Test parties with an in-memory queue and inbox, connected by real sockets and TLS.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -13,8 +13,8 @@ use quorate_identity::{
     CertificateAuthority, NodeKeys, SignatureScheme, TlsParty, UnixTime, X500Name,
 };
 use quorate_messaging::{
-    BridgeState, Epoch, Handle, HostAndPort, Inbound, Incoming, Messaging, Options, OutboundQueue,
-    Outgoing, QueueError, Refusal, Security,
+    BridgeState, DeliveryError, Epoch, Handle, HostAndPort, Inbound, Incoming, Messaging, Options,
+    OutboundQueue, Outgoing, QueueError, Security,
 };
 use quorate_runtime::{Entropy, Tasks};
 use quorate_testkit::ports::free_port;
@@ -23,24 +23,25 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Longer than anything takes; a test that waits so long has failed.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// The longest time that a test waits before it fails.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const NOW: UnixTime = UnixTime(1_767_225_600);
 
-static AUTHORITY: LazyLock<CertificateAuthority> = LazyLock::new(CertificateAuthority::development);
+static CA: LazyLock<CertificateAuthority> = LazyLock::new(CertificateAuthority::development);
 
 pub(crate) fn name(organisation: &str) -> X500Name {
     X500Name::new(organisation, "Osaka", "JP").unwrap()
 }
 
 pub(crate) fn keys(name: &X500Name) -> NodeKeys {
-    NodeKeys::generate(&AUTHORITY, name, SignatureScheme::Ed25519, NOW).unwrap()
+    NodeKeys::generate(&CA, name, SignatureScheme::Ed25519, NOW).unwrap()
 }
 
-/// A party with a common name is a service, for which the party without one answers.
+/// Returns TLS settings in which a name with a common name is a service, hosted by the party of the
+/// same organisation.
 pub(crate) fn security(keys: &NodeKeys) -> Security {
-    Security::of_node(keys, Arc::new(|| NOW))
-        .with_answering(|party| vec![name(party.organisation())])
+    Security::from_node_keys(keys, Arc::new(|| NOW))
+        .with_serving_names(|party| vec![name(party.organisation())])
 }
 
 pub(crate) fn localhost() -> SocketAddr {
@@ -52,22 +53,29 @@ pub(crate) fn free_address() -> SocketAddr {
     ([127, 0, 0, 1], free_port()).into()
 }
 
-/// Pauses of which no test sees the end.
+/// Sets a retry backoff that is longer than any test.
 pub(crate) fn retry_rarely(options: &mut Options) {
-    options.retry_min = 100 * PATIENCE;
+    options.retry_min = 100 * TIMEOUT;
     options.retry_max = options.retry_min;
 }
 
-/// A connect timeout that never expires, so that a test fails if a bridge waits for an address that hangs.
+/// A connect timeout that never expires, so that a test fails if a bridge waits for an address that
+/// hangs.
 pub(crate) fn no_connect_timeout(options: &mut Options) {
-    options.connect_timeout = 100 * PATIENCE;
+    options.connect_timeout = 100 * TIMEOUT;
 }
 
 /// Waits until the condition holds.
-pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
-    let deadline = Instant::now() + PATIENCE;
+pub(crate) async fn wait_until<F: Future<Output = bool>>(
+    description: &str,
+    mut condition: impl FnMut() -> F,
+) {
+    let deadline = Instant::now() + TIMEOUT;
     while !condition().await {
-        assert!(Instant::now() < deadline, "waited in vain until {what}");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -85,12 +93,13 @@ pub(crate) struct Queue {
     pub(crate) epoch: Mutex<Epoch>,
     outboxes: Mutex<BTreeMap<X500Name, Outbox>>,
     pub(crate) failing: Mutex<bool>,
-    /// What takes the place of messages that are too large, if anything does.
-    pub(crate) smaller: Mutex<Option<Vec<u8>>>,
-    /// How long what was read takes to reach the reader: between half of this and this, drawn for each answer.
+    /// The body that replaces oversized messages, if any.
+    pub(crate) replacement: Mutex<Option<Vec<u8>>>,
+    /// The maximum delay of a fetch result. Each fetch takes a random time between half of this
+    /// value and all of it.
     pub(crate) delay: Mutex<Duration>,
-    chance: Entropy,
-    /// Answers that have set out so.
+    rng: Entropy,
+    /// The number of fetches that have started their delay.
     pub(crate) delayed: AtomicUsize,
 }
 
@@ -100,9 +109,9 @@ impl Default for Queue {
             epoch: Mutex::new([7; 16]),
             outboxes: Mutex::default(),
             failing: Mutex::default(),
-            smaller: Mutex::default(),
+            replacement: Mutex::default(),
             delay: Mutex::default(),
-            chance: Entropy::seeded(1),
+            rng: Entropy::seeded(1),
             delayed: AtomicUsize::new(0),
         }
     }
@@ -128,7 +137,7 @@ impl Queue {
             .insert(sequence, body.into());
     }
 
-    pub(crate) fn left(&self, peer: &X500Name) -> usize {
+    pub(crate) fn remaining(&self, peer: &X500Name) -> usize {
         self.outboxes
             .lock()
             .unwrap()
@@ -156,7 +165,7 @@ impl OutboundQueue for Queue {
         let peer = peer.clone();
         async move {
             if *self.failing.lock().unwrap() {
-                return Err(QueueError::new("the database is away"));
+                return Err(QueueError::new("the database is unavailable"));
             }
             let epoch = *self.epoch.lock().unwrap();
             let messages = self.outboxes.lock().unwrap().get(&peer).map(|outbox| {
@@ -167,7 +176,7 @@ impl OutboundQueue for Queue {
                 })
                 .collect()
             });
-            let delay = self.chance.jitter(*self.delay.lock().unwrap());
+            let delay = self.rng.jitter(*self.delay.lock().unwrap());
             if !delay.is_zero() {
                 self.delayed.fetch_add(1, Ordering::SeqCst);
                 tokio::time::sleep(delay).await;
@@ -181,12 +190,12 @@ impl OutboundQueue for Queue {
         let peer = peer.clone();
         async move {
             if *self.failing.lock().unwrap() {
-                return Err(QueueError::new("the database is away"));
+                return Err(QueueError::new("the database is unavailable"));
             }
             let mut outboxes = self.outboxes.lock().unwrap();
             let outbox = outboxes
                 .get_mut(&peer)
-                .expect("only what was fetched is settled");
+                .expect("only fetched messages are settled");
             outbox.reports.push(up_to);
             outbox.messages = outbox.messages.split_off(&(up_to + 1));
             Ok(())
@@ -194,44 +203,45 @@ impl OutboundQueue for Queue {
         .boxed()
     }
 
-    fn too_large(
+    fn replace_oversized(
         &self,
         peer: &X500Name,
         sequence: u64,
         reason: &str,
     ) -> BoxFuture<'_, Result<(), QueueError>> {
-        let smaller = self.smaller.lock().unwrap().clone();
-        let outcome = match smaller {
+        let replacement = self.replacement.lock().unwrap().clone();
+        let outcome = match replacement {
             Some(body) => {
                 self.replace(peer, sequence, body);
                 Ok(())
             }
             None => Err(QueueError::new(format!(
-                "nothing takes the place of message {sequence}: {reason}"
+                "no replacement for message {sequence}: {reason}"
             ))),
         };
         async move { outcome }.boxed()
     }
 }
 
-/// A message as the inbox saw it.
+/// A message that the inbox has accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct ReceivedMessage {
     pub(crate) from: X500Name,
     pub(crate) epoch: Epoch,
     pub(crate) sequence: u64,
     pub(crate) body: Vec<u8>,
 }
 
-/// An inbox in memory that drops repetitions as a node does, and can be made to fail or to wait.
+/// An in-memory inbox that drops duplicates as a node does. Tests can make it reject or block
+/// deliveries.
 pub(crate) struct Inbox {
-    /// Without repetitions.
-    seen: Mutex<Vec<Seen>>,
+    /// The accepted messages, without duplicates.
+    seen: Mutex<Vec<ReceivedMessage>>,
     marks: Mutex<BTreeMap<(X500Name, Epoch), u64>>,
-    pub(crate) repeated: Mutex<u64>,
-    refusing: Mutex<Option<Refusal>>,
-    /// Refuses every batch with this message.
-    bad: Mutex<Option<u64>>,
+    pub(crate) duplicates: Mutex<u64>,
+    rejection: Mutex<Option<DeliveryError>>,
+    /// The inbox rejects every batch that contains this sequence number.
+    bad_sequence: Mutex<Option<u64>>,
     gate: watch::Sender<bool>,
     waiting: AtomicUsize,
 }
@@ -241,9 +251,9 @@ impl Default for Inbox {
         Self {
             seen: Mutex::default(),
             marks: Mutex::default(),
-            repeated: Mutex::default(),
-            refusing: Mutex::default(),
-            bad: Mutex::default(),
+            duplicates: Mutex::default(),
+            rejection: Mutex::default(),
+            bad_sequence: Mutex::default(),
             gate: watch::Sender::new(true),
             waiting: AtomicUsize::new(0),
         }
@@ -251,7 +261,7 @@ impl Default for Inbox {
 }
 
 impl Inbox {
-    pub(crate) fn seen(&self) -> Vec<Seen> {
+    pub(crate) fn seen(&self) -> Vec<ReceivedMessage> {
         self.seen.lock().unwrap().clone()
     }
 
@@ -277,20 +287,20 @@ impl Inbox {
             .collect()
     }
 
-    pub(crate) fn refuse(&self, refusal: Option<Refusal>) {
-        *self.refusing.lock().unwrap() = refusal;
+    pub(crate) fn reject(&self, rejection: Option<DeliveryError>) {
+        *self.rejection.lock().unwrap() = rejection;
     }
 
-    pub(crate) fn refuse_message(&self, sequence: Option<u64>) {
-        *self.bad.lock().unwrap() = sequence;
+    pub(crate) fn reject_message(&self, sequence: Option<u64>) {
+        *self.bad_sequence.lock().unwrap() = sequence;
     }
 
-    /// Deliveries that wait at the gate.
+    /// Returns the number of deliveries that are blocked at the gate.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.load(Ordering::SeqCst)
     }
 
-    /// While closed, deliveries wait.
+    /// Opens or closes the gate. Deliveries block while it is closed.
     pub(crate) fn open_gate(&self, open: bool) {
         self.gate.send_replace(open);
     }
@@ -302,7 +312,7 @@ impl Inbound for Inbox {
         from: X500Name,
         epoch: Epoch,
         batch: Vec<Incoming>,
-    ) -> BoxFuture<'_, Result<(), Refusal>> {
+    ) -> BoxFuture<'_, Result<(), DeliveryError>> {
         async move {
             self.waiting.fetch_add(1, Ordering::SeqCst);
             let mut gate = self.gate.subscribe();
@@ -310,27 +320,30 @@ impl Inbound for Inbox {
                 .await
                 .expect("the sender lives as long as the inbox");
             self.waiting.fetch_sub(1, Ordering::SeqCst);
-            if let Some(refusal) = self.refusing.lock().unwrap().clone() {
-                return Err(refusal);
+            if let Some(rejection) = self.rejection.lock().unwrap().clone() {
+                return Err(rejection);
             }
-            let bad = *self.bad.lock().unwrap();
-            if batch.iter().any(|message| Some(message.sequence) == bad) {
-                return Err(Refusal::permanent("it is nonsense"));
+            let bad_sequence = *self.bad_sequence.lock().unwrap();
+            if batch
+                .iter()
+                .any(|message| Some(message.sequence) == bad_sequence)
+            {
+                return Err(DeliveryError::permanent("the message is invalid"));
             }
             let mut marks = self.marks.lock().unwrap();
             let mark = marks.entry((from.clone(), epoch)).or_default();
             for Incoming { sequence, body } in batch {
                 if sequence <= *mark {
-                    *self.repeated.lock().unwrap() += 1;
+                    *self.duplicates.lock().unwrap() += 1;
                     continue;
                 }
                 assert_eq!(
                     sequence,
                     *mark + 1,
-                    "a message of {from} was lost or overtaken"
+                    "a message from {from} was lost or reordered"
                 );
                 *mark = sequence;
-                self.seen.lock().unwrap().push(Seen {
+                self.seen.lock().unwrap().push(ReceivedMessage {
                     from: from.clone(),
                     epoch,
                     sequence,
@@ -343,7 +356,7 @@ impl Inbound for Inbox {
     }
 }
 
-/// A party: what survives a restart, and the running service.
+/// A test party: the state that survives a restart, and the running messaging service.
 pub(crate) struct Party {
     pub(crate) name: X500Name,
     pub(crate) keys: NodeKeys,
@@ -353,7 +366,8 @@ pub(crate) struct Party {
     pub(crate) handle: Handle,
     pub(crate) tasks: Tasks,
     pub(crate) options: Options,
-    /// Where it stands behind a firewall: what it recognises bridges by.
+    /// Set if the party is behind a firewall. Contains the TLS identity of its link to the bridges,
+    /// if it has a separate one.
     link: Option<Option<TlsParty>>,
 }
 
@@ -366,7 +380,8 @@ impl Party {
         Self::start_linked(organisation, None, change)
     }
 
-    /// Behind a firewall. Without `link`, bridges have a copy of its key.
+    /// Starts a party behind a firewall. If `link` is `None`, the bridges have a copy of the
+    /// party's key.
     pub(crate) fn start_behind(organisation: &str, link: Option<TlsParty>) -> Self {
         Self::start_behind_with(organisation, link, |_| {})
     }
@@ -403,12 +418,12 @@ impl Party {
         }
     }
 
-    /// Ends the service without any goodbye, as a killed process does.
+    /// Stops the service abruptly, as a crash would.
     pub(crate) async fn kill(&self) {
         self.tasks.stop(Duration::ZERO).await;
     }
 
-    /// Starts again with what has survived, on the same port.
+    /// Restarts the service on the same port, with the same queue and inbox.
     pub(crate) fn restart(&mut self) {
         self.options.listen = self.address;
         (self.tasks, self.handle) = run(
@@ -420,26 +435,27 @@ impl Party {
         );
     }
 
-    pub(crate) fn knows(&self, other: &Party) {
+    pub(crate) fn add_peer(&self, other: &Party) {
         self.handle
             .set_addresses(&other.name, vec![other.address.into()]);
     }
 
-    pub(crate) fn knows_at(&self, other: &X500Name, addresses: &[SocketAddr]) {
+    pub(crate) fn add_peer_at(&self, other: &X500Name, addresses: &[SocketAddr]) {
         self.handle.set_addresses(
             other,
             addresses.iter().copied().map(HostAndPort::from).collect(),
         );
     }
 
-    /// Has something for a party that is at none of these addresses, and pauses.
-    pub(crate) async fn misses(&self, other: &X500Name, addresses: &[SocketAddr]) {
+    /// Queues a message for a peer that is unreachable at `addresses`, and waits until the bridge
+    /// is in backoff.
+    pub(crate) async fn enter_backoff(&self, other: &X500Name, addresses: &[SocketAddr]) {
         self.send_many(other, 1);
-        // Addresses that are news to a bridge that pauses end its pause.
-        self.until_bridge(other, "no address", |state| state == BridgeState::NoAddress)
+        // Waits for the bridge to start first, because new addresses would cancel its backoff.
+        self.wait_for_bridge(other, "no address", |state| state == BridgeState::NoAddress)
             .await;
-        self.knows_at(other, addresses);
-        self.until_bridge(other, "waiting", |state| state == BridgeState::Waiting)
+        self.add_peer_at(other, addresses);
+        self.wait_for_bridge(other, "waiting", |state| state == BridgeState::Waiting)
             .await;
     }
 
@@ -456,10 +472,10 @@ impl Party {
         self.handle.notify(to);
     }
 
-    /// Waits until everything sent to this party has been accepted and reported.
-    pub(crate) async fn settled(&self, to: &X500Name) {
-        let what = format!("everything to {to} is settled");
-        self.until_bridge(to, &what, |_| self.queue.left(to) == 0)
+    /// Waits until all messages to the given peer have been accepted and removed from the queue.
+    pub(crate) async fn wait_until_settled(&self, to: &X500Name) {
+        let description = format!("everything to {to} is settled");
+        self.wait_for_bridge(to, &description, |_| self.queue.remaining(to) == 0)
             .await;
     }
 
@@ -477,17 +493,17 @@ impl Party {
             .unwrap_or_default()
     }
 
-    pub(crate) async fn until_bridge(
+    pub(crate) async fn wait_for_bridge(
         &self,
         to: &X500Name,
-        what: &str,
-        mut wanted: impl FnMut(BridgeState) -> bool,
+        description: &str,
+        mut condition: impl FnMut(BridgeState) -> bool,
     ) {
-        let deadline = Instant::now() + PATIENCE;
-        while !wanted(self.bridge(to)) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !condition(self.bridge(to)) {
             assert!(
                 Instant::now() < deadline,
-                "{what}: {:?}, {}",
+                "{description}: {:?}, {}",
                 self.bridge(to),
                 self.last_error(to)
             );
@@ -520,13 +536,13 @@ fn run(
     (tasks, handle)
 }
 
-/// Stands in front of a party, so that its connections can be disturbed.
+/// A TCP relay in front of a party, used to inject network faults.
 pub(crate) struct Relay {
     pub(crate) address: SocketAddr,
     /// The number of connections that have ended.
     pub(crate) closed: Arc<AtomicUsize>,
-    /// Where connections lead; none while it is silent.
-    end: watch::Sender<Option<SocketAddr>>,
+    /// The address to which connections are forwarded, or `None` while all traffic is dropped.
+    target: watch::Sender<Option<SocketAddr>>,
     _accepting: AbortOnDropHandle<()>,
 }
 
@@ -534,16 +550,19 @@ impl Relay {
     pub(crate) async fn start(to: SocketAddr) -> Self {
         let listener = TcpListener::bind(localhost()).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (end, mut line) = watch::channel(Some(to));
+        let (target, mut target_rx) = watch::channel(Some(to));
         let closed = Arc::new(AtomicUsize::new(0));
         let counter = closed.clone();
         let accepting = tokio::spawn(async move {
-            while let Ok((near, _)) = listener.accept().await {
-                let to = line.wait_for(|end| end.is_some()).await.map(|to| *to);
+            while let Ok((client, _)) = listener.accept().await {
+                let to = target_rx
+                    .wait_for(|target| target.is_some())
+                    .await
+                    .map(|to| *to);
                 let Ok(Some(to)) = to else { return };
-                let (line, counter) = (line.clone(), counter.clone());
+                let (target_rx, counter) = (target_rx.clone(), counter.clone());
                 tokio::spawn(async move {
-                    pass(near, to, line).await;
+                    forward(client, to, target_rx).await;
                     counter.fetch_add(1, Ordering::SeqCst);
                 });
             }
@@ -551,36 +570,41 @@ impl Relay {
         Self {
             address,
             closed,
-            end,
+            target,
             _accepting: AbortOnDropHandle::new(accepting),
         }
     }
 
-    /// Holds its connections open and passes nothing on, as a machine does whose cable was pulled or whose processes are
-    /// stopped.
-    pub(crate) fn fall_silent(&self) {
-        self.end.send_replace(None);
+    /// Keeps connections open but forwards nothing, like a host that is unplugged or suspended.
+    pub(crate) fn black_hole(&self) {
+        self.target.send_replace(None);
     }
 
-    /// Connections lead here from now on. Those that led elsewhere, or have fallen silent, are cut.
-    pub(crate) fn lead(&self, to: SocketAddr) {
-        self.end.send_if_modified(|end| end.replace(to) != Some(to));
+    /// Forwards new connections to `to`. Closes connections that had another target or were
+    /// black-holed.
+    pub(crate) fn forward_to(&self, to: SocketAddr) {
+        self.target
+            .send_if_modified(|target| target.replace(to) != Some(to));
     }
 
-    /// Cuts the connections that there are.
-    pub(crate) fn cut(&self) {
-        self.end.send_modify(|_| {});
+    /// Closes all current connections.
+    pub(crate) fn disconnect(&self) {
+        self.target.send_modify(|_| {});
     }
 }
 
-async fn pass(mut near: TcpStream, to: SocketAddr, mut line: watch::Receiver<Option<SocketAddr>>) {
-    let Ok(mut far) = TcpStream::connect(to).await else {
+async fn forward(
+    mut client: TcpStream,
+    to: SocketAddr,
+    mut target_rx: watch::Receiver<Option<SocketAddr>>,
+) {
+    let Ok(mut server) = TcpStream::connect(to).await else {
         return;
     };
     tokio::select! {
-        _ = copy_bidirectional(&mut near, &mut far) => {}
-        _ = line.changed() => {
-            let _ = line.wait_for(|end| end.is_some()).await;
+        _ = copy_bidirectional(&mut client, &mut server) => {}
+        _ = target_rx.changed() => {
+            let _ = target_rx.wait_for(|target| target.is_some()).await;
         }
     }
 }

@@ -1,4 +1,5 @@
-//! How fast one party can send to another. Run with `--run-ignored only --no-capture measure_throughput`.
+//! Measures throughput and latency between two parties. Run with
+//! `--run-ignored only --no-capture measure_throughput`.
 
 use std::time::{Duration, Instant};
 
@@ -8,19 +9,19 @@ use crate::support::Party;
 #[ignore = "a measurement, not a check"]
 async fn measure_throughput() {
     let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.knows(&b);
+    a.add_peer(&b);
     a.send(&b.name, vec![0]);
-    a.settled(&b.name).await;
+    a.wait_until_settled(&b.name).await;
     for (size, count) in [(1024, 50_000), (16 * 1024, 10_000), (10_485_760, 20)] {
         for _ in 0..count {
             a.queue.put(&b.name, vec![7; size]);
         }
-        let began = Instant::now();
+        let started = Instant::now();
         a.handle.notify(&b.name);
-        while a.queue.left(&b.name) > 0 {
+        while a.queue.remaining(&b.name) > 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let (rate, volume) = (
             count as f64 / seconds,
             (count * size) as f64 / seconds / 1e6,
@@ -28,17 +29,17 @@ async fn measure_throughput() {
         println!("{count} messages of {size} bytes: {rate:.0} messages/s, {volume:.0} MB/s");
     }
     let mut longest = Duration::ZERO;
-    let began = Instant::now();
+    let started = Instant::now();
     for _ in 0..1000 {
         let sent = Instant::now();
         a.send(&b.name, vec![7; 1024]);
-        while a.queue.left(&b.name) > 0 {
+        while a.queue.remaining(&b.name) > 0 {
             tokio::task::yield_now().await;
         }
         longest = longest.max(sent.elapsed());
     }
     println!(
-        "one by one: {:?} each, the longest {longest:?}",
-        began.elapsed() / 1000
+        "sequential sends: mean {:?}, maximum {longest:?}",
+        started.elapsed() / 1000
     );
 }

@@ -1,4 +1,4 @@
-//! Requests that are decided together.
+//! Batching of notarisation requests.
 
 use quorate_ledger::NotaryError;
 use quorate_notary::Options;
@@ -7,119 +7,124 @@ use rstest::rstest;
 
 use crate::support::*;
 
-/// Lets the desk take up a first batch and stop at the gate with it, so that what follows is
-/// gathered to one batch.
-async fn busy(desk: &Desk) {
-    desk.gate.close();
-    let seen = desk.gate.batches().len();
-    desk.ask(&spend(&[]).reading(&["first"]).build()).await;
-    desk.gate.has_seen(seen + 1).await;
+/// Blocks the notary at the gate with a first batch, so that the following requests form a single
+/// batch.
+async fn block_first_batch(service: &TestNotary) {
+    service.gate.close();
+    let seen = service.gate.batches().len();
+    service
+        .submit_tx(&spend(&[]).with_references(&["first"]).build())
+        .await;
+    service.gate.wait_for_batches(seen + 1).await;
 }
 
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_has_one_signature_that_proves_each_of_its_transactions(#[case] engine: Engine) {
+async fn batch_shares_one_signature(#[case] engine: Engine) {
     let db = database(engine).await;
-    let desk = Desk::open(&db, Options::default()).await;
-    busy(&desk).await;
-    let one = spend(&["1", "x"]).build();
-    let two = spend(&["2"]).build();
+    let service = TestNotary::open(&db, Options::default()).await;
+    block_first_batch(&service).await;
+    let first = spend(&["1", "x"]).build();
+    let second = spend(&["2"]).build();
     let rival = spend(&["3", "x"]).build();
-    let reader = spend(&["4"]).reading(&["2"]).build();
-    let three = spend(&["3"]).build();
+    let reader = spend(&["4"]).with_references(&["2"]).build();
+    let third = spend(&["3"]).build();
     let mut sessions = Vec::new();
-    for wire in [&one, &two, &rival, &reader, &three, &one] {
-        sessions.push(desk.ask(wire).await);
+    for wire in [&first, &second, &rival, &reader, &third, &first] {
+        sessions.push(service.submit_tx(wire).await);
     }
-    desk.gate.open();
-    let mut answers = Vec::new();
+    service.gate.open();
+    let mut responses = Vec::new();
     for session in sessions {
-        answers.push(desk.answer(session).await);
+        responses.push(service.wait_for_response(session).await);
     }
-    assert_eq!(desk.gate.batches()[1..], [(6, 2 + 1 + 2 + 2 + 1 + 2)]);
+    assert_eq!(service.gate.batches()[1..], [(6, 2 + 1 + 2 + 2 + 1 + 2)]);
 
-    // The order decides, also within a batch.
+    // The earlier request wins a conflict, even within a batch.
     assert_eq!(
-        conflict(answers[2].clone()),
-        [(state("x"), one.id(), false)]
+        conflict(responses[2].clone()),
+        [(state("x"), first.id(), false)]
     );
-    assert_eq!(conflict(answers[3].clone()), [(state("2"), two.id(), true)]);
-    let signed = [(0, &one), (1, &two), (4, &three), (5, &one)];
+    assert_eq!(
+        conflict(responses[3].clone()),
+        [(state("2"), second.id(), true)]
+    );
+    let signed = [(0, &first), (1, &second), (4, &third), (5, &first)];
     let signatures = signed.map(|(index, wire)| {
-        assert_signs(answers[index].clone(), wire);
-        signature(answers[index].clone())
+        assert_signs(responses[index].clone(), wire);
+        signature(responses[index].clone())
     });
     let bytes = signatures[0].signature.as_bytes();
     for signature in &signatures {
         assert_eq!(
             signature.signature.as_bytes(),
             bytes,
-            "one for all of the batch"
+            "the batch shares one signature"
         );
         assert!(signature.proof.is_some());
         assert!(signature.verify(&rival.id()).is_err());
     }
     assert!(
-        signatures[0].verify(&two.id()).is_err(),
+        signatures[0].verify(&second.id()).is_err(),
         "each has its own proof"
     );
-    desk.close().await;
+    service.close().await;
 }
 
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn decisions_answers_and_the_inbox_change_in_one_commit(#[case] engine: Engine) {
+async fn decision_response_and_inbox_commit_atomically(#[case] engine: Engine) {
     let db = database(engine).await;
-    let desk = Desk::open(&db, Options::default()).await;
+    let service = TestNotary::open(&db, Options::default()).await;
     let from = party("PartyA").name;
     let wire = spend(&["1"]).build();
-    desk.gate.close();
-    let session = desk.ask(&wire).await;
-    desk.gate.has_seen(1).await;
-    // Not committed yet: the request is safe, and nothing can be sent.
-    assert_eq!(desk.inbox().await.len(), 1);
-    assert!(desk.answers(&from).await.is_empty());
-    // The process dies here. Its successor finds the request.
-    desk.close().await;
+    service.gate.close();
+    let session = service.submit_tx(&wire).await;
+    service.gate.wait_for_batches(1).await;
+    // Before the commit, the request is still in the inbox and no response is queued.
+    assert_eq!(service.inbox().await.len(), 1);
+    assert!(service.responses(&from).await.is_empty());
+    // The process crashes here. The next process finds the request.
+    service.close().await;
 
-    let desk = Desk::open(&db, Options::default()).await;
-    desk.take_up_inbox().await;
-    assert_signs(desk.answer(session).await, &wire);
-    assert!(desk.inbox().await.is_empty());
-    desk.close().await;
+    let service = TestNotary::open(&db, Options::default()).await;
+    service.replay_inbox().await;
+    assert_signs(service.wait_for_response(session).await, &wire);
+    assert!(service.inbox().await.is_empty());
+    service.close().await;
 
-    // The answer is in the outbox for whoever comes next, and is not given a second time.
-    let desk = Desk::open(&db, Options::default()).await;
-    assert_eq!(desk.answers(&from).await.len(), 1);
-    assert!(desk.inbox().await.is_empty());
-    desk.close().await;
+    // After another restart, the response is still in the outbox and is not duplicated.
+    let service = TestNotary::open(&db, Options::default()).await;
+    assert_eq!(service.responses(&from).await.len(), 1);
+    assert!(service.inbox().await.is_empty());
+    service.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn batches_keep_to_their_bounds() {
+async fn batches_respect_limits() {
     let db = database(Engine::Sqlite).await;
     let options = Options {
         batch_size: 3,
         batch_input_states: 4,
         ..Options::default()
     };
-    let desk = Desk::open(&db, options).await;
-    busy(&desk).await;
+    let service = TestNotary::open(&db, options).await;
+    block_first_batch(&service).await;
     let sizes = [1, 1, 1, 1, 2, 2, 3, 9, 1, 4, 1];
     let mut last = None;
     for (number, size) in sizes.into_iter().enumerate() {
         let names: Vec<String> = (0..size).map(|i| format!("{number}/{i}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        last = Some(desk.ask(&spend(&names).build()).await);
+        last = Some(service.submit_tx(&spend(&names).build()).await);
     }
-    desk.gate.open();
-    signature(desk.answer(last.unwrap()).await);
-    // Three requests, or four states; a request that is larger by itself goes alone.
-    let wanted = [
+    service.gate.open();
+    signature(service.wait_for_response(last.unwrap()).await);
+    // A batch has at most three requests or four states. A larger request forms its own batch.
+    let expected = [
         (3, 3),
         (2, 3),
         (1, 2),
@@ -129,43 +134,43 @@ async fn batches_keep_to_their_bounds() {
         (1, 4),
         (1, 1),
     ];
-    assert_eq!(desk.gate.batches()[1..], wanted);
-    desk.close().await;
+    assert_eq!(service.gate.batches()[1..], expected);
+    service.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_is_offered_again_while_the_database_is_out_of_reach() {
+async fn batch_is_retried_during_outage() {
     let db = database(Engine::Sqlite).await;
-    let desk = Desk::open(&db, Options::default()).await;
-    desk.gate.fail_next(2);
+    let service = TestNotary::open(&db, Options::default()).await;
+    service.gate.fail_next(2);
     let wire = spend(&["1"]).build();
-    assert_signs(desk.notarise(&wire).await, &wire);
-    assert_eq!(desk.gate.batches().len(), 3);
-    assert_eq!(desk.metric("quorate_notary_database_retries_total"), 2.0);
-    desk.close().await;
+    assert_signs(service.notarise(&wire).await, &wire);
+    assert_eq!(service.gate.batches().len(), 3);
+    assert_eq!(service.metric("quorate_notary_database_retries_total"), 2.0);
+    service.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_the_database_refuses_harms_only_itself() {
+async fn rejected_request_does_not_fail_its_batch() {
     let db = database(Engine::Sqlite).await;
-    let desk = Desk::open(&db, Options::default()).await;
-    busy(&desk).await;
+    let service = TestNotary::open(&db, Options::default()).await;
+    block_first_batch(&service).await;
     let wires: Vec<_> = (0..4).map(|n| spend(&[&n.to_string()]).build()).collect();
-    desk.gate.refuse(wires[2].id());
+    service.gate.reject(wires[2].id());
     let mut sessions = Vec::new();
     for wire in &wires {
-        sessions.push(desk.ask(wire).await);
+        sessions.push(service.submit_tx(wire).await);
     }
-    desk.gate.open();
+    service.gate.open();
     for (number, session) in sessions.into_iter().enumerate() {
-        let answer = desk.answer(session).await;
+        let response = service.wait_for_response(session).await;
         if number == 2 {
-            let error = refusal(answer);
+            let error = rejection(response);
             assert!(matches!(&error, NotaryError::General(_)), "{error}");
         } else {
-            assert_signs(answer, &wires[number]);
+            assert_signs(response, &wires[number]);
         }
     }
-    assert!(desk.inbox().await.is_empty());
-    desk.close().await;
+    assert!(service.inbox().await.is_empty());
+    service.close().await;
 }

@@ -1,16 +1,16 @@
-//! One suite for both engines: a desk over a database of its own, asked as a node asks it, through the inbox and the
-//! outbox.
+//! Notary tests for both database engines. Each test runs a notary on its own database and uses the
+//! inbox and outbox as a node does.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::print_stdout,
-    reason = "all of this is tests, their helpers included"
+    reason = "this crate contains only tests and their helpers"
 )]
 
 mod batches;
-mod crowds;
 mod model;
+mod overload;
 mod requests;
 mod support;
 mod workers;

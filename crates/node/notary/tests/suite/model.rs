@@ -1,11 +1,12 @@
-//! Random overlapping requests, restarts in between, against a notary of three lines.
+//! Compares the notary with a minimal reference model, using random overlapping requests and
+//! restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use quorate_ledger::{
-    ConsumingTx, NotarisationAnswer, NotaryError, StateRef, TimeWindow, TxId, WireTransaction,
+    ConsumingTx, NotarisationResponse, NotaryError, StateRef, TimeWindow, TxId, WireTransaction,
 };
 use quorate_notary::Options;
 use quorate_storage::Engine;
@@ -14,21 +15,21 @@ use quorate_testkit::tier;
 
 use crate::support::*;
 
-/// What happens next.
+/// One step of a test case.
 #[derive(Debug, Clone)]
 enum Event {
-    /// A new transaction that consumes and reads some of few states; its window, if any, begins
-    /// and ends so many seconds from noon.
+    /// Submits a new transaction with inputs and references from a small set of states. Its
+    /// optional time window is in seconds from `NOON`.
     New {
         inputs: BTreeSet<u8>,
         references: BTreeSet<u8>,
         window: Option<(i64, i64)>,
     },
-    /// An earlier one is asked for again.
-    Again(prop::sample::Index),
-    /// Requests gather from here on, or are decided.
+    /// Resubmits an earlier transaction.
+    Repeat(prop::sample::Index),
+    /// Closes the gate so that requests accumulate, or opens it so that they are processed.
     Gate { open: bool },
-    /// The process dies and another takes over.
+    /// Crashes and restarts the notary.
     Restart,
 }
 
@@ -49,14 +50,14 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         });
     let event = prop_oneof![
         12 => new,
-        4 => any::<prop::sample::Index>().prop_map(Event::Again),
+        4 => any::<prop::sample::Index>().prop_map(Event::Repeat),
         2 => any::<bool>().prop_map(|open| Event::Gate { open }),
         1 => Just(Event::Restart),
     ];
     prop::collection::vec(event, 1..60)
 }
 
-/// What a notary is, without a database, batches or a process that can die.
+/// The reference model: a notary without a database, batches or crashes.
 #[derive(Default)]
 struct Model {
     done: BTreeSet<TxId>,
@@ -64,7 +65,7 @@ struct Model {
 }
 
 impl Model {
-    /// The reason of a refusal, or nothing.
+    /// Returns the error with which the transaction is rejected, or `None` if it is notarised.
     fn decide(&mut self, wire: &WireTransaction) -> Option<NotaryError> {
         let tx = wire.id();
         if self.done.contains(&tx) {
@@ -107,7 +108,7 @@ fn transaction(
     fn borrowed(names: &[String]) -> Vec<&str> {
         names.iter().map(String::as_str).collect()
     }
-    let mut draft = spend(&borrowed(&names(inputs))).reading(&borrowed(&names(references)));
+    let mut draft = spend(&borrowed(&names(inputs))).with_references(&borrowed(&names(references)));
     draft.window = window.map(|(from, until)| {
         TimeWindow::between(at(NOON + from * 1_000_000), at(NOON + until * 1_000_000)).unwrap()
     });
@@ -121,7 +122,7 @@ async fn run(engine: Engine, events: Vec<Event>) -> Result<(), TestCaseError> {
         batch_input_states: 8,
         ..Options::default()
     };
-    let mut desk = Desk::open(&db, options.clone()).await;
+    let mut service = TestNotary::open(&db, options.clone()).await;
     let from = party("PartyA").name;
     let mut model = Model::default();
     let mut known: Vec<WireTransaction> = Vec::new();
@@ -136,48 +137,52 @@ async fn run(engine: Engine, events: Vec<Event>) -> Result<(), TestCaseError> {
                 known.push(transaction(&inputs, &references, window));
                 known[known.len() - 1].clone()
             }
-            Event::Again(_) if known.is_empty() => continue,
-            Event::Again(which) => which.get(&known).clone(),
+            Event::Repeat(_) if known.is_empty() => continue,
+            Event::Repeat(which) => which.get(&known).clone(),
             Event::Gate { open: true } => {
-                desk.gate.open();
+                service.gate.open();
                 continue;
             }
             Event::Gate { open: false } => {
-                desk.gate.close();
+                service.gate.close();
                 continue;
             }
             Event::Restart => {
-                let sequences = desk.sequences();
-                desk.close().await;
-                desk = Desk::open(&db, options.clone()).await;
-                desk.continue_with(sequences);
-                desk.take_up_inbox().await;
+                let sequences = service.sequences();
+                service.close().await;
+                service = TestNotary::open(&db, options.clone()).await;
+                service.set_sequences(sequences);
+                service.replay_inbox().await;
                 continue;
             }
         };
-        expected.push((desk.ask(&wire).await, wire.id(), model.decide(&wire)));
+        expected.push((
+            service.submit_tx(&wire).await,
+            wire.id(),
+            model.decide(&wire),
+        ));
     }
-    desk.gate.open();
+    service.gate.open();
     if let Some((last, ..)) = expected.last() {
-        desk.answer(*last).await;
+        service.wait_for_response(*last).await;
     }
-    let mut answers = desk.answers(&from).await;
-    prop_assert_eq!(answers.len(), expected.len());
-    for (session, tx, refusal) in expected {
-        match (answers.remove(&session), refusal) {
-            (Some(NotarisationAnswer::Signed(signatures)), None) => {
+    let mut responses = service.responses(&from).await;
+    prop_assert_eq!(responses.len(), expected.len());
+    for (session, tx, rejection) in expected {
+        match (responses.remove(&session), rejection) {
+            (Some(NotarisationResponse::Signed(signatures)), None) => {
                 prop_assert!(signatures[0].verify(&tx).is_ok());
             }
-            (Some(NotarisationAnswer::Refused(error)), Some(wanted)) => {
-                prop_assert_eq!(error, wanted);
+            (Some(NotarisationResponse::Refused(error)), Some(expected_error)) => {
+                prop_assert_eq!(error, expected_error);
             }
-            (answer, wanted) => {
-                prop_assert!(false, "{tx}: {answer:?} instead of {wanted:?}");
+            (response, expected_error) => {
+                prop_assert!(false, "{tx}: {response:?} instead of {expected_error:?}");
             }
         }
     }
-    prop_assert!(desk.inbox().await.is_empty());
-    desk.close().await;
+    prop_assert!(service.inbox().await.is_empty());
+    service.close().await;
     Ok(())
 }
 
@@ -201,12 +206,12 @@ fn check(engine: Engine, cases: u32) {
 }
 
 #[test]
-fn every_answer_is_that_of_the_model_on_sqlite() {
+fn responses_match_model_on_sqlite() {
     check(Engine::Sqlite, tier::scale(10, 32));
 }
 
 #[test]
-fn every_answer_is_that_of_the_model_on_postgres() {
+fn responses_match_model_on_postgres() {
     // Keeps the server running between cases.
     let _server = Postgres::shared().unwrap();
     check(Engine::Postgres, tier::scale(2, 5));

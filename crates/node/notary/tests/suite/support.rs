@@ -1,4 +1,4 @@
-//! A notary at its desk, and those who ask it.
+//! Test fixtures: a running notary, its database, and its clients' requests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -9,37 +9,38 @@ use std::time::Duration;
 use quorate_flow::{Envelope, InboxId, Owner, SessionId, SessionMessage};
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, X500Name};
 use quorate_ledger::{
-    Command, ContractRef, NotarisationAnswer, NotarisationMessage, NotarisationPayload,
+    Command, ContractRef, NotarisationMessage, NotarisationPayload, NotarisationResponse,
     NotaryError, StateRef, TimeWindow, Timestamp, TransactionBuilder, TransactionSignature,
     TransactionState, TxId, WireTransaction,
 };
 use quorate_notary::{
-    Batch, Database, Handle, Identity, NotaryMetrics, Options, Service, Uniqueness, UniquenessError,
+    Batch, Identity, LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Options, Service,
+    UniquenessError, UniquenessProvider,
 };
 use quorate_runtime::{Clock, ManualClock, Metrics, Shutdown, Tasks};
-use quorate_storage::lease::{Attempt, Candidate, Holder, Policy};
+use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{
-    CommitError, DatabaseUrl, Engine, Error, NotaryResult, Queued, Received, Reception, Refusal,
-    Relevance, Store, UnitOfWork, Writer, migrate,
+    CommitError, DatabaseUrl, Engine, Error, NotaryResult, Queued, ReceiveOutcome, Received,
+    RejectionError, Relevance, Store, UnitOfWork, Writer, migrate,
 };
 use quorate_testkit::postgres::Postgres;
 use tokio::sync::{Semaphore, watch};
 
-/// How long anything may take.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The longest time that a test waits before it fails.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The notary's time when a test begins.
+/// The notary's clock at the start of a test, in microseconds since the Unix epoch.
 pub(crate) const NOON: i64 = 1_700_000_000_000_000;
 
-/// A database that is gone after the test.
-pub(crate) struct Db {
+/// A temporary database.
+pub(crate) struct TestDatabase {
     pub(crate) options: quorate_storage::Options,
     _directory: tempfile::TempDir,
     _server: Option<Arc<Postgres>>,
 }
 
 /// Creates an empty database.
-pub(crate) async fn database(engine: Engine) -> Db {
+pub(crate) async fn database(engine: Engine) -> TestDatabase {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     quorate_testkit::logs::init();
     let directory = tempfile::tempdir().unwrap();
@@ -51,24 +52,24 @@ pub(crate) async fn database(engine: Engine) -> Db {
         Engine::Postgres => {
             let number = COUNTER.fetch_add(1, Ordering::Relaxed);
             let name = format!("notary_{}_{number}", std::process::id());
-            let made = tokio::task::spawn_blocking(move || {
+            let created = tokio::task::spawn_blocking(move || {
                 let server = Postgres::shared().expect("a PostgreSQL server for the tests");
                 let url = server.create_database(&name).expect("a database");
                 (url, Some(server))
             });
-            made.await.unwrap()
+            created.await.unwrap()
         }
     };
     let mut options = quorate_storage::Options::new(url.parse::<DatabaseUrl>().unwrap());
     options.readers = 2;
-    Db {
+    TestDatabase {
         options,
         _directory: directory,
         _server: server,
     }
 }
 
-/// A key for a name, the same throughout a run.
+/// Returns the key for a name. The key stays the same for the lifetime of the process.
 pub(crate) fn key(name: &'static str) -> KeyPair {
     static KEYS: LazyLock<Mutex<BTreeMap<&'static str, KeyPair>>> = LazyLock::new(Mutex::default);
     KEYS.lock()
@@ -89,22 +90,22 @@ pub(crate) fn notary() -> Party {
     party("Notary")
 }
 
-/// An output of a transaction that nobody has seen.
+/// Returns a state reference derived from `name`, for a transaction that does not exist.
 pub(crate) fn state(name: &str) -> StateRef {
-    StateRef::new(TxId::new(SecureHash::of(name.as_bytes())), 0)
+    StateRef::new(TxId::new(SecureHash::sha256(name.as_bytes())), 0)
 }
 
-/// What a transaction is about.
+/// The inputs, references, time window and notary of a test transaction.
 #[derive(Clone)]
-pub(crate) struct Draft {
+pub(crate) struct TxSpec {
     pub(crate) inputs: Vec<StateRef>,
     pub(crate) references: Vec<StateRef>,
     pub(crate) window: Option<TimeWindow>,
     pub(crate) notary: Party,
 }
 
-pub(crate) fn spend(inputs: &[&str]) -> Draft {
-    Draft {
+pub(crate) fn spend(inputs: &[&str]) -> TxSpec {
+    TxSpec {
         inputs: inputs.iter().map(|name| state(name)).collect(),
         references: Vec::new(),
         window: None,
@@ -112,8 +113,8 @@ pub(crate) fn spend(inputs: &[&str]) -> Draft {
     }
 }
 
-impl Draft {
-    pub(crate) fn reading(mut self, references: &[&str]) -> Self {
+impl TxSpec {
+    pub(crate) fn with_references(mut self, references: &[&str]) -> Self {
         self.references = references.iter().map(|name| state(name)).collect();
         self
     }
@@ -123,7 +124,7 @@ impl Draft {
         self
     }
 
-    /// A transaction that is like no other.
+    /// Builds a transaction with a unique id.
     pub(crate) fn build(&self) -> WireTransaction {
         static SALT: AtomicU64 = AtomicU64::new(1);
         let mut salt = [0; 32];
@@ -131,7 +132,7 @@ impl Draft {
         let output = TransactionState {
             contract: ContractRef {
                 name: "coin.Coins".into(),
-                code: SecureHash::of(b"coins"),
+                code: SecureHash::sha256(b"coins"),
             },
             state_type: "coin.Coin".into(),
             data: vec![1],
@@ -154,7 +155,7 @@ impl Draft {
     }
 }
 
-/// The request of an organisation for its transaction.
+/// Returns a notarisation request for a transaction, signed by the organisation `by`.
 pub(crate) fn request(wire: &WireTransaction, by: &'static str) -> NotarisationMessage {
     let payload = NotarisationPayload::filtered(wire).unwrap();
     NotarisationMessage::new(payload, &key(by))
@@ -164,15 +165,15 @@ pub(crate) fn at(micros: i64) -> Timestamp {
     Timestamp::from_micros(micros)
 }
 
-/// A provider that waits for permission, and fails when told to.
+/// A uniqueness provider that tests can block or make fail.
 pub(crate) struct Gate {
-    database: Database,
+    database: LocalDatabaseProvider,
     permits: Semaphore,
-    /// Failures of the next commits.
+    /// The errors that the next commits return.
     failures: Mutex<VecDeque<CommitError>>,
-    /// Batches with one of these transactions are refused.
+    /// Batches that contain one of these transactions are rejected.
     poison: Mutex<Vec<TxId>>,
-    /// Batches that have reached the gate: requests and states.
+    /// The number of requests and states in each batch that has reached the gate.
     seen: watch::Sender<Vec<(usize, usize)>>,
 }
 
@@ -192,7 +193,7 @@ impl Gate {
         failures.extend(std::iter::repeat_with(transient).take(times));
     }
 
-    pub(crate) fn refuse(&self, tx: TxId) {
+    pub(crate) fn reject(&self, tx: TxId) {
         self.poison.lock().unwrap().push(tx);
     }
 
@@ -200,13 +201,13 @@ impl Gate {
         self.seen.borrow().clone()
     }
 
-    /// Waits until so many batches have come to the gate.
-    pub(crate) async fn has_seen(&self, count: usize) {
+    /// Waits until `count` batches have reached the gate.
+    pub(crate) async fn wait_for_batches(&self, count: usize) {
         let mut seen = self.seen.subscribe();
         let enough = seen.wait_for(|seen| seen.len() >= count);
-        tokio::time::timeout(PATIENCE, enough)
+        tokio::time::timeout(TIMEOUT, enough)
             .await
-            .expect("batches in time")
+            .expect("the batches arrive in time")
             .unwrap();
     }
 }
@@ -214,14 +215,14 @@ impl Gate {
 fn corrupt() -> Error {
     Error::Corrupt {
         what: "test".into(),
-        reason: "it was told to".into(),
+        reason: "injected failure".into(),
     }
 }
 
-type Decided = Result<(Vec<NotaryResult>, Vec<Queued>), UniquenessError>;
+type CommitResult = Result<(Vec<NotaryResult>, Vec<Queued>), UniquenessError>;
 
-impl Uniqueness for Gate {
-    fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = Decided> + Send + '_>> {
+impl UniquenessProvider for Gate {
+    fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = CommitResult> + Send + '_>> {
         Box::pin(async move {
             let states = batch.entries.iter();
             let states = states.map(|entry| entry.inputs.len() + entry.references.len());
@@ -240,7 +241,7 @@ impl Uniqueness for Gate {
             };
             if poisoned {
                 return Err(UniquenessError {
-                    source: CommitError::Refused(Arc::new(Refusal::Database(corrupt()))),
+                    source: CommitError::Rejected(Arc::new(RejectionError::Database(corrupt()))),
                     transient: false,
                 });
             }
@@ -249,40 +250,41 @@ impl Uniqueness for Gate {
     }
 }
 
-/// A notary that works.
-pub(crate) struct Desk {
+/// A running notary service with its store.
+pub(crate) struct TestNotary {
     pub(crate) store: Store,
     writer: Writer,
-    writing: tokio::task::JoinHandle<()>,
-    pub(crate) handle: Handle,
+    writer_task: tokio::task::JoinHandle<()>,
+    pub(crate) handle: NotaryHandle,
     pub(crate) gate: Arc<Gate>,
     pub(crate) time: ManualClock,
     pub(crate) metrics: Metrics,
     tasks: Tasks,
-    /// Sessions whose answers have been handed on for sending, by this desk or before it.
+    /// The sessions whose responses have been queued for sending, by this instance or an earlier
+    /// one.
     sent: watch::Sender<BTreeSet<SessionId>>,
     sequences: Mutex<BTreeMap<X500Name, u64>>,
 }
 
-impl Desk {
-    pub(crate) async fn open(db: &Db, options: Options) -> Self {
+impl TestNotary {
+    pub(crate) async fn open(db: &TestDatabase, options: Options) -> Self {
         let store = Store::connect(db.options.clone(), Vec::new())
             .await
             .unwrap();
         migrate::execute(&store).await.unwrap();
         let holder = Holder::this_process("a", "/opt/notary");
         let mut candidate = Candidate::new(&store, "node", holder, Policy::Always);
-        let Attempt::Acquired(fence) = candidate.attempt().await.unwrap() else {
-            panic!("nobody else holds the lease");
+        let AcquireOutcome::Acquired(fence) = candidate.try_acquire().await.unwrap() else {
+            panic!("the lease is unexpectedly held");
         };
         let owner = Owner {
             instance: fence.instance().to_owned(),
             generation: fence.generation(),
         };
         let (writer, service) = store.writer(fence, Relevance::default());
-        let writing = tokio::spawn(async move { drop(service.run().await) });
+        let writer_task = tokio::spawn(async move { drop(service.run().await) });
         let gate = Arc::new(Gate {
-            database: Database::new(writer.clone()),
+            database: LocalDatabaseProvider::new(writer.clone()),
             permits: Semaphore::new(0),
             failures: Mutex::default(),
             poison: Mutex::default(),
@@ -302,22 +304,22 @@ impl Desk {
         let (service, handle) = Service::new(
             identity,
             options,
-            Arc::clone(&gate) as Arc<dyn Uniqueness>,
+            Arc::clone(&gate) as Arc<dyn UniquenessProvider>,
             directory,
             clock,
             NotaryMetrics::new(&metrics),
         );
         let tasks = Tasks::with_shutdown("notary", Shutdown::new());
-        let mut answered = BTreeSet::new();
+        let mut responded = BTreeSet::new();
         for queue in store.outbox_peers().await.unwrap() {
             let page = store.outbox(&queue.peer, 0, 100_000).await.unwrap();
             let envelopes = page
                 .messages
                 .iter()
                 .map(|(_, bytes)| Envelope::decode(bytes));
-            answered.extend(envelopes.map(|envelope| envelope.unwrap().session));
+            responded.extend(envelopes.map(|envelope| envelope.unwrap().session));
         }
-        let sent = watch::Sender::new(answered);
+        let sent = watch::Sender::new(responded);
         let sink = {
             let sent = sent.clone();
             Arc::new(move |queued: Vec<Queued>| {
@@ -332,7 +334,7 @@ impl Desk {
         Self {
             store,
             writer,
-            writing,
+            writer_task,
             handle,
             gate,
             time,
@@ -343,12 +345,12 @@ impl Desk {
         }
     }
 
-    /// Stops as a process does that is asked to; batches at the gate are dropped.
+    /// Shuts the notary down. Batches that are blocked at the gate are dropped.
     pub(crate) async fn close(self) {
         let Self {
             store,
             writer,
-            writing,
+            writer_task,
             handle,
             gate,
             tasks,
@@ -356,12 +358,12 @@ impl Desk {
         } = self;
         drop(tasks.stop(Duration::from_millis(10)).await);
         drop((handle, gate, writer));
-        writing.await.unwrap();
+        writer_task.await.unwrap();
         store.close().await;
     }
 
-    /// Puts a request into the inbox, as the post office does.
-    pub(crate) async fn receive(&self, from: &X500Name, first: Option<Vec<u8>>) -> Mail {
+    /// Stores a request in the inbox, as the node's message router does.
+    pub(crate) async fn receive(&self, from: &X500Name, first: Option<Vec<u8>>) -> StoredRequest {
         let sequence = {
             let mut sequences = self.sequences.lock().unwrap();
             let last = sequences.entry(from.clone()).or_default();
@@ -369,7 +371,7 @@ impl Desk {
             *last
         };
         let mut session = [0; 16];
-        session[..8].copy_from_slice(&SecureHash::of(from.as_str().as_bytes()).as_bytes()[..8]);
+        session[..8].copy_from_slice(&SecureHash::sha256(from.as_str().as_bytes()).as_bytes()[..8]);
         session[8..].copy_from_slice(&sequence.to_be_bytes());
         let session = SessionId::from_bytes(session);
         let owner = Owner {
@@ -390,33 +392,36 @@ impl Desk {
             envelope: envelope.encode().into(),
         }]);
         let committed = self.writer.commit(unit).await.unwrap();
-        let Reception::Accepted(inbox) = committed.received[0].clone() else {
-            panic!("it is new");
+        let ReceiveOutcome::Accepted(inbox) = committed.received[0].clone() else {
+            panic!("the inbox did not accept the request");
         };
-        Mail { inbox, envelope }
+        StoredRequest { inbox, envelope }
     }
 
-    /// Sends a request; its answer can be waited for.
+    /// Submits a request, and returns the session on which the response will be sent.
     pub(crate) async fn send(&self, from: &X500Name, first: Option<Vec<u8>>) -> SessionId {
-        let Mail { inbox, envelope } = self.receive(from, first).await;
+        let StoredRequest { inbox, envelope } = self.receive(from, first).await;
         let session = envelope.session;
         let submitted = self.handle.submit(inbox, envelope);
-        tokio::time::timeout(PATIENCE, submitted)
+        tokio::time::timeout(TIMEOUT, submitted)
             .await
-            .expect("bringing a request never waits");
+            .expect("submitting a request never blocks");
         session
     }
 
-    /// Sends the request of PartyA for a transaction.
-    pub(crate) async fn ask(&self, wire: &WireTransaction) -> SessionId {
+    /// Submits PartyA's request for a transaction.
+    pub(crate) async fn submit_tx(&self, wire: &WireTransaction) -> SessionId {
         let message = request(wire, "PartyA").encode();
         self.send(&party("PartyA").name, Some(message)).await
     }
 
-    /// The answers that lie in the outbox, by session.
-    pub(crate) async fn answers(&self, to: &X500Name) -> BTreeMap<SessionId, NotarisationAnswer> {
+    /// Returns the responses in the outbox, by session.
+    pub(crate) async fn responses(
+        &self,
+        to: &X500Name,
+    ) -> BTreeMap<SessionId, NotarisationResponse> {
         let page = self.store.outbox(to, 0, 100_000).await.unwrap();
-        let mut answers = BTreeMap::new();
+        let mut responses = BTreeMap::new();
         for (_, bytes) in page.messages {
             let envelope = Envelope::decode(&bytes).unwrap();
             assert_eq!(envelope.sender, notary().name);
@@ -426,54 +431,57 @@ impl Desk {
                 last: true,
             } = envelope.body
             else {
-                panic!("not an answer: {:?}", envelope.body);
+                panic!("not a response: {:?}", envelope.body);
             };
-            let answer = NotarisationAnswer::decode(&payload).unwrap();
+            let wait_for_response = NotarisationResponse::decode(&payload).unwrap();
             assert!(
-                answers.insert(envelope.session, answer).is_none(),
-                "a session was answered twice"
+                responses
+                    .insert(envelope.session, wait_for_response)
+                    .is_none(),
+                "a session has two responses"
             );
         }
-        answers
+        responses
     }
 
-    /// The answer to a request, when it has been handed on for sending.
-    pub(crate) async fn answer_to(
+    /// Waits until the response to a request is queued for sending, and returns it.
+    pub(crate) async fn wait_for_response_to(
         &self,
         from: &X500Name,
         session: SessionId,
-    ) -> NotarisationAnswer {
+    ) -> NotarisationResponse {
         let mut sent = self.sent.subscribe();
         let sending = sent.wait_for(|sent| sent.contains(&session));
-        tokio::time::timeout(PATIENCE, sending)
+        tokio::time::timeout(TIMEOUT, sending)
             .await
-            .expect("an answer in time")
+            .expect("the response arrives in time")
             .unwrap();
-        let answer = self.answers(from).await.remove(&session);
-        answer.expect("what is sent lies in the outbox")
+        let wait_for_response = self.responses(from).await.remove(&session);
+        wait_for_response.expect("a sent response is in the outbox")
     }
 
-    pub(crate) async fn answer(&self, session: SessionId) -> NotarisationAnswer {
-        self.answer_to(&party("PartyA").name, session).await
+    pub(crate) async fn wait_for_response(&self, session: SessionId) -> NotarisationResponse {
+        self.wait_for_response_to(&party("PartyA").name, session)
+            .await
     }
 
-    /// Asks for PartyA, and waits for the answer.
-    pub(crate) async fn notarise(&self, wire: &WireTransaction) -> NotarisationAnswer {
-        let session = self.ask(wire).await;
-        self.answer(session).await
+    /// Submits PartyA's request and waits for the response.
+    pub(crate) async fn notarise(&self, wire: &WireTransaction) -> NotarisationResponse {
+        let session = self.submit_tx(wire).await;
+        self.wait_for_response(session).await
     }
 
-    /// What the peers have sent so far, for the desk that takes over.
+    /// Returns the last sequence number of each peer, for use after a restart.
     pub(crate) fn sequences(&self) -> BTreeMap<X500Name, u64> {
         self.sequences.lock().unwrap().clone()
     }
 
-    pub(crate) fn continue_with(&self, sequences: BTreeMap<X500Name, u64>) {
+    pub(crate) fn set_sequences(&self, sequences: BTreeMap<X500Name, u64>) {
         *self.sequences.lock().unwrap() = sequences;
     }
 
-    /// Hands over what a predecessor has left in the inbox, as a node does when it starts.
-    pub(crate) async fn take_up_inbox(&self) {
+    /// Submits the requests that are left in the inbox, as a node does at startup.
+    pub(crate) async fn replay_inbox(&self) {
         for message in self.store.inbox(None, 100_000).await.unwrap() {
             let envelope = Envelope::decode(&message.envelope).unwrap();
             self.handle.submit(message.id, envelope).await;
@@ -485,7 +493,7 @@ impl Desk {
         page.into_iter().map(|message| message.id).collect()
     }
 
-    /// A metric's value.
+    /// Returns the value of a metric.
     pub(crate) fn metric(&self, name: &str) -> f64 {
         let text = self.metrics.render();
         let mut lines = text.lines();
@@ -496,42 +504,45 @@ impl Desk {
 }
 
 /// A message in the inbox.
-pub(crate) struct Mail {
+pub(crate) struct StoredRequest {
     pub(crate) inbox: InboxId,
     pub(crate) envelope: Envelope,
 }
 
 #[track_caller]
-pub(crate) fn signature(answer: NotarisationAnswer) -> TransactionSignature {
-    match answer {
-        NotarisationAnswer::Signed(signatures) => {
+pub(crate) fn signature(response: NotarisationResponse) -> TransactionSignature {
+    match response {
+        NotarisationResponse::Signed(signatures) => {
             let [signature] = <[_; 1]>::try_from(signatures).expect("one signature");
             signature
         }
-        NotarisationAnswer::Refused(error) => panic!("refused: {error}"),
+        NotarisationResponse::Refused(error) => panic!("rejected: {error}"),
     }
 }
 
 #[track_caller]
-pub(crate) fn refusal(answer: NotarisationAnswer) -> NotaryError {
-    match answer {
-        NotarisationAnswer::Refused(error) => error,
-        NotarisationAnswer::Signed(_) => panic!("it was signed"),
+pub(crate) fn rejection(response: NotarisationResponse) -> NotaryError {
+    match response {
+        NotarisationResponse::Refused(error) => error,
+        NotarisationResponse::Signed(_) => {
+            panic!("expected a rejection, but the transaction was signed")
+        }
     }
 }
 
-/// Asserts that an answer is the notary's signature over this transaction.
+/// Asserts that a response is the notary's signature over this transaction.
 #[track_caller]
-pub(crate) fn assert_signs(answer: NotarisationAnswer, wire: &WireTransaction) {
-    let signature = signature(answer);
+pub(crate) fn assert_signs(response: NotarisationResponse, wire: &WireTransaction) {
+    let signature = signature(response);
     assert_eq!(signature.by, notary().owning_key);
     signature.verify(&wire.id()).unwrap();
 }
 
-/// The states of a conflict, with the transactions that have consumed them.
+/// Returns each conflicting state, the transaction that consumed it, and whether the request used
+/// it as a reference.
 #[track_caller]
-pub(crate) fn conflict(answer: NotarisationAnswer) -> Vec<(StateRef, TxId, bool)> {
-    match refusal(answer) {
+pub(crate) fn conflict(response: NotarisationResponse) -> Vec<(StateRef, TxId, bool)> {
+    match rejection(response) {
         NotaryError::Conflict { consumed, .. } => consumed
             .into_iter()
             .map(|(state, by)| (state, by.tx, by.as_reference))

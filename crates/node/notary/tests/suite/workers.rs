@@ -1,4 +1,5 @@
-//! Several workers of one notary: each with a database of its own, and one in which all of them note what is spent.
+//! Several workers of one notary. Each has its own database, and all share a database of spent
+//! states.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,45 +7,48 @@ use std::sync::Arc;
 use futures::future::join_all;
 use quorate_identity::SecureHash;
 use quorate_ledger::{StateRef, TxId};
-use quorate_notary::{Batch, Shared, Uniqueness};
-use quorate_storage::lease::{Attempt, Candidate, Holder, Policy};
+use quorate_notary::{Batch, SharedDatabaseProvider, UniquenessProvider};
+use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{Engine, NotaryEntry, NotaryResult, Relevance, Store, Writer, migrate};
 use quorate_testkit::tier;
 use rstest::rstest;
 
 use crate::support::*;
 
-/// Rounds in which all workers are asked at once.
+/// Returns the number of rounds in which all workers receive requests concurrently.
 fn rounds() -> u64 {
     tier::scale(25, 150)
 }
 
-/// Workers that race.
+/// The number of competing workers.
 const WORKERS: usize = 3;
 
-/// Writes to a database, under the lease of a process of this name.
-async fn writer(db: &Db, resource: &str) -> Writer {
+/// Acquires the lease `resource` and returns a writer for the database.
+async fn writer(db: &TestDatabase, resource: &str) -> Writer {
     let store = Store::connect(db.options.clone(), Vec::new())
         .await
         .unwrap();
     migrate::execute(&store).await.unwrap();
     let holder = Holder::this_process(resource, "/opt/notary");
     let mut candidate = Candidate::new(&store, resource, holder, Policy::Always);
-    let Attempt::Acquired(fence) = candidate.attempt().await.unwrap() else {
-        panic!("nobody else holds the lease");
+    let AcquireOutcome::Acquired(fence) = candidate.try_acquire().await.unwrap() else {
+        panic!("the lease is unexpectedly held");
     };
     let (writer, service) = store.writer(fence, Relevance::default());
     tokio::spawn(async move { drop(service.run().await) });
     writer
 }
 
-/// Workers of a notary, with the databases that must outlive them.
-async fn workers(engine: Engine, log: &Db) -> (Vec<Shared>, Vec<Db>) {
+/// Creates the workers of a notary. Also returns their databases, which must outlive them.
+async fn workers(
+    engine: Engine,
+    log: &TestDatabase,
+) -> (Vec<SharedDatabaseProvider>, Vec<TestDatabase>) {
     let (mut workers, mut kept) = (Vec::new(), Vec::new());
     for number in 0..WORKERS {
         let own = database(engine).await;
         let log = writer(log, &format!("worker {number}")).await;
-        workers.push(Shared::new(log, writer(&own, "node").await));
+        workers.push(SharedDatabaseProvider::new(log, writer(&own, "node").await));
         kept.push(own);
     }
     (workers, kept)
@@ -62,12 +66,12 @@ fn entry(tx: TxId, inputs: Vec<StateRef>, references: Vec<StateRef>) -> NotaryEn
 }
 
 fn tx(worker: usize, round: u64, kind: &str) -> TxId {
-    TxId::new(SecureHash::of(
+    TxId::new(SecureHash::sha256(
         format!("{worker} {round} {kind}").as_bytes(),
     ))
 }
 
-async fn decide(worker: &Shared, entries: Vec<NotaryEntry>) -> Vec<NotaryResult> {
+async fn decide(worker: &SharedDatabaseProvider, entries: Vec<NotaryEntry>) -> Vec<NotaryResult> {
     let batch = Batch {
         entries,
         consumed: Vec::new(),
@@ -76,7 +80,7 @@ async fn decide(worker: &Shared, entries: Vec<NotaryEntry>) -> Vec<NotaryResult>
     worker.commit(batch).await.unwrap().0
 }
 
-/// The one that got the state; the others are told who it was.
+/// Returns the only committed transaction, and checks that every conflict names it.
 #[track_caller]
 fn winner(results: &[(TxId, NotaryResult)]) -> TxId {
     let committed: Vec<_> = results
@@ -97,17 +101,18 @@ fn winner(results: &[(TxId, NotaryResult)]) -> TxId {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_state_is_spent_once_however_many_workers_are_asked_at_once(#[case] engine: Engine) {
+async fn concurrent_workers_spend_state_once(#[case] engine: Engine) {
     let log = database(engine).await;
     let (workers, _kept) = workers(engine, &log).await;
     let mut winners: BTreeMap<u64, TxId> = BTreeMap::new();
     for round in 0..rounds() {
         let contested = state(&format!("contested {round}"));
-        let asked = workers
+        let requests = workers
             .iter()
             .enumerate()
             .map(|(number, worker)| async move {
-                // Each worker has other states in its batch, and the contested one in another place.
+                // Each worker's batch has different states, with the contested state at a different
+                // position.
                 let mine = |kind: &str| {
                     entry(
                         tx(number, round, kind),
@@ -127,9 +132,9 @@ async fn a_state_is_spent_once_however_many_workers_are_asked_at_once(#[case] en
                 );
                 (contender, result)
             });
-        winners.insert(round, winner(&join_all(asked).await));
+        winners.insert(round, winner(&join_all(requests).await));
     }
-    // Whoever asks again is told the same, by every worker.
+    // A repeated request gets the same decision.
     for (round, won) in &winners {
         let contested = state(&format!("contested {round}"));
         for (number, worker) in workers.iter().enumerate() {
@@ -137,19 +142,20 @@ async fn a_state_is_spent_once_however_many_workers_are_asked_at_once(#[case] en
             let [result] =
                 &decide(worker, vec![entry(again, vec![contested], Vec::new())]).await[..]
             else {
-                panic!("one answer to one request");
+                panic!("expected one result for one request");
             };
             assert_eq!(*result == NotaryResult::Committed, again == *won);
         }
     }
 }
 
-/// Of two transactions each of which reads what the other one spends, no order lets both be.
+/// If each of two transactions references the state that the other spends, no serial order allows
+/// both.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn what_one_worker_lets_be_read_another_one_does_not_let_be_spent(#[case] engine: Engine) {
+async fn concurrent_workers_prevent_write_skew(#[case] engine: Engine) {
     let log = database(engine).await;
     let (workers, _kept) = workers(engine, &log).await;
     for round in 0..rounds() {
@@ -157,7 +163,7 @@ async fn what_one_worker_lets_be_read_another_one_does_not_let_be_spent(#[case] 
             state(&format!("left {round}")),
             state(&format!("right {round}")),
         ];
-        let asked = workers
+        let requests = workers
             .iter()
             .take(2)
             .enumerate()
@@ -170,33 +176,33 @@ async fn what_one_worker_lets_be_read_another_one_does_not_let_be_spent(#[case] 
                     .remove(0);
                 (contender, result)
             });
-        winner(&join_all(asked).await);
+        winner(&join_all(requests).await);
     }
 }
 
-/// A worker that is gone in the middle of a decision holds nobody up for long, and one that comes back finds its lease
-/// taken by nobody but itself.
+/// A new instance of a worker takes over the worker's lease, after which the old instance can no
+/// longer commit.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_process_of_the_same_worker_fences_off_the_first(#[case] engine: Engine) {
+async fn second_instance_fences_first(#[case] engine: Engine) {
     let (log, own) = (database(engine).await, database(engine).await);
     let own = writer(&own, "node").await;
-    let first = Shared::new(writer(&log, "worker").await, own.clone());
+    let first = SharedDatabaseProvider::new(writer(&log, "worker").await, own.clone());
     let entries = |name: &str| vec![entry(tx(0, 0, name), vec![state(name)], Vec::new())];
     assert_eq!(
         decide(&first, entries("a")).await,
         [NotaryResult::Committed]
     );
-    let second = Shared::new(writer(&log, "worker").await, own);
+    let second = SharedDatabaseProvider::new(writer(&log, "worker").await, own);
     let batch = Batch {
         entries: entries("b"),
         consumed: Vec::new(),
         respond: Arc::new(|_| Ok(Vec::new())),
     };
     let error = first.commit(batch).await.unwrap_err();
-    assert!(!error.transient && !error.is_refusal(), "{error:?}");
+    assert!(!error.transient && !error.is_rejection(), "{error:?}");
     assert_eq!(
         decide(&second, entries("b")).await,
         [NotaryResult::Committed]

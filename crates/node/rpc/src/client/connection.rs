@@ -1,9 +1,9 @@
-//! The one connection of a client, and the task that keeps it.
+//! The background task that maintains a client's connection.
 //!
-//! The task goes around the addresses: TCP, TLS, HTTP/2, login. When a login succeeds it publishes
-//! the connection and drives it until it ends; HTTP/2 pings end a connection whose server is
-//! silent. Then it starts again, beginning with the next address. Cancelling the task closes the
-//! connection; calls on it fail as lost.
+//! The task tries the addresses in round-robin order, performing the TCP, TLS and HTTP/2 handshakes
+//! and then logging in. After a successful login, it publishes the connection and drives it until
+//! it closes. HTTP/2 pings detect an unresponsive server. The task then continues with the next
+//! address. Cancelling the task closes the connection, and calls in flight lose their responses.
 
 use std::collections::hash_map::RandomState;
 use std::future::Future;
@@ -33,37 +33,38 @@ use crate::error::RpcError;
 use crate::wire::proto::{self, node_rpc_client::NodeRpcClient};
 use crate::{API_VERSION, MAX_MESSAGE_BYTES};
 
-/// A connection that did not last this long counts as a failure, so that a server that accepts
-/// and drops is not asked in a tight loop.
+/// A connection that closes sooner than this counts as a failed attempt. This prevents a tight
+/// reconnect loop against a server that accepts and then drops connections.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
-/// Pause before another login after the node has refused the credentials: every attempt counts
-/// against the user.
-const REFUSED_PAUSE: Duration = Duration::from_secs(15);
-/// HTTP/2 windows: a full page of states must not wait for the round trips of small windows.
+/// The delay before logging in again after the node has rejected the credentials. It is long
+/// because every failed login counts against the user.
+const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(15);
+/// The HTTP/2 flow control window, in bytes. It is large so that a full page of states needs no
+/// extra round trips.
 const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
-/// The generated client on a connection of ours.
+/// The generated gRPC client on top of an authenticated [`Connection`].
 pub(super) type Stub = NodeRpcClient<Connection>;
 
-/// How the connection stands.
+/// The state of the client's connection to the node.
 #[derive(Clone)]
-pub(super) enum Link {
-    /// There is none; the task is looking for one.
-    Down {
-        /// The last failure.
+pub(super) enum ConnectionState {
+    /// There is no connection, and the background task is trying to establish one.
+    Disconnected {
+        /// The most recent connection error.
         reason: String,
     },
-    /// Calls can be made.
-    Up {
+    /// The client is logged in and can make calls.
+    Connected {
         stub: Stub,
         address: String,
         legal_name: X500Name,
     },
-    /// The node refuses this client. The task asks again from time to time.
-    Refused(RpcError),
+    /// The node has rejected this client's login. The background task retries periodically.
+    Rejected(RpcError),
 }
 
-/// Requests over the connection, with the credentials.
+/// An HTTP/2 connection that adds the client's credentials to every request.
 #[derive(Clone)]
 pub(super) struct Connection {
     requests: http2::SendRequest<tonic::body::Body>,
@@ -82,29 +83,29 @@ impl Service<Request<tonic::body::Body>> for Connection {
     fn call(&mut self, mut request: Request<tonic::body::Body>) -> Self::Future {
         let header = self.authorization.clone();
         request.headers_mut().insert(AUTHORIZATION, header);
-        let answer = self.requests.send_request(request);
-        Box::pin(async move { answer.await.map_err(Into::into) })
+        let response = self.requests.send_request(request);
+        Box::pin(async move { response.await.map_err(Into::into) })
     }
 }
 
-/// An address in its two parts; an IPv6 host stands in brackets.
-pub(super) fn host_and_port(address: &str) -> Result<(&str, u16), OptionsError> {
-    let refused = || OptionsError::Address(address.chars().take(300).collect());
-    let (host, port) = address.rsplit_once(':').ok_or_else(refused)?;
-    let port = port.parse().map_err(|_| refused())?;
+/// Splits a `host:port` address. An IPv6 host must be enclosed in brackets, which are removed.
+pub(super) fn parse_host_and_port(address: &str) -> Result<(&str, u16), OptionsError> {
+    let invalid = || OptionsError::Address(address.chars().take(300).collect());
+    let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
+    let port = port.parse().map_err(|_| invalid())?;
     let bare = match host.strip_prefix('[') {
-        Some(rest) => rest.strip_suffix(']').ok_or_else(refused)?,
+        Some(rest) => rest.strip_suffix(']').ok_or_else(invalid)?,
         None => host,
     };
     let colon_outside_brackets = bare.len() == host.len() && host.contains(':');
-    let strange = |c: char| c.is_whitespace() || c.is_control() || "/@[]".contains(c);
-    if bare.is_empty() || colon_outside_brackets || bare.contains(strange) {
-        return Err(refused());
+    let is_illegal = |c: char| c.is_whitespace() || c.is_control() || "/@[]".contains(c);
+    if bare.is_empty() || colon_outside_brackets || bare.contains(is_illegal) {
+        return Err(invalid());
     }
     Ok((bare, port))
 }
 
-/// An address with everything made ready that can be wrong about it.
+/// A validated node address, with the URI and TLS server name derived from it.
 struct Target {
     address: String,
     host: String,
@@ -115,7 +116,7 @@ struct Target {
 
 impl Target {
     fn new(address: &str, options: &Options) -> Result<Self, OptionsError> {
-        let (host, port) = host_and_port(address)?;
+        let (host, port) = parse_host_and_port(address)?;
         let server_name = match &options.tls {
             None => None,
             Some(tls) => {
@@ -142,105 +143,107 @@ impl Target {
         })
     }
 
-    /// The connection has ended before anybody answered the login. What it ended with depends on how quick either side was,
-    /// not only on who listens there.
-    fn unanswered(&self, reason: String) -> Obstacle {
+    /// Builds the error for a connection that closed before the login response. The message lists
+    /// all likely causes, because the underlying error depends on timing and does not identify the
+    /// cause.
+    fn closed_before_login(&self, reason: String) -> ConnectError {
         let tls = match self.server_name {
-            None => "or it has TLS (--tls-trust of quorate shell), ",
+            None => "or it requires TLS (--tls-trust in quorate shell), ",
             Some(_) => "",
         };
-        Obstacle::Passing(format!(
-            "this is not an RPC port, {tls}or nobody serves behind it: {reason}"
+        ConnectError::Transient(format!(
+            "this is not an RPC port, {tls}or no active node is behind it: {reason}"
         ))
     }
 }
 
-/// Why there is no connection to one address.
-enum Obstacle {
-    /// It may be there later, or elsewhere.
-    Passing(String),
-    /// The node does not accept this client.
-    Refused(RpcError),
+/// The reason why a connection to one address failed or closed.
+enum ConnectError {
+    /// A transient failure. A later attempt or another address may succeed.
+    Transient(String),
+    /// The node rejected this client's login.
+    Rejected(RpcError),
 }
 
-/// Starts the task. It ends when it is aborted.
-pub(super) fn keep(
+/// Spawns the task that maintains the connection. The task runs until it is aborted.
+pub(super) fn spawn_reconnector(
     options: Arc<Options>,
     events: broadcast::Sender<Event>,
-    move_on: Arc<Notify>,
-) -> Result<(JoinHandle<()>, watch::Receiver<Link>), OptionsError> {
+    switch_address: Arc<Notify>,
+) -> Result<(JoinHandle<()>, watch::Receiver<ConnectionState>), OptionsError> {
     let targets = options
         .addresses
         .iter()
         .map(|address| Target::new(address, &options))
         .collect::<Result<Vec<_>, _>>()?;
     let credentials =
-        zeroize::Zeroizing::new(format!("{}:{}", options.user, options.password.reveal()));
+        zeroize::Zeroizing::new(format!("{}:{}", options.user, options.password.expose()));
     let mut authorization = HeaderValue::from_str(&format!(
         "Basic {}",
         STANDARD.encode(credentials.as_bytes())
     ))
     .expect("base64 is ASCII");
     authorization.set_sensitive(true);
-    let (publish, link) = watch::channel(Link::Down {
+    let (state_sender, state) = watch::channel(ConnectionState::Disconnected {
         reason: "not connected yet".to_owned(),
     });
-    let keeper = Keeper {
+    let reconnector = Reconnector {
         options,
         targets,
         authorization,
-        publish,
+        state_sender,
         events,
-        move_on,
+        switch_address,
     };
-    Ok((tokio::spawn(keeper.run()), link))
+    Ok((tokio::spawn(reconnector.run()), state))
 }
 
-struct Keeper {
+struct Reconnector {
     options: Arc<Options>,
     targets: Vec<Target>,
     authorization: HeaderValue,
-    publish: watch::Sender<Link>,
+    state_sender: watch::Sender<ConnectionState>,
     events: broadcast::Sender<Event>,
-    move_on: Arc<Notify>,
+    switch_address: Arc<Notify>,
 }
 
-impl Keeper {
+impl Reconnector {
     async fn run(self) {
         let mut failures = 0_usize;
-        for turn in 0_usize.. {
-            let target = &self.targets[turn % self.targets.len()];
-            let began = Instant::now();
-            let mut pause = Duration::ZERO;
-            match self.serve(target).await {
-                Obstacle::Passing(reason) => {
-                    tracing::debug!(address = %target.address, %reason, "no RPC connection");
+        for attempt in 0_usize.. {
+            let target = &self.targets[attempt % self.targets.len()];
+            let started = Instant::now();
+            let mut delay = Duration::ZERO;
+            match self.run_connection(target).await {
+                ConnectError::Transient(reason) => {
+                    tracing::debug!(address = %target.address, %reason, "RPC connection failed or closed");
                     let reason = format!("{}: {reason}", target.address);
-                    // A refusal stays known until an address answers otherwise.
-                    self.publish.send_if_modified(|link| {
-                        let down = !matches!(link, Link::Refused(_));
-                        if down {
-                            *link = Link::Down { reason };
+                    // Keep reporting a rejected login until a login succeeds.
+                    self.state_sender.send_if_modified(|state| {
+                        let should_update = !matches!(state, ConnectionState::Rejected(_));
+                        if should_update {
+                            *state = ConnectionState::Disconnected { reason };
                         }
-                        down
+                        should_update
                     });
                 }
-                Obstacle::Refused(error) => {
-                    tracing::warn!(address = %target.address, %error, "the node refuses this client");
-                    self.publish.send_replace(Link::Refused(error));
-                    pause = REFUSED_PAUSE;
+                ConnectError::Rejected(error) => {
+                    tracing::warn!(address = %target.address, %error, "the node rejected this client's login");
+                    self.state_sender
+                        .send_replace(ConnectionState::Rejected(error));
+                    delay = LOGIN_RETRY_DELAY;
                 }
             }
-            if began.elapsed() >= STABLE_AFTER {
+            if started.elapsed() >= STABLE_AFTER {
                 failures = 0;
             } else {
                 failures += 1;
             }
             if failures > 0 && failures.is_multiple_of(self.targets.len()) {
                 let rounds = failures / self.targets.len();
-                pause = pause.max(self.backoff(rounds));
+                delay = delay.max(self.backoff(rounds));
             }
-            sleep(jittered(pause)).await;
+            sleep(with_jitter(delay)).await;
         }
     }
 
@@ -255,13 +258,14 @@ impl Keeper {
         backoff_min.saturating_mul(factor).min(backoff_max)
     }
 
-    /// Connects to one address and stays as long as the connection lasts.
-    async fn serve(&self, target: &Target) -> Obstacle {
-        let by = Instant::now() + self.options.connect_timeout;
-        let stream = match timeout_at(by, self.open(target)).await {
+    /// Connects to one address and drives the connection until it closes. Returns the reason for
+    /// the failure or closure.
+    async fn run_connection(&self, target: &Target) -> ConnectError {
+        let deadline = Instant::now() + self.options.connect_timeout;
+        let stream = match timeout_at(deadline, self.open(target)).await {
             Ok(Ok(stream)) => stream,
-            Ok(Err(reason)) => return Obstacle::Passing(reason),
-            Err(_) => return Obstacle::Passing("no connection in time".to_owned()),
+            Ok(Err(reason)) => return ConnectError::Transient(reason),
+            Err(_) => return ConnectError::Transient("timed out while connecting".to_owned()),
         };
         let handshake = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -271,10 +275,10 @@ impl Keeper {
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
             .handshake(TokioIo::new(stream));
-        let (requests, driver) = match timeout_at(by, handshake).await {
+        let (requests, driver) = match timeout_at(deadline, handshake).await {
             Ok(Ok(pair)) => pair,
-            Ok(Err(error)) => return target.unanswered(chain(&error)),
-            Err(_) => return Obstacle::Passing("no HTTP/2 in time".to_owned()),
+            Ok(Err(error)) => return target.closed_before_login(error_chain(&error)),
+            Err(_) => return ConnectError::Transient("the HTTP/2 handshake timed out".to_owned()),
         };
         let mut driver = std::pin::pin!(driver);
         let connection = Connection {
@@ -285,42 +289,43 @@ impl Keeper {
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
 
-        let login = timeout_at(by, log_in(stub.clone(), target));
+        let login = timeout_at(deadline, log_in(stub.clone(), target));
         let legal_name = tokio::select! {
-            ended = &mut driver => return target.unanswered(reason_of(ended)),
-            answer = login => match answer {
+            close_result = &mut driver => return target.closed_before_login(disconnect_reason(close_result)),
+            response = login => match response {
                 Ok(Ok(legal_name)) => legal_name,
-                Ok(Err(obstacle)) => return obstacle,
-                Err(_) => return Obstacle::Passing("no answer to the login in time".to_owned()),
+                Ok(Err(connect_error)) => return connect_error,
+                Err(_) => return ConnectError::Transient("the login timed out".to_owned()),
             },
         };
 
         let address = target.address.clone();
-        // Nobody listening is fine, here and below.
+        // Sending an event fails if there are no subscribers, which is harmless.
         let _ = self.events.send(Event::Connected {
             address: address.clone(),
             legal_name: legal_name.clone(),
         });
-        self.publish.send_replace(Link::Up {
+        self.state_sender.send_replace(ConnectionState::Connected {
             stub,
             address: address.clone(),
             legal_name,
         });
         let reason = tokio::select! {
-            ended = driver => reason_of(ended),
-            () = self.move_on.notified() => "this instance does not serve now".to_owned(),
+            close_result = driver => disconnect_reason(close_result),
+            () = self.switch_address.notified() => "this instance is not serving requests".to_owned(),
         };
-        self.publish.send_replace(Link::Down {
-            reason: format!("{address}: {reason}"),
-        });
+        self.state_sender
+            .send_replace(ConnectionState::Disconnected {
+                reason: format!("{address}: {reason}"),
+            });
         let _ = self.events.send(Event::Disconnected {
             address,
             reason: reason.clone(),
         });
-        Obstacle::Passing(reason)
+        ConnectError::Transient(reason)
     }
 
-    async fn open(&self, target: &Target) -> Result<Box<dyn Wire>, String> {
+    async fn open(&self, target: &Target) -> Result<Box<dyn ByteStream>, String> {
         let tcp = TcpStream::connect((target.host.as_str(), target.port))
             .await
             .map_err(|error| error.to_string())?;
@@ -333,77 +338,79 @@ impl Keeper {
         let stream = tokio_rustls::TlsConnector::from(Arc::new(config))
             .connect(name.clone(), tcp)
             .await
-            .map_err(|error| format!("no TLS with this port: {error}"))?;
+            .map_err(|error| format!("the TLS handshake failed: {error}"))?;
         Ok(Box::new(stream))
     }
 }
 
-/// A byte stream, with TLS or without.
-trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
+/// A plain TCP or TLS byte stream.
+trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-async fn log_in(mut stub: Stub, target: &Target) -> Result<X500Name, Obstacle> {
+async fn log_in(mut stub: Stub, target: &Target) -> Result<X500Name, ConnectError> {
     let request = proto::HelloRequest {
         api_version: API_VERSION,
     };
     let reply = match stub.hello(request).await {
         Ok(reply) => reply.into_inner(),
-        Err(status) if RpcError::is_ours(&status) => {
+        Err(status) if RpcError::is_from_node(&status) => {
             let error = RpcError::from_status(&status);
             return Err(if error.retryable {
-                Obstacle::Passing(error.to_string())
+                ConnectError::Transient(error.to_string())
             } else {
-                Obstacle::Refused(error)
+                ConnectError::Rejected(error)
             });
         }
-        // What comes from the connection has a source, what a proxy says has none.
+        // A transport error has a source, whereas a status from a proxy does not.
         Err(status) if std::error::Error::source(&status).is_some() => {
-            return Err(target.unanswered(chain(&status)));
+            return Err(target.closed_before_login(error_chain(&status)));
         }
-        Err(status) => return Err(Obstacle::Passing(chain(&status))),
+        Err(status) => return Err(ConnectError::Transient(error_chain(&status))),
     };
     if reply.api_version != API_VERSION {
-        return Err(Obstacle::Passing(format!(
-            "the node speaks version {} of the API, this client version {API_VERSION}",
+        return Err(ConnectError::Transient(format!(
+            "the node uses API version {}, but this client uses version {API_VERSION}",
             reply.api_version
         )));
     }
-    reply
-        .legal_name
-        .parse()
-        .map_err(|error| Obstacle::Passing(format!("the node's legal name: {error}")))
+    reply.legal_name.parse().map_err(|error| {
+        ConnectError::Transient(format!("the node returned an invalid legal name: {error}"))
+    })
 }
 
-fn reason_of(ended: Result<(), hyper::Error>) -> String {
-    match ended {
+fn disconnect_reason(close_result: Result<(), hyper::Error>) -> String {
+    match close_result {
         Ok(()) => "the node closed the connection".to_owned(),
-        Err(error) if error.is_timeout() => "the node is silent".to_owned(),
-        Err(error) => chain(&error),
+        Err(error) if error.is_timeout() => {
+            "the node did not respond to a keep-alive ping".to_owned()
+        }
+        Err(error) => error_chain(&error),
     }
 }
 
-/// An error with its causes, for a place that keeps only text.
-fn chain(error: &(dyn std::error::Error + 'static)) -> String {
+/// Formats an error and its causes as one string.
+fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let more = error.to_string();
-        if !text.contains(&more) {
+        let cause_text = error.to_string();
+        if !text.contains(&cause_text) {
             text.push_str(": ");
-            text.push_str(&more);
+            text.push_str(&cause_text);
         }
         cause = error.source();
     }
     text
 }
 
-/// Between half of a pause and all of it, so that many clients do not come back in step.
-pub(super) fn jittered(pause: Duration) -> Duration {
-    // The standard library seeds each hasher at random: enough to spread clients apart.
+/// Returns a random duration between half of `delay` and `delay`, so that clients do not all retry
+/// at the same time.
+pub(super) fn with_jitter(delay: Duration) -> Duration {
+    // The standard library seeds each hasher randomly, which is good enough for jitter.
     let random = RandomState::new().build_hasher().finish() % 1000;
-    let share = 0.5 + f64::from(u32::try_from(random).unwrap_or(0)) / 2000.0;
-    pause.mul_f64(share)
+    let factor = 0.5 + f64::from(u32::try_from(random).unwrap_or(0)) / 2000.0;
+    delay.mul_f64(factor)
 }
 
 #[cfg(test)]
@@ -411,10 +418,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_host_and_port() {
-        assert_eq!(host_and_port("node-a:10003"), Ok(("node-a", 10003)));
-        assert_eq!(host_and_port("127.0.0.1:1"), Ok(("127.0.0.1", 1)));
-        assert_eq!(host_and_port("[::1]:10003"), Ok(("::1", 10003)));
+    fn addresses_are_parsed_and_validated() {
+        assert_eq!(parse_host_and_port("node-a:10003"), Ok(("node-a", 10003)));
+        assert_eq!(parse_host_and_port("127.0.0.1:1"), Ok(("127.0.0.1", 1)));
+        assert_eq!(parse_host_and_port("[::1]:10003"), Ok(("::1", 10003)));
         for bad in [
             "",
             ":",
@@ -429,17 +436,20 @@ mod tests {
             "u@h:1",
             "[]:1",
         ] {
-            assert!(host_and_port(bad).is_err(), "{bad}");
+            assert!(parse_host_and_port(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn jitter_keeps_between_half_and_all() {
-        let pause = Duration::from_secs(10);
+    fn jitter_is_between_half_and_full_delay() {
+        let delay = Duration::from_secs(10);
         for _ in 0..1000 {
-            let drawn = jittered(pause);
-            assert!(drawn >= pause / 2 && drawn <= pause, "{drawn:?}");
+            let jittered_delay = with_jitter(delay);
+            assert!(
+                jittered_delay >= delay / 2 && jittered_delay <= delay,
+                "{jittered_delay:?}"
+            );
         }
-        assert_eq!(jittered(Duration::ZERO), Duration::ZERO);
+        assert_eq!(with_jitter(Duration::ZERO), Duration::ZERO);
     }
 }

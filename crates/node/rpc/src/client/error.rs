@@ -1,4 +1,4 @@
-//! Why a call did not succeed, and whether it may be repeated.
+//! The errors of the RPC client.
 
 use std::time::Duration;
 
@@ -7,82 +7,86 @@ use crate::api::{FlowId, FlowState};
 use crate::error::{ErrorCode, RpcError};
 use crate::wire::WireError;
 
-/// Why a call did not succeed.
+/// The error returned when an RPC call fails.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// The client was built with options that cannot be.
-    #[error("the client's options are not usable")]
+    /// The client's options are invalid.
+    #[error("invalid RPC client options")]
     Options(#[from] OptionsError),
-    /// The node refused or failed.
+    /// The node rejected the call or failed to execute it.
     #[error("{method}: {error}")]
-    Refused {
-        /// The call.
+    Rejected {
+        /// The name of the RPC method.
         method: &'static str,
-        /// The node's answer.
+        /// The error that the node returned.
         error: RpcError,
     },
-    /// No address answered within the call's time; nothing was asked.
+    /// The client could not connect to any address before the call timed out.
     #[error(
-        "{method}: no answer from {addresses} within {}: {reason}",
-        seconds(*.waited)
+        "{method}: no response from {addresses} within {}: {reason}",
+        format_seconds(*.waited)
     )]
     Unreachable {
-        /// The call.
+        /// The name of the RPC method.
         method: &'static str,
-        /// What was tried.
+        /// The addresses that were tried, separated by commas.
         addresses: String,
-        /// How long.
+        /// How long the client waited for a connection.
         waited: Duration,
-        /// The last failure.
+        /// The most recent connection error.
         reason: String,
     },
-    /// The call's time was up. It changes nothing to repeat it.
-    #[error("{method}: no answer within {}", seconds(*.waited))]
+    /// The call timed out. It is idempotent, so it is safe to retry.
+    #[error("{method}: no response within {}", format_seconds(*.waited))]
     TimedOut {
-        /// The call.
+        /// The name of the RPC method.
         method: &'static str,
-        /// How long.
+        /// How long the client waited for the response.
         waited: Duration,
     },
-    /// The answer was lost, and the call is not one that may be repeated unasked.
+    /// The response to a non-idempotent call was lost, so the node may or may not have executed the
+    /// call.
     #[error(
-        "{method}: the answer was lost ({reason}), so it is not known whether the node did it; \
-         give a client id to make a start of a flow repeatable"
+        "{method}: the response was lost ({reason}), so it is not known whether the node \
+         executed the call; to make starting a flow safe to retry, use a client id"
     )]
     OutcomeUnknown {
-        /// The call.
+        /// The name of the RPC method.
         method: &'static str,
-        /// How the answer was lost.
+        /// The connection error or timeout that caused the response to be lost.
         reason: String,
     },
-    /// The node answered with something that this client does not understand.
-    #[error("{method}: the node's answer cannot be read; are client and node of one version?")]
-    BadAnswer {
-        /// The call.
+    /// The client cannot decode the node's response.
+    #[error(
+        "{method}: cannot decode the node's response; check that the client and the node \
+         have the same version"
+    )]
+    InvalidResponse {
+        /// The name of the RPC method.
         method: &'static str,
-        /// What is wrong with the answer.
+        /// The invalid field of the response and the reason.
         source: WireError,
     },
-    /// The flow ended without a result.
-    #[error("flow {flow_id} ({class}) {}: {reason}", ending(*.state))]
-    FlowEnded {
-        /// The flow.
+    /// The flow failed or was killed, so it has no result.
+    #[error("flow {flow_id} ({class}) {}: {reason}", describe_failure(*.state))]
+    FlowFailed {
+        /// The id of the flow.
         flow_id: FlowId,
-        /// Its class.
+        /// The name of the flow class.
         class: String,
-        /// Failed or killed.
+        /// The flow's final state, which is failed or killed.
         state: FlowState,
-        /// Why.
+        /// The flow's error message.
         reason: String,
     },
 }
 
-fn seconds(duration: Duration) -> String {
+fn format_seconds(duration: Duration) -> String {
     format!("{:.1} s", duration.as_secs_f64())
 }
 
-fn ending(state: FlowState) -> &'static str {
+fn describe_failure(state: FlowState) -> &'static str {
     match state {
         FlowState::Killed => "was killed",
         _ => "failed",
@@ -90,19 +94,19 @@ fn ending(state: FlowState) -> &'static str {
 }
 
 impl ClientError {
-    /// Whether the same call may succeed later, and did nothing now.
-    pub fn retryable(&self) -> bool {
+    /// Returns whether the call is safe to retry and may succeed later.
+    pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Refused { error, .. } => error.retryable,
+            Self::Rejected { error, .. } => error.retryable,
             Self::Unreachable { .. } | Self::TimedOut { .. } => true,
             _ => false,
         }
     }
 
-    /// The node's own code, if it was the node that refused.
+    /// Returns the node's error code, or `None` if the error did not come from the node.
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
-            Self::Refused { error, .. } => Some(error.code),
+            Self::Rejected { error, .. } => Some(error.code),
             _ => None,
         }
     }

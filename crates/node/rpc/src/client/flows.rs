@@ -1,4 +1,4 @@
-//! Flows: start, re-attach, wait for a result, and operate them.
+//! Client calls for starting, reattaching to, awaiting and managing flows.
 
 use std::time::Duration;
 
@@ -6,30 +6,30 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tonic::{Response, Status, Streaming};
 
-use super::{Call, Client, ClientError, FlowWatcher, empty, timed};
+use super::{CallSpec, Client, ClientError, FlowWatcher, empty_request, request_with_timeout};
 use crate::api::{self, ClientId, FlowHandle, FlowId, FlowKey, FlowState, FlowStatus, StartFlow};
 use crate::method::Method;
 use crate::wire::proto;
 
-/// How long the node is asked to hold back one answer about a flow that has not ended.
-const RESULT_POLL: Duration = Duration::from_secs(20);
+/// The maximum duration of one long poll for the result of an unfinished flow.
+const RESULT_LONG_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A list that comes in several messages, put together by `add`.
-async fn whole<M: Default>(
+/// Reads a list that is streamed as several messages, and combines the messages with `merge`.
+async fn collect_stream<M: Default>(
     parts: Response<Streaming<M>>,
-    add: fn(&mut M, M),
+    merge: fn(&mut M, M),
 ) -> Result<Response<M>, Status> {
     let mut parts = parts.into_inner();
     let mut list = M::default();
     while let Some(part) = parts.message().await? {
-        add(&mut list, part);
+        merge(&mut list, part);
     }
     Ok(Response::new(list))
 }
 
 impl Client {
-    /// Starts a flow. If the answer is lost, it is not known whether the flow was started: prefer
-    /// [`Client::start_flow_with_client_id`].
+    /// Starts a flow without a client id. If the response is lost, it is unknown whether the flow
+    /// started, so prefer [`Client::start_flow_with_client_id`].
     pub async fn start_flow(
         &self,
         flow: &str,
@@ -43,9 +43,9 @@ impl Client {
         .await
     }
 
-    /// Starts a flow under the caller's own id for the request. Repeating the call, from this
-    /// process or another, over any number of failovers, re-attaches to the same flow. The id belongs
-    /// to the user who came first: others are refused.
+    /// Starts a flow with `client_id` as the idempotency key. Repeating the call reattaches to the
+    /// same flow, even from another process or after a failover. A client id belongs to the first
+    /// user who uses it, and other users are rejected.
     pub async fn start_flow_with_client_id(
         &self,
         client_id: ClientId,
@@ -60,14 +60,15 @@ impl Client {
         .await
     }
 
-    /// Starts a flow as the request says.
+    /// Starts the flow described by `request`. The call is retried only if the request has a client
+    /// id.
     pub async fn start(&self, request: StartFlow) -> Result<RunningFlow, ClientError> {
-        let mut call = self.call_of(Method::StartFlow);
-        call.repeatable = request.client_id.is_some();
+        let mut call = self.call_spec(Method::StartFlow);
+        call.idempotent = request.client_id.is_some();
         let request = proto::StartFlowRequest::from(request);
         let handle: FlowHandle = self
             .call(call, |mut stub, timeout| {
-                let request = timed(request.clone(), timeout);
+                let request = request_with_timeout(request.clone(), timeout);
                 async move { stub.start_flow(request).await }
             })
             .await?;
@@ -77,7 +78,7 @@ impl Client {
         })
     }
 
-    /// Attaches to the flow that this user has started under a client id, whether it runs or has ended.
+    /// Reattaches to the running or finished flow that this user started with `client_id`.
     pub async fn reattach_flow_with_client_id(
         &self,
         client_id: ClientId,
@@ -95,68 +96,65 @@ impl Client {
         })
     }
 
-    /// A flow as it stands. With a `wait`, the node holds its answer back until the flow has
-    /// ended or the time is over.
+    /// Returns the status of a flow. If `wait` is not zero, the node delays its response until the
+    /// flow finishes or `wait` elapses.
     pub async fn flow_status(
         &self,
         key: FlowKey,
         wait: Duration,
     ) -> Result<FlowStatus, ClientError> {
-        let mut call = self.call_of(Method::FlowStatus);
+        let mut call = self.call_spec(Method::FlowStatus);
         call.deadline += wait;
-        call.attempt += wait;
+        call.attempt_timeout += wait;
         self.flow_status_call(call, status_request(key, wait)).await
     }
 
-    /// A flow as it stands, without a result of more than about 1 MiB.
-    pub(super) async fn flow_in_short(&self, flow: FlowId) -> Result<FlowStatus, ClientError> {
+    /// Returns the status of a flow, omitting a result larger than about 1 MiB.
+    pub(super) async fn flow_summary(&self, flow: FlowId) -> Result<FlowStatus, ClientError> {
         let request = proto::FlowStatusRequest {
             in_short: true,
             ..status_request(FlowKey::Flow(flow), Duration::ZERO)
         };
-        let call = self.call_of(Method::FlowStatus);
+        let call = self.call_spec(Method::FlowStatus);
         self.flow_status_call(call, request).await
     }
 
     async fn flow_status_call(
         &self,
-        call: Call,
+        call: CallSpec,
         request: proto::FlowStatusRequest,
     ) -> Result<FlowStatus, ClientError> {
         self.call(call, |mut stub, timeout| {
-            let request = timed(request.clone(), timeout);
+            let request = request_with_timeout(request.clone(), timeout);
             async move { stub.flow_status(request).await }
         })
         .await
     }
 
-    /// The result of a flow, waiting up to `patience` for its end, over failovers if need be.
-    /// A flow without a result is an error that says why.
-    pub async fn flow_result(
-        &self,
-        key: FlowKey,
-        patience: Duration,
-    ) -> Result<Value, ClientError> {
+    /// Waits up to `timeout` for a flow to finish, across failovers, and returns its result.
+    /// Returns an error with the reason if the flow fails or is killed.
+    pub async fn flow_result(&self, key: FlowKey, timeout: Duration) -> Result<Value, ClientError> {
         let method = Method::FlowStatus.name();
         let started = Instant::now();
-        let deadline = started + patience;
+        let deadline = started + timeout;
         loop {
             let wait = deadline
                 .saturating_duration_since(Instant::now())
-                .min(RESULT_POLL);
-            let call = Call {
+                .min(RESULT_LONG_POLL_TIMEOUT);
+            let call = CallSpec {
                 method,
                 started,
-                // Even an impatient caller gets one honest question.
+                // Allow at least one second for the request, even if the caller's timeout is
+                // shorter.
                 deadline: deadline.max(Instant::now() + Duration::from_secs(1)),
-                attempt: wait + self.inner.options.connect_timeout,
-                repeatable: true,
+                attempt_timeout: wait + self.inner.options.connect_timeout,
+                idempotent: true,
             };
             let status = self
                 .flow_status_call(call, status_request(key.clone(), wait))
                 .await?;
-            if status.state.ended() {
-                return outcome(status);
+            if status.state.is_finished() {
+                return into_result(status);
             }
             if Instant::now() >= deadline {
                 return Err(ClientError::TimedOut {
@@ -167,25 +165,26 @@ impl Client {
         }
     }
 
-    /// Forgets a client id of this user's and the result kept under it. False if there was none. A
-    /// flow that still runs keeps its client id.
+    /// Removes one of this user's client ids and the flow result stored under it. Returns `false`
+    /// if there is no such id. A running flow keeps its client id.
     pub async fn remove_client_id(&self, client_id: ClientId) -> Result<bool, ClientError> {
-        let call = self.call_of(Method::RemoveClientId);
-        self.remove(call, client_id, false).await
+        let call = self.call_spec(Method::RemoveClientId);
+        self.remove_client_id_call(call, client_id, false).await
     }
 
-    /// The same, whoever's it is.
+    /// Removes any user's client id and the flow result stored under it. Returns `false` if there
+    /// is no such id.
     pub async fn remove_client_id_as_admin(
         &self,
         client_id: ClientId,
     ) -> Result<bool, ClientError> {
-        let call = self.call_of(Method::RemoveClientIdAsAdmin);
-        self.remove(call, client_id, true).await
+        let call = self.call_spec(Method::RemoveClientIdAsAdmin);
+        self.remove_client_id_call(call, client_id, true).await
     }
 
-    async fn remove(
+    async fn remove_client_id_call(
         &self,
-        call: Call,
+        call: CallSpec,
         client_id: ClientId,
         as_admin: bool,
     ) -> Result<bool, ClientError> {
@@ -193,132 +192,134 @@ impl Client {
             client_id: client_id.into(),
             as_admin,
         };
-        self.yes_or_no(call, |mut stub, timeout| {
-            let request = timed(request.clone(), timeout);
+        self.call_bool(call, |mut stub, timeout| {
+            let request = request_with_timeout(request.clone(), timeout);
             async move { stub.remove_client_id(request).await }
         })
         .await
     }
 
-    /// All ended flows of this user whose outcomes are kept under client ids, in the order of those. The node is asked as
-    /// often as it takes: one answer has a limit.
+    /// Lists this user's finished flows whose outcomes are stored under client ids, sorted by
+    /// client id. Fetches all pages from the node.
     pub async fn finished_flows_with_client_ids(
         &self,
     ) -> Result<Vec<api::FinishedFlow>, ClientError> {
-        self.finished(Method::FinishedFlowsWithClientIds, false)
+        self.list_finished_flows(Method::FinishedFlowsWithClientIds, false)
             .await
     }
 
-    /// The same of all users.
+    /// Lists the finished flows of all users whose outcomes are stored under client ids.
     pub async fn finished_flows_with_client_ids_as_admin(
         &self,
     ) -> Result<Vec<api::FinishedFlow>, ClientError> {
-        self.finished(Method::FinishedFlowsWithClientIdsAsAdmin, true)
+        self.list_finished_flows(Method::FinishedFlowsWithClientIdsAsAdmin, true)
             .await
     }
 
-    async fn finished(
+    async fn list_finished_flows(
         &self,
         method: Method,
         as_admin: bool,
     ) -> Result<Vec<api::FinishedFlow>, ClientError> {
-        let mut finished: Vec<api::FinishedFlow> = Vec::new();
+        let mut flows: Vec<api::FinishedFlow> = Vec::new();
         loop {
-            let last = finished.last().map(|flow| flow.client_id.clone());
+            let last = flows.last().map(|flow| flow.client_id.clone());
             let request = proto::FinishedFlowsRequest {
                 after: last.clone().map(String::from),
                 as_admin,
             };
-            let call = self.call_of(method);
-            let more: Vec<api::FinishedFlow> = self
+            let call = self.call_spec(method);
+            let page: Vec<api::FinishedFlow> = self
                 .call(call, |mut stub, timeout| {
-                    let request = timed(request.clone(), timeout);
+                    let request = request_with_timeout(request.clone(), timeout);
                     async move { stub.finished_flows_with_client_ids(request).await }
                 })
                 .await?;
-            // Nothing, or nothing new: that must not go on for ever.
-            if more.last().map(|flow| &flow.client_id) <= last.as_ref() {
-                return Ok(finished);
+            // Stop at an empty page, or at a page that makes no progress, to avoid an endless loop.
+            if page.last().map(|flow| &flow.client_id) <= last.as_ref() {
+                return Ok(flows);
             }
-            finished.extend(more);
+            flows.extend(page);
         }
     }
 
-    /// All flows now.
+    /// Returns the current status of all flows.
     pub async fn flows(&self) -> Result<Vec<FlowStatus>, ClientError> {
-        let call = self.call_of(Method::StateMachinesSnapshot);
+        let call = self.call_spec(Method::StateMachinesSnapshot);
         self.call(call, |mut stub, timeout| async move {
-            let parts = stub.list_flows(empty(timeout)).await?;
-            whole(parts, |list, part| list.flows.extend(part.flows)).await
+            let parts = stub.list_flows(empty_request(timeout)).await?;
+            collect_stream(parts, |list, part| list.flows.extend(part.flows)).await
         })
         .await
     }
 
-    /// All flows now, and then each change, over reconnections.
+    /// Returns a stream of all current flows and their later changes. The stream resumes after a
+    /// reconnection.
     pub async fn watch_flows(&self) -> Result<FlowWatcher, ClientError> {
         FlowWatcher::open(self.clone()).await
     }
 
-    /// Ends a flow. False if there is no such flow running.
+    /// Kills a flow. Returns `false` if no such flow is running.
     pub async fn kill_flow(&self, flow: FlowId) -> Result<bool, ClientError> {
-        let call = self.call_of(Method::KillFlow);
-        self.yes_or_no(call, |mut stub, timeout| {
-            let request = timed(flow_id(&flow), timeout);
+        let call = self.call_spec(Method::KillFlow);
+        self.call_bool(call, |mut stub, timeout| {
+            let request = request_with_timeout(flow_id(&flow), timeout);
             async move { stub.kill_flow(request).await }
         })
         .await
     }
 
-    /// Stops a flow until it is retried. False if it cannot be paused now.
+    /// Pauses a flow until it is retried. Returns `false` if the flow cannot be paused now.
     pub async fn pause_flow(&self, flow: FlowId) -> Result<bool, ClientError> {
-        let call = self.call_of(Method::PauseFlow);
-        self.yes_or_no(call, |mut stub, timeout| {
-            let request = timed(flow_id(&flow), timeout);
+        let call = self.call_spec(Method::PauseFlow);
+        self.call_bool(call, |mut stub, timeout| {
+            let request = request_with_timeout(flow_id(&flow), timeout);
             async move { stub.pause_flow(request).await }
         })
         .await
     }
 
-    /// Continues a paused or hospitalised flow. False if it is neither.
+    /// Resumes a paused or hospitalised flow. Returns `false` if the flow is in neither state.
     pub async fn retry_flow(&self, flow: FlowId) -> Result<bool, ClientError> {
-        let call = self.call_of(Method::RetryFlow);
-        self.yes_or_no(call, |mut stub, timeout| {
-            let request = timed(flow_id(&flow), timeout);
+        let call = self.call_spec(Method::RetryFlow);
+        self.call_bool(call, |mut stub, timeout| {
+            let request = request_with_timeout(flow_id(&flow), timeout);
             async move { stub.retry_flow(request).await }
         })
         .await
     }
 
-    /// Does the same to many flows; answers how many.
+    /// Applies a bulk operation to flows, and returns the number of flows affected.
     pub async fn control_flows(&self, action: api::FlowControl) -> Result<u64, ClientError> {
         let request = proto::ControlFlowsRequest {
             action: proto::FlowControl::from(action).into(),
         };
-        let call = self.call_of(action.method());
+        let call = self.call_spec(action.method());
         let reply = self
-            .exchange(call, |mut stub, timeout| async move {
-                stub.control_flows(timed(request, timeout)).await
+            .call_with_retry(call, |mut stub, timeout| async move {
+                stub.control_flows(request_with_timeout(request, timeout))
+                    .await
             })
             .await?;
         Ok(reply.count)
     }
 
-    /// The flows in the hospital.
+    /// Lists the flows in the flow hospital.
     pub async fn hospital(&self) -> Result<Vec<api::HospitalRecord>, ClientError> {
-        let call = self.call_of(Method::HospitalSnapshot);
+        let call = self.call_spec(Method::HospitalSnapshot);
         self.call(call, |mut stub, timeout| async move {
-            let parts = stub.hospital(empty(timeout)).await?;
-            whole(parts, |list, part| list.records.extend(part.records)).await
+            let parts = stub.hospital(empty_request(timeout)).await?;
+            collect_stream(parts, |list, part| list.records.extend(part.records)).await
         })
         .await
     }
 
-    /// All checkpoints in readable form.
+    /// Returns all flow checkpoints in human-readable form.
     pub async fn dump_checkpoints(&self) -> Result<Vec<api::Checkpoint>, ClientError> {
-        let call = self.call_of(Method::DumpCheckpoints);
+        let call = self.call_spec(Method::DumpCheckpoints);
         self.call(call, |mut stub, timeout| async move {
-            let parts = stub.dump_checkpoints(empty(timeout)).await?;
-            whole(parts, |list, part| {
+            let parts = stub.dump_checkpoints(empty_request(timeout)).await?;
+            collect_stream(parts, |list, part| {
                 list.checkpoints.extend(part.checkpoints)
             })
             .await
@@ -326,11 +327,11 @@ impl Client {
         .await
     }
 
-    /// The flows that can be started.
+    /// Lists the flow classes that clients can start.
     pub async fn registered_flows(&self) -> Result<Vec<api::RegisteredFlow>, ClientError> {
-        let call = self.call_of(Method::RegisteredFlows);
+        let call = self.call_spec(Method::RegisteredFlows);
         self.call(call, |mut stub, timeout| async move {
-            stub.registered_flows(empty(timeout)).await
+            stub.registered_flows(empty_request(timeout)).await
         })
         .await
     }
@@ -350,11 +351,11 @@ fn flow_id(flow: &FlowId) -> proto::FlowIdRequest {
     }
 }
 
-fn outcome(status: FlowStatus) -> Result<Value, ClientError> {
+fn into_result(status: FlowStatus) -> Result<Value, ClientError> {
     if status.state == FlowState::Completed {
         return Ok(status.result.unwrap_or(Value::Null));
     }
-    Err(ClientError::FlowEnded {
+    Err(ClientError::FlowFailed {
         flow_id: status.flow_id,
         class: status.class,
         state: status.state,
@@ -364,7 +365,7 @@ fn outcome(status: FlowStatus) -> Result<Value, ClientError> {
     })
 }
 
-/// A flow that this client has started or attached to.
+/// A flow that this client has started or reattached to.
 #[derive(Debug, Clone)]
 pub struct RunningFlow {
     client: Client,
@@ -372,12 +373,12 @@ pub struct RunningFlow {
 }
 
 impl RunningFlow {
-    /// Ids, and whether the flow existed before.
+    /// Returns the flow's ids and whether the client reattached to an existing flow.
     pub fn handle(&self) -> &FlowHandle {
         &self.handle
     }
 
-    /// The flow's id.
+    /// Returns the id of the flow.
     pub fn id(&self) -> &FlowId {
         &self.handle.flow_id
     }
@@ -389,19 +390,21 @@ impl RunningFlow {
         }
     }
 
-    /// The flow as it stands.
+    /// Returns the current status of the flow.
     pub async fn status(&self) -> Result<FlowStatus, ClientError> {
         self.client.flow_status(self.key(), Duration::ZERO).await
     }
 
-    /// The flow's result, waiting up to `patience`. With a client id this finds the result also
-    /// when the flow ended while the client was away, or on another instance.
-    pub async fn result(&self, patience: Duration) -> Result<Value, ClientError> {
-        self.client.flow_result(self.key(), patience).await
+    /// Waits up to `timeout` for the flow's result. If the flow has a client id, the result is
+    /// available even if the flow finished on another instance or while the client was
+    /// disconnected.
+    pub async fn result(&self, timeout: Duration) -> Result<Value, ClientError> {
+        self.client.flow_result(self.key(), timeout).await
     }
 
-    /// Forgets the client id and the result, once the application has dealt with it.
-    pub async fn forget(self) -> Result<bool, ClientError> {
+    /// Removes the flow's client id and stored result from the node. Call this after processing the
+    /// result. Returns `false` if nothing was removed.
+    pub async fn remove_client_id(self) -> Result<bool, ClientError> {
         match self.handle.client_id.clone() {
             Some(id) => self.client.remove_client_id(id).await,
             None => Ok(false),

@@ -1,4 +1,4 @@
-//! Where a client connects, as whom, and how patiently.
+//! The RPC client's addresses, credentials, TLS settings and timeouts.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use zeroize::Zeroizing;
 
 use super::connection;
 
-/// Most addresses that a client is given.
+/// The maximum number of node addresses that a client accepts.
 const MAX_ADDRESSES: usize = 32;
 
-/// A password that does not show itself and is wiped from memory.
+/// A password that is redacted in `Debug` output and zeroed in memory when dropped.
 #[derive(Clone)]
 pub struct Password(Arc<Zeroizing<String>>);
 
@@ -21,8 +21,8 @@ impl Password {
         Self(Arc::new(Zeroizing::new(password.into())))
     }
 
-    /// The password itself.
-    pub fn reveal(&self) -> &str {
+    /// Returns the password in plain text.
+    pub fn expose(&self) -> &str {
         &self.0
     }
 }
@@ -39,42 +39,45 @@ impl fmt::Debug for Password {
     }
 }
 
-/// How to speak TLS.
+/// The TLS settings of the RPC client.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    /// Roots, versions, and a client certificate if the node wants one.
+    /// The trusted roots, the protocol versions and, if the node requires one, the client
+    /// certificate.
     pub config: Arc<rustls::ClientConfig>,
-    /// The name that the node's certificate must carry; by default the host of the address.
+    /// The name to verify in the node's certificate. Defaults to the host part of the address.
     pub server_name: Option<String>,
 }
 
-/// Where to connect, as whom, and how patiently.
+/// The addresses, credentials and timeouts of an RPC client.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `host:port` of every instance that may serve the node, or of the load balancer.
+    /// The `host:port` address of every instance of the node, or of a load balancer in front of
+    /// them.
     pub addresses: Vec<String>,
-    /// The user.
+    /// The name of the RPC user.
     pub user: String,
-    /// The user's password.
+    /// The password of the RPC user.
     pub password: Password,
-    /// TLS, if the node's RPC address has it.
+    /// The TLS settings, or `None` to connect without TLS.
     pub tls: Option<Tls>,
-    /// Time for TCP, TLS and login at one address.
+    /// The timeout for connecting to one address, including the TLS handshake and the login.
     pub connect_timeout: Duration,
-    /// Time for a call, waiting for a connection included.
+    /// The timeout for one call, including the time spent waiting for a connection.
     pub call_timeout: Duration,
-    /// A ping is sent after this long without traffic.
+    /// The idle time after which the client sends an HTTP/2 keep-alive ping.
     pub keep_alive_interval: Duration,
-    /// An unanswered ping ends the connection after this long.
+    /// The time to wait for a ping response before closing the connection.
     pub keep_alive_timeout: Duration,
-    /// Pause after the first round of addresses that failed.
+    /// The initial reconnect backoff, applied after all addresses have failed once.
     pub backoff_min: Duration,
-    /// The pause doubles up to this.
+    /// The maximum reconnect backoff. The backoff doubles after each failed round of addresses.
     pub backoff_max: Duration,
 }
 
 impl Options {
-    /// Options with the defaults: 5 s to connect, 30 s for a call, a dead server noticed in 5 s.
+    /// Creates options with the default timeouts: 5 s to connect, 30 s per call, and 5 s to detect
+    /// an unresponsive server.
     pub fn new<A: Into<String>>(
         addresses: impl IntoIterator<Item = A>,
         user: impl Into<String>,
@@ -94,7 +97,7 @@ impl Options {
         }
     }
 
-    pub(super) fn check(&self) -> Result<(), OptionsError> {
+    pub(super) fn validate(&self) -> Result<(), OptionsError> {
         if self.addresses.is_empty() {
             return Err(OptionsError::NoAddress);
         }
@@ -102,7 +105,7 @@ impl Options {
             return Err(OptionsError::TooManyAddresses(self.addresses.len()));
         }
         for address in &self.addresses {
-            connection::host_and_port(address)?;
+            connection::parse_host_and_port(address)?;
         }
         if self.user.is_empty() || self.user.contains(':') || self.user.contains(char::is_control) {
             return Err(OptionsError::User);
@@ -111,22 +114,22 @@ impl Options {
     }
 }
 
-/// The options cannot be.
+/// The error returned for invalid RPC client options.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
-    /// There is nowhere to connect to.
-    #[error("no address of the node is given")]
+    /// The list of node addresses is empty.
+    #[error("no node address is configured")]
     NoAddress,
-    /// More than the client tries.
-    #[error("{0} addresses are given; at most {MAX_ADDRESSES} are tried")]
+    /// The list of node addresses exceeds the limit.
+    #[error("{0} node addresses are configured, but at most {MAX_ADDRESSES} are allowed")]
     TooManyAddresses(usize),
-    /// Not `host:port`.
+    /// An address is not of the form `host:port`.
     #[error("'{0}' is not an address of the form host:port")]
     Address(String),
-    /// Not a name that basic authorization can carry.
-    #[error("a user name is not empty and has neither ':' nor control characters")]
+    /// The user name cannot be used in HTTP basic authentication.
+    #[error("the user name must not be empty or contain ':' or control characters")]
     User,
-    /// Not a name that a certificate can carry.
-    #[error("'{0}' is not a name that a TLS certificate can carry")]
+    /// The TLS server name is not a valid DNS name or IP address.
+    #[error("'{0}' is not a valid TLS server name")]
     ServerName(String),
 }

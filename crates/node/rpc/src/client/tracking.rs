@@ -1,8 +1,8 @@
-//! Streams that outlive their connection.
+//! Update streams that resume after a reconnection.
 //!
-//! A tracker knows the place of the last update it gave out. When the connection is lost it opens
-//! the stream anew from that place, on whichever instance answers, so the application sees neither
-//! gap nor repetition.
+//! A tracker remembers the position of the last update that it returned. When the connection is
+//! lost, it reopens the stream from that position on whichever instance is available, so the
+//! application sees no gaps or duplicates.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -14,8 +14,10 @@ use quorate_ledger::vault::Cursor;
 use tokio::time::sleep;
 use tonic::{Response, Status, Streaming};
 
-use super::connection::{Stub, jittered};
-use super::{Client, ClientError, Failure, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, bad_answer};
+use super::connection::{Stub, with_jitter};
+use super::{
+    AttemptError, Client, ClientError, MAX_RETRY_DELAY, MIN_RETRY_DELAY, invalid_response,
+};
 use crate::api::{
     FlowId, FlowState, FlowStatus, FlowUpdates, NetworkMapChange, NodeInfo, VaultUpdate,
 };
@@ -24,101 +26,112 @@ use crate::method::Method;
 use crate::wire::{WireError, proto};
 
 const VAULT_TRACK: Method = Method::VaultTrack;
-/// Flows whose ends are asked for at once. After a takeover there may be thousands, and meanwhile the stream is not read.
-const ENDS_AT_ONCE: usize = 64;
+/// The maximum number of concurrent queries for the outcomes of finished flows. A failover can
+/// leave thousands to query, and the update stream is not read in the meantime.
+const MAX_CONCURRENT_OUTCOME_QUERIES: usize = 64;
 
-/// Where the updates begin.
+/// The starting point of a stream of vault updates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrackFrom {
-    /// After this update.
+    /// Starts after the update with this cursor.
     Cursor(Cursor),
-    /// With what is recorded after the call.
+    /// Starts with the first update that is recorded after the call.
     Now,
 }
 
-/// Begins a stream at a place.
-type Begin<P, M> = fn(Stub, P) -> Pin<Box<dyn Future<Output = Begun<M>> + Send>>;
-type Begun<M> = Result<Response<Streaming<M>>, Status>;
+/// A function that opens a server stream at a given position.
+type OpenStream<P, M> = fn(Stub, P) -> Pin<Box<dyn Future<Output = OpenStreamResult<M>> + Send>>;
+type OpenStreamResult<M> = Result<Response<Streaming<M>>, Status>;
 
-/// A stream of the node's that is opened anew whenever it ends.
-struct Feed<P, M> {
+/// A server stream that is reopened automatically whenever it ends.
+struct ResumableStream<P, M> {
     client: Client,
     method: Method,
-    begin: Begin<P, M>,
+    open_stream: OpenStream<P, M>,
     stream: Option<Streaming<M>>,
-    /// The stream has begun anew, and no message of it has been read yet.
-    fresh: bool,
-    pause: Duration,
+    /// Whether the stream has been opened or reopened since the consumer last cleared this flag.
+    is_fresh: bool,
+    delay: Duration,
 }
 
-impl<P: Copy, M> Feed<P, M> {
+impl<P: Copy, M> ResumableStream<P, M> {
     async fn open(
         client: Client,
         method: Method,
-        begin: Begin<P, M>,
-        place: P,
+        open_stream: OpenStream<P, M>,
+        position: P,
     ) -> Result<Self, ClientError> {
-        let call = client.call_of(method);
-        let stream = client.exchange(call, |stub, _| begin(stub, place)).await?;
-        Ok(Self::new(client, method, begin, stream))
+        let call = client.call_spec(method);
+        let stream = client
+            .call_with_retry(call, |stub, _| open_stream(stub, position))
+            .await?;
+        Ok(Self::new(client, method, open_stream, stream))
     }
 
-    fn new(client: Client, method: Method, begin: Begin<P, M>, stream: Streaming<M>) -> Self {
+    fn new(
+        client: Client,
+        method: Method,
+        open_stream: OpenStream<P, M>,
+        stream: Streaming<M>,
+    ) -> Self {
         Self {
             client,
             method,
-            begin,
+            open_stream,
             stream: Some(stream),
-            fresh: true,
-            pause: RETRY_PAUSE_MIN,
+            is_fresh: true,
+            delay: MIN_RETRY_DELAY,
         }
     }
 
-    /// The next message; waits as long as it takes, over any number of reconnections, each of which begins at `place`. An
-    /// error means that the node refuses to go on. Dropping the call halfway loses nothing.
-    async fn message(&mut self, place: P) -> Result<M, ClientError> {
+    /// Waits indefinitely for the next message, reopening the stream at `position` as often as
+    /// needed. Fails if the node returns a permanent error. Cancellation-safe.
+    async fn next_message(&mut self, position: P) -> Result<M, ClientError> {
         loop {
             let Some(stream) = &mut self.stream else {
-                self.reopen(place).await?;
+                self.reopen(position).await?;
                 continue;
             };
             match stream.message().await {
-                Ok(Some(message)) => {
-                    self.pause = RETRY_PAUSE_MIN;
-                    return Ok(message);
+                Ok(Some(next_message)) => {
+                    self.delay = MIN_RETRY_DELAY;
+                    return Ok(next_message);
                 }
                 Ok(None) => self.stream = None,
                 Err(status) => {
                     self.stream = None;
-                    refusal(&self.client, self.method, &status)?;
+                    check_stream_error(&self.client, self.method, &status)?;
                 }
             }
         }
     }
 
-    async fn reopen(&mut self, place: P) -> Result<(), ClientError> {
-        pause(&mut self.pause).await;
-        let stub = connected(&self.client, self.method).await?;
-        match (self.begin)(stub, place).await {
+    async fn reopen(&mut self, position: P) -> Result<(), ClientError> {
+        back_off(&mut self.delay).await;
+        let stub = wait_until_connected(&self.client, self.method).await?;
+        match (self.open_stream)(stub, position).await {
             Ok(response) => {
                 self.stream = Some(response.into_inner());
-                self.fresh = true;
+                self.is_fresh = true;
             }
-            Err(status) => refusal(&self.client, self.method, &status)?,
+            Err(status) => check_stream_error(&self.client, self.method, &status)?,
         }
         Ok(())
     }
 
-    /// What a message says.
-    fn read<T: TryFrom<M, Error = WireError>>(&self, message: M) -> Result<T, ClientError> {
-        let call = self.client.call_of(self.method);
-        T::try_from(message).map_err(|source| bad_answer(call, source))
+    /// Converts a protobuf message to its API type.
+    fn decode_message<T: TryFrom<M, Error = WireError>>(
+        &self,
+        next_message: M,
+    ) -> Result<T, ClientError> {
+        let call = self.client.call_spec(self.method);
+        T::try_from(next_message).map_err(|source| invalid_response(call, source))
     }
 }
 
-/// Updates of the vault, one after the other. See [`Client::vault_track`].
+/// An ordered stream of vault updates, created by [`Client::vault_track`].
 pub struct VaultTracker {
-    feed: Feed<Option<Cursor>, proto::VaultUpdate>,
+    feed: ResumableStream<Option<Cursor>, proto::VaultUpdate>,
     position: Option<Cursor>,
 }
 
@@ -136,66 +149,74 @@ impl VaultTracker {
             TrackFrom::Cursor(cursor) => Some(cursor),
             TrackFrom::Now => None,
         };
-        let call = client.call_of(VAULT_TRACK);
-        // The node's first message tells the position: once it is here, nothing can be missed.
+        let call = client.call_spec(VAULT_TRACK);
+        // The node's first message carries the starting position. Once it has arrived, no update
+        // can be missed.
         let (stream, position) = client
-            .exchange(call, |mut stub, _| async move {
-                let mut stream = stub.vault_track(request(position)).await?.into_inner();
+            .call_with_retry(call, |mut stub, _| async move {
+                let mut stream = stub
+                    .vault_track(track_request(position))
+                    .await?
+                    .into_inner();
                 let first = stream.message().await?;
-                let first = first.ok_or_else(|| Status::unavailable("the stream ended at once"))?;
+                let first = first.ok_or_else(|| {
+                    Status::unavailable("the vault update stream closed before its first message")
+                })?;
                 Ok(Response::new((stream, Cursor(first.cursor))))
             })
             .await?;
-        let begin: Begin<_, _> =
-            |mut stub, position| Box::pin(async move { stub.vault_track(request(position)).await });
+        let open_stream: OpenStream<_, _> = |mut stub, position| {
+            Box::pin(async move { stub.vault_track(track_request(position)).await })
+        };
         Ok(Self {
-            feed: Feed::new(client, VAULT_TRACK, begin, stream),
+            feed: ResumableStream::new(client, VAULT_TRACK, open_stream, stream),
             position: Some(position),
         })
     }
 
-    /// The place of the last update that was given out: to continue from there after a restart.
+    /// Returns the cursor of the last update returned, from which an application can resume after a
+    /// restart.
     pub fn cursor(&self) -> Option<Cursor> {
         self.position
     }
 
-    /// The next update; waits as long as it takes, over any number of reconnections. An error
-    /// means that the node refuses to go on, for example because the user has lost the
-    /// permission. Dropping the call halfway loses nothing.
+    /// Waits indefinitely for the next vault update, reconnecting as often as needed. Fails if the
+    /// node returns a permanent error, for example because the user has lost the permission.
+    /// Cancellation-safe.
     pub async fn next(&mut self) -> Result<VaultUpdate, ClientError> {
         loop {
-            let message = self.feed.message(self.position).await?;
+            let message = self.feed.next_message(self.position).await?;
             let cursor = Cursor(message.cursor);
-            let seen = self.position.is_some_and(|position| cursor <= position);
-            if message.position_only || seen {
+            let is_duplicate = self.position.is_some_and(|position| cursor <= position);
+            if message.position_only || is_duplicate {
                 continue;
             }
-            let update = self.feed.read(message)?;
+            let update = self.feed.decode_message(message)?;
             self.position = Some(cursor);
             return Ok(update);
         }
     }
 }
 
-fn request(position: Option<Cursor>) -> proto::VaultTrackRequest {
+fn track_request(position: Option<Cursor>) -> proto::VaultTrackRequest {
     proto::VaultTrackRequest {
         cursor: position.map_or(0, |cursor| cursor.0),
         from_now: position.is_none(),
     }
 }
 
-/// The flows of a node and their changes. See [`Client::watch_flows`].
+/// A stream of a node's flows and their status changes, created by [`Client::watch_flows`].
 pub struct FlowWatcher {
-    feed: Feed<u64, proto::FlowUpdates>,
-    /// Of the last update that has come as a whole.
+    feed: ResumableStream<u64, proto::FlowUpdates>,
+    /// The cursor of the last completely received update.
     cursor: u64,
-    /// What has come of the next one.
-    part: Vec<FlowStatus>,
-    /// Flows that have not ended, as they were told last.
+    /// The flows received so far for an update that spans several messages.
+    partial_update: Vec<FlowStatus>,
+    /// The last reported status of each unfinished flow.
     running: BTreeMap<FlowId, FlowStatus>,
-    waiting: VecDeque<FlowStatus>,
-    /// Flows whose ends nobody has told, as they were told last.
-    lost: VecDeque<FlowStatus>,
+    pending: VecDeque<FlowStatus>,
+    /// The last reported status of flows that have finished without their outcome being reported.
+    missing_outcomes: VecDeque<FlowStatus>,
 }
 
 impl std::fmt::Debug for FlowWatcher {
@@ -206,82 +227,92 @@ impl std::fmt::Debug for FlowWatcher {
 
 impl FlowWatcher {
     pub(super) async fn open(client: Client) -> Result<Self, ClientError> {
-        let begin: Begin<_, _> = |mut stub, cursor| {
+        let open_stream: OpenStream<_, _> = |mut stub, cursor| {
             Box::pin(async move { stub.watch_flows(proto::WatchFlowsRequest { cursor }).await })
         };
         Ok(Self {
-            feed: Feed::open(client, Method::StateMachinesFeed, begin, 0).await?,
+            feed: ResumableStream::open(client, Method::StateMachinesFeed, open_stream, 0).await?,
             cursor: 0,
-            part: Vec::new(),
+            partial_update: Vec::new(),
             running: BTreeMap::new(),
-            waiting: VecDeque::new(),
-            lost: VecDeque::new(),
+            pending: VecDeque::new(),
+            missing_outcomes: VecDeque::new(),
         })
     }
 
-    /// The next flow that is new or changed, as it stands: first every flow that has not ended,
-    /// then changes. Intermediate states may be skipped. Dropping the call halfway loses nothing.
+    /// Returns the status of the next new or changed flow. All unfinished flows are returned first,
+    /// followed by changes. Intermediate states may be skipped. Cancellation-safe.
     ///
-    /// The end of each flow that was told of is told, too, whoever started the flow. As long as the
-    /// same instance answers, and this is called often enough, so is that of every other flow. After
-    /// a takeover, a restart or a long pause all flows come again that have not ended, and then those
-    /// that have ended meanwhile: how, if the node still knows (it keeps results under client ids),
-    /// or else as [`FlowState::Gone`]. Only a flow that has begun and ended in between is missing.
+    /// Every flow that has been reported is also reported when it finishes, regardless of which
+    /// user started it. While the same instance serves the stream and the caller keeps up, the
+    /// completion of every other flow is reported too.
     ///
-    /// A result of more than about 1 MiB is left out.
+    /// After a failover, a restart or a long delay, all unfinished flows are returned again,
+    /// followed by the flows that finished in the meantime. Those have their outcome if the node
+    /// still stores it under a client id, and the state [`FlowState::Gone`] otherwise. Only flows
+    /// that both started and finished during the gap are missed.
+    ///
+    /// Results larger than about 1 MiB are omitted.
     pub async fn next(&mut self) -> Result<FlowStatus, ClientError> {
         loop {
-            if let Some(flow) = self.waiting.pop_front() {
+            if let Some(flow) = self.pending.pop_front() {
                 return Ok(flow);
             }
-            if !self.lost.is_empty() {
-                let some = self.lost.iter().take(ENDS_AT_ONCE).cloned();
-                let ends = some.map(|flow| end_of(self.feed.client.clone(), flow));
-                let ends = try_join_all(ends).await?;
-                self.lost.drain(..ends.len());
-                self.waiting.extend(ends);
+            if !self.missing_outcomes.is_empty() {
+                let batch = self
+                    .missing_outcomes
+                    .iter()
+                    .take(MAX_CONCURRENT_OUTCOME_QUERIES)
+                    .cloned();
+                let outcomes = batch.map(|flow| query_outcome(self.feed.client.clone(), flow));
+                let outcomes = try_join_all(outcomes).await?;
+                self.missing_outcomes.drain(..outcomes.len());
+                self.pending.extend(outcomes);
                 continue;
             }
-            let message = self.feed.message(self.cursor).await?;
-            if std::mem::take(&mut self.feed.fresh) {
-                // The rest of what had begun to come will not.
-                self.part.clear();
+            let message = self.feed.next_message(self.cursor).await?;
+            if std::mem::take(&mut self.feed.is_fresh) {
+                // The stream was reopened, so the rest of a partial update will never arrive.
+                self.partial_update.clear();
             }
-            let more = message.more;
-            let update: FlowUpdates = self.feed.read(message)?;
-            self.part.extend(update.flows);
-            if !more {
+            let has_more = message.more;
+            let update: FlowUpdates = self.feed.decode_message(message)?;
+            self.partial_update.extend(update.flows);
+            if !has_more {
                 self.cursor = update.cursor;
-                self.take(update.all);
+                self.apply_update(update.all);
             }
         }
     }
 
-    /// Takes note of an update that has come as a whole; whether it is of `all` flows that have not ended.
-    fn take(&mut self, all: bool) {
-        let flows = std::mem::take(&mut self.part);
-        let mut before = match all {
+    /// Applies a completely received update. `is_full_snapshot` means that the update lists all
+    /// unfinished flows.
+    fn apply_update(&mut self, is_full_snapshot: bool) {
+        let flows = std::mem::take(&mut self.partial_update);
+        let mut previously_running = match is_full_snapshot {
             true => std::mem::take(&mut self.running),
             false => BTreeMap::new(),
         };
         for flow in &flows {
-            before.remove(&flow.flow_id);
-            if flow.state.ended() {
+            previously_running.remove(&flow.flow_id);
+            if flow.state.is_finished() {
                 self.running.remove(&flow.flow_id);
             } else {
                 self.running.insert(flow.flow_id.clone(), flow.clone());
             }
         }
-        self.lost.extend(before.into_values());
-        self.waiting.extend(flows);
+        self.missing_outcomes
+            .extend(previously_running.into_values());
+        self.pending.extend(flows);
     }
 }
 
-/// How a flow has ended, as far as the node knows and tells this user.
-async fn end_of(client: Client, flow: FlowStatus) -> Result<FlowStatus, ClientError> {
+/// Queries the outcome of a finished flow. Returns the state [`FlowState::Gone`] if the node no
+/// longer has it or this user may not see it.
+async fn query_outcome(client: Client, flow: FlowStatus) -> Result<FlowStatus, ClientError> {
     loop {
-        let error = match client.flow_in_short(flow.flow_id.clone()).await {
-            Ok(end) => return Ok(end),
+        let error = match client.flow_summary(flow.flow_id.clone()).await {
+            Ok(outcome) => return Ok(outcome),
             Err(error) => error,
         };
         match error.code() {
@@ -289,19 +320,19 @@ async fn end_of(client: Client, flow: FlowStatus) -> Result<FlowStatus, ClientEr
                 let state = FlowState::Gone;
                 return Ok(FlowStatus { state, ..flow });
             }
-            // To ask again does no harm.
+            // The query is idempotent, so retry it.
             Some(ErrorCode::TimedOut) => {}
-            _ if error.retryable() => {}
+            _ if error.is_retryable() => {}
             _ => return Err(error),
         }
     }
 }
 
-/// The network map of a node and its changes. See [`Client::watch_network_map`].
+/// A stream of changes to a node's network map, created by [`Client::watch_network_map`].
 pub struct NetworkMapWatcher {
-    feed: Feed<(), proto::NetworkMap>,
+    feed: ResumableStream<(), proto::NetworkMap>,
     known: BTreeMap<X500Name, NodeInfo>,
-    waiting: VecDeque<NetworkMapChange>,
+    pending: VecDeque<NetworkMapChange>,
 }
 
 impl std::fmt::Debug for NetworkMapWatcher {
@@ -312,82 +343,85 @@ impl std::fmt::Debug for NetworkMapWatcher {
 
 impl NetworkMapWatcher {
     pub(super) async fn open(client: Client) -> Result<Self, ClientError> {
-        let begin: Begin<_, _> =
+        let open_stream: OpenStream<_, _> =
             |mut stub, ()| Box::pin(async move { stub.watch_network_map(proto::Empty {}).await });
         Ok(Self {
-            feed: Feed::open(client, Method::NetworkMapFeed, begin, ()).await?,
+            feed: ResumableStream::open(client, Method::NetworkMapFeed, open_stream, ()).await?,
             known: BTreeMap::new(),
-            waiting: VecDeque::new(),
+            pending: VecDeque::new(),
         })
     }
 
-    /// The next change: first an addition for every node that there is, then what happens. After a
-    /// reconnection it goes on with what is different now. Dropping the call halfway loses nothing.
+    /// Waits for the next change to the network map. Every existing node is first reported as
+    /// added. After a reconnection, the differences from the last known map are reported.
+    /// Cancellation-safe.
     pub async fn next(&mut self) -> Result<NetworkMapChange, ClientError> {
         loop {
-            if let Some(change) = self.waiting.pop_front() {
+            if let Some(change) = self.pending.pop_front() {
                 return Ok(change);
             }
-            let message = self.feed.message(()).await?;
-            let nodes = self.feed.read(message)?;
-            self.compare(nodes);
+            let message = self.feed.next_message(()).await?;
+            let nodes = self.feed.decode_message(message)?;
+            self.diff_and_update(nodes);
         }
     }
 
-    /// Finds out what is different in a map from what is known.
-    fn compare(&mut self, nodes: Vec<NodeInfo>) {
-        let mut former = std::mem::take(&mut self.known);
+    /// Queues the differences between `nodes` and the last known map, and stores `nodes` as the
+    /// known map.
+    fn diff_and_update(&mut self, nodes: Vec<NodeInfo>) {
+        let mut previous = std::mem::take(&mut self.known);
         for node in nodes {
             let Some(identity) = node.legal_identities.first() else {
                 continue;
             };
             let name = identity.party.name.clone();
-            match former.remove(&name) {
+            match previous.remove(&name) {
                 Some(previous_node) if previous_node == node => {}
-                Some(previous_node) => self.waiting.push_back(NetworkMapChange::Modified {
+                Some(previous_node) => self.pending.push_back(NetworkMapChange::Modified {
                     node: node.clone(),
                     previous_node,
                 }),
                 None => self
-                    .waiting
+                    .pending
                     .push_back(NetworkMapChange::Added { node: node.clone() }),
             }
             self.known.insert(name, node);
         }
-        let removed = former.into_values();
-        self.waiting
+        let removed = previous.into_values();
+        self.pending
             .extend(removed.map(|node| NetworkMapChange::Removed { node }));
     }
 }
 
-async fn pause(pause: &mut Duration) {
-    sleep(jittered(*pause)).await;
-    *pause = (*pause * 2).min(RETRY_PAUSE_MAX);
+async fn back_off(delay: &mut Duration) {
+    sleep(with_jitter(*delay)).await;
+    *delay = (*delay * 2).min(MAX_RETRY_DELAY);
 }
 
-/// A connection, however long it takes, unless the node refuses this client.
-async fn connected(client: &Client, method: Method) -> Result<Stub, ClientError> {
+/// Waits indefinitely for a connection. Fails only if the node rejects this client.
+async fn wait_until_connected(client: &Client, method: Method) -> Result<Stub, ClientError> {
     loop {
-        match client.link_up(&client.call_of(method)).await {
+        match client.wait_for_connection(&client.call_spec(method)).await {
             Err(ClientError::Unreachable { .. }) => {}
             other => return other,
         }
     }
 }
 
-/// Whether a stream's end is a refusal for good; a passing one is not an error.
-fn refusal(client: &Client, method: Method, status: &Status) -> Result<(), ClientError> {
-    match Failure::of(status) {
-        Failure::Answered(error) if !error.retryable => Err(ClientError::Refused {
+/// Returns an error if `status` is a permanent rejection, and `Ok` if the stream should be
+/// reopened.
+fn check_stream_error(client: &Client, method: Method, status: &Status) -> Result<(), ClientError> {
+    match AttemptError::from_status(status) {
+        AttemptError::Rejected(error) if !error.retryable => Err(ClientError::Rejected {
             method: method.name(),
             error,
         }),
-        Failure::Answered(error) => {
+        AttemptError::Rejected(error) => {
             if error.code == ErrorCode::NotReady {
-                client.inner.move_on.notify_one();
+                client.inner.switch_address.notify_one();
             }
             Ok(())
         }
-        Failure::Lost(_) => Ok(()),
+        AttemptError::ResponseLost(_) => Ok(()),
     }
 }

@@ -1,45 +1,46 @@
-//! Who certifies the nodes of a network: the development authority, or one of the network's own.
+//! Selects the CA that certifies the nodes of a network: the development CA or a private CA.
 //!
-//! The network's own is made when a node wants to run for real, and kept with its private keys in the bootstrapper's
-//! folder: without it no node can be added later, and whoever has it can admit anybody.
+//! A private CA is created if any node has `devMode = false`. It is stored with its private keys in
+//! the bootstrapper's directory. No node can be added later without it, and anyone who has it can
+//! admit any node.
 
 use std::path::{Path, PathBuf};
 
 use quorate_identity::{Certificate, CertificateAuthority, KeyStoreError, UnixTime, X500Name};
 use quorate_runtime::{Entropy, Secret};
 
-use super::plan::Plan;
+use super::plan::NetworkPlan;
 use super::{BootstrapError, IDENTITY_SCHEME};
 use crate::network_map::files::{SECRET_MODE, write};
 
-/// The private keys of a network's own authority.
-const AUTHORITY_FILE: &str = "authority.json";
+/// The name of the file that holds the keys of a network's private CA.
+const CA_FILE: &str = "authority.json";
 
-/// The password of [`AUTHORITY_FILE`].
+/// The name of the file that holds the password of [`CA_FILE`].
 const PASSWORD_FILE: &str = "authority.password";
 
-/// The authority of this run.
-pub(super) struct Authority {
-    authority: CertificateAuthority,
-    kind: Kind,
+/// The CA that this bootstrapper run uses.
+pub(super) struct NetworkCa {
+    ca: CertificateAuthority,
+    kind: CaKind,
 }
 
-enum Kind {
+enum CaKind {
     Development,
-    Own {
+    Private {
         file: PathBuf,
-        /// For an authority that was made just now, and is not yet in its file.
-        unsaved: Option<Secret>,
+        /// The password of a newly generated CA that has not been saved yet.
+        unsaved_password: Option<Secret>,
     },
 }
 
-impl Authority {
-    /// The authority that certified the nodes so far; for a new network, development's if all nodes are of development.
-    /// Writes nothing.
-    pub(super) fn choose<'a>(
-        plan: &Plan,
+impl NetworkCa {
+    /// Returns the CA that certified the existing nodes. A new network gets the development CA if
+    /// all nodes are in development mode, and a private CA otherwise. Writes nothing.
+    pub(super) fn select<'a>(
+        plan: &NetworkPlan,
         mut roots: impl Iterator<Item = (&'a X500Name, &'a Certificate)>,
-        work: &Path,
+        work_dir: &Path,
         now: UnixTime,
         entropy: &Entropy,
     ) -> Result<Self, BootstrapError> {
@@ -54,111 +55,111 @@ impl Authority {
                 second_root: other.subject().clone(),
             });
         }
-        let file = work.join(AUTHORITY_FILE);
-        let for_real = plan.nodes.iter().find(|node| !node.configuration.dev_mode);
+        let file = work_dir.join(CA_FILE);
+        let production_node = plan.nodes.iter().find(|node| !node.configuration.dev_mode);
         let development = match first {
             Some((_, root)) => CertificateAuthority::is_development_root(root),
-            None => for_real.is_none() && matches!(file.try_exists(), Ok(false)),
+            None => production_node.is_none() && matches!(file.try_exists(), Ok(false)),
         };
         if development {
-            if let Some(node) = for_real {
+            if let Some(node) = production_node {
                 return Err(BootstrapError::DevelopmentNetwork {
                     node: node.name().clone(),
                 });
             }
             return Ok(Self {
-                authority: CertificateAuthority::development(),
-                kind: Kind::Development,
+                ca: CertificateAuthority::development(),
+                kind: CaKind::Development,
             });
         }
-        match (load(work, &file)?, first) {
-            (Some(authority), None) => Ok(Self::own(authority, file)),
-            (Some(authority), Some((_, root))) if authority.root() == root => {
-                Ok(Self::own(authority, file))
-            }
-            (_, Some((_, root))) => Err(BootstrapError::AuthorityMissing {
+        match (load(work_dir, &file)?, first) {
+            (Some(ca), None) => Ok(Self::from_file(ca, file)),
+            (Some(ca), Some((_, root))) if ca.root() == root => Ok(Self::from_file(ca, file)),
+            (_, Some((_, root))) => Err(BootstrapError::CaMissing {
                 path: file,
                 root: root.subject().clone(),
             }),
             (None, None) => {
-                // A name of its own, so that errors can tell two networks apart.
+                // Use a unique name, so that error messages can distinguish networks.
                 let id = hex::encode(entropy.bytes::<4>());
                 let name = X500Name::new(&format!("Bootstrapped Network {id}"), "London", "GB")
-                    .expect("letters, digits and spaces make an organisation");
-                let authority = CertificateAuthority::generate(&name, IDENTITY_SCHEME, now)?;
+                    .expect("letters, digits and spaces are valid in an organisation name");
+                let ca = CertificateAuthority::generate(&name, IDENTITY_SCHEME, now)?;
                 let password = Secret::new(hex::encode(entropy.bytes::<32>()));
                 Ok(Self {
-                    authority,
-                    kind: Kind::Own {
+                    ca,
+                    kind: CaKind::Private {
                         file,
-                        unsaved: Some(password),
+                        unsaved_password: Some(password),
                     },
                 })
             }
         }
     }
 
-    fn own(authority: CertificateAuthority, file: PathBuf) -> Self {
+    fn from_file(ca: CertificateAuthority, file: PathBuf) -> Self {
         Self {
-            authority,
-            kind: Kind::Own {
+            ca,
+            kind: CaKind::Private {
                 file,
-                unsaved: None,
+                unsaved_password: None,
             },
         }
     }
 
-    /// Makes a new authority durable; must come before it certifies anything that is kept.
+    /// Saves a newly generated CA to disk. Must be called before any certificate that the CA issues
+    /// is stored.
     pub(super) fn save(&self) -> Result<(), BootstrapError> {
-        let Kind::Own {
+        let CaKind::Private {
             file,
-            unsaved: Some(password),
+            unsaved_password: Some(password),
         } = &self.kind
         else {
             return Ok(());
         };
         let password_file = file.with_file_name(PASSWORD_FILE);
         write(&password_file, password.expose().as_bytes(), SECRET_MODE)
-            .map_err(BootstrapError::io(&password_file, "written"))?;
-        self.authority
+            .map_err(BootstrapError::io(&password_file, "write"))?;
+        self.ca
             .save(file, password.expose())
-            .map_err(|source| BootstrapError::AuthorityFile {
+            .map_err(|source| BootstrapError::CaFile {
                 path: file.clone(),
                 source: Box::new(source),
             })
     }
 
-    pub(super) fn certifies(&self) -> &CertificateAuthority {
-        &self.authority
+    pub(super) fn certificate_authority(&self) -> &CertificateAuthority {
+        &self.ca
     }
 
     pub(super) fn root(&self) -> &Certificate {
-        self.authority.root()
+        self.ca.root()
     }
 
     pub(super) fn is_development(&self) -> bool {
-        matches!(self.kind, Kind::Development)
+        matches!(self.kind, CaKind::Development)
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
         match &self.kind {
-            Kind::Development => vec![
-                "the nodes have INSECURE DEVELOPMENT KEYS: everybody can issue certificates of the development root. \
-                 For a network of its own, set devMode = false and passwords in the configurations, and bootstrap in a \
-                 new folder"
+            CaKind::Development => vec![
+                "the nodes have INSECURE DEVELOPMENT KEYS: anyone can issue certificates \
+                 under the development root; for a private network, set devMode = false and \
+                 passwords in the configurations, and bootstrap in a new directory"
                     .to_owned(),
             ],
-            Kind::Own { file, .. } => vec![format!(
-                "{} holds the private keys of this network's authority, with its password beside it: whoever has them \
-                 can admit nodes under any name. Keep that folder offline; it is needed only to run the bootstrapper again",
+            CaKind::Private { file, .. } => vec![format!(
+                "{} holds the private keys of this network's CA, and its password is stored \
+                 next to it; anyone who has both can admit nodes under any name. Keep that \
+                 directory offline: it is needed only to run the bootstrapper again",
                 file.display()
             )],
         }
     }
 }
 
-fn load(work: &Path, file: &Path) -> Result<Option<CertificateAuthority>, BootstrapError> {
-    let password_file = work.join(PASSWORD_FILE);
+fn load(work_dir: &Path, file: &Path) -> Result<Option<CertificateAuthority>, BootstrapError> {
+    let password_file = work_dir.join(PASSWORD_FILE);
     if matches!(file.try_exists(), Ok(false)) {
         return Ok(None);
     }
@@ -166,9 +167,9 @@ fn load(work: &Path, file: &Path) -> Result<Option<CertificateAuthority>, Bootst
         .map_err(BootstrapError::io(&password_file, "read"))?;
     let password = Secret::new(password.trim());
     match CertificateAuthority::load(file, password.expose()) {
-        Ok(authority) => Ok(Some(authority)),
+        Ok(ca) => Ok(Some(ca)),
         Err(KeyStoreError::Missing { .. }) => Ok(None),
-        Err(source) => Err(BootstrapError::AuthorityFile {
+        Err(source) => Err(BootstrapError::CaFile {
             path: file.to_owned(),
             source: Box::new(source),
         }),

@@ -1,4 +1,4 @@
-//! What keeps a network from being made.
+//! Errors of the network bootstrapper.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,280 +9,292 @@ use quorate_ledger::network::NetworkError;
 
 use super::plan::{CONFIGURATION_SUFFIX, MAX_NODES};
 use crate::config::{ConfigurationError, FILE_NAME};
-use crate::network_map::{NetworkFileError, OwnInfoError};
+use crate::network_map::{LocalNodeInfoError, NetworkFileError};
 use crate::node_keys::NodeKeysError;
 
-/// Why no network was made.
+/// An error that prevents the bootstrapper from creating or updating a network.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BootstrapError {
-    /// There is nothing to work on.
+    /// The directory contains no node configurations.
     #[error(
-        "{} holds neither files named *{CONFIGURATION_SUFFIX} nor node directories with a {FILE_NAME}; \
-         put one *{CONFIGURATION_SUFFIX} file for each node there",
+        "{} contains neither *{CONFIGURATION_SUFFIX} files nor node directories with a \
+         {FILE_NAME}; add one *{CONFIGURATION_SUFFIX} file for each node",
         .directory.display()
     )]
-    NothingToDo {
-        /// The folder.
+    NoConfigurations {
+        /// The directory that was searched for configurations.
         directory: PathBuf,
     },
-    /// More nodes than are handled.
-    #[error("{} holds {count} configurations, at most {MAX_NODES} are handled", .directory.display())]
+    /// The directory contains more node configurations than the bootstrapper supports.
+    #[error("{} contains {count} configurations, but the limit is {MAX_NODES}", .directory.display())]
     TooManyNodes {
-        /// The folder.
+        /// The directory that was searched for configurations.
         directory: PathBuf,
-        /// How many.
+        /// The number of configurations found.
         count: usize,
     },
-    /// Another bootstrapper is at work.
-    #[error("another bootstrapper works in {}; wait until it has finished", .directory.display())]
+    /// Another bootstrapper is running in the same directory.
+    #[error("another bootstrapper is running in {}; wait until it has finished", .directory.display())]
     Busy {
-        /// The folder.
+        /// The locked network directory.
         directory: PathBuf,
     },
-    /// A configuration cannot be read.
-    #[error("the configuration {} cannot be used", .path.display())]
+    /// A node configuration is unreadable or invalid.
+    #[error("cannot load the configuration {}", .path.display())]
     Configuration {
-        /// Which file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// What is wrong, with lines.
+        /// The problems in the file, with line numbers.
         source: ConfigurationError,
     },
-    /// Two configurations of one node.
-    #[error("{} and {} have the same myLegalName, {name}; every node needs a name of its own", .first.display(), .second.display())]
-    SameName {
-        /// The name.
+    /// Two configurations have the same legal name.
+    #[error("{} and {} have the same myLegalName, {name}; every node needs a unique name", .first.display(), .second.display())]
+    DuplicateName {
+        /// The duplicate legal name.
         name: X500Name,
-        /// One configuration.
+        /// The path of the first configuration.
         first: PathBuf,
-        /// The other.
+        /// The path of the second configuration.
         second: PathBuf,
     },
-    /// Two nodes for one directory.
+    /// Two nodes would use the same base directory.
     #[error(
-        "{first} lives in {}, after which the configuration of {second} is named; give that file another name before \
-         {CONFIGURATION_SUFFIX}",
+        "{first} already uses the directory {}, which the configuration file of {second} is \
+         also named after; give that file another name before {CONFIGURATION_SUFFIX}",
         .directory.display()
     )]
-    SameDirectory {
-        /// The directory.
+    DuplicateDirectory {
+        /// The base directory that both nodes would use.
         directory: PathBuf,
-        /// The node that has it.
+        /// The node that already uses the directory.
         first: X500Name,
-        /// The other.
+        /// The node whose configuration file is named after the directory.
         second: X500Name,
     },
-    /// Two nodes on one port.
+    /// Two nodes use the same host and port.
     #[error(
-        "{first} ({first_option}) and {second} ({second_option}) both want {address}; change the port of one of them"
+        "{first} ({first_option}) and {second} ({second_option}) both use {address}; change \
+         the port of one of them"
     )]
-    PortClash {
-        /// Host and port.
+    PortConflict {
+        /// The conflicting host and port.
         address: String,
-        /// One node.
+        /// The first node that uses the address.
         first: X500Name,
-        /// Its configuration key.
+        /// The configuration key that sets the first node's address.
         first_option: &'static str,
-        /// The other node.
+        /// The second node that uses the address.
         second: X500Name,
-        /// Its configuration key.
+        /// The configuration key that sets the second node's address.
         second_option: &'static str,
     },
-    /// Members of one notary service that differ.
+    /// Two workers of one notary service disagree on whether the notary is validating.
     #[error(
-        "{first} and {second} provide the notary service {service}, but only one of them is validating; make them agree"
+        "{first} and {second} provide the notary service {service}, but only one of them is \
+         validating; set notary.validating to the same value on both"
     )]
-    NotaryKinds {
-        /// The service.
+    NotaryValidationMismatch {
+        /// The name of the notary service.
         service: X500Name,
-        /// One node.
+        /// The name of the first worker.
         first: X500Name,
-        /// The other.
+        /// The name of the second worker.
         second: X500Name,
     },
-    /// Members of one notary service without a database in common.
+    /// Two workers of one notary service do not share a database.
     #[error(
-        "{first} and {second} provide the notary service {service}, but do not share a database: each would let a state be \
-         spent that the other knows as spent; give both the same notary.jpa.dataSourceProperties"
+        "{first} and {second} provide the notary service {service}, but do not share a \
+         database, which would allow double spends; give both the same \
+         notary.jpa.dataSourceProperties"
     )]
-    NotaryDatabases {
-        /// The service.
+    NotaryDatabaseNotShared {
+        /// The name of the notary service.
         service: X500Name,
-        /// One node.
+        /// The name of the first worker.
         first: X500Name,
-        /// The other.
+        /// The name of the second worker.
         second: X500Name,
     },
-    /// A notary service with a node's name.
+    /// A notary service has the same legal name as a node.
     #[error(
-        "the notary service of {provider} is named like the node {service}; give it a serviceLegalName of its own"
+        "the notary service of {provider} is named like the node {service}; give the service \
+         a unique serviceLegalName"
     )]
     ServiceNamedLikeNode {
-        /// The service.
+        /// The name that the notary service shares with a node.
         service: X500Name,
-        /// Who provides it.
+        /// The node that provides the service.
         provider: X500Name,
     },
-    /// Members of one notary service with different keys.
+    /// Two workers of one notary service hold different service keys.
     #[error(
-        "{first} and {second} hold different keys of the notary service {service}. One of them has signed nothing yet: \
-         move its certificates folder away, so that it gets new keys with the service's"
+        "{first} and {second} hold different keys for the notary service {service}; move \
+         away the certificates directory of the node that has not signed anything yet, so \
+         that it gets new keys and the other node's service key"
     )]
-    ServiceKeys {
-        /// The service.
+    ServiceKeyMismatch {
+        /// The name of the notary service.
         service: X500Name,
-        /// One node.
+        /// The name of the first worker.
         first: X500Name,
-        /// The other.
+        /// The name of the second worker.
         second: X500Name,
     },
-    /// A node that has worked has no keys.
+    /// A node has a database from an earlier run, but its keys are missing.
     #[error(
-        "there are no keys of {node} in {}, but its database {} is there, and belongs to the identity that it had. Put the \
-         certificates folder back, from another machine of the node or from a backup. To begin anew, and leave everything \
-         that the former identity owns, move the database away as well",
+        "the keys of {node} are missing from {}, but its database {} exists and belongs to \
+         its old identity; restore the certificates directory from another instance of the \
+         node or from a backup. To start with a new identity and abandon everything the old \
+         one owns, move the database away as well",
         .directory.display(), .database.display()
     )]
     IdentityLost {
-        /// The node.
+        /// The legal name of the node whose keys are missing.
         node: X500Name,
-        /// The certificates folder.
+        /// The node's certificates directory.
         directory: PathBuf,
-        /// The database.
+        /// The path of the node's database file.
         database: PathBuf,
     },
-    /// A party that the network knows has no keys.
+    /// A node's keys are missing, but the network already has a node info for it.
     #[error(
-        "there are no keys of {node} in {}, but the network knows it already, by {}. Put the certificates folder back, from \
-         another machine of the node or from a backup. To begin anew, and leave everything that the former identity owns, \
-         delete all files of that name in the folder of the network",
+        "the keys of {node} are missing from {}, but the network already knows the node from \
+         {}; restore the certificates directory from another instance of the node or from a \
+         backup. To start with a new identity and abandon everything the old one owns, delete \
+         all files of that name in the network directory",
         .directory.display(), .info.display()
     )]
-    IdentityKnown {
-        /// The node.
+    IdentityAlreadyPublished {
+        /// The legal name of the node whose keys are missing.
         node: X500Name,
-        /// The certificates folder.
+        /// The node's certificates directory.
         directory: PathBuf,
-        /// The node info of its former identity.
+        /// The path of the node info file of the old identity.
         info: PathBuf,
     },
-    /// A notary of the network would get another key.
+    /// The key of a notary listed in the network parameters is missing.
     #[error(
-        "{notary} is a notary of this network with the key {key}, which is not in {}: under another key nobody could move \
-         the states that it guards. Put the certificates folder back, from another machine of the notary or from a backup. \
-         A new notary needs another name, a new network another folder",
+        "{notary} is a notary of this network with the key {key}, which is missing from {}, \
+         and its states cannot be spent with any other key; restore the certificates \
+         directory from another instance of the notary or from a backup. A new notary needs \
+         another name, and a new network needs another directory",
         .directory.display()
     )]
-    NotaryLost {
-        /// The notary.
+    NotaryKeyLost {
+        /// The legal name of the notary.
         notary: X500Name,
-        /// The short form of its key.
+        /// The short form of the notary's public key.
         key: String,
-        /// The certificates folder.
+        /// The certificates directory that should hold the key.
         directory: PathBuf,
     },
-    /// Two nodes with one key in a hardware security module.
+    /// Two nodes use the same identity key in an HSM.
     #[error(
-        "{first} and {second} have the same identity key in a hardware security module; give each node aliases of its own: \
+        "{first} and {second} use the same identity key in an HSM; give each node its own \
          identityKeyAlias, clientCaKeyAlias and tlsKeyAlias in enterpriseConfiguration"
     )]
     SharedKey {
-        /// One node.
+        /// The first node that uses the key.
         first: X500Name,
-        /// The other.
+        /// The second node that uses the key.
         second: X500Name,
     },
-    /// The keys of a node.
-    #[error("the keys of the node in {} cannot be used", .directory.display())]
+    /// A node's keys cannot be loaded, validated or generated.
+    #[error("cannot use the keys of the node in {}", .directory.display())]
     Keys {
-        /// The node's directory.
+        /// The node's base directory.
         directory: PathBuf,
-        /// The reason.
+        /// The underlying key error.
         source: Box<NodeKeysError>,
     },
-    /// Nodes of different networks.
+    /// Two nodes trust different root certificates, so they belong to different networks.
     #[error(
-        "{first} trusts the root {first_root}, {second} trusts {second_root}: they are of different networks. \
-         Remove one of the two from this folder, or move its certificates folder away so that it gets new keys"
+        "{first} trusts the root {first_root} and {second} trusts {second_root}, so they \
+         belong to different networks; remove one of them from this directory, or move its \
+         certificates directory away so that it gets new keys"
     )]
     DifferentRoots {
-        /// One node.
+        /// The legal name of the first node.
         first: X500Name,
-        /// Its root.
+        /// The subject of the first node's root certificate.
         first_root: X500Name,
-        /// The other node.
+        /// The legal name of the second node.
         second: X500Name,
-        /// Its root.
+        /// The subject of the second node's root certificate.
         second_root: X500Name,
     },
-    /// The authority that certified the nodes is not there.
+    /// The CA that certified the existing nodes is missing.
     #[error(
-        "the nodes here trust the root {root}, whose authority is not in {}; \
-         put the authority's folder back, or bootstrap in the folder where the network was made",
+        "the nodes trust the root {root}, but its CA is not in {}; restore the CA's \
+         directory, or bootstrap in the directory where the network was created",
         .path.display()
     )]
-    AuthorityMissing {
-        /// Where it should be.
+    CaMissing {
+        /// The path where the CA file was expected.
         path: PathBuf,
-        /// The root.
+        /// The subject of the root certificate that the nodes trust.
         root: X500Name,
     },
-    /// The authority cannot be read or written.
-    #[error("the authority of the network, {}, is not available", .path.display())]
-    AuthorityFile {
-        /// The file.
+    /// The CA file cannot be read or written.
+    #[error("cannot access the network's CA file {}", .path.display())]
+    CaFile {
+        /// The path of the CA file.
         path: PathBuf,
-        /// The reason.
+        /// The underlying key store error.
         source: Box<KeyStoreError>,
     },
-    /// No authority could be made, or it does not certify.
-    #[error("the authority of the network issues no certificates")]
-    Authority(#[from] IssueError),
-    /// A node of development keys that wants to run for real.
+    /// The CA cannot be generated, or cannot issue a certificate.
+    #[error("the network's CA cannot issue certificates")]
+    Issuance(#[from] IssueError),
+    /// A node has `devMode = false` in a network that uses development keys.
     #[error(
-        "{node} has devMode = false, but this network was made with the INSECURE development root; set devMode = true, \
-         or bootstrap a new network in another folder"
+        "{node} has devMode = false, but this network was created with the INSECURE \
+         development root; set devMode = true, or bootstrap a new network in another \
+         directory"
     )]
     DevelopmentNetwork {
-        /// The node.
+        /// The legal name of the node with `devMode = false`.
         node: X500Name,
     },
-    /// The options lead to impossible network parameters.
-    #[error("no network parameters can be made; check the options")]
+    /// The options produce invalid network parameters.
+    #[error("cannot create the network parameters; check the options")]
     Parameters(#[source] Box<NetworkError>),
-    /// Nobody could accept them any more.
+    /// The deadline of the proposed parameter update is in the past.
     #[error(
-        "new network parameters cannot be proposed until {deadline}, for that has passed; give operators some days"
+        "cannot propose new network parameters: the deadline {deadline} has passed; allow \
+         operators a few days to accept them"
     )]
     DeadlinePassed {
-        /// The deadline.
+        /// The requested update deadline.
         deadline: Timestamp,
     },
-    /// The network asks for a newer program.
-    #[error("the network parameters of this network cannot be handled by this program")]
+    /// The existing network parameters require a newer platform version.
+    #[error("the network parameters require a newer version of quorate")]
     ParametersTooNew(#[source] Box<NetworkFileError>),
-    /// A node info could not be made.
-    #[error("the node in {} cannot introduce itself", .directory.display())]
+    /// A node info cannot be generated.
+    #[error("cannot generate the node info of the node in {}", .directory.display())]
     NodeInfo {
-        /// The node's directory.
+        /// The node's base directory.
         directory: PathBuf,
-        /// The reason.
-        source: Box<OwnInfoError>,
+        /// The underlying signing or I/O error.
+        source: Box<LocalNodeInfoError>,
     },
-    /// The file system refuses.
-    #[error("{} cannot be {action}; check owner and permissions", .path.display())]
+    /// A file system operation failed.
+    #[error("cannot {action} {}; check its owner and permissions", .path.display())]
     Io {
-        /// Which file or directory.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// `read`, `written` or `moved`.
+        /// The operation that failed: `read`, `write` or `move`.
         action: &'static str,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
 impl BootstrapError {
-    /// For `map_err`: what was to be done with which file.
+    /// Returns a closure for `map_err` that wraps an I/O error with the path and the failed
+    /// operation.
     pub(super) fn io(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io {

@@ -1,4 +1,4 @@
-//! The network parameters: those that the nodes have, and those that they shall have.
+//! Reads the network parameters that the nodes already have and computes the new ones.
 
 use std::collections::BTreeSet;
 
@@ -8,39 +8,40 @@ use quorate_ledger::network::{
     SignedParametersUpdate,
 };
 use quorate_ledger::{PLATFORM_VERSION, Timestamp};
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 
-use super::authority::Authority;
-use super::plan::Plan;
+use super::authority::NetworkCa;
+use super::plan::NetworkPlan;
 use super::report::ParametersChange;
 use super::{BootstrapError, BootstrapOptions, ProposalOptions};
-use crate::network_map::files::{read_parameters, read_update};
+use crate::network_map::files::{read_parameters, read_proposal};
 use crate::network_map::{
-    NETWORK_PARAMETERS_FILE, NetworkFileError, PARAMETERS_UPDATE_FILE, Proposal,
+    NETWORK_PARAMETERS_FILE, NetworkFileError, PARAMETERS_UPDATE_FILE, ParametersProposal,
 };
 
-/// The network parameters that the nodes have.
+/// The network parameters found in the node directories.
 pub(super) struct ExistingParameters {
     newest: Option<(SignedNetworkParameters, NetworkParameters)>,
-    /// Nodes have different ones of the newest epoch; only a further epoch unites them.
-    divided: bool,
-    /// What is proposed to them, and waits for its deadline.
-    proposed: Option<Proposal>,
+    /// Whether nodes hold different parameters for the newest epoch. Only a new epoch can resolve
+    /// that.
+    diverged: bool,
+    /// The pending proposal, whose deadline has not passed yet.
+    proposed: Option<ParametersProposal>,
 }
 
 impl ExistingParameters {
     pub(super) fn read(
-        plan: &Plan,
-        authority: &Authority,
+        plan: &NetworkPlan,
+        ca: &NetworkCa,
         now: UnixTime,
         warnings: &mut Vec<String>,
     ) -> Result<Self, BootstrapError> {
         let mut newest: Option<(SignedNetworkParameters, NetworkParameters)> = None;
-        let mut divided = false;
-        let mut proposed: Option<Proposal> = None;
+        let mut diverged = false;
+        let mut proposed: Option<ParametersProposal> = None;
         for node in &plan.nodes {
             let path = node.directory.join(PARAMETERS_UPDATE_FILE);
-            if let Ok(found) = read_update(&path, authority.root(), now)
+            if let Ok(found) = read_proposal(&path, ca.root(), now)
                 && proposed
                     .as_ref()
                     .is_none_or(|known| found.parameters.epoch > known.parameters.epoch)
@@ -51,51 +52,56 @@ impl ExistingParameters {
             if matches!(path.try_exists(), Ok(false)) {
                 continue;
             }
-            match read_parameters(&path, authority.root(), now) {
+            match read_parameters(&path, ca.root(), now) {
                 Ok((signed, parameters)) => {
                     let (epoch, hash) = (parameters.epoch, signed.hash());
                     let known = newest.as_ref().map(|(s, p)| (p.epoch, s.hash()));
                     match known {
-                        Some((known, other)) if known == epoch => divided |= other != hash,
+                        Some((known, other)) if known == epoch => diverged |= other != hash,
                         Some((known, _)) if known > epoch => {}
                         _ => {
-                            divided = false;
+                            diverged = false;
                             newest = Some((signed, parameters));
                         }
                     }
                 }
                 Err(
-                    error @ NetworkFileError::Refused {
+                    error @ NetworkFileError::Rejected {
                         source: NetworkError::PlatformVersion { .. },
                         ..
                     },
                 ) => return Err(BootstrapError::ParametersTooNew(Box::new(error))),
-                Err(error) => warnings.push(format!("{}; it is replaced", chain(&error))),
+                Err(error) => warnings.push(format!(
+                    "{}; the file will be replaced",
+                    error_chain(&error)
+                )),
             }
         }
         let epoch = newest.as_ref().map_or(0, |(_, newest)| newest.epoch);
         proposed = proposed.filter(|proposal| proposal.parameters.epoch > epoch);
-        // Nodes have gone over to these by themselves.
-        if let Some(past) =
+        // Nodes that accepted a proposal have already switched to it once its deadline has passed.
+        if let Some(expired) =
             proposed.take_if(|proposal| now >= UnixTime::from(proposal.update.update_deadline))
         {
             warnings.push(format!(
-                "the network parameters of epoch {}, proposed until {}, are in force now, also for nodes here that have not \
-                 accepted them",
-                past.parameters.epoch, past.update.update_deadline
+                "the network parameters of epoch {}, proposed with the deadline {}, are now \
+                 in effect, including for nodes in this directory that have not accepted \
+                 them",
+                expired.parameters.epoch, expired.update.update_deadline
             ));
-            newest = Some((past.update.parameters, past.parameters));
-            divided = false;
+            newest = Some((expired.update.parameters, expired.parameters));
+            diverged = false;
         }
         Ok(Self {
             newest,
-            divided,
+            diverged,
             proposed,
         })
     }
 
-    /// What the parameters shall be: the old ones to the letter, or others of an epoch that was neither in force nor proposed.
-    pub(super) fn changed(
+    /// Returns the desired parameters. If nothing changes, these are the existing parameters.
+    /// Otherwise their epoch is higher than any current or proposed epoch.
+    pub(super) fn apply_options(
         &self,
         options: &BootstrapOptions,
         notaries: Vec<NotaryInfo>,
@@ -103,13 +109,14 @@ impl ExistingParameters {
     ) -> NetworkParameters {
         let mut parameters = match &self.newest {
             Some((_, newest)) => newest.clone(),
-            None => NetworkParameters::first(Vec::new(), now),
+            None => NetworkParameters::initial(Vec::new(), now),
         };
         parameters.notaries = notaries;
-        // Their signatures of the past stand in histories that others have yet to verify.
-        let before = self.notaries().iter().map(|notary| &notary.identity);
+        // Keep removed notaries as former notaries: their signatures appear in backchains that
+        // other nodes have yet to verify.
+        let previous = self.notaries().iter().map(|notary| &notary.identity);
         let mut former = std::mem::take(&mut parameters.former_notaries);
-        former.extend(before.cloned());
+        former.extend(previous.cloned());
         former.retain(|notary| {
             !parameters.is_notary(notary) && !options.distrusted_notaries.contains(&notary.name)
         });
@@ -129,7 +136,7 @@ impl ExistingParameters {
         if self
             .newest
             .as_ref()
-            .is_some_and(|(_, newest)| *newest != parameters || self.divided)
+            .is_some_and(|(_, newest)| *newest != parameters || self.diverged)
         {
             let proposed = self.proposed.as_ref().map_or(0, |p| p.parameters.epoch);
             parameters.epoch = parameters.epoch.max(proposed).saturating_add(1);
@@ -138,7 +145,7 @@ impl ExistingParameters {
         parameters
     }
 
-    /// The notaries that the network has.
+    /// Returns the notaries listed in the existing parameters.
     pub(super) fn notaries(&self) -> &[NotaryInfo] {
         match &self.newest {
             Some((_, newest)) => &newest.notaries,
@@ -146,25 +153,29 @@ impl ExistingParameters {
         }
     }
 
-    /// The notary of this name, as the network knows it.
+    /// Returns the identity that the existing parameters list for the notary `name`.
     pub(super) fn notary(&self, name: &X500Name) -> Option<&Party> {
         let mut notaries = self.notaries().iter().map(|notary| &notary.identity);
         notaries.find(|notary| notary.name == *name)
     }
 
-    /// Notaries that would be notaries no longer.
-    pub(super) fn losses(&self, wanted: &NetworkParameters) -> Vec<String> {
+    /// Returns a warning for each existing notary that `desired` no longer lists.
+    pub(super) fn removed_notary_warnings(&self, desired: &NetworkParameters) -> Vec<String> {
         self.notaries()
             .iter()
-            .filter(|notary| !wanted.is_notary(&notary.identity))
+            .filter(|notary| !desired.is_notary(&notary.identity))
             .map(|notary| {
-                let past = match wanted.is_or_was_notary(&notary.identity) {
-                    true => "what it has signed stays valid",
-                    false => "what it has signed is refused by all who do not have it yet",
+                let past_signatures = match desired.is_or_was_notary(&notary.identity) {
+                    true => "its past signatures remain valid",
+                    false => {
+                        "transactions that it signed are rejected by nodes that do not have \
+                         them yet"
+                    }
                 };
                 format!(
-                    "{} (key {}) is a notary of the network no longer, for no configuration here provides it: \
-                     states that it guards can be moved only after it is one again; {past}",
+                    "{} (key {}) is no longer a notary of the network, because no \
+                     configuration in this directory provides it; its states cannot be spent \
+                     until it is a notary again; {past_signatures}",
                     notary.identity,
                     notary.identity.owning_key.to_string_short()
                 )
@@ -172,65 +183,71 @@ impl ExistingParameters {
             .collect()
     }
 
-    /// Whom the operator distrusts without any effect.
-    pub(super) fn vain_distrust(
+    /// Returns a warning for each notary that the operator asked to distrust, where that has no
+    /// effect.
+    pub(super) fn ineffective_distrust_warnings(
         &self,
         options: &BootstrapOptions,
-        wanted: &NetworkParameters,
+        desired: &NetworkParameters,
     ) -> Vec<String> {
         let newest = self.newest.iter().map(|(_, newest)| newest);
-        // One that was replaced after its key was stolen has the name of its successor.
-        let gone: BTreeSet<&X500Name> = newest
+        // Compare identities, not names. A notary that was replaced after a key theft has the same
+        // name as its successor.
+        let distrusted_names: BTreeSet<&X500Name> = newest
             .flat_map(|newest| {
                 let present = newest.notaries.iter().map(|notary| &notary.identity);
                 present.chain(&newest.former_notaries)
             })
-            .filter(|notary| !wanted.is_or_was_notary(notary))
+            .filter(|notary| !desired.is_or_was_notary(notary))
             .map(|notary| &notary.name)
             .collect();
         let distrusted = options.distrusted_notaries.iter();
         distrusted
-            .filter(|name| !gone.contains(name))
+            .filter(|name| !distrusted_names.contains(name))
             .map(|name| {
                 format!(
-                    "to distrust {name} has no effect: the network trusts no notary of this name, or a configuration here \
-                     still provides it and has to be removed first"
+                    "distrusting {name} has no effect: either the network trusts no notary \
+                     of this name, or a configuration in this directory still provides it and \
+                     must be removed first"
                 )
             })
             .collect()
     }
 
-    /// The parameters to hand out: the old ones to the byte if they already say it, or if the new ones are only proposed.
-    /// The first of a network are in force at once: there is nobody who could accept them.
+    /// Returns the parameters to distribute.
+    ///
+    /// The existing signed parameters are reused unchanged if they equal `desired`, or if `desired`
+    /// is only being proposed. The first parameters of a network take effect immediately, because
+    /// no node exists yet to accept them.
     pub(super) fn finish(
         self,
-        wanted: NetworkParameters,
+        desired: NetworkParameters,
         options: Option<&ProposalOptions>,
-        authority: &Authority,
+        ca: &NetworkCa,
         warnings: &mut Vec<String>,
-    ) -> Result<FinishedParameters, BootstrapError> {
+    ) -> Result<FinalParameters, BootstrapError> {
         let Some((signed, newest)) = self.newest else {
-            return FinishedParameters::in_force(wanted, ParametersChange::Made, authority);
+            return FinalParameters::effective_now(desired, ParametersChange::Created, ca);
         };
-        let open = self.proposed;
+        let pending = self.proposed;
         let proposal = match options {
-            _ if newest == wanted => open,
-            Some(options) => match open {
-                Some(open) if says(&open, &wanted, options) => Some(open),
-                open => {
-                    warnings.extend(open.as_ref().map(withdrawn));
-                    Some(propose(wanted, options, authority)?)
+            _ if newest == desired => pending,
+            Some(options) => match pending {
+                Some(pending) if is_same_proposal(&pending, &desired, options) => Some(pending),
+                pending => {
+                    warnings.extend(pending.as_ref().map(withdrawal_warning));
+                    Some(propose(desired, options, ca)?)
                 }
             },
             None => {
-                warnings.extend(open.as_ref().map(withdrawn));
+                warnings.extend(pending.as_ref().map(withdrawal_warning));
                 let change = ParametersChange::Updated {
                     from_epoch: newest.epoch,
                 };
-                return FinishedParameters::in_force(wanted, change, authority);
+                return FinalParameters::effective_now(desired, change, ca);
             }
         };
-        Ok(FinishedParameters {
+        Ok(FinalParameters {
             signed,
             content: newest,
             change: match &proposal {
@@ -245,23 +262,23 @@ impl ExistingParameters {
     }
 }
 
-/// The parameters to hand out.
-pub(super) struct FinishedParameters {
+/// The network parameters to distribute to the nodes.
+pub(super) struct FinalParameters {
     pub(super) signed: SignedNetworkParameters,
     pub(super) content: NetworkParameters,
     pub(super) change: ParametersChange,
-    /// Those that wait for their deadline, for the nodes' operators to accept.
+    /// The pending proposal that node operators should accept before its deadline.
     pub(super) proposal: Option<SignedParametersUpdate>,
 }
 
-impl FinishedParameters {
-    fn in_force(
+impl FinalParameters {
+    fn effective_now(
         content: NetworkParameters,
         change: ParametersChange,
-        authority: &Authority,
+        ca: &NetworkCa,
     ) -> Result<Self, BootstrapError> {
         Ok(Self {
-            signed: sign(&content, authority)?,
+            signed: sign(&content, ca)?,
             content,
             change,
             proposal: None,
@@ -269,56 +286,65 @@ impl FinishedParameters {
     }
 }
 
-/// Whether this is already proposed, so that those who have accepted it need not do so again.
-fn says(open: &Proposal, wanted: &NetworkParameters, options: &ProposalOptions) -> bool {
-    let wanted = NetworkParameters {
-        epoch: open.parameters.epoch,
-        modified_time: open.parameters.modified_time,
-        ..wanted.clone()
+/// Returns whether the pending proposal already matches the requested one. If so, operators who
+/// have accepted it need not accept it again.
+fn is_same_proposal(
+    pending: &ParametersProposal,
+    desired: &NetworkParameters,
+    options: &ProposalOptions,
+) -> bool {
+    let desired = NetworkParameters {
+        epoch: pending.parameters.epoch,
+        modified_time: pending.parameters.modified_time,
+        ..desired.clone()
     };
-    open.parameters == wanted
-        && open.update.description == options.description
-        && open.update.update_deadline == options.update_deadline
+    pending.parameters == desired
+        && pending.update.description == options.description
+        && pending.update.update_deadline == options.update_deadline
 }
 
-fn withdrawn(open: &Proposal) -> String {
+fn withdrawal_warning(pending: &ParametersProposal) -> String {
     format!(
-        "the proposed network parameters of epoch {} ({:?}) are withdrawn, also where they were accepted; what they would \
-         have changed is changed only if the options of this call say so, too",
-        open.parameters.epoch, open.update.description
+        "the proposed network parameters of epoch {} ({:?}) are withdrawn, even on nodes \
+         that have accepted them; their changes apply only if the options of this run repeat \
+         them",
+        pending.parameters.epoch, pending.update.description
     )
 }
 
 fn propose(
-    wanted: NetworkParameters,
+    desired: NetworkParameters,
     options: &ProposalOptions,
-    authority: &Authority,
-) -> Result<Proposal, BootstrapError> {
+    ca: &NetworkCa,
+) -> Result<ParametersProposal, BootstrapError> {
     let update = ParametersUpdate {
-        parameters: sign(&wanted, authority)?,
+        parameters: sign(&desired, ca)?,
         description: options.description.clone(),
         update_deadline: options.update_deadline,
     };
-    let signed = SignedParametersUpdate::sign(&update, authority.certifies().network_map())
+    let signed = SignedParametersUpdate::sign(&update, ca.certificate_authority().network_map())
         .map_err(|error| BootstrapError::Parameters(Box::new(error)))?;
-    Ok(Proposal {
+    Ok(ParametersProposal {
         signed,
         update,
-        parameters: wanted,
+        parameters: desired,
     })
 }
 
-/// Signs parameters that this program can handle.
+/// Signs the network parameters. Fails if they require a newer platform version than this binary
+/// has.
 pub(super) fn sign(
     parameters: &NetworkParameters,
-    authority: &Authority,
+    ca: &NetworkCa,
 ) -> Result<SignedNetworkParameters, BootstrapError> {
-    let wanted = parameters.minimum_platform_version;
-    if wanted > PLATFORM_VERSION {
+    let required_version = parameters.minimum_platform_version;
+    if required_version > PLATFORM_VERSION {
         return Err(BootstrapError::Parameters(Box::new(
-            NetworkError::PlatformVersion { wanted },
+            NetworkError::PlatformVersion {
+                required: required_version,
+            },
         )));
     }
-    SignedNetworkParameters::sign(parameters, authority.certifies().network_map())
+    SignedNetworkParameters::sign(parameters, ca.certificate_authority().network_map())
         .map_err(|error| BootstrapError::Parameters(Box::new(error)))
 }

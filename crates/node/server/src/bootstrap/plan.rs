@@ -1,4 +1,4 @@
-//! Which nodes there are, and whether they can live together. Reads configurations, writes nothing.
+//! Finds the node configurations of a network and checks them for conflicts. Writes nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,29 +11,30 @@ use quorate_storage::DatabaseUrl;
 use super::{BootstrapError, BootstrapOptions};
 use crate::config::{FILE_NAME, NodeConfiguration};
 
-/// How the names of configurations end that wait for their directory. What is before it is the directory's name.
+/// The file name suffix of a configuration that has not been moved into a node directory yet. The
+/// rest of the file name becomes the directory name.
 pub const CONFIGURATION_SUFFIX: &str = "_node.conf";
 
-/// The most nodes that are handled at once.
+/// The maximum number of nodes in one bootstrapper run.
 pub const MAX_NODES: usize = 1_000;
 
-/// The nodes of a folder, checked against each other, in the order of their legal names.
-pub(super) struct Plan {
+/// The nodes found in the network directory, checked for conflicts and sorted by legal name.
+pub(super) struct NetworkPlan {
     pub(super) nodes: Vec<PlannedNode>,
 }
 
-/// One node that there shall be.
+/// A node that the bootstrapper will create or update.
 pub(super) struct PlannedNode {
     pub(super) configuration: NodeConfiguration,
     pub(super) directory: PathBuf,
-    pub(super) origin: Origin,
+    pub(super) origin: ConfigSource,
 }
 
-/// Where a node's configuration is.
-pub(super) enum Origin {
-    /// In the node's directory.
+/// The current location of a node's configuration.
+pub(super) enum ConfigSource {
+    /// The configuration is already in the node's directory.
     Directory,
-    /// In a `*_node.conf` file that shall be moved there.
+    /// The configuration is a `*_node.conf` file that will be moved into the node's directory.
     File(PathBuf),
 }
 
@@ -42,45 +43,46 @@ impl PlannedNode {
         &self.configuration.my_legal_name
     }
 
-    /// The name of the notary service that the node provides, if it is not the node's own.
-    pub(super) fn service(&self) -> Option<&X500Name> {
+    /// Returns the name of the node's notary service, if the service has a separate legal name.
+    pub(super) fn service_name(&self) -> Option<&X500Name> {
         let notary = self.configuration.notary.as_ref()?;
         notary.service_legal_name.as_ref()
     }
 
-    /// The node's database, if it is a file that is there.
+    /// Returns the path of the node's SQLite database, if that file exists and is not empty.
     pub(super) fn database_file(&self) -> Option<&Path> {
         let DatabaseUrl::Sqlite { path } = &self.configuration.database.url else {
             return None;
         };
-        let written = fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0);
-        written.then_some(path.as_path())
+        let has_data = fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0);
+        has_data.then_some(path.as_path())
     }
 
-    fn source(&self) -> PathBuf {
+    fn configuration_path(&self) -> PathBuf {
         match &self.origin {
-            Origin::Directory => self.directory.join(FILE_NAME),
-            Origin::File(path) => path.clone(),
+            ConfigSource::Directory => self.directory.join(FILE_NAME),
+            ConfigSource::File(path) => path.clone(),
         }
     }
 }
 
-/// The configurations of a folder: those that wait, and the node directories. Both in the order of their names.
-struct Sources {
-    /// Each with the directory that is named after it.
+/// The `*_node.conf` files and node directories found in the network directory, each sorted by
+/// name.
+struct ConfigSources {
+    /// Each `*_node.conf` file, paired with the node directory named after it.
     files: Vec<(PathBuf, PathBuf)>,
     directories: Vec<PathBuf>,
 }
 
-impl Sources {
-    fn find(folder: &Path) -> Result<Self, BootstrapError> {
-        let failed = || BootstrapError::io(folder, "read");
+impl ConfigSources {
+    fn find(dir: &Path) -> Result<Self, BootstrapError> {
+        let read_error = || BootstrapError::io(dir, "read");
         let mut sources = Self {
             files: Vec::new(),
             directories: Vec::new(),
         };
-        for entry in fs::read_dir(folder).map_err(failed())? {
-            let path = entry.map_err(failed())?.path();
+        for entry in fs::read_dir(dir).map_err(read_error())? {
+            let path = entry.map_err(read_error())?.path();
             let Some(name) = path.file_name().and_then(|name| name.to_str()) else {
                 continue;
             };
@@ -91,7 +93,7 @@ impl Sources {
             if let Some(stem) = stem.filter(|stem| !stem.is_empty())
                 && path.is_file()
             {
-                let directory = folder.join(stem);
+                let directory = dir.join(stem);
                 sources.files.push((path, directory));
             } else if path.join(FILE_NAME).is_file() {
                 sources.directories.push(path);
@@ -99,13 +101,13 @@ impl Sources {
         }
         let count = sources.files.len() + sources.directories.len();
         if count == 0 {
-            return Err(BootstrapError::NothingToDo {
-                directory: folder.to_owned(),
+            return Err(BootstrapError::NoConfigurations {
+                directory: dir.to_owned(),
             });
         }
         if count > MAX_NODES {
             return Err(BootstrapError::TooManyNodes {
-                directory: folder.to_owned(),
+                directory: dir.to_owned(),
                 count,
             });
         }
@@ -115,16 +117,16 @@ impl Sources {
     }
 }
 
-/// Whether there is anything to plan.
-pub(super) fn check_folder(folder: &Path) -> Result<(), BootstrapError> {
-    Sources::find(folder).map(drop)
+/// Checks that `dir` contains at least one and at most [`MAX_NODES`] configurations.
+pub(super) fn check_directory(dir: &Path) -> Result<(), BootstrapError> {
+    ConfigSources::find(dir).map(drop)
 }
 
-impl Plan {
-    /// Reads all configurations and checks what can be checked without keys.
+impl NetworkPlan {
+    /// Reads all configurations and runs the checks that need no keys.
     pub(super) fn read(options: &BootstrapOptions) -> Result<Self, BootstrapError> {
-        let folder = &options.directory;
-        let sources = Sources::find(folder)?;
+        let dir = &options.directory;
+        let sources = ConfigSources::find(dir)?;
         let load = |base: &Path, file: &Path| {
             NodeConfiguration::load(base, Some(file), &options.load).map_err(|source| {
                 BootstrapError::Configuration {
@@ -138,13 +140,14 @@ impl Plan {
             let node = PlannedNode {
                 configuration: load(&directory, &directory.join(FILE_NAME))?,
                 directory,
-                origin: Origin::Directory,
+                origin: ConfigSource::Directory,
             };
             insert(&mut nodes, node)?;
         }
         for (file, new_directory) in sources.files {
-            // Relative paths in it count from the directory, which a node that is there has already.
-            let name = load(folder, &file)?.my_legal_name;
+            // Relative paths in the file resolve against the node's directory. Read the name first,
+            // because an existing node already has a directory.
+            let name = load(dir, &file)?.my_legal_name;
             let directory = match nodes.get(&name) {
                 Some(existing) => existing.directory.clone(),
                 None => new_directory,
@@ -152,12 +155,12 @@ impl Plan {
             let node = PlannedNode {
                 configuration: load(&directory, &file)?,
                 directory,
-                origin: Origin::File(file),
+                origin: ConfigSource::File(file),
             };
-            // A configuration that comes for a node which has one replaces it.
+            // A new configuration file replaces the configuration of an existing node.
             if nodes
                 .get(&name)
-                .is_some_and(|existing| matches!(existing.origin, Origin::Directory))
+                .is_some_and(|existing| matches!(existing.origin, ConfigSource::Directory))
             {
                 nodes.remove(&name);
             }
@@ -171,19 +174,19 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Two nodes on one machine cannot have the same port, and no two nodes can be reached at the same address.
+    /// Checks that no two nodes listen on the same port of one host, or advertise the same address.
     ///
-    /// Which machine a node lives on is told by the host of its `p2pAddress`; an address on every interface or on the
-    /// loopback is on that machine.
+    /// The host in a node's `p2pAddress` identifies where the node runs. Wildcard and loopback
+    /// addresses are taken to be on that host.
     fn check_ports(&self) -> Result<(), BootstrapError> {
         let mut taken: BTreeMap<(String, u16), (&X500Name, &'static str)> = BTreeMap::new();
         for node in &self.nodes {
-            for (option, machine, port) in ports(&node.configuration) {
-                let address = format!("{machine}:{port}");
-                match taken.get(&(machine.clone(), port)) {
+            for (option, host, port) in ports(&node.configuration) {
+                let address = format!("{host}:{port}");
+                match taken.get(&(host.clone(), port)) {
                     Some((other, _)) if *other == node.name() => {}
                     Some((other, other_option)) => {
-                        return Err(BootstrapError::PortClash {
+                        return Err(BootstrapError::PortConflict {
                             address,
                             first: (*other).clone(),
                             first_option: other_option,
@@ -192,7 +195,7 @@ impl Plan {
                         });
                     }
                     None => {
-                        taken.insert((machine, port), (node.name(), option));
+                        taken.insert((host, port), (node.name(), option));
                     }
                 }
             }
@@ -209,7 +212,7 @@ impl Plan {
                 .is_some_and(|notary| notary.validating)
         };
         for node in &self.nodes {
-            let Some(service) = node.service() else {
+            let Some(service) = node.service_name() else {
                 continue;
             };
             if self.nodes.iter().any(|other| other.name() == service) {
@@ -220,14 +223,14 @@ impl Plan {
             }
             match services.get(service) {
                 Some(other) if validating(other) != validating(node) => {
-                    return Err(BootstrapError::NotaryKinds {
+                    return Err(BootstrapError::NotaryValidationMismatch {
                         service: service.clone(),
                         first: other.name().clone(),
                         second: node.name().clone(),
                     });
                 }
-                Some(other) if !shares_a_database(other, node) => {
-                    return Err(BootstrapError::NotaryDatabases {
+                Some(other) if !both_use_shared_database(other, node) => {
+                    return Err(BootstrapError::NotaryDatabaseNotShared {
                         service: service.clone(),
                         first: other.name().clone(),
                         second: node.name().clone(),
@@ -243,14 +246,14 @@ impl Plan {
     }
 }
 
-/// Whether two workers of a notary see what the other one has decided, as far as their configurations tell: each may have
-/// a name of its own for the database's server.
-fn shares_a_database(one: &PlannedNode, other: &PlannedNode) -> bool {
+/// Returns whether both notary workers configure a shared database. The URLs are not compared,
+/// because each worker may use a different name for the same server.
+fn both_use_shared_database(first: &PlannedNode, other: &PlannedNode) -> bool {
     let shared = |node: &PlannedNode| {
         let notary = node.configuration.notary.as_ref();
         notary.is_some_and(|notary| notary.shared_database.is_some())
     };
-    shared(one) && shared(other)
+    shared(first) && shared(other)
 }
 
 fn insert(
@@ -258,17 +261,17 @@ fn insert(
     node: PlannedNode,
 ) -> Result<(), BootstrapError> {
     if let Some(other) = nodes.get(node.name()) {
-        return Err(BootstrapError::SameName {
+        return Err(BootstrapError::DuplicateName {
             name: node.name().clone(),
-            first: other.source(),
-            second: node.source(),
+            first: other.configuration_path(),
+            second: node.configuration_path(),
         });
     }
     if let Some(other) = nodes
         .values()
         .find(|other| other.directory == node.directory)
     {
-        return Err(BootstrapError::SameDirectory {
+        return Err(BootstrapError::DuplicateDirectory {
             directory: node.directory.clone(),
             first: other.name().clone(),
             second: node.name().clone(),
@@ -278,14 +281,15 @@ fn insert(
     Ok(())
 }
 
-/// Every port of a node: its configuration key, the machine, the port.
+/// Returns the configuration key, host and port of every address that a node advertises or listens
+/// on.
 fn ports(
     configuration: &NodeConfiguration,
 ) -> impl Iterator<Item = (&'static str, String, u16)> + '_ {
-    let home = configuration
+    let p2p_host = configuration
         .advertised_addresses
         .first()
-        .map_or_else(String::new, |address| machine(address.host()));
+        .map_or_else(String::new, |address| canonical_host(address.host()));
     let advertised =
         configuration
             .advertised_addresses
@@ -295,7 +299,7 @@ fn ports(
                 0 => ("p2pAddress", address),
                 _ => ("additionalP2PAddresses", address),
             });
-    let opened = [
+    let listening = [
         ("messagingServerAddress", Some(&configuration.p2p_listen)),
         ("rpcSettings.address", Some(&configuration.rpc.address)),
         ("webAddress", configuration.web_address.as_ref()),
@@ -304,26 +308,26 @@ fn ports(
             configuration.operations_address.as_ref(),
         ),
     ];
-    let opened = opened
+    let listening = listening
         .into_iter()
         .filter_map(|(option, address)| Some((option, address?)));
     advertised
-        .chain(opened)
+        .chain(listening)
         .map(move |(option, address): (_, &NetworkHostAndPort)| {
-            let machine = match machine(address.host()) {
-                anywhere if anywhere == LOCAL => home.clone(),
+            let host = match canonical_host(address.host()) {
+                local if local == LOCALHOST => p2p_host.clone(),
                 named => named,
             };
-            (option, machine, address.port())
+            (option, host, address.port())
         })
 }
 
-const LOCAL: &str = "localhost";
+const LOCALHOST: &str = "localhost";
 
-/// The machine that a host names, all names of the local one being the same.
-fn machine(host: &str) -> String {
+/// Normalises a host name. All loopback and wildcard addresses become `localhost`.
+fn canonical_host(host: &str) -> String {
     match host.parse::<std::net::IpAddr>() {
-        Ok(address) if address.is_loopback() || address.is_unspecified() => LOCAL.to_owned(),
+        Ok(address) if address.is_loopback() || address.is_unspecified() => LOCALHOST.to_owned(),
         Ok(address) => address.to_string(),
         Err(_) => host.to_ascii_lowercase(),
     }

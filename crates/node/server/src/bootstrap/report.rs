@@ -1,4 +1,4 @@
-//! What a bootstrapper has done, for whoever prints it.
+//! The summary of a bootstrapper run, for the caller to print.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,84 +6,85 @@ use std::path::PathBuf;
 use quorate_identity::{Certificate, SecureHash, X500Name};
 use quorate_ledger::network::{NetworkParameters, NotaryInfo};
 
-use crate::network_map::PublishedInfo;
+use crate::network_map::PublishedNodeInfo;
 
-/// A network that was made or completed. [`fmt::Display`] tells it in lines for a person.
+/// The result of creating or updating a network. Its [`fmt::Display`] output is a human-readable
+/// summary.
 #[derive(Debug)]
 pub struct BootstrapReport {
-    /// The nodes, by legal name.
+    /// The nodes of the network, sorted by legal name.
     pub nodes: Vec<BootstrappedNode>,
-    /// The root that all of them trust.
+    /// The root certificate that all nodes trust.
     pub root: Certificate,
-    /// Whether that is the INSECURE development root.
+    /// Whether the root certificate is the insecure development root.
     pub development: bool,
-    /// The network parameters in force.
+    /// The network parameters currently in effect.
     pub parameters: NetworkParameters,
-    /// Their hash.
+    /// The hash of the current network parameters.
     pub parameters_hash: SecureHash,
-    /// What became of them.
+    /// How this run changed the network parameters.
     pub parameters_change: ParametersChange,
-    /// What the operator should know.
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
-/// One node of the network.
+/// The result of a bootstrapper run for one node.
 #[derive(Debug)]
 pub struct BootstrappedNode {
-    /// Its legal name.
+    /// The node's legal name.
     pub name: X500Name,
-    /// Its base directory.
+    /// The node's base directory.
     pub directory: PathBuf,
-    /// What became of its configuration.
+    /// How this run changed the node's configuration.
     pub configuration: ConfigurationChange,
-    /// What became of its keys.
+    /// How this run changed the node's keys.
     pub keys: KeysChange,
-    /// The notary that it provides, alone or with others.
+    /// The notary service that the node provides, alone or as one of several workers.
     pub notary: Option<NotaryInfo>,
-    /// Whether its node info is a new one.
+    /// Whether this run wrote a new node info for the node.
     pub node_info_changed: bool,
-    pub(super) info: PublishedInfo,
+    pub(super) info: PublishedNodeInfo,
 }
 
-/// What became of a configuration.
+/// How a bootstrapper run changed a node's configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConfigurationChange {
-    /// The node had it before.
+    /// The node's existing configuration was kept.
     Kept,
-    /// It was moved into a directory without one.
-    Placed,
-    /// It was moved into the node's directory; the one that was there is now `node.conf.previous`.
+    /// The configuration was moved into a node directory that had none.
+    Installed,
+    /// The configuration replaced an existing one, which was renamed to `node.conf.previous`.
     Replaced,
 }
 
-/// What became of a node's keys.
+/// How a bootstrapper run changed a node's keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeysChange {
-    /// The node had them before.
+    /// The node's existing keys were kept.
     Kept,
-    /// They are new.
-    Made,
-    /// The node has its identity as before, and now a notary service's key too.
+    /// New keys were generated for the node.
+    Created,
+    /// The node's identity was kept, and a notary service key was added.
     ServiceAdded,
 }
 
-/// What became of the network parameters.
+/// How a bootstrapper run changed the network parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ParametersChange {
-    /// They are the first of the network.
-    Made,
-    /// They are as they were.
+    /// The first parameters of a new network were created.
+    Created,
+    /// The parameters did not change.
     Unchanged,
-    /// They are new ones of a later epoch.
+    /// The parameters were replaced by those of a later epoch.
     Updated {
-        /// The epoch before.
+        /// The epoch of the replaced parameters.
         from_epoch: u32,
     },
-    /// They are as they were, and new ones are proposed.
+    /// The current parameters did not change, and an update is proposed.
     Proposed {
-        /// The epoch that is proposed.
+        /// The epoch of the proposed parameters.
         epoch: u32,
-        /// The hash by which they are accepted.
+        /// The hash that operators use to accept the proposal.
         hash: SecureHash,
     },
 }
@@ -93,12 +94,12 @@ impl fmt::Display for BootstrapReport {
         for node in &self.nodes {
             let keys = match node.keys {
                 KeysChange::Kept => "identity kept",
-                KeysChange::Made => "new identity",
-                KeysChange::ServiceAdded => "identity kept, key of the notary service added",
+                KeysChange::Created => "new identity",
+                KeysChange::ServiceAdded => "identity kept, notary service key added",
             };
             let configuration = match node.configuration {
                 ConfigurationChange::Kept => "",
-                ConfigurationChange::Placed => ", node.conf moved in",
+                ConfigurationChange::Installed => ", node.conf moved in",
                 ConfigurationChange::Replaced => ", node.conf replaced",
             };
             writeln!(
@@ -120,7 +121,7 @@ impl fmt::Display for BootstrapReport {
             writeln!(f, "former notary: {notary}")?;
         }
         let change = match self.parameters_change {
-            ParametersChange::Made => "new".to_owned(),
+            ParametersChange::Created => "new".to_owned(),
             ParametersChange::Unchanged | ParametersChange::Proposed { .. } => {
                 "unchanged".to_owned()
             }

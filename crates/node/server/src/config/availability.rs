@@ -1,4 +1,5 @@
-//! `enterpriseConfiguration`: mutual exclusion of the machines that serve one node.
+//! Decodes the mutual exclusion settings in `enterpriseConfiguration`, which let only one instance
+//! of a node be active at a time.
 
 use std::fmt;
 use std::path::Path;
@@ -10,66 +11,71 @@ use quorate_runtime::host::host_name;
 
 use super::LoadOptions;
 
-/// The guides' interval between two renewals of the lease.
+/// The default interval between lease renewals, as in Corda's hot-cold deployment documentation.
 pub const DEFAULT_UPDATE_INTERVAL: Duration = Duration::from_secs(20);
-/// The guides' wait since the last renewal before another instance may take over.
+/// The default time after the last lease renewal before another instance may take over, as in
+/// Corda's hot-cold deployment documentation.
 pub const DEFAULT_WAIT_INTERVAL: Duration = Duration::from_secs(40);
 
-/// The longest machine name.
+/// The maximum length of `machineName`, in bytes.
 const MAX_MACHINE_NAME_BYTES: usize = 255;
 
-/// `enterpriseConfiguration.mutualExclusionConfiguration`
+/// The hot-cold settings from `enterpriseConfiguration.mutualExclusionConfiguration`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MutualExclusion {
-    /// Whether several machines may serve this node, one at a time. When off, there is still one writer; a second
-    /// instance then takes the lease from the first.
-    pub on: bool,
-    /// This machine; together with the base directory it identifies the instance.
+    /// Whether several instances may run this node, with one active at a time.
+    ///
+    /// If disabled, there is still only one writer, but a second instance takes the lease from the
+    /// first instead of waiting.
+    pub enabled: bool,
+    /// The name of this host. Together with the base directory, it identifies the instance.
     pub machine_name: String,
     /// How often the lease is renewed.
     pub update_interval: Duration,
-    /// How long after the last renewal another instance may take over; greater than `update_interval`.
+    /// How long after the last renewal another instance may take over. Always greater than
+    /// `update_interval`.
     pub wait_interval: Duration,
-    /// What an instance does that finds the lease held.
+    /// What an instance does when another instance holds the lease.
     pub when_held: WhenHeld,
-    /// What an instance does that has lost the lease.
+    /// What an instance does after it has lost the lease.
     pub when_lost: WhenLost,
 }
 
-/// What an instance does that finds the lease held by another one. The published guides differ, so it is a setting.
+/// What an instance does when another instance holds the lease. This is configurable because
+/// Corda's documentation describes different behaviours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WhenHeld {
-    /// It waits, and takes over by itself.
+    /// The instance waits as a standby and takes over automatically.
     Wait,
-    /// It ends soon after start.
+    /// The instance exits shortly after it starts.
     Exit,
-    /// It waits, and takes over when a person says so.
+    /// The instance waits as a standby and takes over only when an operator promotes it.
     Manual,
 }
 
-/// What an instance does that has lost the lease or the database.
+/// What an instance does after it has lost the lease or its database connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WhenLost {
-    /// It ends.
+    /// The instance exits.
     Exit,
-    /// It becomes a standby again.
+    /// The instance becomes a standby again.
     Standby,
 }
 
-/// A word that is none of the choices.
+/// A configuration value that is not one of the allowed choices.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("must be one of {0}")]
-pub struct ChoiceError(pub(super) &'static str);
+pub struct InvalidChoiceError(pub(super) &'static str);
 
 impl FromStr for WhenHeld {
-    type Err = ChoiceError;
+    type Err = InvalidChoiceError;
 
-    fn from_str(text: &str) -> Result<Self, ChoiceError> {
+    fn from_str(text: &str) -> Result<Self, InvalidChoiceError> {
         match text.to_ascii_uppercase().as_str() {
             "WAIT" => Ok(Self::Wait),
             "EXIT" => Ok(Self::Exit),
             "MANUAL" => Ok(Self::Manual),
-            _ => Err(ChoiceError("WAIT, EXIT, MANUAL")),
+            _ => Err(InvalidChoiceError("WAIT, EXIT, MANUAL")),
         }
     }
 }
@@ -85,13 +91,13 @@ impl fmt::Display for WhenHeld {
 }
 
 impl FromStr for WhenLost {
-    type Err = ChoiceError;
+    type Err = InvalidChoiceError;
 
-    fn from_str(text: &str) -> Result<Self, ChoiceError> {
+    fn from_str(text: &str) -> Result<Self, InvalidChoiceError> {
         match text.to_ascii_uppercase().as_str() {
             "EXIT" => Ok(Self::Exit),
             "STANDBY" => Ok(Self::Standby),
-            _ => Err(ChoiceError("EXIT, STANDBY")),
+            _ => Err(InvalidChoiceError("EXIT, STANDBY")),
         }
     }
 }
@@ -120,13 +126,13 @@ pub(super) fn decode(
         "messagingServerConnectionConfiguration",
         "messagingServerBackupAddresses",
     ] {
-        enterprise.unneeded(
+        enterprise.note_unneeded(
             key,
-            "messages are kept in the node's database; there is no broker to connect to",
+            "messages are stored in the node's database, so there is no broker to connect to",
         );
     }
     for key in ["useMultiThreadedSMM", "tuning"] {
-        enterprise.unneeded(key, "the node finds its own degree of concurrency");
+        enterprise.note_unneeded(key, "the node chooses its concurrency automatically");
     }
     for key in [
         "enableCacheTracing",
@@ -134,22 +140,29 @@ pub(super) fn decode(
         "attachmentClassLoaderCacheSize",
         "enableURLConnectionCache",
     ] {
-        enterprise.unneeded(key, "there is nothing of this kind here");
+        enterprise.note_unneeded(key, "Quorate has no such feature");
     }
-    enterprise.unneeded("healthCheck", "health is served at operations.address");
-    enterprise.unneeded(
+    enterprise.note_unneeded(
+        "healthCheck",
+        "health checks are served at operations.address",
+    );
+    enterprise.note_unneeded(
         "metricsConfiguration",
-        "metrics are counted in buckets, and whoever reads them chooses the time",
+        "metrics are histograms, so the monitoring system chooses the time window",
     );
-    enterprise.unneeded(
+    enterprise.note_unneeded(
         "systemFlowsStuckSkipThreshold",
-        "the start does not wait for the node's own flows",
+        "startup does not wait for system flows",
     );
-    enterprise.ignored_if_true(
+    enterprise.warn_ignored_if_true(
         "runSystemFlowsAtStartup",
-        "no flows run before the others, and the ledger is not recovered from other nodes",
+        "system flows do not run before other flows, and the ledger is not recovered from \
+         other nodes",
     );
-    enterprise.ignored("ledgerRecoveryConfiguration", "this is not supported");
+    enterprise.warn_ignored(
+        "ledgerRecoveryConfiguration",
+        "ledger recovery is not supported",
+    );
     exclusion
 }
 
@@ -158,26 +171,28 @@ fn mutual_exclusion(
     options: &LoadOptions,
     base: &Path,
 ) -> Option<MutualExclusion> {
-    let on = section.boolean_or("on", false);
-    let bounds = || Duration::from_millis(10)..=Duration::from_secs(86_400);
+    let enabled = section.boolean_or("on", false);
+    let range = || Duration::from_millis(10)..=Duration::from_secs(86_400);
     let update_interval = section.duration_or(
         "updateInterval",
         "milliseconds",
         DEFAULT_UPDATE_INTERVAL,
-        bounds(),
+        range(),
     );
     let wait_interval = section.duration_or(
         "waitInterval",
         "milliseconds",
         DEFAULT_WAIT_INTERVAL,
-        bounds(),
+        range(),
     );
     if wait_interval <= update_interval {
-        section.problem(
+        section.report_problem(
             "waitInterval",
             format!(
-                "{wait_interval:?} must be greater than updateInterval, which is {update_interval:?}: otherwise an \
-                 instance loses its lease between two renewals; the guides have 20000 and 40000"
+                "{wait_interval:?} must be greater than updateInterval, which is \
+                 {update_interval:?}, or an instance would lose its lease between two \
+                 renewals; Corda's documentation uses updateInterval = 20000 and waitInterval \
+                 = 40000"
             ),
         );
     }
@@ -190,9 +205,12 @@ fn mutual_exclusion(
     {
         Ok(name) => name,
         Err(error) => {
-            section.problem(
+            section.report_problem(
                 "machineName",
-                format!("is missing, and this machine has no usable name: {error}; set it"),
+                format!(
+                    "is missing, and the host name cannot be used: {error}; set machineName \
+                     explicitly"
+                ),
             );
             return None;
         }
@@ -201,21 +219,22 @@ fn mutual_exclusion(
         || name.len() > MAX_MACHINE_NAME_BYTES
         || name.contains(char::is_control)
     {
-        section.problem(
+        section.report_problem(
             "machineName",
             format!("must be a plain name of at most {MAX_MACHINE_NAME_BYTES} bytes"),
         );
     } else if !section.has("machineName") {
-        section.show("machineName", &name);
+        section.record_setting("machineName", &name);
     }
-    if on && !base.is_absolute() {
-        section.warning(
+    if enabled && !base.is_absolute() {
+        section.report_warning(
             "on",
-            "the base directory is part of this instance's identity; give it as an absolute path",
+            "the base directory is part of this instance's identity; specify it as an \
+             absolute path",
         );
     }
     Some(MutualExclusion {
-        on,
+        enabled,
         machine_name: name,
         update_interval,
         wait_interval,

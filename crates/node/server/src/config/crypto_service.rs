@@ -1,77 +1,80 @@
-//! `cryptoServiceName` and what belongs to it: which private keys a hardware security module keeps, and how it is reached.
+//! Decodes `cryptoServiceName` and related keys: which private keys are stored in an HSM, and how
+//! to reach it.
 //!
-//! How to reach the module is in a file of its own (`cryptoServiceConf`), as Corda has it, because its permissions can be
-//! stricter: it holds the PIN.
+//! As in Corda, the connection settings are in a separate file (`cryptoServiceConf`). That file
+//! holds the PIN, so it can be given stricter permissions.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_flow::SigningRetries;
-use quorate_hsm::{MAX_SESSIONS, Options, SESSIONS, TIMEOUT};
+use quorate_hsm::{DEFAULT_SESSIONS, DEFAULT_TIMEOUT, MAX_SESSIONS, Options};
 use quorate_identity::SignatureScheme;
 use quorate_identity::node_keys::KeyPurpose;
 use quorate_runtime::config::{Report, Section, expand_dotted_keys};
 use quorate_runtime::hocon;
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 
-use super::{LoadOptions, reveal, variables};
+use super::{LoadOptions, deobfuscate, substitution_variables};
 
-/// The name under which a module is configured, whoever made it.
+/// The `cryptoServiceName` that selects an HSM from any vendor.
 const PKCS11: &str = "PKCS11";
 
-/// What keeps the keys in files.
-const IN_FILES: &str = "BC_SIMPLE";
+/// The `cryptoServiceName` that selects file-based key stores.
+const FILE_BASED: &str = "BC_SIMPLE";
 
-/// The most attempts that can be asked for.
+/// The maximum absolute value of `cryptoServiceFlowRetryCount`.
 const MAX_RETRIES: i64 = 1_000;
 
-/// The longest alias.
+/// The maximum length of a key alias, in bytes.
 const MAX_ALIAS_BYTES: usize = 100;
 
-/// Where the private keys are, and what to do if they cannot be used.
+/// Where the node's private keys are stored, and what happens when they are unavailable.
 #[derive(Debug, Clone, Default)]
 pub struct CryptoServices {
-    /// Keeps the keys of node CA, legal identity and notary service; files do if there is none.
-    pub identity: Option<Device>,
-    /// Keeps the TLS key; a file does if there is none.
-    pub tls: Option<Device>,
-    /// Under which labels a module has the keys.
-    pub aliases: Aliases,
-    /// What becomes of a flow whose key is out of reach.
+    /// The HSM that stores the node CA, legal identity and notary service keys. If `None`, they are
+    /// stored in files.
+    pub identity: Option<HsmConfiguration>,
+    /// The HSM that stores the TLS key. If `None`, the key is stored in a file.
+    pub tls: Option<HsmConfiguration>,
+    /// The labels of the node's keys in the HSM.
+    pub aliases: KeyAliases,
+    /// The retry policy for a flow whose signing key is unavailable.
     pub flow_retries: SigningRetries,
 }
 
-/// A hardware security module.
+/// The configuration of one HSM.
 #[derive(Debug, Clone)]
-pub struct Device {
-    /// How it is reached.
+pub struct HsmConfiguration {
+    /// The settings for connecting to the HSM.
     pub options: Options,
-    /// Of which scheme identity keys are that are made in it.
+    /// The signature scheme of identity keys generated in the HSM.
     pub scheme: SignatureScheme,
 }
 
-/// Labels of keys in a module.
+/// The label of each of the node's keys in an HSM.
 #[derive(Debug, Clone)]
-pub struct Aliases([(KeyPurpose, String); 4]);
+pub struct KeyAliases([(KeyPurpose, String); 4]);
 
-impl Default for Aliases {
+impl Default for KeyAliases {
     fn default() -> Self {
         Self(KeyPurpose::ALL.map(|purpose| (purpose, purpose.alias().to_owned())))
     }
 }
 
-impl Aliases {
-    /// The label of the key for a purpose.
+impl KeyAliases {
+    /// Returns the label of the key used for `purpose`.
     #[must_use]
-    pub fn of(&self, purpose: KeyPurpose) -> &str {
+    pub fn get(&self, purpose: KeyPurpose) -> &str {
         self.0
             .iter()
-            .find(|(of, _)| *of == purpose)
+            .find(|(candidate, _)| *candidate == purpose)
             .map_or(purpose.alias(), |(_, alias)| alias)
     }
 }
 
-/// The configuration key of an alias, below `enterpriseConfiguration`.
+/// Returns the configuration key, under `enterpriseConfiguration`, that sets the alias for
+/// `purpose`.
 const fn alias_key(purpose: KeyPurpose) -> &'static str {
     match purpose {
         KeyPurpose::NodeCa => "clientCaKeyAlias",
@@ -91,41 +94,44 @@ pub(super) fn decode(
     let timeout = root.duration_or(
         "cryptoServiceTimeout",
         "milliseconds",
-        TIMEOUT,
+        DEFAULT_TIMEOUT,
         Duration::from_millis(10)..=Duration::from_secs(600),
     );
-    let identity = device(root, report, base, options, timeout);
+    let identity = decode_hsm(root, report, base, options, timeout);
     let tls_section = enterprise.section("tlsCryptoServiceConfig");
-    let tls = device(&tls_section, report, base, options, timeout);
+    let tls = decode_hsm(&tls_section, report, base, options, timeout);
     tls_section.finish();
-    enterprise.ignored(
+    enterprise.warn_ignored(
         "previousIdentityKeyAliases",
-        "a node keeps its identity key, so that there are no former ones",
+        "a node never changes its identity key, so there are no previous keys",
     );
-    let mut aliases = Aliases::default();
+    let mut aliases = KeyAliases::default();
     for (purpose, alias) in &mut aliases.0 {
         let key = alias_key(*purpose);
-        let Some(written) = enterprise.text(key) else {
+        let Some(configured) = enterprise.text(key) else {
             continue;
         };
         let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-        if written.is_empty() || written.len() > MAX_ALIAS_BYTES || !written.chars().all(allowed) {
-            enterprise.problem(
+        if configured.is_empty()
+            || configured.len() > MAX_ALIAS_BYTES
+            || !configured.chars().all(allowed)
+        {
+            enterprise.report_problem(
                 key,
                 format!("must be 1 to {MAX_ALIAS_BYTES} lower case letters, digits and hyphens"),
             );
         }
-        let kept = match purpose {
+        let in_hsm = match purpose {
             KeyPurpose::Tls => tls.is_some(),
             _ => identity.is_some(),
         };
-        if !kept && written != *alias {
-            enterprise.warning(
+        if !in_hsm && configured != *alias {
+            enterprise.report_warning(
                 key,
-                "has no effect: this key is kept in a file, where its name is fixed",
+                "has no effect: this key is stored in a file, where its alias is fixed",
             );
         }
-        *alias = written;
+        *alias = configured;
     }
     CryptoServices {
         identity,
@@ -135,97 +141,103 @@ pub(super) fn decode(
     }
 }
 
-/// Corda's number: its size is how often a flow is tried again, its sign what comes then.
+/// Decodes Corda's `cryptoServiceFlowRetryCount`. The absolute value is the number of retries.
+/// After the last retry, a positive value sends the flow to the flow hospital, and any other value
+/// returns the error to the flow.
 fn flow_retries(root: &Section<'_>) -> SigningRetries {
     const KEY: &str = "cryptoServiceFlowRetryCount";
     let mut count = root.parsed_or::<i64>(KEY, -2);
     if !(-MAX_RETRIES..=MAX_RETRIES).contains(&count) {
-        root.problem(
+        root.report_problem(
             KEY,
-            format!("must be a whole number from -{MAX_RETRIES} to {MAX_RETRIES}"),
+            format!("must be an integer from -{MAX_RETRIES} to {MAX_RETRIES}"),
         );
         count = -2;
     }
     SigningRetries {
         retries: u32::try_from(count.unsigned_abs()).unwrap_or(u32::MAX),
-        hold: count > 0,
+        hospitalise: count > 0,
     }
 }
 
-fn device(
+fn decode_hsm(
     section: &Section<'_>,
     report: &Report,
     base: &Path,
     options: &LoadOptions,
     timeout: Duration,
-) -> Option<Device> {
+) -> Option<HsmConfiguration> {
     const NAME: &str = "cryptoServiceName";
     const FILE: &str = "cryptoServiceConf";
     let name = section.text(NAME);
     let file = section.text(FILE);
     match name.as_deref() {
-        None | Some(IN_FILES) => {
+        None | Some(FILE_BASED) => {
             if file.is_some() {
-                section.problem(
+                section.report_problem(
                     FILE,
-                    format!("is of no use without cryptoServiceName = {PKCS11}; write that, or remove this"),
+                    format!("requires cryptoServiceName = {PKCS11}; set that, or remove this key"),
                 );
             }
             return None;
         }
         Some(PKCS11) => {}
         Some(other) => {
-            section.problem(
+            section.report_problem(
                 NAME,
                 format!(
-                    "{other} is not supported by that name: every hardware security module is reached through its PKCS#11 \
-                     library; write {PKCS11} and name the library in cryptoServiceConf, or write {IN_FILES} to keep the \
-                     keys in files"
+                    "{other} is not supported: every HSM is accessed through its PKCS#11 \
+                     library; use {PKCS11} and name the library in cryptoServiceConf, or use \
+                     {FILE_BASED} to store the keys in files"
                 ),
             );
             return None;
         }
     }
     let Some(file) = file else {
-        section.problem(
+        section.report_problem(
             FILE,
-            "is missing; name a file with library, tokenLabel and pin",
+            "is missing; set it to a file that defines library, tokenLabel and pin",
         );
         return None;
     };
     let path = base.join(&file);
-    let tree = match hocon::parse_file(&path, &variables(&options.environment, base)) {
+    let tree = match hocon::parse_file(&path, &substitution_variables(&options.environment, base)) {
         Ok(tree) => tree,
         Err(error) => {
-            section.problem(FILE, chain(&error));
+            section.report_problem(FILE, error_chain(&error));
             return None;
         }
     };
     let mut tree = expand_dotted_keys(tree);
-    let mut hidden = std::collections::BTreeSet::new();
-    reveal(
+    let mut obfuscated_keys = std::collections::BTreeSet::new();
+    deobfuscate(
         &mut tree,
         FILE,
         options.obfuscation.as_deref(),
         report,
-        &mut hidden,
+        &mut obfuscated_keys,
     );
-    let conf = section.read_elsewhere(FILE, &tree);
-    let library = conf.required::<PathText>(
+    let conf = section.external_section(FILE, &tree);
+    let library = conf.required::<ConfiguredPath>(
         "library",
-        "name the PKCS#11 library of the module's manufacturer",
+        "set it to the path of the HSM vendor's PKCS#11 library",
     );
-    let token = conf.required::<String>("tokenLabel", "write the label of the token or partition");
+    let token = conf.required::<String>(
+        "tokenLabel",
+        "set it to the label of the token or partition",
+    );
     let pin = conf.secret("pin");
     if pin.as_ref().is_none_or(quorate_runtime::Secret::is_empty) {
-        conf.problem("pin", "is missing; write the PIN of the token's user");
+        conf.report_problem("pin", "is missing; set it to the token's user PIN");
     }
-    let sessions = conf.integer_or("sessions", SESSIONS as u64, 1..=MAX_SESSIONS as u64) as usize;
+    let sessions =
+        conf.integer_or("sessions", DEFAULT_SESSIONS as u64, 1..=MAX_SESSIONS as u64) as usize;
     let scheme = match conf.text("signatureScheme").as_deref() {
         None | Some("ECDSA_SECP256R1_SHA256") => SignatureScheme::EcdsaP256,
         Some("EDDSA_ED25519_SHA512") => SignatureScheme::Ed25519,
         Some(_) => {
-            conf.problem(
+            conf.report_problem(
                 "signatureScheme",
                 "must be ECDSA_SECP256R1_SHA256 or EDDSA_ED25519_SHA512",
             );
@@ -233,7 +245,7 @@ fn device(
         }
     };
     conf.finish();
-    Some(Device {
+    Some(HsmConfiguration {
         options: Options {
             library: base.join(library?.0),
             token: token?,
@@ -245,10 +257,10 @@ fn device(
     })
 }
 
-/// A path as it is written.
-struct PathText(PathBuf);
+/// A path exactly as it appears in the configuration.
+struct ConfiguredPath(PathBuf);
 
-impl std::str::FromStr for PathText {
+impl std::str::FromStr for ConfiguredPath {
     type Err = std::convert::Infallible;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -256,7 +268,7 @@ impl std::str::FromStr for PathText {
     }
 }
 
-impl std::fmt::Display for PathText {
+impl std::fmt::Display for ConfiguredPath {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.display().fmt(f)
     }

@@ -1,4 +1,4 @@
-//! `dataSourceProperties` and `database`.
+//! Decodes the `dataSourceProperties` and `database` sections.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,51 +7,54 @@ use quorate_runtime::Secret;
 use quorate_runtime::config::Section;
 use quorate_storage::{DatabaseUrl, Options, UrlError};
 
-/// The SQLite file that a node without `dataSourceProperties` has in its base directory.
+/// The name of the SQLite file that a node uses in its base directory when `dataSourceProperties`
+/// is absent.
 pub const DEFAULT_FILE: &str = "persistence.db";
 
-/// PostgreSQL's bound on names.
+/// The maximum length of a schema name in bytes. This is PostgreSQL's identifier limit.
 const MAX_SCHEMA_BYTES: usize = 63;
 
-/// Where everything durable is.
+/// The settings of the database that holds a node's durable state.
 #[derive(Debug, Clone)]
 pub struct DatabaseConfiguration {
-    /// The database. `Display` shows it without user and password.
+    /// The database URL. Its `Display` output omits the user and password.
     pub url: DatabaseUrl,
-    /// `dataSource.user`; wins over the URL's.
+    /// The value of `dataSource.user`, which overrides the user in the URL.
     pub user: Option<String>,
-    /// `dataSource.password`; wins over the URL's.
+    /// The value of `dataSource.password`, which overrides the password in the URL.
     pub password: Option<Secret>,
-    /// `database.schema`
+    /// The PostgreSQL schema that holds the node's tables (`database.schema`).
     pub schema: Option<String>,
-    /// Whether the schema is brought up to date at start, instead of refusing to start. In development mode this is
-    /// the default.
+    /// Whether an outdated schema is migrated at startup. If not, the node fails to start. Defaults
+    /// to `true` in development mode.
     pub run_migration: bool,
-    /// Connections that read, from `maximumPoolSize`.
+    /// The number of read connections, from `maximumPoolSize`.
     pub readers: Option<u32>,
-    /// How long a connection may take, from `connectionTimeout`.
+    /// The timeout for opening a connection, from `connectionTimeout`.
     pub connect_timeout: Option<Duration>,
-    /// [`Options::place`]
-    pub place: String,
+    /// The command-line arguments that select this database. Error messages append them to the
+    /// commands they suggest.
+    pub command_args: String,
 }
 
-/// After how long the server ends the transaction of a worker that has stopped in the middle of it: the other workers wait
-/// for it.
-const STOPPED_WORKER: Duration = Duration::from_secs(2);
+/// How long a notary worker's database transaction may be idle before the server aborts it. A
+/// worker that stalls mid-transaction blocks the other workers for this long.
+const SHARED_IDLE_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Connections for reading what a notary's workers share: they hardly read.
+/// The default number of read connections to the notary workers' shared database. Workers rarely
+/// read from it.
 const SHARED_READERS: u32 = 2;
 
 impl DatabaseConfiguration {
-    /// What the store is opened with that a notary's workers share.
+    /// Returns the options for opening the database that a notary's workers share.
     pub fn shared_store_options(&self) -> Options {
         let mut options = self.store_options();
         options.readers = self.readers.unwrap_or(SHARED_READERS);
-        options.idle_transaction_timeout = STOPPED_WORKER;
+        options.idle_transaction_timeout = SHARED_IDLE_TRANSACTION_TIMEOUT;
         options
     }
 
-    /// What the store is opened with.
+    /// Returns the options for opening the store.
     pub fn store_options(&self) -> Options {
         let mut options = Options::new(self.url.clone());
         options.user = self.user.clone();
@@ -63,12 +66,12 @@ impl DatabaseConfiguration {
         if let Some(timeout) = self.connect_timeout {
             options.connect_timeout = timeout;
         }
-        options.place = self.place.clone();
+        options.command_args = self.command_args.clone();
         options
     }
 }
 
-/// The engines that a `dataSourceClassName` may stand for.
+/// The supported database engines that `dataSourceClassName` can select.
 #[derive(Clone, Copy, PartialEq)]
 enum Engine {
     Postgres,
@@ -82,42 +85,43 @@ pub(super) fn decode(
 ) -> Option<DatabaseConfiguration> {
     let properties = root.section("dataSourceProperties");
     let source = properties.section("dataSource");
-    let class = class_name(&properties);
+    let class = engine_of_class(&properties);
     let found = match url(&source, "url") {
-        Url::Missing => url(&properties, "jdbcUrl"),
+        UrlSetting::Missing => url(&properties, "jdbcUrl"),
         found => found,
     };
     let url = match found {
-        Url::Is(url) => Some(url),
-        Url::Wrong => None,
-        Url::Missing if !properties.is_present() || class == Some(Engine::Sqlite) => {
+        UrlSetting::Valid(url) => Some(url),
+        UrlSetting::Invalid => None,
+        UrlSetting::Missing if !properties.is_present() || class == Some(Engine::Sqlite) => {
             let url = DatabaseUrl::Sqlite {
                 path: DEFAULT_FILE.into(),
             };
-            source.show("url", url.to_string());
+            source.record_setting("url", url.to_string());
             Some(url)
         }
-        // A refused class has been reported, and a URL would not mend it.
-        Url::Missing if properties.has("dataSourceClassName") && class.is_none() => None,
-        Url::Missing => {
-            properties.problem(
+        // The unsupported class has already been reported, and adding a URL would not fix it.
+        UrlSetting::Missing if properties.has("dataSourceClassName") && class.is_none() => None,
+        UrlSetting::Missing => {
+            properties.report_problem(
                 "dataSource",
-                "`url` is missing; write for example \"jdbc:postgresql://host:5432/database\", or remove \
-                 dataSourceProperties to use a SQLite file in the base directory",
+                "`url` is missing; set it, for example to \
+                 \"jdbc:postgresql://host:5432/database\", or remove dataSourceProperties to \
+                 use a SQLite file in the base directory",
             );
             None
         }
     };
     if let (Some(class), Some(url)) = (class, &url) {
-        let named = if matches!(url, DatabaseUrl::Postgres { .. }) {
+        let url_engine = if matches!(url, DatabaseUrl::Postgres { .. }) {
             Engine::Postgres
         } else {
             Engine::Sqlite
         };
-        if class != named {
-            properties.problem(
+        if class != url_engine {
+            properties.report_problem(
                 "dataSourceClassName",
-                "is of another engine than dataSource.url; make them agree",
+                "selects a different database engine than dataSource.url; make them agree",
             );
         }
     }
@@ -126,12 +130,12 @@ pub(super) fn decode(
     let password = password.or_else(|| properties.secret("password"));
     let is_sqlite = matches!(url, Some(DatabaseUrl::Sqlite { .. }));
     if is_sqlite && (user.is_some() || password.is_some()) {
-        source.warning("user", "has no effect: a SQLite file has no users");
+        source.report_warning("user", "has no effect: a SQLite file has no users");
     }
     if let Some(DatabaseUrl::Postgres { ignored, .. }) = &url
         && !ignored.is_empty()
     {
-        source.warning(
+        source.report_warning(
             "url",
             format!("these parameters have no effect: {}", ignored.join(", ")),
         );
@@ -156,21 +160,21 @@ pub(super) fn decode(
         "connectionTestQuery",
         "poolName",
     ] {
-        properties.unneeded(key, "the connections are managed by the node");
+        properties.note_unneeded(key, "the node manages its own connections");
     }
 
     let section = root.section("database");
     let run_migration = section.boolean_or("runMigration", dev_mode);
     let schema = section.text("schema");
     if let Some(schema) = &schema {
-        let odd = |c: char| c.is_control() || matches!(c, '"' | '\'' | '\\' | ';');
-        if schema.is_empty() || schema.len() > MAX_SCHEMA_BYTES || schema.contains(odd) {
-            section.problem(
+        let is_forbidden = |c: char| c.is_control() || matches!(c, '"' | '\'' | '\\' | ';');
+        if schema.is_empty() || schema.len() > MAX_SCHEMA_BYTES || schema.contains(is_forbidden) {
+            section.report_problem(
                 "schema",
                 format!("must be a plain name of at most {MAX_SCHEMA_BYTES} bytes"),
             );
         } else if is_sqlite {
-            section.warning("schema", "has no effect: a SQLite file has no schemas");
+            section.report_warning("schema", "has no effect: a SQLite file has no schemas");
         }
     }
     if let Some(level) = section.raw_text("transactionIsolationLevel") {
@@ -182,28 +186,28 @@ pub(super) fn decode(
             "SERIALIZABLE",
         ];
         if LEVELS.contains(&level) {
-            section.unneeded(
+            section.note_unneeded(
                 "transactionIsolationLevel",
-                "each transaction of the node uses the level it needs",
+                "the node chooses the isolation level of each database transaction",
             );
         } else {
-            section.problem(
+            section.report_problem(
                 "transactionIsolationLevel",
                 format!("must be one of {}; or remove it", LEVELS.join(", ")),
             );
         }
     }
     for key in ["initialiseSchema", "initialiseAppSchema"] {
-        section.unneeded(key, "`runMigration` decides about migrations");
+        section.note_unneeded(key, "`runMigration` controls migrations");
     }
-    section.unneeded("validateSchema", "the schema is checked at every start");
+    section.note_unneeded("validateSchema", "the schema is checked at every start");
     for key in [
         "exportHibernateJMXStatistics",
         "hibernateDialect",
         "mappedSchemaCacheSize",
         "serverNameTablePrefix",
     ] {
-        section.unneeded(key, "there is no Hibernate here");
+        section.note_unneeded(key, "Quorate does not use Hibernate");
     }
     section.finish();
     source.finish();
@@ -222,42 +226,43 @@ pub(super) fn decode(
         run_migration,
         readers,
         connect_timeout,
-        place: format!(" -b {}", base.display()),
+        command_args: format!(" -b {}", base.display()),
     })
 }
 
-enum Url {
+enum UrlSetting {
     Missing,
-    Wrong,
-    Is(DatabaseUrl),
+    Invalid,
+    Valid(DatabaseUrl),
 }
 
-fn url(source: &Section<'_>, key: &str) -> Url {
+fn url(source: &Section<'_>, key: &str) -> UrlSetting {
     let Some(text) = source.raw_text(key) else {
         return if source.has(key) {
-            Url::Wrong
+            UrlSetting::Invalid
         } else {
-            Url::Missing
+            UrlSetting::Missing
         };
     };
     match text.parse::<DatabaseUrl>() {
         Ok(url) => {
-            source.show(key, url.to_string());
-            Url::Is(url)
+            source.record_setting(key, url.to_string());
+            UrlSetting::Valid(url)
         }
         Err(UrlError::Engine { engine }) => {
-            source.problem(key, refusal(engine_name(&engine)));
-            Url::Wrong
+            source.report_problem(key, unsupported_engine_message(engine_name(&engine)));
+            UrlSetting::Invalid
         }
         Err(error) => {
-            source.problem(key, error.to_string());
-            Url::Wrong
+            source.report_problem(key, error.to_string());
+            UrlSetting::Invalid
         }
     }
 }
 
-/// The engine of `dataSourceClassName`; a class of an engine that we do not have is refused by the engine's name.
-fn class_name(properties: &Section<'_>) -> Option<Engine> {
+/// Returns the database engine that `dataSourceClassName` selects. An unsupported engine is
+/// reported by name.
+fn engine_of_class(properties: &Section<'_>) -> Option<Engine> {
     let class = properties.text("dataSourceClassName")?;
     let lower = class.to_ascii_lowercase();
     if lower.contains("postgresql") {
@@ -270,14 +275,14 @@ fn class_name(properties: &Section<'_>) -> Option<Engine> {
         .into_iter()
         .find(|engine| lower.contains(engine))
         .map_or_else(
-            || format!("that `{}` connects to", class.escape_debug()),
+            || format!("behind `{}`", class.escape_debug()),
             |engine| engine_name(engine).to_owned(),
         );
-    properties.problem("dataSourceClassName", refusal(&engine));
+    properties.report_problem("dataSourceClassName", unsupported_engine_message(&engine));
     None
 }
 
-/// How an engine is called by people.
+/// Returns the product name of a database engine, given its JDBC URL scheme.
 fn engine_name(scheme: &str) -> &str {
     match scheme {
         "sqlserver" | "jtds" => "Microsoft SQL Server",
@@ -290,7 +295,7 @@ fn engine_name(scheme: &str) -> &str {
     }
 }
 
-fn refusal(engine: &str) -> String {
+fn unsupported_engine_message(engine: &str) -> String {
     format!(
         "the database engine {engine} is not supported; use PostgreSQL (dataSourceClassName = \
          \"org.postgresql.ds.PGSimpleDataSource\", dataSource.url = \"jdbc:postgresql://host:5432/database\"), or remove \

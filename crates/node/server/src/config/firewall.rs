@@ -1,33 +1,36 @@
-//! `enterpriseConfiguration.externalBridge`: a firewall between the node and its peers.
+//! Decodes `enterpriseConfiguration.externalBridge`, which puts a firewall between the node and its
+//! peers.
 
 use std::path::Path;
 
 use quorate_messaging::firewall::LinkFiles;
 use quorate_runtime::config::Section;
 
-/// Peers come, and are reached, through the bridges of a firewall.
+/// The settings of a node whose inbound and outbound peer traffic passes through firewall bridges.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExternalBridge {
-    /// `messagingServerSslConfiguration`: what bridges are recognised by. Without it they have a copy of the node's own
-    /// TLS key.
+    /// The key stores that authenticate the link to the bridges, from
+    /// `messagingServerSslConfiguration`. If `None`, the bridges authenticate with a copy of the
+    /// node's TLS key.
     pub link: Option<LinkFiles>,
 }
 
 pub(super) fn decode(enterprise: &Section<'_>, base: &Path) -> Option<ExternalBridge> {
     const LINK: &str = "messagingServerSslConfiguration";
-    const LINK_IN_DEVICE: &str = "artemisCryptoServiceConfig";
+    const LINK_HSM: &str = "artemisCryptoServiceConfig";
     if !enterprise.boolean_or("externalBridge", false) {
-        for key in [LINK, LINK_IN_DEVICE] {
-            enterprise.unneeded(
+        for key in [LINK, LINK_HSM] {
+            enterprise.note_unneeded(
                 key,
-                "messages are kept in the node's database; there is no broker to connect to",
+                "messages are stored in the node's database, so there is no broker to \
+                 connect to",
             );
         }
         return None;
     }
-    enterprise.ignored(
-        LINK_IN_DEVICE,
-        "keys of links are in files, and of no value outside of their link",
+    enterprise.warn_ignored(
+        LINK_HSM,
+        "the keys of the bridge link are stored in files and are useless outside that link",
     );
     let link = enterprise.section(LINK);
     Some(ExternalBridge {

@@ -1,4 +1,4 @@
-//! `enterpriseConfiguration`: what is recorded about users, and what is cleaned up when.
+//! Decodes the audit, maintenance and notary health check settings.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,47 +6,48 @@ use std::time::Duration;
 
 use quorate_runtime::config::Section;
 
-use super::ChoiceError;
+use super::InvalidChoiceError;
 use crate::maintenance::{Period, Schedule};
 
-/// Corda's days for which a message is recognised after normal operation.
+/// The default number of days for which duplicate messages are detected in normal operation. This
+/// is Corda's default.
 pub const DEFAULT_SENDER_RETENTION_DAYS: u32 = 7;
 
-/// The most of the network's event horizon that counts for a default, in days.
+/// The maximum number of days that the network's event horizon adds to the default retention.
 const MAX_EVENT_HORIZON_DAYS: u64 = 365;
 
-/// The longest retention: a hundred years, in days.
+/// The maximum retention period in days (100 years).
 const MAX_RETENTION_DAYS: u64 = 36_525;
 
 const SECONDS_PER_DAY: u64 = 86_400;
 
-/// `auditService.eventsToRecord`
+/// The audit events to record in the database, from `auditService.eventsToRecord`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventsToRecord {
-    /// Nothing.
+    /// No events are recorded.
     None,
-    /// What users ask for by RPC.
+    /// RPC calls are recorded.
     Rpc,
-    /// Everything that can be recorded: RPC, for now.
+    /// All supported events are recorded. Currently these are only RPC calls.
     All,
 }
 
 impl EventsToRecord {
-    /// Whether calls by RPC are among them.
-    pub fn rpc(self) -> bool {
+    /// Returns whether RPC calls are recorded.
+    pub fn includes_rpc(self) -> bool {
         self != Self::None
     }
 }
 
 impl FromStr for EventsToRecord {
-    type Err = ChoiceError;
+    type Err = InvalidChoiceError;
 
-    fn from_str(text: &str) -> Result<Self, ChoiceError> {
+    fn from_str(text: &str) -> Result<Self, InvalidChoiceError> {
         match text.to_ascii_uppercase().as_str() {
             "NONE" => Ok(Self::None),
             "RPC" => Ok(Self::Rpc),
             "ALL" => Ok(Self::All),
-            _ => Err(ChoiceError("NONE, RPC, ALL")),
+            _ => Err(InvalidChoiceError("NONE, RPC, ALL")),
         }
     }
 }
@@ -61,31 +62,36 @@ impl fmt::Display for EventsToRecord {
     }
 }
 
-/// `maintenanceMode`
+/// The `maintenanceMode` section, which schedules periodic database cleanup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MaintenanceMode {
-    /// When windows begin.
+    /// The cron schedule on which maintenance windows start.
     pub schedule: Schedule,
-    /// How long one is expected to take at the most. Nothing is broken off then; it is warned of.
+    /// The expected maximum duration of a window. A window that takes longer causes a warning but
+    /// is not interrupted.
     pub duration: Duration,
-    /// How long records of RPC are kept.
+    /// How long RPC audit records are kept.
     pub rpc_audit_retention: Period,
-    /// Present if what is left of processed messages is to be cleaned up, too.
+    /// If set, maintenance also deletes old message deduplication records.
     pub processed_messages: Option<ProcessedMessageCleanup>,
 }
 
-/// `processedMessageCleanup`
+/// The `processedMessageCleanup` section, which sets how long message deduplication records are
+/// kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessedMessageCleanup {
-    /// For how many days messages are recognised that are sent again after a recovery.
+    /// The number of days for which messages resent after a recovery are detected as duplicates.
     pub general_retention_days: Option<u32>,
-    /// For how many days those of normal operation are.
+    /// The number of days for which messages resent in normal operation are detected as duplicates.
     pub sender_retention_days: u32,
 }
 
 impl ProcessedMessageCleanup {
-    /// For how long a queue that its sender has left is remembered, in a network with this event horizon. It can come
-    /// back only by a recovery, so the longer of both times counts.
+    /// Returns how long to keep the deduplication record of a queue that its sender no longer uses,
+    /// given the network's event horizon.
+    ///
+    /// Such a queue can reappear only through a recovery, so the longer of the two retention
+    /// periods applies.
     pub fn retention(self, event_horizon: Duration) -> Duration {
         let sender = u64::from(self.sender_retention_days);
         let horizon = (event_horizon.as_secs() / SECONDS_PER_DAY).min(MAX_EVENT_HORIZON_DAYS);
@@ -96,23 +102,25 @@ impl ProcessedMessageCleanup {
     }
 }
 
-/// `notaryHealthCheck`
+/// The `notaryHealthCheck` section, which makes the node check the network's notaries periodically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotaryHealthCheck {
-    /// Between two checks of one node.
+    /// The interval between health checks of one notary worker.
     pub period: Duration,
-    /// How long a check may take before the node counts as ill; no other one is begun meanwhile.
-    pub patience: Duration,
+    /// How long a check may take before the worker counts as unhealthy. No further check of that
+    /// worker starts in the meantime.
+    pub timeout: Duration,
 }
 
 impl NotaryHealthCheck {
-    /// When the first check is due, after the node has started: peers may be starting, too.
-    pub(crate) fn first(&self) -> Duration {
+    /// Returns the delay between node startup and the first check. The delay gives peers time to
+    /// start too.
+    pub(crate) fn initial_delay(&self) -> Duration {
         self.period.min(Duration::from_secs(10))
     }
 }
 
-/// `None` unless it is configured.
+/// Decodes the `notaryHealthCheck` section. Returns `None` if the section is absent.
 pub(super) fn notary_health_check(root: &Section<'_>) -> Option<NotaryHealthCheck> {
     let section = root.section("notaryHealthCheck");
     if !section.is_present() {
@@ -122,7 +130,7 @@ pub(super) fn notary_health_check(root: &Section<'_>) -> Option<NotaryHealthChec
         |key, default| Duration::from_secs(section.integer_or(key, default, 1..=SECONDS_PER_DAY));
     let check = NotaryHealthCheck {
         period: seconds("waitPeriodSeconds", 120),
-        patience: seconds("waitForOutstandingFlowsSeconds", 300),
+        timeout: seconds("waitForOutstandingFlowsSeconds", 300),
     };
     section.finish();
     Some(check)
@@ -135,30 +143,33 @@ pub(super) fn events_to_record(enterprise: &Section<'_>) -> EventsToRecord {
     events
 }
 
-/// `None` if there is to be none, or a problem has been reported.
-pub(super) fn mode(enterprise: &Section<'_>) -> Option<MaintenanceMode> {
-    enterprise.ignored(
+/// Decodes the `maintenanceMode` section. Returns `None` if the section is absent or a problem was
+/// reported.
+pub(super) fn decode_mode(enterprise: &Section<'_>) -> Option<MaintenanceMode> {
+    enterprise.warn_ignored(
         "maintenanceCustomFlow",
-        "maintenance starts no flows; have a timer start it with `quorate shell … flow start`",
+        "maintenance does not start flows; use an external timer to run `quorate shell … \
+         flow start`",
     );
     let processed_messages = processed_messages(enterprise.section("processedMessageCleanup"));
     let section = enterprise.section("maintenanceMode");
     if !section.is_present() {
         if processed_messages.is_some() {
-            enterprise.warning(
+            enterprise.report_warning(
                 "processedMessageCleanup",
-                "has no effect without maintenanceMode, which says when to clean up",
+                "has no effect without maintenanceMode, which schedules the cleanup",
             );
         }
         return None;
     }
     let schedule = section.required::<Schedule>(
         "schedule",
-        "write six fields, as in \"00 30 14,15 * * 5\" (UTC)",
+        "set it to a cron expression with six fields, such as \"00 30 14,15 * * 5\" (UTC)",
     );
     if !section.has("duration") {
-        let reason = "is missing; write how long a window may take, as in \"10m\"";
-        section.problem("duration", reason);
+        let reason =
+            "is missing; set it to the expected maximum duration of a window, such as \"10m\"";
+        section.report_problem("duration", reason);
     }
     let duration = section.duration_or(
         "duration",
@@ -168,7 +179,7 @@ pub(super) fn mode(enterprise: &Section<'_>) -> Option<MaintenanceMode> {
     );
     let rpc_audit_retention = section.required::<Period>(
         "rpcAuditDataRetentionPeriod",
-        "write how long records of RPC are kept, as in \"100d\"",
+        "set it to how long RPC audit records are kept, such as \"100d\"",
     );
     section.finish();
     Some(MaintenanceMode {

@@ -1,4 +1,4 @@
-//! `notary`.
+//! Decodes the `notary` section.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,27 +9,30 @@ use quorate_runtime::config::Section;
 
 use super::database::DatabaseConfiguration;
 
-/// The notary of this node.
+/// The settings of a node's notary service.
 #[derive(Debug, Clone)]
 pub struct NotaryConfiguration {
-    /// Whether it sees and verifies whole transactions.
+    /// Whether the notary receives and verifies whole transactions.
     pub validating: bool,
-    /// The name that transactions carry, if it is not the node's own: the name of a cluster.
+    /// The notary name that appears in transactions, if it differs from the node's legal name. All
+    /// workers of a cluster share this name.
     pub service_legal_name: Option<X500Name>,
-    /// When the expected wait is longer than this, clients are told when to ask again.
+    /// If the estimated wait exceeds this threshold, the notary sends the client an estimate of
+    /// when to retry.
     pub eta_message_threshold: Duration,
-    /// Requests in one batch.
+    /// The maximum number of requests in one batch.
     pub batch_size: usize,
-    /// States in one batch.
+    /// The maximum number of input states in one batch.
     pub batch_input_states: usize,
-    /// Requests that may wait.
+    /// The maximum number of queued requests.
     pub queue_size: usize,
-    /// The database in which the workers of the notary keep what is spent, if it is not the node's own.
+    /// The database in which the notary's workers record spent states. If `None`, the node's own
+    /// database is used.
     pub shared_database: Option<DatabaseConfiguration>,
 }
 
 impl NotaryConfiguration {
-    /// What the notary is started with.
+    /// Returns the options for starting the notary service.
     pub fn service_options(&self) -> Options {
         Options {
             validating: self.validating,
@@ -52,20 +55,22 @@ pub(super) fn decode(
         return None;
     }
     if !section.has("validating") {
-        section.problem(
+        section.report_problem(
             "validating",
-            "is missing; write true if the notary shall see whole transactions, else false",
+            "is missing; set it to true if the notary should verify whole transactions, \
+             otherwise to false",
         );
     }
     let validating = section.boolean_or("validating", false);
     let service_legal_name = section.parsed::<X500Name>("serviceLegalName");
     if service_legal_name.is_some() && service_legal_name.as_ref() == my_legal_name {
-        section.problem(
+        section.report_problem(
             "serviceLegalName",
-            "is the node's own name; a cluster's name must be another one, and a notary that is alone needs none",
+            "is the node's own name; a notary cluster needs a different name, and a \
+             single-node notary needs none",
         );
     }
-    provider(&section);
+    check_provider(&section);
     let eta_message_threshold = section.duration_or(
         "etaMessageThresholdSeconds",
         "seconds",
@@ -74,14 +79,14 @@ pub(super) fn decode(
     );
 
     let jpa = section.section("jpa");
-    let number = |key, default: usize, bounds| jpa.integer_or(key, default as u64, bounds) as usize;
+    let number = |key, default: usize, range| jpa.integer_or(key, default as u64, range) as usize;
     let batch_size = number("maxBatchSize", BATCH_SIZE, 1..=10_000);
     let batch_input_states = number("maxBatchInputStates", BATCH_INPUT_STATES, 1..=1_000_000);
     let queue_size = number("maxQueueSize", QUEUE_SIZE, 1..=1_000_000);
     for key in ["batchTimeoutMs", "generateNativeSQL"] {
-        jpa.unneeded(
+        jpa.note_unneeded(
             key,
-            "batches form by themselves while the one before is being committed",
+            "requests are batched automatically while the previous batch is being committed",
         );
     }
     for key in [
@@ -90,16 +95,17 @@ pub(super) fn decode(
         "backOffIncrement",
         "backOffBase",
     ] {
-        jpa.unneeded(
+        jpa.note_unneeded(
             key,
-            "a batch that the database did not take is offered again for ten seconds and more",
+            "a batch that fails to commit is retried for at least ten seconds",
         );
     }
     let shared_database = shared_database(&jpa, base, dev_mode);
     if shared_database.is_some() && service_legal_name.is_none() {
-        section.problem(
+        section.report_problem(
             "serviceLegalName",
-            "is missing: a notary whose workers share a database has a name of its own, the same on all of them",
+            "is missing: notary workers that share a database need a service name, and it \
+             must be the same on all of them",
         );
     }
     jpa.finish();
@@ -115,59 +121,63 @@ pub(super) fn decode(
     })
 }
 
-/// The database that the workers of a notary share, if they do.
+/// Decodes the database that a notary's workers share, if one is configured.
 fn shared_database(
     jpa: &Section<'_>,
     base: &Path,
     dev_mode: bool,
 ) -> Option<DatabaseConfiguration> {
-    jpa.refused(
+    jpa.reject_if_set(
         "dataSource",
-        "write dataSourceProperties { dataSource { url = … } }, as for the node's own database",
+        "use dataSourceProperties { dataSource { url = … } }, as for the node's own database",
     );
     if jpa.has("dataSourceProperties") {
         let mut database = super::database::decode(jpa, base, dev_mode)?;
-        database.place.push_str(" --mode JPA_NOTARY");
+        database.command_args.push_str(" --mode JPA_NOTARY");
         return Some(database);
     }
-    jpa.unneeded(
+    jpa.note_unneeded(
         "database",
-        "without dataSourceProperties the notary's states are in the node's own database",
+        "without dataSourceProperties, the notary stores spent states in the node's own \
+         database",
     );
     None
 }
 
-/// Which provider of uniqueness is meant: by Corda's class name or by its section.
-fn provider(section: &Section<'_>) {
-    const RAFT: &str = "a notary over Raft is not offered yet; remove this to keep the spent states in the node's \
-                        database, and run the node hot-cold";
-    const BFT: &str = "a notary over BFT-SMaRt is not supported; remove this to keep the spent states in the node's \
-                       database, and run the node hot-cold";
-    const MYSQL: &str = "a notary over MySQL is not supported; use notary { validating = … } on a node with PostgreSQL";
-    section.refused("raft", RAFT);
-    section.refused("bftSMaRt", BFT);
-    section.refused("mysql", MYSQL);
-    section.unneeded("extraConfig", "there is nothing further to configure");
+/// Rejects unsupported uniqueness providers, whether they are selected by Corda class name or by
+/// section.
+fn check_provider(section: &Section<'_>) {
+    const RAFT: &str = "a Raft notary is not supported yet; remove this key to store spent states in the \
+         node's database, and run the node hot-cold";
+    const BFT: &str = "a BFT-SMaRt notary is not supported; remove this key to store spent states in the \
+         node's database, and run the node hot-cold";
+    const MYSQL: &str = "a MySQL notary is not supported; use notary { validating = … } on a node with \
+         PostgreSQL";
+    section.reject_if_set("raft", RAFT);
+    section.reject_if_set("bftSMaRt", BFT);
+    section.reject_if_set("mysql", MYSQL);
+    section.note_unneeded("extraConfig", "the notary has no further settings");
     if let Some(class) = section.text("className") {
         let lower = class.to_ascii_lowercase();
         if lower.contains("raft") {
-            section.problem("className", RAFT);
+            section.report_problem("className", RAFT);
         } else if lower.contains("bft") {
-            section.problem("className", BFT);
+            section.report_problem("className", BFT);
         } else if lower.contains("mysql") {
-            section.problem("className", MYSQL);
+            section.report_problem("className", MYSQL);
         } else if lower.contains("jpa")
             || lower.contains("simplenotary")
             || lower.contains("validatingnotary")
         {
-            section.unneeded(
+            section.note_unneeded(
                 "className",
-                "the spent states are kept in the node's database",
+                "spent states are stored in the node's database",
             );
         } else {
-            section.problem(
+            section.report_problem(
                 "className",
-                "notaries cannot be loaded by class name; remove it to use the node's database",
+                "notaries cannot be loaded by class name; remove this key to use the node's \
+                 database",
             );
         }
     }

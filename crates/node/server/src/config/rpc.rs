@@ -1,4 +1,4 @@
-//! `rpcSettings`, `rpcUsers` and `security`.
+//! Decodes the `rpcSettings`, `rpcUsers` and `security` sections.
 
 use std::path::{Path, PathBuf};
 
@@ -9,58 +9,61 @@ use quorate_runtime::config::Section;
 
 use crate::rpc::{RpcUser, Users};
 
-/// The most users that can be configured.
+/// The maximum number of RPC users.
 const MAX_USERS: usize = 10_000;
 
-/// Where applications and operators reach the node.
+/// The settings of the RPC server for applications and operators.
 #[derive(Debug, Clone)]
 pub struct RpcSettings {
-    /// Where the node listens for them.
+    /// The address on which the RPC server listens.
     pub address: NetworkHostAndPort,
-    /// Corda's second port for its own clients. One port serves all here; the address is shown and not opened.
+    /// Corda's admin RPC address. Quorate serves all clients on one port, so this address is
+    /// displayed but never opened.
     pub admin_address: Option<NetworkHostAndPort>,
-    /// Present if `useSsl = true`.
+    /// The server's TLS settings, present if `useSsl = true`.
     pub tls: Option<RpcTls>,
 }
 
-/// The key store with the RPC server's certificate.
+/// The key store that holds the RPC server's certificate.
 #[derive(Debug, Clone)]
 pub struct RpcTls {
-    /// The file.
+    /// The path of the key store file.
     pub key_store_path: PathBuf,
-    /// Its password.
+    /// The password of the key store.
     pub key_store_password: Secret,
 }
 
-pub(super) fn settings(root: &Section<'_>, base: &Path) -> Option<RpcSettings> {
+pub(super) fn decode_settings(root: &Section<'_>, base: &Path) -> Option<RpcSettings> {
     let section = root.section("rpcSettings");
     let address = match root.parsed::<NetworkHostAndPort>("rpcAddress") {
-        Some(old) if !section.has("address") => {
-            root.warning(
+        Some(deprecated) if !section.has("address") => {
+            root.report_warning(
                 "rpcAddress",
-                "is the old name; write rpcSettings { address = … }",
+                "is deprecated; use rpcSettings { address = … }",
             );
-            Some(old)
+            Some(deprecated)
         }
         Some(_) => {
-            root.problem(
+            root.report_problem(
                 "rpcAddress",
-                "is the old name of rpcSettings.address, which is also given; remove it",
+                "is the deprecated name of rpcSettings.address, which is also set; remove \
+                 rpcAddress",
             );
             None
         }
         None => section.required(
             "address",
-            "write where applications reach this node, such as \"localhost:10003\"",
+            "set it to the address at which applications reach this node, such as \
+             \"localhost:10003\"",
         ),
     };
     let admin_address = section.parsed::<NetworkHostAndPort>("adminAddress");
-    section.unneeded(
+    section.note_unneeded(
         "adminAddress",
-        "one port serves applications and operators; this one is not opened",
+        "applications and operators share one port, so the admin port is not opened",
     );
-    let broker = "an external RPC broker is not supported; remove this key";
-    section.refused_if_true("standAloneBroker", broker);
+    let broker_reason = "an external RPC broker is not supported; remove this key";
+    section.reject_if_true("standAloneBroker", broker_reason);
     let use_ssl = section.boolean_or("useSsl", false);
     let ssl = section.section("ssl");
     let key_store = ssl.text("keyStorePath");
@@ -68,7 +71,7 @@ pub(super) fn settings(root: &Section<'_>, base: &Path) -> Option<RpcSettings> {
     let tls = match (use_ssl, key_store, password) {
         (false, ..) => {
             if ssl.is_present() {
-                section.warning("ssl", "has no effect: useSsl is not true");
+                section.report_warning("ssl", "has no effect: useSsl is not true");
             }
             None
         }
@@ -77,9 +80,9 @@ pub(super) fn settings(root: &Section<'_>, base: &Path) -> Option<RpcSettings> {
             key_store_password,
         }),
         (true, ..) => {
-            section.problem(
+            section.report_problem(
                 "ssl",
-                "useSsl = true needs ssl { keyStorePath = …, keyStorePassword = … }",
+                "useSsl = true requires ssl { keyStorePath = …, keyStorePassword = … }",
             );
             None
         }
@@ -104,29 +107,29 @@ pub(super) fn users(root: &Section<'_>) -> Vec<RpcUser> {
     if source.is_present() {
         match source.text_or("type", "INMEMORY").as_str() {
             "INMEMORY" => {}
-            "DB" => source.problem(
+            "DB" => source.report_problem(
                 "type",
-                "users in a database are not supported; write INMEMORY and list the users",
+                "users in a database are not supported; use INMEMORY and list the users",
             ),
-            _ => source.problem("type", "must be INMEMORY"),
+            _ => source.report_problem("type", "must be INMEMORY"),
         }
         match source.text_or("passwordEncryption", "NONE").as_str() {
             "NONE" => {}
-            "SHIRO_1_CRYPT" => source.problem(
+            "SHIRO_1_CRYPT" => source.report_problem(
                 "passwordEncryption",
-                "passwords hashed by Shiro are not supported; write NONE and take the password from an environment \
-                 variable, as in password = \"${RPC_PASSWORD}\"",
+                "Shiro password hashes are not supported; use NONE and read the password \
+                 from an environment variable, as in password = \"${RPC_PASSWORD}\"",
             ),
-            _ => source.problem("passwordEncryption", "must be NONE"),
+            _ => source.report_problem("passwordEncryption", "must be NONE"),
         }
-        source.refused(
+        source.reject_if_set(
             "connection",
-            "users in a database are not supported; list the users here",
+            "users in a database are not supported; list the users in this section",
         );
         if root.has("rpcUsers") && source.has("users") {
-            root.problem(
+            root.report_problem(
                 "rpcUsers",
-                "is given besides security.authService; keep one of the two",
+                "is set in addition to security.authService; keep one of the two",
             );
         }
         for section in source.sections("users") {
@@ -134,20 +137,20 @@ pub(super) fn users(root: &Section<'_>) -> Vec<RpcUser> {
         }
     }
     source.finish();
-    service.unneeded("id", "there is one source of users");
-    service.unneeded("options", "users in memory need no cache");
+    service.note_unneeded("id", "there is only one source of users");
+    service.note_unneeded("options", "in-memory users need no cache");
     service.finish();
     security.finish();
 
-    let from = if root.has("rpcUsers") {
+    let users_key = if root.has("rpcUsers") {
         "rpcUsers"
     } else {
         "security"
     };
     if users.len() > MAX_USERS {
-        root.problem(from, format!("more than {MAX_USERS} users"));
+        root.report_problem(users_key, format!("has more than {MAX_USERS} users"));
     } else if let Err(error) = Users::new(users.iter().cloned()) {
-        root.problem(from, error.to_string());
+        root.report_problem(users_key, error.to_string());
     }
     users
 }
@@ -157,14 +160,14 @@ fn user(section: Section<'_>) -> Option<RpcUser> {
     let password = section.secret("password");
     let permissions = section.texts("permissions");
     if user.is_some() && username.is_some() {
-        section.problem("username", "is the same as `user`; keep one of the two");
+        section.report_problem("username", "is an alias of `user`; keep one of the two");
     }
     let name = user.or(username);
     if name.is_none() {
-        section.problem("user", "is missing; name the user");
+        section.report_problem("user", "is missing; give the user a name");
     }
     if password.is_none() {
-        section.problem("password", "is missing; give the user a password");
+        section.report_problem("password", "is missing; give the user a password");
     }
     section.finish();
     Some(RpcUser {

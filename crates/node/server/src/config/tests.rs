@@ -14,47 +14,51 @@ fn options(environment: &[(&str, &str)]) -> LoadOptions {
     }
 }
 
-fn read(text: &str, environment: &[(&str, &str)]) -> Result<NodeConfiguration, ConfigurationError> {
+fn parse_config(
+    text: &str,
+    environment: &[(&str, &str)],
+) -> Result<NodeConfiguration, ConfigurationError> {
     NodeConfiguration::parse(text, "node.conf", Path::new(BASE), &options(environment))
 }
 
 #[track_caller]
-fn accepted(text: &str) -> NodeConfiguration {
-    read(text, &[]).unwrap_or_else(|error| panic!("{text}\n=> {error}"))
+fn parse_valid(text: &str) -> NodeConfiguration {
+    parse_config(text, &[]).unwrap_or_else(|error| panic!("{text}\n=> {error}"))
 }
 
-fn shown(problems: &[Problem]) -> Vec<String> {
+fn to_strings(problems: &[Problem]) -> Vec<String> {
     problems.iter().map(ToString::to_string).collect()
 }
 
 fn problems(text: &str) -> Vec<String> {
-    match read(text, &[]) {
-        Err(ConfigurationError::Invalid(Problems(problems))) => shown(&problems),
+    match parse_config(text, &[]) {
+        Err(ConfigurationError::Invalid(ConfigError(problems))) => to_strings(&problems),
         other => panic!("{text}\n=> {other:?}"),
     }
 }
 
-/// The smallest file, and then some.
-fn with(more: &str) -> String {
+/// Returns a minimal valid configuration followed by `extra`.
+fn minimal_with(extra: &str) -> String {
     format!(
         "myLegalName = \"O=PartyA, L=London, C=GB\", devMode = true, p2pAddress = \"localhost:10002\"\n\
-         rpcSettings.address = \"localhost:10003\"\n{more}"
+         rpcSettings.address = \"localhost:10003\"\n{extra}"
     )
 }
 
-/// The only problem with these lines is at this key and says this.
+/// Asserts that the `extra` lines cause exactly one problem, which is at `key` and contains
+/// `expected_text`.
 #[track_caller]
-fn refused(more: &str, key: &str, words: &str) {
-    let problems = problems(&with(more));
-    assert_eq!(problems.len(), 1, "{more}\n=> {problems:#?}");
+fn assert_rejected(extra: &str, key: &str, expected_text: &str) {
+    let problems = problems(&minimal_with(extra));
+    assert_eq!(problems.len(), 1, "{extra}\n=> {problems:#?}");
     assert!(
-        problems[0].contains(&format!("`{key}`: ")) && problems[0].contains(words),
-        "{more}\n=> {problems:#?}"
+        problems[0].contains(&format!("`{key}`: ")) && problems[0].contains(expected_text),
+        "{extra}\n=> {problems:#?}"
     );
 }
 
-/// The hot-cold deployment guide's file, with a database that we have.
-const GUIDE: &str = r#"
+/// The example from Corda's hot-cold deployment documentation, changed to use PostgreSQL.
+const HOT_COLD_EXAMPLE: &str = r#"
 p2pAddress : "${LOAD_BALANCER_ADDRESS}:${P2P_PORT}"
 rpcSettings {
     address : "${NODE_MACHINE_ADDRESS}:${RPC_PORT}"
@@ -89,7 +93,7 @@ enterpriseConfiguration = {
 }
 "#;
 
-const GUIDE_VARIABLES: &[(&str, &str)] = &[
+const HOT_COLD_VARIABLES: &[(&str, &str)] = &[
     ("LOAD_BALANCER_ADDRESS", "lb.example.com"),
     ("P2P_PORT", "10002"),
     ("NODE_MACHINE_ADDRESS", "10.0.0.4"),
@@ -102,8 +106,8 @@ const GUIDE_VARIABLES: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn the_deployment_guides_file_is_accepted() {
-    let config = read(GUIDE, GUIDE_VARIABLES).unwrap();
+fn corda_hot_cold_example_is_accepted() {
+    let config = parse_config(HOT_COLD_EXAMPLE, HOT_COLD_VARIABLES).unwrap();
     assert_eq!(
         config.my_legal_name.to_string(),
         "O=Corda HA, L=London, C=GB"
@@ -138,13 +142,13 @@ fn the_deployment_guides_file_is_accepted() {
         "db_s3cret"
     );
     let exclusion = &config.mutual_exclusion;
-    assert!(exclusion.on && exclusion.machine_name == "vm-a");
+    assert!(exclusion.enabled && exclusion.machine_name == "vm-a");
     assert_eq!(exclusion.update_interval, Duration::from_secs(20));
     assert_eq!(exclusion.wait_interval, Duration::from_secs(40));
     assert_eq!(exclusion.when_held, WhenHeld::Wait);
-    assert_eq!(shown(&config.findings.warnings), [""; 0]);
+    assert_eq!(to_strings(&config.findings.warnings), [""; 0]);
 
-    // Shown to a person or in a log, it keeps its secrets.
+    // Neither the description nor the debug output reveals secrets.
     for text in [config.describe(), format!("{config:?}")] {
         for secret in ["corda_is_awesome", "db_s3cret", "\"password\""] {
             assert!(!text.contains(secret), "{text}");
@@ -160,14 +164,14 @@ fn the_deployment_guides_file_is_accepted() {
 }
 
 #[test]
-fn the_deployment_guides_own_database_is_refused_by_name() {
-    let text = GUIDE.replace(
+fn sql_server_is_rejected_by_name() {
+    let text = HOT_COLD_EXAMPLE.replace(
         "org.postgresql.ds.PGSimpleDataSource",
         "com.microsoft.sqlserver.jdbc.SQLServerDataSource",
     );
-    let mut variables = GUIDE_VARIABLES.to_vec();
+    let mut variables = HOT_COLD_VARIABLES.to_vec();
     variables.push(("DB_JDBC_URL", "jdbc:sqlserver://db:1433;databaseName=x"));
-    let error = read(&text, &variables).unwrap_err().to_string();
+    let error = parse_config(&text, &variables).unwrap_err().to_string();
     assert_eq!(
         error
             .matches("Microsoft SQL Server is not supported; use PostgreSQL")
@@ -179,16 +183,19 @@ fn the_deployment_guides_own_database_is_refused_by_name() {
 }
 
 #[test]
-fn a_missing_variable_of_the_guides_file_is_named_with_its_place() {
-    let error = read(GUIDE, &GUIDE_VARIABLES[..7]).unwrap_err().to_string();
+fn missing_variable_is_reported_with_position() {
+    let error = parse_config(HOT_COLD_EXAMPLE, &HOT_COLD_VARIABLES[..7])
+        .unwrap_err()
+        .to_string();
     assert!(
         error.contains("node.conf:24:") && error.contains("`DB_PASSWORD` is not set"),
         "{error}"
     );
 }
 
-/// The walk-through's file, as its build tool made it, down to the key that follows a brace on the same line.
-const WALKTHROUGH: &str = r#"dataSourceProperties {
+/// The file from a Corda high-availability walk-through, exactly as its build tool generated it.
+/// This includes a key on the same line as a closing brace.
+const GENERATED_EXAMPLE: &str = r#"dataSourceProperties {
 
 dataSource {
 password=pg_s3cret
@@ -230,19 +237,19 @@ user=user1
 "#;
 
 #[test]
-fn the_walkthroughs_file_is_accepted() {
-    let config = accepted(WALKTHROUGH);
+fn generated_example_is_accepted() {
+    let config = parse_valid(GENERATED_EXAMPLE);
     assert_eq!(config.my_legal_name.to_string(), "O=PartyB, L=Osaka, C=JP");
     assert_eq!(config.p2p_listen.to_string(), "0.0.0.0:10008");
     assert_eq!(config.rpc.address.to_string(), "0.0.0.0:10009");
     assert_eq!(config.rpc_users[0].username, "user1");
     assert_eq!(config.database.schema.as_deref(), Some("my_schema"));
-    assert!(config.dev_mode && config.database.run_migration && !config.mutual_exclusion.on);
+    assert!(config.dev_mode && config.database.run_migration && !config.mutual_exclusion.enabled);
     let store = config.database.store_options();
     assert_eq!(store.password.unwrap().expose(), "pg_s3cret");
     assert_eq!(store.schema.as_deref(), Some("my_schema"));
-    assert_eq!(shown(&config.findings.warnings), [""; 0]);
-    let notes = shown(&config.findings.notes);
+    assert_eq!(to_strings(&config.findings.warnings), [""; 0]);
+    let notes = to_strings(&config.findings.notes);
     assert!(
         notes
             .iter()
@@ -250,17 +257,17 @@ fn the_walkthroughs_file_is_accepted() {
         "{notes:?}"
     );
 
-    // The same, with keys in quotes as the walk-through's build file has them.
-    let quoted = with(
+    // The same settings with quoted keys, as in the walk-through's build file.
+    let quoted = minimal_with(
         "dataSourceProperties { dataSourceClassName = \"org.postgresql.ds.PGSimpleDataSource\" }\n\
          \"dataSourceProperties.dataSource.url\": \"jdbc:postgresql://db:5432/x\"\n\"database.runMigration\": \"false\"",
     );
-    let config = accepted(&quoted);
+    let config = parse_valid(&quoted);
     assert_eq!(config.database.url.to_string(), "postgres://db:5432/x");
     assert!(!config.database.run_migration);
 }
 
-/// The users of Corda's own test of its newer permissions.
+/// The users from Corda's own test of its newer permission syntax.
 const NEW_STYLE_USERS: &str = r#"
 security.authService.dataSource {
     type = INMEMORY
@@ -285,8 +292,8 @@ security.authService.dataSource {
 "#;
 
 #[test]
-fn permissions_that_name_an_interface_are_accepted() {
-    let config = accepted(&with(NEW_STYLE_USERS));
+fn interface_permissions_are_accepted() {
+    let config = parse_valid(&minimal_with(NEW_STYLE_USERS));
     let users = Users::new(config.rpc_users).unwrap();
     let without_effect = [
         "net.corda.client.rpc.proxy.NodeHealthCheckRpcOps#READ_ONLY",
@@ -297,8 +304,8 @@ fn permissions_that_name_an_interface_are_accepted() {
 }
 
 #[test]
-fn the_smallest_file_has_defaults_for_the_rest() {
-    let config = accepted(&with(""));
+fn minimal_file_uses_defaults() {
+    let config = parse_valid(&minimal_with(""));
     assert_eq!(
         config.database.url,
         DatabaseUrl::Sqlite {
@@ -321,13 +328,13 @@ fn the_smallest_file_has_defaults_for_the_rest() {
     assert_eq!(config.flow_timeout.timeout, Duration::from_secs(30));
     assert!(
         config.database.run_migration,
-        "in development mode a newcomer needs no migration command"
+        "development mode migrates the database by default"
     );
     assert!(config.notary.is_none() && config.web_address.is_none() && config.rpc_users.is_empty());
 }
 
 #[test]
-fn everything_missing_is_reported_at_once() {
+fn all_missing_keys_are_reported() {
     let missing = problems("zzz = 1");
     for key in [
         "myLegalName",
@@ -352,18 +359,18 @@ fn everything_missing_is_reported_at_once() {
 }
 
 #[test]
-fn unknown_keys_name_the_nearest_one() {
-    refused(
+fn unknown_key_suggests_closest_match() {
+    assert_rejected(
         "mylegalname = x",
         "mylegalname",
         "did you mean `myLegalName`?",
     );
-    refused(
+    assert_rejected(
         "rpcSettings.adress = x",
         "rpcSettings.adress",
         "did you mean `address`?",
     );
-    refused(
+    assert_rejected(
         "enterpriseConfiguration.mutualExclusionConfiguration.updateIntervall = 1",
         "enterpriseConfiguration.mutualExclusionConfiguration.updateIntervall",
         "did you mean `updateInterval`?",
@@ -373,7 +380,7 @@ fn unknown_keys_name_the_nearest_one() {
         ..options(&[])
     };
     let config = NodeConfiguration::parse(
-        &with("p2pAdress = x"),
+        &minimal_with("p2pAdress = x"),
         "node.conf",
         Path::new(BASE),
         &lenient,
@@ -387,8 +394,8 @@ fn unknown_keys_name_the_nearest_one() {
 }
 
 #[test]
-fn values_that_cannot_be_are_refused_with_the_way_out() {
-    for (more, key, words) in [
+fn invalid_values_are_rejected_with_remedy() {
+    for (extra, key, expected_text) in [
         ("myLegalName = \"O=PartyA\"", "myLegalName", ""),
         (
             "p2pAddress = \"0.0.0.0:10002\"",
@@ -526,7 +533,7 @@ fn values_that_cannot_be_are_refused_with_the_way_out() {
         (
             "enterpriseConfiguration { externalBridge = true, messagingServerSslConfiguration { sslKeystore = a, keyStorePassword = p, trustStorePassword = p } }",
             "enterpriseConfiguration.messagingServerSslConfiguration.trustStoreFile",
-            "name the link's trust store",
+            "specify the link's trust store",
         ),
         (
             "messagingServerExternal = true",
@@ -536,14 +543,18 @@ fn values_that_cannot_be_are_refused_with_the_way_out() {
         (
             "cryptoServiceName = PKCS11, cryptoServiceConf = \"hsm.conf\"",
             "cryptoServiceConf",
-            "/PartyB/hsm.conf: it cannot be read: No such file",
+            "/PartyB/hsm.conf: the file cannot be read: No such file",
         ),
         (
             "cryptoServiceName = UTIMACO",
             "cryptoServiceName",
-            "write PKCS11",
+            "use PKCS11",
         ),
-        ("crlCheckSoftFail = false", "crlCheckSoftFail", "write true"),
+        (
+            "crlCheckSoftFail = false",
+            "crlCheckSoftFail",
+            "set it to true",
+        ),
         (
             "smmStartMode = Normal, enterpriseConfiguration.smmStartMode = Safe",
             "smmStartMode",
@@ -562,20 +573,20 @@ fn values_that_cannot_be_are_refused_with_the_way_out() {
         ("logging.level = loud", "logging.level", "log level"),
         ("keyStorePassword = \"\"", "keyStorePassword", "empty"),
     ] {
-        refused(more, key, words);
+        assert_rejected(extra, key, expected_text);
     }
 }
 
 #[test]
-fn keys_without_effect_are_accepted_and_warned_about() {
-    let config = accepted(&with(
+fn ineffective_keys_produce_warnings() {
+    let config = parse_valid(&minimal_with(
         "compatibilityZoneURL = \"http://10.102.32.106:8080/\", sshd { port = 2222 }, emailAddress = a, verifierType = InMemory\n\
          crlCheckSoftFail = true, tlsCertCrlDistPoint = \"http://x\", cordappSignerKeyFingerprintBlacklist = []\n\
          enterpriseConfiguration { externalBridge = false, tuning { flowThreadPoolSize = 4 } }, useTestClock = false\n\
          dataSourceProperties { dataSource.url = \"jdbc:postgresql://h/d?reWriteBatchedInserts=true\", maximumPoolSize = 9 }\n\
          flowTimeout { timeout = 10 seconds, maxRestartCount = 3, backoffBase = 2 }, h2Settings { address = \"x:1\" }",
     ));
-    let warnings = shown(&config.findings.warnings);
+    let warnings = to_strings(&config.findings.warnings);
     for key in [
         "compatibilityZoneURL",
         "sshd",
@@ -594,7 +605,7 @@ fn keys_without_effect_are_accepted_and_warned_about() {
         config.findings.notes.len(),
         5,
         "{:#?}",
-        shown(&config.findings.notes)
+        to_strings(&config.findings.notes)
     );
     assert_eq!(config.database.readers, Some(9));
     assert_eq!(
@@ -607,10 +618,10 @@ fn keys_without_effect_are_accepted_and_warned_about() {
     );
 }
 
-/// Corda's reference has them, and hardly any of its guides.
+/// These keys appear in Corda's configuration reference, but in hardly any of its examples.
 #[test]
-fn rare_keys_do_not_keep_a_node_from_starting() {
-    let config = accepted(&with(
+fn rare_corda_keys_are_accepted() {
+    let config = parse_valid(&minimal_with(
         "sslHandshakeTimeout = 60000, manAllowed = false\n\
          notary { validating = false, serviceLegalName = \"O=Notary Cluster, L=Zurich, C=CH\"\n\
          jpa { maxDBTransactionRetryCount = 10, database.validateSchema = true\n\
@@ -621,9 +632,11 @@ fn rare_keys_do_not_keep_a_node_from_starting() {
          artemisCryptoServiceConfig.cryptoServiceName = UTIMACO }",
     ));
     assert!(config.pause_all_flows);
-    assert!(accepted(&with("smmStartMode = Safe")).pause_all_flows);
+    assert!(parse_valid(&minimal_with("smmStartMode = Safe")).pause_all_flows);
     let keys = |found: &[Problem]| -> Vec<String> {
-        let names = found.iter().filter_map(|one| one.key.rsplit('.').next());
+        let names = found
+            .iter()
+            .filter_map(|finding| finding.key.rsplit('.').next());
         names.map(str::to_owned).collect()
     };
     let mut warned = keys(&config.findings.warnings);
@@ -652,14 +665,17 @@ fn rare_keys_do_not_keep_a_node_from_starting() {
             "validateSchema"
         ]
     );
-    // Switched off, it is as it is here.
+    // The value `false` matches Quorate's behaviour, so it causes no warning.
     let off = "enterpriseConfiguration.runSystemFlowsAtStartup = false";
-    assert_eq!(shown(&accepted(&with(off)).findings.warnings), [""; 0]);
+    assert_eq!(
+        to_strings(&parse_valid(&minimal_with(off)).findings.warnings),
+        [""; 0]
+    );
 }
 
 #[test]
-fn everything_configurable_arrives() {
-    let config = accepted(&with(
+fn all_settings_are_decoded() {
+    let config = parse_valid(&minimal_with(
         "additionalP2PAddresses = [\"b.example:10002\", \"[::1]:10002\"], messagingServerAddress = \"127.0.0.1:20002\"\n\
          webAddress = \"localhost:10004\", operations.address = \"localhost:9443\", certificatesDirectory = /etc/keys\n\
          rpcSettings { useSsl = true, ssl { keyStorePath = certificates/rpc.json, keyStorePassword = p } }\n\
@@ -692,7 +708,7 @@ fn everything_configurable_arrives() {
     assert_eq!(
         config.mutual_exclusion,
         MutualExclusion {
-            on: true,
+            enabled: true,
             machine_name: "m".to_owned(),
             update_interval: Duration::from_millis(500),
             wait_interval: Duration::from_millis(1500),
@@ -718,10 +734,10 @@ fn everything_configurable_arrives() {
 }
 
 #[test]
-fn the_base_directory_has_a_name_in_the_file() {
-    for (more, expected) in [
+fn base_directory_variable_is_substituted() {
+    for (extra, expected) in [
         (
-            // As Corda's reference has it.
+            // The form used in Corda's configuration reference.
             "jarDirs = [ ${baseDirectory}\"/libs\" ], certificatesDirectory = ${baseDirectory}\"/keys\"",
             "/opt/quorate/PartyB/keys",
         ),
@@ -734,13 +750,17 @@ fn the_base_directory_has_a_name_in_the_file() {
             "/srv/keys",
         ),
     ] {
-        let config = accepted(&with(more));
-        assert_eq!(config.certificates_directory, Path::new(expected), "{more}");
+        let config = parse_valid(&minimal_with(extra));
+        assert_eq!(
+            config.certificates_directory,
+            Path::new(expected),
+            "{extra}"
+        );
     }
 }
 
 #[test]
-fn the_environment_and_the_command_line_override_the_file() {
+fn environment_and_flags_override_file() {
     let variables = [
         ("corda_rpcSettings_address", "0.0.0.0:20003"),
         ("CORDA_DATABASE_RUNMIGRATION", "false"),
@@ -757,13 +777,13 @@ fn the_environment_and_the_command_line_override_the_file() {
         reserved_variables: vec!["QUORATE_BASE_DIRECTORY"],
         ..options(&variables)
     };
-    let text = with("keyStorePassword = a, trustStorePassword = trustpass");
+    let text = minimal_with("keyStorePassword = a, trustStorePassword = trustpass");
     let config = NodeConfiguration::parse(&text, "node.conf", Path::new(BASE), &options).unwrap();
     assert_eq!(config.rpc.address.to_string(), "0.0.0.0:20003");
     assert!(!config.database.run_migration && !config.dev_mode);
     assert_eq!(config.mutual_exclusion.machine_name, "pod-0");
     assert_eq!(config.advertised_addresses.len(), 2);
-    let warnings = shown(&config.findings.warnings);
+    let warnings = to_strings(&config.findings.warnings);
     assert_eq!(warnings.len(), 2, "{warnings:#?}");
     assert!(
         warnings
@@ -778,30 +798,36 @@ fn the_environment_and_the_command_line_override_the_file() {
 }
 
 #[test]
-fn files_are_loaded_from_the_base_directory() {
+fn files_load_from_base_directory() {
     let directory = tempfile::tempdir().unwrap();
     let load = || NodeConfiguration::load(directory.path(), None, &options(&[]));
     let error = load().unwrap_err();
     assert!(
-        error.to_string().ends_with("node.conf: it cannot be read"),
+        error
+            .to_string()
+            .ends_with("node.conf: the file cannot be read"),
         "{error}"
     );
     assert!(std::error::Error::source(&error).is_some());
     std::fs::write(directory.path().join("common.conf"), "devMode = true").unwrap();
     std::fs::write(
         directory.path().join(FILE_NAME),
-        with("include \"common\"\nnotary {"),
+        minimal_with("include \"common\"\nnotary {"),
     )
     .unwrap();
     assert!(load().unwrap_err().to_string().contains("opened with `{`"));
     std::fs::write(
         directory.path().join(FILE_NAME),
-        with("include \"common\"\nbad = 1"),
+        minimal_with("include \"common\"\nbad = 1"),
     )
     .unwrap();
     let found = NodeConfiguration::validate(directory.path(), None, &options(&[])).unwrap();
     assert_eq!(found.len(), 1);
-    std::fs::write(directory.path().join(FILE_NAME), with("include \"common\"")).unwrap();
+    std::fs::write(
+        directory.path().join(FILE_NAME),
+        minimal_with("include \"common\""),
+    )
+    .unwrap();
     assert_eq!(
         NodeConfiguration::validate(directory.path(), None, &options(&[])).unwrap(),
         []
@@ -817,34 +843,37 @@ fn files_are_loaded_from_the_base_directory() {
 }
 
 #[test]
-fn commands_that_errors_name_read_the_same_file() {
+fn suggested_commands_use_same_file() {
     let directory = tempfile::tempdir().unwrap();
     let (base, file) = (directory.path(), directory.path().join("other.conf"));
     let notary = "notary { validating = false, serviceLegalName = \"O=Notary, L=Zurich, C=CH\"\n\
                   jpa.dataSourceProperties.dataSource.url = \"jdbc:sqlite:shared.db\" }";
     for name in [FILE_NAME, "other.conf"] {
-        std::fs::write(base.join(name), with(notary)).unwrap();
+        std::fs::write(base.join(name), minimal_with(notary)).unwrap();
     }
     let default = format!(" -b {}", base.display());
     let other = format!(" -f {}", file.display());
     for (given, file) in [(None, ""), (Some(file.as_path()), other.as_str())] {
         let config = NodeConfiguration::load(base, given, &options(&[])).unwrap();
-        assert_eq!(config.database.place, format!("{default}{file}"));
+        assert_eq!(config.database.command_args, format!("{default}{file}"));
         let shared = config.notary.unwrap().shared_database.unwrap();
-        assert_eq!(shared.place, format!("{default} --mode JPA_NOTARY{file}"));
+        assert_eq!(
+            shared.command_args,
+            format!("{default} --mode JPA_NOTARY{file}")
+        );
     }
 }
 
 proptest! {
     #[test]
-    fn any_damage_to_a_guides_file_is_read_or_refused_without_telling_secrets(
+    fn corrupted_config_does_not_leak_secrets(
         at in 0usize..1000, cut in 0usize..30, insert in "[\\PC\n\"{}$=]{0,5}", which in any::<bool>()
     ) {
-        let text: Vec<char> = if which { GUIDE } else { WALKTHROUGH }.chars().collect();
+        let text: Vec<char> = if which { HOT_COLD_EXAMPLE } else { GENERATED_EXAMPLE }.chars().collect();
         let at = at.min(text.len());
         let end = (at + cut).min(text.len());
         let damaged: String = text[..at].iter().copied().chain(insert.chars()).chain(text[end..].iter().copied()).collect();
-        match read(&damaged, GUIDE_VARIABLES) {
+        match parse_config(&damaged, HOT_COLD_VARIABLES) {
             Ok(config) => {
                 let text = format!("{config:?}");
                 prop_assert!(!text.contains("db_s3cret"));
@@ -858,16 +887,16 @@ proptest! {
 }
 
 #[test]
-fn obfuscated_values_are_revealed_to_who_has_the_passphrase_and_shown_to_nobody() {
+fn obfuscated_values_are_decrypted_and_redacted() {
     let key = ObfuscationKey::derive("seed", "passphrase");
     let lines = "keyStorePassword = \"<encrypt{a secret}>\"\n\
                  dataSourceProperties { dataSource { url = \"jdbc:postgresql://db/<encrypt{ledger}>\", user = \"<encrypt{owner}>\" } }\n";
-    refused(
+    assert_rejected(
         "keyStorePassword = \"<encrypt{a secret}>\"",
         "keyStorePassword",
         "obfuscate-config",
     );
-    let (text, count) = key.obfuscate(&with(lines)).unwrap();
+    let (text, count) = key.obfuscate(&minimal_with(lines)).unwrap();
     assert_eq!(count, 3);
     let read_with = |key: Option<ObfuscationKey>| {
         let options = LoadOptions {
@@ -882,37 +911,40 @@ fn obfuscated_values_are_revealed_to_who_has_the_passphrase_and_shown_to_nobody(
         configuration.database.store_options().url,
         DatabaseUrl::Postgres { ref database, .. } if database == "ledger"
     ));
-    let shown = configuration.describe();
+    let description = configuration.describe();
     assert!(
-        !shown.contains("ledger") && !shown.contains("owner"),
-        "{shown}"
+        !description.contains("ledger") && !description.contains("owner"),
+        "{description}"
     );
-    for (key, words) in [
+    for (key, expected_text) in [
         (None, "CONFIG_OBFUSCATION_PASSPHRASE"),
         (Some(ObfuscationKey::derive("seed", "other")), "passphrase"),
     ] {
-        let Err(ConfigurationError::Invalid(Problems(problems))) = read_with(key) else {
-            panic!("it was read");
+        let Err(ConfigurationError::Invalid(ConfigError(problems))) = read_with(key) else {
+            panic!("the configuration was accepted without the correct key");
         };
         assert_eq!(problems.len(), 3, "{problems:?}");
-        assert!(problems[0].to_string().contains(words), "{problems:?}");
+        assert!(
+            problems[0].to_string().contains(expected_text),
+            "{problems:?}"
+        );
     }
 }
 
 #[test]
-fn recording_and_maintenance_have_their_meaning() {
-    let config = accepted(&with(""));
+fn audit_and_maintenance_settings_are_decoded() {
+    let config = parse_valid(&minimal_with(""));
     assert_eq!(config.events_to_record, EventsToRecord::None);
-    assert!(!config.events_to_record.rpc());
+    assert!(!config.events_to_record.includes_rpc());
     assert_eq!(config.maintenance, None);
-    // The page about maintenance mode.
-    let config = accepted(&with(
+    // The example from Corda's maintenance mode documentation.
+    let config = parse_valid(&minimal_with(
         "enterpriseConfiguration {\n auditService = { eventsToRecord = RPC }\n\
          maintenanceMode { schedule = \"00 30 14,15 * * 5\", duration = \"10m\", rpcAuditDataRetentionPeriod = \"100d\" }\n\
          processedMessageCleanup { generalRetentionPeriodInDays = 334, senderRetentionPeriodInDays = 445 } }",
     ));
-    assert!(config.events_to_record.rpc());
-    assert_eq!(shown(&config.findings.warnings), [""; 0]);
+    assert!(config.events_to_record.includes_rpc());
+    assert_eq!(to_strings(&config.findings.warnings), [""; 0]);
     let mode = config.maintenance.unwrap();
     assert_eq!(mode.schedule.to_string(), "00 30 14,15 * * 5");
     assert_eq!(mode.duration, Duration::from_secs(600));
@@ -924,43 +956,51 @@ fn recording_and_maintenance_have_their_meaning() {
     assert_eq!(mode.processed_messages, Some(cleanup));
 
     let cleanup = "enterpriseConfiguration.processedMessageCleanup.senderRetentionPeriodInDays = 7";
-    let config = accepted(&with(cleanup));
+    let config = parse_valid(&minimal_with(cleanup));
     assert_eq!(config.maintenance, None);
-    let warnings = shown(&config.findings.warnings);
+    let warnings = to_strings(&config.findings.warnings);
     assert!(warnings[0].contains("maintenanceMode"), "{warnings:?}");
 
     const MODE: &str = "enterpriseConfiguration.maintenanceMode";
-    let written = |schedule: &str, duration: &str, period: &str| {
+    let maintenance_config = |schedule: &str, duration: &str, period: &str| {
         format!(
             "{MODE} {{ schedule = \"{schedule}\", duration = {duration}, rpcAuditDataRetentionPeriod = {period} }}"
         )
     };
-    for (text, key, words) in [
-        (written("0 30 14 * *", "10m", "1w"), "schedule", "6"),
+    for (text, key, expected_text) in [
         (
-            written("0 0 0 30 2 *", "10m", "1w"),
+            maintenance_config("0 30 14 * *", "10m", "1w"),
             "schedule",
-            "never comes",
+            "6",
         ),
         (
-            written("0 0 0 * * *", "10 fortnights", "1w"),
+            maintenance_config("0 0 0 30 2 *", "10m", "1w"),
+            "schedule",
+            "never matches",
+        ),
+        (
+            maintenance_config("0 0 0 * * *", "10 fortnights", "1w"),
             "duration",
             "unit",
         ),
-        (written("0 0 0 * * *", "10ms", "1w"), "duration", "from 1s"),
         (
-            written("0 0 0 * * *", "1h", "1h"),
+            maintenance_config("0 0 0 * * *", "10ms", "1w"),
+            "duration",
+            "from 1s",
+        ),
+        (
+            maintenance_config("0 0 0 * * *", "1h", "1h"),
             "rpcAuditDataRetentionPeriod",
             "100d",
         ),
     ] {
-        refused(&text, &format!("{MODE}.{key}"), words);
+        assert_rejected(&text, &format!("{MODE}.{key}"), expected_text);
     }
-    let missing = problems(&with(&format!("{MODE} {{}}")));
+    let missing = problems(&minimal_with(&format!("{MODE} {{}}")));
     assert_eq!(missing.len(), 3, "{missing:#?}");
     assert!(missing.iter().all(|problem| problem.contains("is missing")));
     let audit = "enterpriseConfiguration.auditService.eventsToRecord";
-    refused(&format!("{audit} = SOME"), audit, "NONE, RPC, ALL");
+    assert_rejected(&format!("{audit} = SOME"), audit, "NONE, RPC, ALL");
     let cleanup = "enterpriseConfiguration.processedMessageCleanup.generalRetentionPeriodInDays";
-    refused(&format!("{cleanup} = -1"), cleanup, "from 1");
+    assert_rejected(&format!("{cleanup} = -1"), cleanup, "from 1");
 }

@@ -1,38 +1,39 @@
-//! The handle of the driver: what others ask of flows, and hear of them.
+//! The handle through which other components send commands to the flow driver and query flows.
 
 use std::sync::Arc;
 
 use quorate_flow::{
     Checkpoint, ClientId, Envelope, FlowId, FlowOutcome, FlowStart, FlowView, HostError, InboxId,
-    Origin, Reply, Surroundings, TraceContext,
+    NetworkView, Origin, Reply, TraceContext,
 };
 use quorate_runtime::{Clock, Tasks};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
-use super::starts::{StartError, Started, Wanted};
-use crate::changes::Changes;
+use super::starts::{StartError, StartRequest, StartedFlow};
+use crate::changes::FlowChangeLog;
 
-/// Events that wait for the driver.
-const QUEUE: usize = 8_192;
+/// The maximum number of commands queued for the driver.
+const QUEUE_CAPACITY: usize = 8_192;
 
-/// Bytes of messages that wait for the driver; beyond it whoever brings them waits. One message may exceed it.
-const QUEUE_BYTES: usize = 32 * 1024 * 1024;
+/// The maximum total size, in bytes, of the messages queued for the driver. Beyond it, senders wait
+/// (backpressure). A single message may exceed it.
+const MAX_QUEUED_BYTES: usize = 32 * 1024 * 1024;
 
-/// What an operator asks of one flow.
+/// An action that an operator applies to one flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum OperatorAction {
     Kill,
     Pause,
     Retry,
 }
 
-pub(super) enum Input {
-    Start(Wanted),
+pub(super) enum DriverCommand {
+    Start(StartRequest),
     Deliver {
         inbox: InboxId,
         envelope: Envelope,
-        /// Its room in the queue.
-        _room: OwnedSemaphorePermit,
+        /// The message's share of the queue's byte budget.
+        _budget_permit: OwnedSemaphorePermit,
     },
     Restore(Vec<Checkpoint>, oneshot::Sender<()>),
     HostResult {
@@ -43,208 +44,235 @@ pub(super) enum Input {
     Loaded {
         flow: FlowId,
         result: Result<Box<Checkpoint>, String>,
-        _place: OwnedSemaphorePermit,
+        _permit: OwnedSemaphorePermit,
     },
     Fetched {
         flow: FlowId,
         inbox: InboxId,
         result: Result<Box<Envelope>, String>,
-        _place: OwnedSemaphorePermit,
+        _permit: OwnedSemaphorePermit,
     },
-    /// What had been received before has been delivered.
-    TakenUp,
-    Order {
+    /// All messages that were in the inbox at startup have been delivered.
+    InboxReplayed,
+    OperatorAction {
         flow: FlowId,
-        order: Order,
+        action: OperatorAction,
         reply: oneshot::Sender<bool>,
     },
-    Draining(bool),
-    Surroundings(Arc<Surroundings>),
-    /// All flows, and the number of the latest change that they show.
+    SetDraining(bool),
+    SetNetworkView(Arc<NetworkView>),
+    /// Requests all unfinished flows, and the number of the latest change that they reflect.
     Snapshot(oneshot::Sender<(u64, Vec<FlowView>)>),
     Views(Vec<FlowId>, oneshot::Sender<Vec<FlowView>>),
-    OfClient(ClientId, oneshot::Sender<Option<(FlowId, Origin)>>),
+    FindByClientId(ClientId, oneshot::Sender<Option<(FlowId, Origin)>>),
 }
 
-/// Speaks to the driver. Cheap to clone.
+/// A handle to the flow driver. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Flows {
-    pub(super) inputs: mpsc::Sender<Input>,
-    /// For the bytes of messages in the queue.
-    room: Arc<Semaphore>,
-    pub(super) changes: Arc<Changes>,
+pub(crate) struct DriverHandle {
+    pub(super) commands: mpsc::Sender<DriverCommand>,
+    /// Limits the total size of the queued messages, with one permit per byte.
+    byte_budget: Arc<Semaphore>,
+    pub(super) changes: Arc<FlowChangeLog>,
     running: watch::Receiver<usize>,
-    stops_after: watch::Sender<bool>,
+    stop_when_drained: watch::Sender<bool>,
     tasks: Tasks,
 }
 
-impl Flows {
-    /// Starts a flow and resolves when its start is durable.
-    pub(crate) async fn start(&self, start: FlowStart) -> Result<Started, StartError> {
-        self.start_within(start, None).await
+impl DriverHandle {
+    /// Starts a flow and waits until the start is durable.
+    pub(crate) async fn start(&self, start: FlowStart) -> Result<StartedFlow, StartError> {
+        self.start_with_parent(start, None).await
     }
 
-    /// The same, because of a span of somebody else.
-    pub(crate) async fn start_within(
+    /// Starts a flow like [`Self::start`], with `parent` as the parent of its trace span.
+    pub(crate) async fn start_with_parent(
         &self,
         start: FlowStart,
         parent: Option<TraceContext>,
-    ) -> Result<Started, StartError> {
-        let (reply, answer) = oneshot::channel();
-        self.inputs
-            .send(Input::Start(Wanted {
+    ) -> Result<StartedFlow, StartError> {
+        let (reply, response) = oneshot::channel();
+        self.commands
+            .send(DriverCommand::Start(StartRequest {
                 start,
                 parent,
                 reply,
             }))
             .await
             .map_err(|_| StartError::Stopping)?;
-        answer.await.map_err(|_| StartError::Stopping)?
+        response.await.map_err(|_| StartError::Stopping)?
     }
 
-    /// Takes up flows of the store. All of them have to come before the first message.
+    /// Restores flows from their stored checkpoints. All flows must be restored before the first
+    /// message is delivered.
     pub(crate) async fn restore(&self, flows: Vec<Checkpoint>) {
-        let (done, taken_up) = oneshot::channel();
-        let _ = self.inputs.send(Input::Restore(flows, done)).await;
-        // So that not all of them wait in memory at once.
-        let _ = taken_up.await;
+        let (done, restored) = oneshot::channel();
+        let _ = self
+            .commands
+            .send(DriverCommand::Restore(flows, done))
+            .await;
+        // Wait for each batch, so that the checkpoints are not all queued in memory at once.
+        let _ = restored.await;
     }
 
-    /// Lets time go on for flows, once all messages have come that were in the inbox.
-    pub(crate) async fn taken_up(&self) {
-        let _ = self.inputs.send(Input::TakenUp).await;
+    /// Notifies the driver that all inbox messages have been delivered, so that flow timers may
+    /// fire.
+    pub(crate) async fn notify_inbox_replayed(&self) {
+        let _ = self.commands.send(DriverCommand::InboxReplayed).await;
     }
 
-    /// Hands over a message that is durable in the inbox.
+    /// Delivers a message that is already durable in the inbox.
     pub(crate) async fn deliver(&self, inbox: InboxId, envelope: Envelope) {
-        let size = envelope.body.size().clamp(1, QUEUE_BYTES);
-        let room =
-            Arc::clone(&self.room).acquire_many_owned(u32::try_from(size).unwrap_or(u32::MAX));
-        let Ok(_room) = room.await else {
+        let size = envelope.body.size().clamp(1, MAX_QUEUED_BYTES);
+        let byte_budget = Arc::clone(&self.byte_budget)
+            .acquire_many_owned(u32::try_from(size).unwrap_or(u32::MAX));
+        let Ok(_budget_permit) = byte_budget.await else {
             return;
         };
-        let message = Input::Deliver {
+        let message = DriverCommand::Deliver {
             inbox,
             envelope,
-            _room,
+            _budget_permit,
         };
-        // After the driver has stopped it waits in the inbox.
-        let _ = self.inputs.send(message).await;
+        // If the driver has stopped, the message stays in the inbox.
+        let _ = self.commands.send(message).await;
     }
 
-    /// Gives an order for a flow; `false` if no such flow is running.
-    pub(crate) async fn order(&self, flow: FlowId, order: Order) -> bool {
-        let (reply, answer) = oneshot::channel();
-        let sent = self.inputs.send(Input::Order { flow, order, reply }).await;
-        sent.is_ok() && answer.await.unwrap_or(false)
+    /// Kills, pauses or retries a flow. Returns `false` if no such flow is running.
+    pub(crate) async fn apply_action(&self, flow: FlowId, action: OperatorAction) -> bool {
+        let (reply, response) = oneshot::channel();
+        let sent = self
+            .commands
+            .send(DriverCommand::OperatorAction {
+                flow,
+                action,
+                reply,
+            })
+            .await;
+        sent.is_ok() && response.await.unwrap_or(false)
     }
 
-    /// Switches draining mode.
+    /// Turns draining mode on or off.
     pub(crate) async fn set_draining(&self, draining: bool) {
-        let _ = self.inputs.send(Input::Draining(draining)).await;
+        let _ = self
+            .commands
+            .send(DriverCommand::SetDraining(draining))
+            .await;
     }
 
-    /// Replaces what flows see of the network.
-    pub(crate) async fn set_surroundings(&self, surroundings: Arc<Surroundings>) {
-        let _ = self.inputs.send(Input::Surroundings(surroundings)).await;
+    /// Replaces the view of the network that flows see.
+    pub(crate) async fn set_network_view(&self, network_view: Arc<NetworkView>) {
+        let _ = self
+            .commands
+            .send(DriverCommand::SetNetworkView(network_view))
+            .await;
     }
 
-    /// All flows that have not ended, and the number of the latest change that they show; `None` if the driver has stopped.
+    /// Returns all unfinished flows and the number of the latest change that they reflect, or
+    /// `None` if the driver has stopped.
     pub(crate) async fn snapshot(&self) -> Option<(u64, Vec<FlowView>)> {
-        let (reply, answer) = oneshot::channel();
-        let _ = self.inputs.send(Input::Snapshot(reply)).await;
-        answer.await.ok()
+        let (reply, response) = oneshot::channel();
+        let _ = self.commands.send(DriverCommand::Snapshot(reply)).await;
+        response.await.ok()
     }
 
-    /// All flows that have not ended.
+    /// Returns all unfinished flows.
     pub(crate) async fn views(&self) -> Vec<FlowView> {
         self.snapshot().await.unwrap_or_default().1
     }
 
-    /// Those of the flows that have not ended.
+    /// Returns the views of the given flows, omitting those that have finished.
     pub(crate) async fn views_of(&self, flows: Vec<FlowId>) -> Vec<FlowView> {
-        let (reply, answer) = oneshot::channel();
-        let _ = self.inputs.send(Input::Views(flows, reply)).await;
-        answer.await.unwrap_or_default()
+        let (reply, response) = oneshot::channel();
+        let _ = self.commands.send(DriverCommand::Views(flows, reply)).await;
+        response.await.unwrap_or_default()
     }
 
-    /// One flow that has not ended.
+    /// Returns the view of a flow, or `None` if it is unknown or has finished.
     pub(crate) async fn view(&self, flow: FlowId) -> Option<FlowView> {
         self.views_of(vec![flow]).await.pop()
     }
 
-    /// The running flow that has this client id, and who asked for it.
-    pub(crate) async fn of_client(&self, client_id: &ClientId) -> Option<(FlowId, Origin)> {
-        let (reply, answer) = oneshot::channel();
-        let asked = Input::OfClient(client_id.clone(), reply);
-        let _ = self.inputs.send(asked).await;
-        answer.await.ok().flatten()
+    /// Returns the id and origin of the running flow that has this client id.
+    pub(crate) async fn find_by_client_id(&self, client_id: &ClientId) -> Option<(FlowId, Origin)> {
+        let (reply, response) = oneshot::channel();
+        let command = DriverCommand::FindByClientId(client_id.clone(), reply);
+        let _ = self.commands.send(command).await;
+        response.await.ok().flatten()
     }
 
-    /// How a flow without a client id ends; `None` if nothing is known of it.
-    pub(crate) async fn outcome(&self, flow: FlowId) -> Option<FlowOutcome> {
+    /// Waits for a flow without a client id to finish and returns its outcome. Returns `None` if
+    /// the flow is unknown.
+    pub(crate) async fn wait_for_outcome(&self, flow: FlowId) -> Option<FlowOutcome> {
         loop {
             let seen = self.changes.latest();
             if self.view(flow).await.is_none() {
-                return self.changes.ended_lately(flow)?.outcome.clone();
+                return self.changes.recently_finished(flow)?.outcome.clone();
             }
-            self.changes.may_have_ended(flow, seen).await;
+            self.changes.wait_for_possible_finish(flow, seen).await;
         }
     }
 
-    /// Whether the driver takes up its work.
-    pub(crate) async fn responds(&self) -> bool {
-        let (reply, answer) = oneshot::channel();
-        let asked = self.inputs.send(Input::Views(Vec::new(), reply)).await;
-        asked.is_ok() && answer.await.is_ok()
+    /// Returns whether the driver still processes commands.
+    pub(crate) async fn is_responsive(&self) -> bool {
+        let (reply, response) = oneshot::channel();
+        let sent = self
+            .commands
+            .send(DriverCommand::Views(Vec::new(), reply))
+            .await;
+        sent.is_ok() && response.await.is_ok()
     }
 
-    /// What has changed among the flows.
-    pub(crate) fn changes(&self) -> &Changes {
+    /// Returns the log of flow changes.
+    pub(crate) fn changes(&self) -> &FlowChangeLog {
         &self.changes
     }
 
-    /// Tasks that live as long as the driver.
+    /// Returns the task group that lives as long as the driver.
     pub(crate) fn tasks(&self) -> &Tasks {
         &self.tasks
     }
 
-    /// How many flows have not ended.
+    /// Returns a receiver for the number of unfinished flows.
     pub(crate) fn running(&self) -> watch::Receiver<usize> {
         self.running.clone()
     }
 
-    /// Whether the node stops when no flow runs any more. Whoever decides so says it here, for operators to see.
-    pub(crate) fn stops_after(&self) -> &watch::Sender<bool> {
-        &self.stops_after
+    /// Returns the flag that shows whether the node will stop once all flows have finished. The
+    /// shutdown operation sets it, and status reports show it to operators.
+    pub(crate) fn stop_when_drained(&self) -> &watch::Sender<bool> {
+        &self.stop_when_drained
     }
 }
 
-/// The channel between [`Flows`] and its [`Driver`](super::Driver), made before the driver so that the post can
-/// be built with it.
-pub(crate) struct Intake {
-    pub(super) inputs: mpsc::Receiver<Input>,
+/// The receiving end of the channel from [`DriverHandle`] to the [`FlowDriver`](super::FlowDriver).
+///
+/// It is created before the driver, because the message router needs the handle and the driver
+/// needs the router.
+pub(crate) struct CommandChannel {
+    pub(super) commands: mpsc::Receiver<DriverCommand>,
     pub(super) running: watch::Sender<usize>,
-    pub(super) flows: Flows,
+    pub(super) flows: DriverHandle,
 }
 
-/// A handle, and the receiving end to give to [`Driver::new`](super::Driver::new).
-pub(crate) fn intake(clock: &Clock, tasks: &Tasks) -> (Flows, Intake) {
-    let (sender, inputs) = mpsc::channel(QUEUE);
+/// Creates a driver handle and the receiving end to pass to
+/// [`FlowDriver::new`](super::FlowDriver::new).
+pub(crate) fn command_channel(clock: &Clock, tasks: &Tasks) -> (DriverHandle, CommandChannel) {
+    let (sender, commands) = mpsc::channel(QUEUE_CAPACITY);
     let (running, running_watch) = watch::channel(0);
     let process_start = u64::try_from(clock.now_micros()).unwrap_or(1);
-    let flows = Flows {
-        inputs: sender,
-        room: Arc::new(Semaphore::new(QUEUE_BYTES)),
-        changes: Arc::new(Changes::after(process_start)),
+    let flows = DriverHandle {
+        commands: sender,
+        byte_budget: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
+        changes: Arc::new(FlowChangeLog::starting_after(process_start)),
         running: running_watch,
-        stops_after: watch::Sender::new(false),
+        stop_when_drained: watch::Sender::new(false),
         tasks: tasks.clone(),
     };
-    let intake = Intake {
-        inputs,
+    let channel = CommandChannel {
+        commands,
         running,
         flows: flows.clone(),
     };
-    (flows, intake)
+    (flows, channel)
 }

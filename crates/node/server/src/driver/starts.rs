@@ -1,103 +1,106 @@
-//! Which flows somebody here has started, who still waits to hear of that, and whose a client id is.
+//! Tracks locally started flows, the callers waiting for each start to become durable, and the
+//! ownership of client ids.
 //!
-//! A client id belongs to whoever was the first to start a flow under it. Whoever asks for the same again gets that flow:
-//! the one that runs, or the one that the store keeps.
+//! A client id is an idempotency key. It belongs to the user who first started a flow with it.
+//! Repeating the same request returns that flow, whether it is still running or has finished and is
+//! stored in the database.
 
 use std::collections::HashMap;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use quorate_flow::{ClientId, FlowId, FlowStart, Origin, StartRefused, TraceContext};
+use quorate_flow::{ClientId, FlowId, FlowStart, FlowStartError, Origin, TraceContext};
 use quorate_ledger::Timestamp;
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_storage::{FlowRecord, Store};
 use tokio::sync::oneshot;
 
-/// A flow was started, or found.
+/// The flow that a start request created or reattached to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Started {
-    /// The flow.
+pub(crate) struct StartedFlow {
+    /// The id of the flow.
     pub(crate) flow: FlowId,
-    /// It had been started before, under the same client id.
+    /// Whether the flow had already been started with the same client id.
     pub(crate) reattached: bool,
 }
 
-/// Why a flow was not started.
+/// The reason why a flow was not started.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    /// The machine refused it.
+    /// The flow state machine rejected the request.
     #[error(transparent)]
-    Refused(#[from] StartRefused),
-    /// The client id belongs to another request.
+    Rejected(#[from] FlowStartError),
+    /// The client id was already used for a request with a different class or different arguments.
     #[error(
         "the client id belongs to flow {flow}, which was started with {}; use another client id",
         match .class {
             Some(class) => format!("class {class}"),
-            None => "other arguments".to_owned(),
+            None => "different arguments".to_owned(),
         }
     )]
     ClientIdTaken {
-        /// The flow that has it.
+        /// The flow that has the client id.
         flow: FlowId,
-        /// Its class, if that is what differs.
+        /// The class of the existing flow, if it differs from the requested class.
         class: Option<String>,
     },
-    /// The client id is another user's.
+    /// The client id belongs to another user.
     #[error("the client id belongs to another user; use another client id")]
-    NotYours,
-    /// The store could not say whether the client id is taken, or the start was not recorded.
-    #[error("the start could not be recorded: {0}")]
+    ClientIdOfOtherUser,
+    /// The database could not look up the client id or record the start.
+    #[error("cannot record the flow start: {0}")]
     Store(String),
     /// The node is stopping.
-    #[error("this instance is stopping; ask the one that takes over")]
+    #[error("this instance is stopping; retry on the instance that takes over")]
     Stopping,
 }
 
-pub(super) type StartReply = oneshot::Sender<Result<Started, StartError>>;
+pub(super) type StartReply = oneshot::Sender<Result<StartedFlow, StartError>>;
 
-/// A flow that somebody wants.
-pub(super) struct Wanted {
+/// A request to start a flow.
+pub(super) struct StartRequest {
     pub(super) start: FlowStart,
-    /// The span that wants it.
+    /// The trace span of the caller.
     pub(super) parent: Option<TraceContext>,
     pub(super) reply: StartReply,
 }
 
-/// A flow that has not ended.
-struct Known {
+/// A locally started flow that has not finished.
+struct TrackedFlow {
     start: FlowStart,
-    /// Who waits for its start to be durable: whoever has started it, then who wants the same.
+    /// The callers waiting for the start to become durable: first the original caller, then those
+    /// that repeated the request.
     waiting: Vec<StartReply>,
 }
 
-/// What the store has under a client id.
-pub(super) type Stored = Result<Option<FlowRecord>, String>;
+/// The result of looking up a client id in the database.
+pub(super) type LookupResult = Result<Option<FlowRecord>, String>;
 
-/// The flows that have not ended, but for those that answer peers.
-pub(super) struct Starts {
+/// The unfinished flows, excluding responder flows.
+pub(super) struct StartRegistry {
     store: Store,
-    flows: HashMap<FlowId, Known>,
+    flows: HashMap<FlowId, TrackedFlow>,
     by_client: HashMap<ClientId, FlowId>,
-    lookups: FuturesUnordered<BoxFuture<'static, (ClientId, Stored)>>,
-    /// What is wanted under client ids that are being looked up.
-    looking: HashMap<ClientId, Vec<Wanted>>,
+    lookups: FuturesUnordered<BoxFuture<'static, (ClientId, LookupResult)>>,
+    /// The start requests that are waiting for a database lookup of their client id.
+    pending_lookups: HashMap<ClientId, Vec<StartRequest>>,
 }
 
-impl Starts {
-    /// None is known; ended ones are looked up in the store.
+impl StartRegistry {
+    /// Creates an empty registry. Finished flows are looked up in `store`.
     pub(super) fn new(store: Store) -> Self {
         Self {
             store,
             flows: HashMap::new(),
             by_client: HashMap::new(),
             lookups: FuturesUnordered::new(),
-            looking: HashMap::new(),
+            pending_lookups: HashMap::new(),
         }
     }
 
-    /// Takes note of a flow, and of who has just started it.
-    pub(super) fn remember(
+    /// Tracks a flow. `starter` is the caller that has just started it, if any.
+    pub(super) fn register(
         &mut self,
         flow: FlowId,
         start: &FlowStart,
@@ -109,129 +112,149 @@ impl Starts {
         if let Some(client_id) = &start.client_id {
             self.by_client.insert(client_id.clone(), flow);
         }
-        let known = self.flows.entry(flow).or_insert_with(|| Known {
+        let tracked = self.flows.entry(flow).or_insert_with(|| TrackedFlow {
             start: start.clone(),
             waiting: Vec::new(),
         });
-        known.waiting.extend(starter);
+        tracked.waiting.extend(starter);
     }
 
-    /// Forgets a flow that has ended. From now on the store tells of its client id.
-    pub(super) fn forget(&mut self, flow: FlowId) {
-        let known = self.flows.remove(&flow);
-        if let Some(client_id) = known.and_then(|known| known.start.client_id) {
+    /// Stops tracking a finished flow. From now on, its client id is looked up in the database.
+    pub(super) fn remove(&mut self, flow: FlowId) {
+        let tracked = self.flows.remove(&flow);
+        if let Some(client_id) = tracked.and_then(|tracked| tracked.start.client_id) {
             self.by_client.remove(&client_id);
         }
     }
 
-    /// How a flow was started.
+    /// Returns the parameters with which a flow was started.
     pub(super) fn get(&self, flow: FlowId) -> Option<&FlowStart> {
-        self.flows.get(&flow).map(|known| &known.start)
+        self.flows.get(&flow).map(|tracked| &tracked.start)
     }
 
-    /// The flow that has this client id, and who asked for it.
-    pub(super) fn of_client(&self, client_id: &ClientId) -> Option<(FlowId, Origin)> {
+    /// Returns the id and origin of the running flow that has this client id.
+    pub(super) fn find_by_client_id(&self, client_id: &ClientId) -> Option<(FlowId, Origin)> {
         let flow = *self.by_client.get(client_id)?;
         Some((flow, self.get(flow)?.origin.clone()))
     }
 
-    /// Who waits for the flow's start to be durable, whoever has started it first. They are to be answered now.
+    /// Takes the callers waiting for the flow's start to become durable, with the original caller
+    /// first. Each of them must be sent a reply.
     pub(super) fn take_waiting(&mut self, flow: FlowId) -> Vec<StartReply> {
         match self.flows.get_mut(&flow) {
-            Some(known) => std::mem::take(&mut known.waiting),
+            Some(tracked) => std::mem::take(&mut tracked.waiting),
             None => Vec::new(),
         }
     }
 
-    /// Gives back what is to be started. A client id is looked up first: its flow may be running, or have ended.
-    pub(super) fn admit(&mut self, wanted: Wanted) -> Option<Wanted> {
-        let wanted = self.reattach(wanted)?;
-        let Some(client_id) = wanted.start.client_id.clone() else {
-            return Some(wanted);
+    /// Returns the request if a new flow can be started immediately.
+    ///
+    /// A request with a client id is never returned. It is reattached to a running flow, or queued
+    /// until the client id has been looked up in the database.
+    pub(super) fn admit(&mut self, request: StartRequest) -> Option<StartRequest> {
+        let request = self.reattach(request)?;
+        let Some(client_id) = request.start.client_id.clone() else {
+            return Some(request);
         };
-        let waiting = self.looking.entry(client_id.clone()).or_default();
-        waiting.push(wanted);
+        let waiting = self.pending_lookups.entry(client_id.clone()).or_default();
+        waiting.push(request);
         if waiting.len() == 1 {
             let store = self.store.clone();
             self.lookups.push(Box::pin(async move {
                 let stored = store.flow_by_client_id(&client_id).await;
-                (client_id, stored.map_err(|error| chain(&error)))
+                (client_id, stored.map_err(|error| error_chain(&error)))
             }));
         }
         None
     }
 
-    /// What the store has under the next client id that has been looked up, and what is wanted under it: all of that has
-    /// to be settled. Dropping the call halfway loses nothing.
-    pub(super) async fn looked_up(&mut self) -> (Stored, Vec<Wanted>) {
+    /// Waits for the next client id lookup and returns its result with the requests that were
+    /// waiting for it. Each request must be passed to [`Self::resolve`].
+    ///
+    /// This method is cancellation-safe.
+    pub(super) async fn next_lookup(&mut self) -> (LookupResult, Vec<StartRequest>) {
         match self.lookups.next().await {
             Some((client_id, stored)) => {
-                let wanted = self.looking.remove(&client_id);
-                (stored, wanted.unwrap_or_default())
+                let requests = self.pending_lookups.remove(&client_id);
+                (stored, requests.unwrap_or_default())
             }
             None => std::future::pending().await,
         }
     }
 
-    /// Gives back what is to be started after its client id was looked up.
-    pub(super) fn settle(&mut self, stored: &Stored, wanted: Wanted) -> Option<Wanted> {
-        // Whoever came before may have started it.
-        let wanted = self.reattach(wanted)?;
-        let answer = match stored {
-            Ok(None) => return Some(wanted),
-            Ok(Some(record)) => found(record.flow, &record.start, &wanted.start),
+    /// Applies a lookup result to a request. Returns the request if a new flow must be started, and
+    /// otherwise replies to the caller.
+    pub(super) fn resolve(
+        &mut self,
+        stored: &LookupResult,
+        request: StartRequest,
+    ) -> Option<StartRequest> {
+        // An earlier request for the same client id may have just started the flow.
+        let request = self.reattach(request)?;
+        let result = match stored {
+            Ok(None) => return Some(request),
+            Ok(Some(record)) => match_existing(record.flow, &record.start, &request.start),
             Err(error) => Err(StartError::Store(error.clone())),
         };
-        let _ = wanted.reply.send(answer);
+        let _ = request.reply.send(result);
         None
     }
 
-    /// Answers whoever wants a flow under a client id that one of these has, once its start is durable. Any other comes back.
-    fn reattach(&mut self, wanted: Wanted) -> Option<Wanted> {
-        let client_id = wanted.start.client_id.as_ref();
+    /// Handles a request whose client id belongs to a running flow. A matching request gets its
+    /// reply once that flow's start is durable. Any other request is returned to the caller.
+    fn reattach(&mut self, request: StartRequest) -> Option<StartRequest> {
+        let client_id = request.start.client_id.as_ref();
         let Some(&flow) = client_id.and_then(|id| self.by_client.get(id)) else {
-            return Some(wanted);
+            return Some(request);
         };
-        let Some(known) = self.flows.get_mut(&flow) else {
-            return Some(wanted);
+        let Some(tracked) = self.flows.get_mut(&flow) else {
+            return Some(request);
         };
-        match found(flow, &known.start, &wanted.start) {
-            Ok(_) if !known.waiting.is_empty() => known.waiting.push(wanted.reply),
-            answer => {
-                let _ = wanted.reply.send(answer);
+        match match_existing(flow, &tracked.start, &request.start) {
+            Ok(_) if !tracked.waiting.is_empty() => tracked.waiting.push(request.reply),
+            result => {
+                let _ = request.reply.send(result);
             }
         }
         None
     }
 }
 
-/// The answer to a start under a client id that a flow has: that flow, if the same user has asked for it in the same way.
-/// Arguments are compared by what they mean.
-fn found(flow: FlowId, known: &FlowStart, wanted: &FlowStart) -> Result<Started, StartError> {
-    if !is_owner(Some(&wanted.origin), &known.origin) {
-        return Err(StartError::NotYours);
+/// Returns the existing flow if the request repeats its user, class and arguments, and an error
+/// otherwise. Arguments are compared as JSON values, not as text.
+fn match_existing(
+    flow: FlowId,
+    existing: &FlowStart,
+    request: &FlowStart,
+) -> Result<StartedFlow, StartError> {
+    if !is_owner(Some(&request.origin), &existing.origin) {
+        return Err(StartError::ClientIdOfOtherUser);
     }
-    if known.class != wanted.class {
-        let class = Some(known.class.clone());
+    if existing.class != request.class {
+        let class = Some(existing.class.clone());
         return Err(StartError::ClientIdTaken { flow, class });
     }
-    let read = |start: &FlowStart| serde_json::from_str::<serde_json::Value>(&start.arguments).ok();
-    if known.arguments != wanted.arguments && read(known) != read(wanted) {
+    let parse_arguments =
+        |start: &FlowStart| serde_json::from_str::<serde_json::Value>(&start.arguments).ok();
+    if existing.arguments != request.arguments
+        && parse_arguments(existing) != parse_arguments(request)
+    {
         return Err(StartError::ClientIdTaken { flow, class: None });
     }
-    Ok(Started {
+    Ok(StartedFlow {
         flow,
         reattached: true,
     })
 }
 
-/// Whether the client id of a flow with this origin belongs to whoever asks. To administrators, who are `None`, all do.
-pub(crate) fn is_owner(asking: Option<&Origin>, origin: &Origin) -> bool {
-    asking.is_none_or(|asking| asking == origin)
+/// Returns whether `requester` owns the client id of a flow with this origin. `None` stands for an
+/// administrator, who owns all client ids.
+pub(crate) fn is_owner(requester: Option<&Origin>, origin: &Origin) -> bool {
+    requester.is_none_or(|requester| requester == origin)
 }
 
-/// The start of a flow that a client asks for.
-pub(crate) fn start_by_client(
+/// Builds the start parameters of a flow that an RPC user requests.
+pub(crate) fn client_flow_start(
     user: &str,
     class: String,
     arguments: String,
@@ -242,13 +265,13 @@ pub(crate) fn start_by_client(
         class,
         arguments,
         client_id,
-        origin: origin_of(user),
+        origin: rpc_origin(user),
         started_at: now,
     }
 }
 
-/// The origin of what this user starts.
-pub(crate) fn origin_of(user: &str) -> Origin {
+/// Returns the origin of flows started by an RPC user.
+pub(crate) fn rpc_origin(user: &str) -> Origin {
     Origin::Rpc {
         user: user.to_owned(),
     }

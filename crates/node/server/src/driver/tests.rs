@@ -1,4 +1,5 @@
-//! Driver, host and post over a real store, with an application that misbehaves.
+//! Tests the flow driver, host services and message router against a real store, with a misbehaving
+//! application.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -17,35 +18,35 @@ use quorate_ledger::{
     Command, Contract, ContractRef, SignedTransaction, TransactionBuilder, TransactionState, TxId,
 };
 use quorate_runtime::Metrics;
-use quorate_storage::lease::{Attempt, Candidate, Holder, Policy};
-use quorate_storage::{Options, Relevance, WriterEnd, migrate};
-use quorate_testkit::ear::Ear;
+use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
+use quorate_storage::{Options, Relevance, WriterExit, migrate};
+use quorate_testkit::log_capture::LogCapture;
 use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::applications::Applications;
-use crate::network_map::{NetworkMap, OwnInfo};
+use crate::network_map::{LocalNodeInfo, NetworkMap};
 use crate::operations::hospital_record;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const NOW: UnixTime = UnixTime(1_800_000_000);
 
-/// An application with faults.
-struct Faulty;
+/// An application whose side effects panic, hang or fail.
+struct FaultyApp;
 
-/// Records a transaction in its first and only step.
+/// A flow that records transactions in its only step.
 #[derive(Serialize, Deserialize)]
 struct Recorder {
     transactions: Vec<SignedTransaction>,
 }
 
-/// Performs a side effect that panics.
+/// A flow whose side effect panics.
 #[derive(Serialize, Deserialize)]
 struct Panicking {}
 
-struct Bang;
+struct PanickingEffect;
 
-impl SideEffect for Bang {
+impl SideEffect for PanickingEffect {
     fn perform(
         &self,
         _: String,
@@ -55,14 +56,14 @@ impl SideEffect for Bang {
     }
 }
 
-/// Performs a side effect that hangs the first time.
+/// A flow whose side effect hangs on the first attempt.
 #[derive(Serialize, Deserialize)]
 struct Hanging {}
 
 #[derive(Default)]
-struct Hang(std::sync::atomic::AtomicBool);
+struct HangingEffect(std::sync::atomic::AtomicBool);
 
-impl SideEffect for Hang {
+impl SideEffect for HangingEffect {
     fn perform(
         &self,
         _: String,
@@ -78,24 +79,24 @@ impl SideEffect for Hang {
     }
 }
 
-/// Performs a side effect that fails for now.
+/// A flow whose side effect always fails with a transient error.
 #[derive(Serialize, Deserialize)]
-struct Faltering {}
+struct Retrying {}
 
-struct Away;
+struct UnavailableEffect;
 
-impl SideEffect for Away {
+impl SideEffect for UnavailableEffect {
     fn perform(
         &self,
         _: String,
         _: serde_json::Value,
     ) -> Pin<Box<dyn Future<Output = Result<serde_json::Value, HostError>> + Send>> {
-        Box::pin(async { Err(HostError::Transient("the printer is away".to_owned())) })
+        Box::pin(async { Err(HostError::Transient("the printer is offline".to_owned())) })
     }
 }
 
-impl Flow for Faltering {
-    const NAME: &'static str = "faulty.Faltering";
+impl Flow for Retrying {
+    const NAME: &'static str = "faulty.Retrying";
     const STARTABLE_BY_RPC: bool = true;
     type Output = ();
 
@@ -135,7 +136,7 @@ impl Flow for Panicking {
     }
 }
 
-impl App for Faulty {
+impl App for FaultyApp {
     fn name(&self) -> &str {
         "faulty"
     }
@@ -152,22 +153,22 @@ impl App for Faulty {
         registry.flow::<Recorder>();
         registry.flow::<Panicking>();
         registry.flow::<Hanging>();
-        registry.flow::<Faltering>();
+        registry.flow::<Retrying>();
     }
 
     fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
         vec![
-            ("bang", Arc::new(Bang)),
-            ("away", Arc::new(Away)),
-            ("hang", Arc::new(Hang::default())),
+            ("bang", Arc::new(PanickingEffect)),
+            ("away", Arc::new(UnavailableEffect)),
+            ("hang", Arc::new(HangingEffect::default())),
         ]
     }
 }
 
-/// What an active node has behind its ports.
-struct World {
-    flows: Flows,
-    post: Post,
+/// The core services of an active node, without any network listeners.
+struct TestNode {
+    flows: DriverHandle,
+    router: MessageRouter,
     writer: Writer,
     store: Store,
     tasks: Tasks,
@@ -175,29 +176,29 @@ struct World {
     _directory: tempfile::TempDir,
 }
 
-impl World {
+impl TestNode {
     async fn new() -> Self {
-        let (world, driver) = Self::at_rest().await;
-        world.tasks.spawn("flows", driver.run());
-        world
+        let (node, driver) = Self::with_idle_driver().await;
+        node.tasks.spawn("flows", driver.run());
+        node
     }
 
-    /// The driver does nothing before it is run.
-    async fn at_rest() -> (Self, Driver) {
+    /// Creates the node and returns its driver without running it.
+    async fn with_idle_driver() -> (Self, FlowDriver) {
         quorate_testkit::logs::init();
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         let me = X500Name::new("PartyA", "London", "GB").unwrap();
         let network_name = X500Name::new("Some Network", "London", "GB").unwrap();
         let scheme = SignatureScheme::Ed25519;
-        let authority = CertificateAuthority::generate(&network_name, scheme, NOW).unwrap();
-        let keys = NodeKeys::generate(&authority, &me, scheme, NOW).unwrap();
+        let ca = CertificateAuthority::generate(&network_name, scheme, NOW).unwrap();
+        let keys = NodeKeys::generate(&ca, &me, scheme, NOW).unwrap();
         let (clock, _) = Clock::manual(NOW.0 * 1_000_000);
-        let parameters = NetworkParameters::first(Vec::new(), Timestamp::from_seconds(NOW.0));
-        let signed = SignedNetworkParameters::sign(&parameters, authority.network_map()).unwrap();
+        let parameters = NetworkParameters::initial(Vec::new(), Timestamp::from_seconds(NOW.0));
+        let signed = SignedNetworkParameters::sign(&parameters, ca.network_map()).unwrap();
         std::fs::write(path.join("network-parameters"), signed.encode()).unwrap();
         let address = NetworkHostAndPort::new("localhost", 10002).unwrap();
-        let own = OwnInfo {
+        let own = LocalNodeInfo {
             keys: &keys,
             addresses: &[address],
             provides_notary_service: false,
@@ -206,7 +207,7 @@ impl World {
             .unwrap()
             .subscribe();
 
-        let applications = Applications::install(&[Arc::new(Faulty)]).unwrap();
+        let applications = Applications::install(&[Arc::new(FaultyApp)]).unwrap();
         let url = format!("sqlite:{}", path.join("node.db").display());
         let options: Options = url.parse().unwrap();
         let store = Store::connect(options, applications.schemas.clone())
@@ -215,48 +216,48 @@ impl World {
         migrate::execute(&store).await.unwrap();
         let holder = Holder::this_process("test", "/");
         let attempt = Candidate::new(&store, "node", holder, Policy::Always)
-            .attempt()
+            .try_acquire()
             .await;
-        let Ok(Attempt::Acquired(fence)) = attempt else {
-            panic!("the lease is not ours: {attempt:?}");
+        let Ok(AcquireOutcome::Acquired(fence)) = attempt else {
+            panic!("the lease was not acquired: {attempt:?}");
         };
         let owner = Owner {
             instance: "test:/".to_owned(),
             generation: fence.generation(),
         };
         let key = keys.legal_identity().key().clone();
-        let (writer, service) = store.writer(fence, Relevance::of_keys([key.public().clone()]));
+        let (writer, service) = store.writer(fence, Relevance::from_keys([key.public().clone()]));
         let tasks = Tasks::new("test");
         tasks.spawn("writer", async move {
-            assert!(matches!(service.run().await, WriterEnd::Closed));
+            assert!(matches!(service.run().await, WriterExit::Closed));
         });
         let machine = Machine::new(
             Arc::clone(&applications.registry),
             Arc::new(
                 network
                     .borrow()
-                    .surroundings(BTreeMap::new(), FlowTimeout::default()),
+                    .network_view(BTreeMap::new(), FlowTimeout::default()),
             ),
             owner,
             Limits::default(),
             RetryPolicy::default(),
         );
-        let (flows, intake) = intake(&clock, &tasks);
+        let (flows, intake) = command_channel(&clock, &tasks);
         let metrics = Metrics::new();
-        let post = Post::new(
-            crate::post::Parts {
+        let router = MessageRouter::new(
+            crate::router::RouterContext {
                 store: store.clone(),
                 writer: writer.clone(),
                 flows: flows.clone(),
-                desk: None,
+                notary: None,
                 network: network.clone(),
-                own: BTreeSet::from([me.clone()]),
-                metrics: crate::metrics::PostMetrics::new(&metrics),
-                journeys: crate::journeys::Journeys::new(Traces::off(), clock.clone()),
+                own_names: BTreeSet::from([me.clone()]),
+                metrics: crate::metrics::RouterMetrics::new(&metrics),
+                spans: crate::message_spans::MessageSpans::new(Traces::disabled(), clock.clone()),
             },
             &tasks,
         );
-        let host = Host::new(
+        let host = FlowHost::new(
             store.clone(),
             writer.clone(),
             vec![key.clone()],
@@ -265,65 +266,71 @@ impl World {
             network.clone(),
             None,
         );
-        let parts = Parts {
+        let parts = DriverContext {
             machine,
             writer: writer.clone(),
             store: store.clone(),
             host: Arc::new(host),
-            post: post.clone(),
+            router: router.clone(),
             clock,
             entropy: Entropy::system(),
             metrics: FlowMetrics::new(&metrics),
-            traces: Traces::off(),
+            traces: Traces::disabled(),
             tasks: tasks.clone(),
         };
-        let world = Self {
+        let node = Self {
             flows,
-            post,
+            router,
             writer,
             store,
             tasks,
             me: keys.legal_identity().party(),
             _directory: directory,
         };
-        (world, Driver::new(parts, intake))
+        (node, FlowDriver::new(parts, intake))
     }
 
-    async fn start(&self, class: &str, arguments: &str, id: &str) -> Result<Started, StartError> {
+    async fn start(
+        &self,
+        class: &str,
+        arguments: &str,
+        id: &str,
+    ) -> Result<StartedFlow, StartError> {
         let id = ClientId::new(id).unwrap();
         let now = Timestamp::from_seconds(NOW.0);
-        let start = start_by_client(
-            "somebody",
+        let start = client_flow_start(
+            "test-user",
             class.to_owned(),
             arguments.to_owned(),
             Some(id),
             now,
         );
-        tokio::time::timeout(PATIENCE, self.flows.start(start))
+        tokio::time::timeout(TIMEOUT, self.flows.start(start))
             .await
-            .expect("a start is answered")
+            .expect("the start request gets a response before the timeout")
     }
 
-    /// Waits until `found` finds something.
-    async fn until<T>(&self, mut found: impl AsyncFnMut() -> Option<T>) -> T {
+    /// Polls `probe` until it returns `UnidentifiedUnit`.
+    async fn wait_until<T>(&self, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
         let waiting = async {
             loop {
-                if let Some(found) = found().await {
-                    return found;
+                if let Some(probe) = probe().await {
+                    return probe;
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, waiting)
+        tokio::time::timeout(TIMEOUT, waiting)
             .await
-            .expect("it comes about")
+            .expect("the condition holds before the timeout")
     }
 }
 
-/// A recorder's arguments for an empty step.
-const NOTHING: &str = r#"{"transactions":[]}"#;
+/// Arguments that make a `Recorder` flow record nothing.
+const NO_TRANSACTIONS: &str = r#"{"transactions":[]}"#;
 
-/// An unsigned transaction: another one for each salt, under other network parameters.
+/// Builds an unsigned transaction. Each salt gives a different id and a different network
+/// parameters hash.
 fn transaction(me: &Party, salt: u8) -> SignedTransaction {
     let wire = TransactionBuilder::without_notary()
         .add_output(TransactionState {
@@ -341,17 +348,17 @@ fn transaction(me: &Party, salt: u8) -> SignedTransaction {
             data: Vec::new(),
             signers: vec![me.owning_key.clone()],
         })
-        .parameters(SecureHash::of(&[salt]))
+        .parameters(SecureHash::sha256(&[salt]))
         .build([salt; 32])
         .unwrap();
     SignedTransaction::unsigned(wire)
 }
 
 #[tokio::test]
-async fn a_start_that_the_store_refused_leaves_its_client_id_free() {
-    let world = World::new().await;
-    let unsigned = transaction(&world.me, 1);
-    // More signatures than a transaction can have, once the two are merged.
+async fn rejected_start_frees_client_id() {
+    let node = TestNode::new().await;
+    let unsigned = transaction(&node.me, 1);
+    // The two copies together have more signatures than a transaction may have.
     let signed = || {
         (0..=MAX_SIGNATURES / 2).fold(unsigned.clone(), |signed, _| {
             signed
@@ -365,91 +372,102 @@ async fn a_start_that_the_store_refused_leaves_its_client_id_free() {
         states: StatesToRecord::None,
         finality: Finality::Final,
     });
-    world.writer.commit(unit).await.unwrap();
+    node.writer.commit(unit).await.unwrap();
     let arguments = Recorder {
         transactions: vec![signed()],
     };
     let arguments = serde_json::to_string(&arguments).unwrap();
 
-    let before = world.flows.changes().latest();
-    let refused = world.start(Recorder::NAME, &arguments, "order 1").await;
-    assert!(matches!(refused, Err(StartError::Store(_))), "{refused:?}");
-    // Whoever has seen it in a list of flows hears of its end.
-    let (_, changes) = world.flows.changes().since(before).unwrap();
-    let [(_, Some(end))] = &changes[..] else {
+    let before = node.flows.changes().latest();
+    let rejected = node.start(Recorder::NAME, &arguments, "order 1").await;
+    assert!(
+        matches!(rejected, Err(StartError::Store(_))),
+        "{rejected:?}"
+    );
+    // A reader that saw the flow in a listing also sees it finish.
+    let (_, changes) = node.flows.changes().since(before).unwrap();
+    let [(_, Some(final_record))] = &changes[..] else {
         panic!("{changes:?}");
     };
-    assert_eq!(end.status, FlowStatus::Failed);
-    let again = world
-        .start(Recorder::NAME, NOTHING, "order 1")
+    assert_eq!(final_record.status, FlowStatus::Failed);
+    let again = node
+        .start(Recorder::NAME, NO_TRANSACTIONS, "order 1")
         .await
         .unwrap();
-    assert!(!again.reattached, "there was no flow under this id");
-    let ended = world
-        .until(async || {
-            let record = world.store.flow(again.flow).await.unwrap();
+    assert!(!again.reattached, "the client id was free");
+    let finished = node
+        .wait_until(async || {
+            let record = node.store.flow(again.flow).await.unwrap();
             record.filter(|record| record.outcome.is_some())
         })
         .await;
-    assert_eq!(ended.status, FlowStatus::Completed);
-    // And now there was one, for whoever asks for the same, however that is written.
-    let same = format!(" {NOTHING} ");
-    let ended = world.start(Recorder::NAME, &same, "order 1").await.unwrap();
-    assert_eq!((ended.flow, ended.reattached), (again.flow, true));
-    let other = world.start(Recorder::NAME, &arguments, "order 1").await;
+    assert_eq!(finished.status, FlowStatus::Completed);
+    // Now the client id is taken. An equivalent request reattaches, regardless of its JSON
+    // formatting.
+    let same = format!(" {NO_TRANSACTIONS} ");
+    let finished = node.start(Recorder::NAME, &same, "order 1").await.unwrap();
+    assert_eq!((finished.flow, finished.reattached), (again.flow, true));
+    let other = node.start(Recorder::NAME, &arguments, "order 1").await;
     let Err(StartError::ClientIdTaken { flow, class: None }) = other else {
-        panic!("not refused: {other:?}");
+        panic!("the request was not rejected: {other:?}");
     };
     assert_eq!(flow, again.flow);
-    assert!(!world.tasks.shutdown().is_requested());
+    assert!(!node.tasks.shutdown().is_requested());
 }
 
 #[tokio::test]
-async fn simultaneous_starts_under_one_client_id_are_one_flow() {
-    let world = World::new().await;
-    let starts = (0..20).map(|_| world.start(Panicking::NAME, "{}", "order 1"));
-    let started: Vec<Started> = futures::future::try_join_all(starts).await.unwrap();
-    let flows: BTreeSet<FlowId> = started.iter().map(|one| one.flow).collect();
+async fn concurrent_starts_with_one_client_id_share_flow() {
+    let node = TestNode::new().await;
+    let starts = (0..20).map(|_| node.start(Panicking::NAME, "{}", "order 1"));
+    let started: Vec<StartedFlow> = futures::future::try_join_all(starts).await.unwrap();
+    let flows: BTreeSet<FlowId> = started.iter().map(|start| start.flow).collect();
     assert_eq!(flows.len(), 1);
-    let first = started.iter().filter(|one| !one.reattached).count();
+    let first = started.iter().filter(|start| !start.reattached).count();
     assert_eq!(first, 1);
 }
 
 #[tokio::test]
-async fn a_request_whose_answer_panics_brings_its_flow_to_the_hospital() {
-    let world = World::new().await;
-    let started = world.start(Panicking::NAME, "{}", "order 1").await.unwrap();
-    let sick = world
-        .until(async || {
-            let view = world.flows.view(started.flow).await?;
+async fn panicking_request_hospitalises_flow() {
+    let node = TestNode::new().await;
+    let started = node.start(Panicking::NAME, "{}", "order 1").await.unwrap();
+    let hospitalised = node
+        .wait_until(async || {
+            let view = node.flows.view(started.flow).await?;
             (view.status == FlowStatus::Hospitalised).then_some(view)
         })
         .await;
-    let why = sick.ailment.unwrap();
-    assert!(why.contains("panicked: bang"), "{why}");
-    // It can be treated: the request was not left with a host that is gone.
-    assert!(world.flows.order(started.flow, Order::Retry).await);
-    world
-        .until(async || {
-            let view = world.flows.view(started.flow).await?;
-            (view.status == FlowStatus::Hospitalised && view.visits > sick.visits).then_some(())
-        })
-        .await;
-    assert!(world.flows.order(started.flow, Order::Kill).await);
-    world
-        .until(async || world.flows.view(started.flow).await.is_none().then_some(()))
+    let reason = hospitalised.hospital_reason.unwrap();
+    assert!(reason.contains("panicked: bang"), "{reason}");
+    // The flow can be retried, so the panic did not leave the request pending forever.
+    assert!(
+        node.flows
+            .apply_action(started.flow, OperatorAction::Retry)
+            .await
+    );
+    node.wait_until(async || {
+        let view = node.flows.view(started.flow).await?;
+        (view.status == FlowStatus::Hospitalised && view.admissions > hospitalised.admissions)
+            .then_some(())
+    })
+    .await;
+    assert!(
+        node.flows
+            .apply_action(started.flow, OperatorAction::Kill)
+            .await
+    );
+    node.wait_until(async || node.flows.view(started.flow).await.is_none().then_some(()))
         .await;
 }
 
 #[tokio::test]
-async fn a_request_that_will_be_repeated_is_in_the_log_and_in_the_hospital() {
-    let ear = Ear::open(|of| *of.level() == tracing::Level::WARN);
-    let world = World::new().await;
-    let started = world.start(Faltering::NAME, "{}", "order 1").await.unwrap();
-    let line = ear.wait_for("the printer is away").await;
-    // The clock stands still, so there is no second attempt.
+async fn retried_request_appears_in_log_and_hospital() {
+    let log_capture = LogCapture::start(|metadata| *metadata.level() == tracing::Level::WARN);
+    let node = TestNode::new().await;
+    let started = node.start(Retrying::NAME, "{}", "order 1").await.unwrap();
+    let line = log_capture.wait_for("the printer is offline").await;
+    // The clock is frozen, so there is no second attempt.
     let now = Timestamp::from_seconds(NOW.0);
-    let next_attempt = now + RetryPolicy::default().first;
+    let next_attempt = now + RetryPolicy::default().initial_backoff;
     for part in [
         format!("flow={}", started.flow),
         "operation=\"side-effect\"".to_owned(),
@@ -458,48 +476,51 @@ async fn a_request_that_will_be_repeated_is_in_the_log_and_in_the_hospital() {
     ] {
         assert!(line.contains(&part), "{part}: {line}");
     }
-    let view = world.flows.view(started.flow).await.unwrap();
+    let view = node.flows.view(started.flow).await.unwrap();
     let record = hospital_record(view).unwrap();
     assert_eq!((record.treatment.as_str(), record.attempts), ("retry", 1));
-    assert_eq!(record.error, "the printer is away");
+    assert_eq!(record.error, "the printer is offline");
     assert_eq!(record.next_attempt_at, Some(next_attempt));
 
-    // Another one is held up by the same: that is known.
-    let another = world.start(Faltering::NAME, "{}", "order 2").await.unwrap();
-    world
-        .until(async || world.flows.view(another.flow).await?.setback)
+    // A second flow that fails for the same reason is not logged again.
+    let another = node.start(Retrying::NAME, "{}", "order 2").await.unwrap();
+    node.wait_until(async || node.flows.view(another.flow).await?.transient_failure)
         .await;
-    let lines = ear.take();
-    let told = lines.iter().filter(|line| line.contains("the printer"));
-    assert_eq!(told.count(), 1, "{lines:#?}");
+    let lines = log_capture.take();
+    let matching = lines.iter().filter(|line| line.contains("the printer"));
+    assert_eq!(matching.count(), 1, "{lines:#?}");
 }
 
 #[tokio::test]
-async fn a_request_that_hangs_is_broken_off_by_an_operator() {
-    let world = World::new().await;
-    let started = world.start(Hanging::NAME, "{}", "order 1").await.unwrap();
+async fn operator_action_cancels_hanging_request() {
+    let node = TestNode::new().await;
+    let started = node.start(Hanging::NAME, "{}", "order 1").await.unwrap();
     let flow = started.flow;
-    let asks = async || {
-        let view = world.flows.view(flow).await?;
-        view.waiting_for.filter(|what| what.contains("effect"))
+    let is_waiting = async || {
+        let view = node.flows.view(flow).await?;
+        view.waiting_for
+            .filter(|operation| operation.contains("effect"))
     };
-    world.until(asks).await;
-    assert!(world.flows.order(flow, Order::Pause).await);
-    assert!(world.flows.order(flow, Order::Retry).await);
-    let ended = async || {
-        let record = world.store.flow(flow).await.unwrap();
+    node.wait_until(is_waiting).await;
+    assert!(node.flows.apply_action(flow, OperatorAction::Pause).await);
+    assert!(node.flows.apply_action(flow, OperatorAction::Retry).await);
+    let finished = async || {
+        let record = node.store.flow(flow).await.unwrap();
         record.filter(|record| record.outcome.is_some())
     };
-    assert_eq!(world.until(ended).await.status, FlowStatus::Completed);
+    assert_eq!(
+        node.wait_until(finished).await.status,
+        FlowStatus::Completed
+    );
 }
 
 #[tokio::test]
-async fn a_message_that_was_dealt_with_before_does_no_harm() {
-    let world = World::new().await;
-    // Nobody's session: it is to be discarded, and is in no inbox.
+async fn already_processed_message_is_harmless() {
+    let node = TestNode::new().await;
+    // The message belongs to no session, so the driver discards it, but it is not in the inbox.
     let envelope = Envelope::new(
-        world.me.name.clone(),
-        world.me.name.clone(),
+        node.me.name.clone(),
+        node.me.name.clone(),
         (quorate_flow::SessionId::from_bytes([3; 16]), true),
         7,
         Owner {
@@ -509,23 +530,25 @@ async fn a_message_that_was_dealt_with_before_does_no_harm() {
         quorate_flow::SessionMessage::End,
     );
     let inbox = InboxId {
-        peer: world.me.name.clone(),
+        peer: node.me.name.clone(),
         sequence: 9,
     };
-    world.flows.deliver(inbox, envelope).await;
-    // Its end is known by the time that of a later commit is.
+    node.flows.deliver(inbox, envelope).await;
+    // The discard has completed by the time a later commit completes.
     for id in ["order 1", "order 2"] {
-        world.start(Recorder::NAME, NOTHING, id).await.unwrap();
+        node.start(Recorder::NAME, NO_TRANSACTIONS, id)
+            .await
+            .unwrap();
     }
-    assert!(!world.tasks.shutdown().is_requested());
+    assert!(!node.tasks.shutdown().is_requested());
 }
 
 #[tokio::test]
-async fn messages_to_ourselves_wait_until_the_post_is_opened() {
-    let world = World::new().await;
+async fn loopback_messages_wait_for_router_to_open() {
+    let node = TestNode::new().await;
     let envelope = Envelope::new(
-        world.me.name.clone(),
-        world.me.name.clone(),
+        node.me.name.clone(),
+        node.me.name.clone(),
         (quorate_flow::SessionId::from_bytes([3; 16]), true),
         0,
         Owner {
@@ -536,25 +559,28 @@ async fn messages_to_ourselves_wait_until_the_post_is_opened() {
     );
     let mut unit = UnitOfWork::new();
     unit.outgoing.push(envelope);
-    let committed = world.writer.commit(unit).await.unwrap();
-    world.post.enqueued(committed.outgoing);
-    // Other work goes on, so the post has had its chance.
+    let committed = node.writer.commit(unit).await.unwrap();
+    node.router.enqueued(committed.outgoing);
+    // Run other work, to give the router time to deliver the message.
     for order in 0..10 {
-        world
-            .start(Recorder::NAME, NOTHING, &order.to_string())
+        node.start(Recorder::NAME, NO_TRANSACTIONS, &order.to_string())
             .await
             .unwrap();
     }
-    let waiting = world.store.outbox(&world.me.name, 0, 10).await.unwrap();
-    assert_eq!(waiting.messages.len(), 1, "the inbox has not been taken up");
-    assert_eq!(world.post.take_up_inbox().await.unwrap(), 0);
+    let waiting = node.store.outbox(&node.me.name, 0, 10).await.unwrap();
+    assert_eq!(
+        waiting.messages.len(),
+        1,
+        "the message waits until the inbox is replayed"
+    );
+    assert_eq!(node.router.replay_inbox().await.unwrap(), 0);
 }
 
-/// What it gets stays in its journal.
+/// The limit matters because the returned transactions are stored in the flow's journal.
 #[tokio::test]
-async fn a_flow_gets_as_many_transactions_as_it_has_room_for() {
-    let (world, driver) = World::at_rest().await;
-    let all: Vec<SignedTransaction> = (1..=20).map(|salt| transaction(&world.me, salt)).collect();
+async fn transaction_request_respects_byte_limit() {
+    let (node, driver) = TestNode::with_idle_driver().await;
+    let all: Vec<SignedTransaction> = (1..=20).map(|salt| transaction(&node.me, salt)).collect();
     let mut unit = UnitOfWork::new();
     unit.recordings
         .extend(all.iter().map(|transaction| Recording {
@@ -562,9 +588,9 @@ async fn a_flow_gets_as_many_transactions_as_it_has_room_for() {
             states: StatesToRecord::None,
             finality: Finality::Final,
         }));
-    world.writer.commit(unit).await.unwrap();
+    node.writer.commit(unit).await.unwrap();
     let mut ids: Vec<TxId> = all.iter().map(SignedTransaction::id).collect();
-    // Who asks twice gets it once.
+    // A duplicate id is returned only once.
     ids.push(ids[0]);
     let size = all[0].encode().len();
     for (max_bytes, expected) in [
@@ -577,71 +603,87 @@ async fn a_flow_gets_as_many_transactions_as_it_has_room_for() {
         let ids = ids.clone();
         let request = HostRequest::Transactions { ids, max_bytes };
         let flow = FlowId::from_bytes([1; 16]);
-        let host = &driver.parts.host;
-        let reply = host.answer(flow, Pool::Own, 0, request).await.unwrap();
+        let host = &driver.context.host;
+        let reply = host
+            .handle_request(flow, FlowCategory::Initiator, 0, request)
+            .await
+            .unwrap();
         assert_eq!(reply, Reply::Transactions(all[..expected].to_vec()));
     }
 }
 
-/// Whoever invents network parameters does not keep a party from being heard, and this one is heard although its transaction is
-/// refused: the parameters may be why.
+/// Forged parameter hashes must not suppress the warning for a genuine party. The warning is logged
+/// even though the party's transaction is rejected, because the mismatch may be the cause.
 #[tokio::test]
-async fn other_network_parameters_are_news_if_a_party_has_signed() {
-    let (world, driver) = World::at_rest().await;
-    let ear = Ear::open(|of| *of.level() == tracing::Level::WARN);
-    let host = &driver.parts.host;
-    let ask = |request| host.answer(FlowId::from_bytes([1; 16]), Pool::Answering, 0, request);
-    let [invented, genuine] = [1, 2].map(|salt| transaction(&world.me, salt));
+async fn parameter_mismatch_is_logged_only_for_known_signers() {
+    let (node, driver) = TestNode::with_idle_driver().await;
+    let log_capture = LogCapture::start(|metadata| *metadata.level() == tracing::Level::WARN);
+    let host = &driver.context.host;
+    let send_request = |request| {
+        host.handle_request(
+            FlowId::from_bytes([1; 16]),
+            FlowCategory::Responder,
+            0,
+            request,
+        )
+    };
+    let [unsigned, genuine] = [1, 2].map(|salt| transaction(&node.me, salt));
     let id = genuine.id();
-    let by = vec![world.me.owning_key.clone()];
-    let reply = ask(HostRequest::Sign { id, by }).await.unwrap();
+    let by = vec![node.me.owning_key.clone()];
+    let reply = send_request(HostRequest::Sign { id, by }).await.unwrap();
     let Reply::Signatures(signatures) = reply else {
         panic!("{reply:?}");
     };
-    let forged = invented.with_signatures(signatures.clone()).unwrap();
+    let forged = unsigned.with_signatures(signatures.clone()).unwrap();
     let genuine = genuine.with_signatures(signatures).unwrap();
-    let stranger = KeyPair::generate(SignatureScheme::Ed25519);
-    let strange = (3..=200).map(|salt| transaction(&world.me, salt).sign(&stranger).unwrap());
-    for transaction in strange.chain([forged, genuine.clone(), genuine]) {
+    let non_member = KeyPair::generate(SignatureScheme::Ed25519);
+    let non_member_transactions =
+        (3..=200).map(|salt| transaction(&node.me, salt).sign(&non_member).unwrap());
+    for transaction in non_member_transactions.chain([forged, genuine.clone(), genuine]) {
         let request = HostRequest::Verify {
             transaction,
             dependencies: Vec::new(),
             attachments: Vec::new(),
             signatures: SignaturePolicy::AllButNotary,
         };
-        let refused = ask(request).await.unwrap_err().to_string();
-        assert!(refused.contains("is no notary of the network"), "{refused}");
+        let rejected = send_request(request).await.unwrap_err().to_string();
+        assert!(
+            rejected.contains("is not a notary of the network"),
+            "{rejected}"
+        );
     }
-    let mut told = ear.take();
-    told.retain(|line| line.contains("under other network parameters"));
-    assert_eq!(told.len(), 1, "{told:#?}");
-    assert!(told[0].contains(&id.to_string()), "{told:#?}");
+    let mut matching = log_capture.take();
+    matching.retain(|line| line.contains("uses different network parameters"));
+    assert_eq!(matching.len(), 1, "{matching:#?}");
+    assert!(matching[0].contains(&id.to_string()), "{matching:#?}");
 }
 
-/// However many flows wake up at once, others get to read from the store, too.
+/// Flows that wake up together must not starve other database readers.
 #[tokio::test]
-async fn flows_are_read_from_the_store_a_few_at_a_time() {
-    const FLOWS: usize = 4 * READS;
-    let (world, driver) = World::at_rest().await;
-    let [now, most, done] = [(); 3].map(|()| Arc::new(AtomicUsize::new(0)));
+async fn concurrent_flow_reads_are_limited() {
+    const FLOWS: usize = 4 * MAX_CONCURRENT_READS;
+    let (node, driver) = TestNode::with_idle_driver().await;
+    let [active, peak, done] = [(); 3].map(|()| Arc::new(AtomicUsize::new(0)));
     for _ in 0..FLOWS {
-        let (now, most, done) = (Arc::clone(&now), Arc::clone(&most), Arc::clone(&done));
+        let (active, peak, done) = (Arc::clone(&active), Arc::clone(&peak), Arc::clone(&done));
         let read = move || {
-            let (now, most, done) = (Arc::clone(&now), Arc::clone(&most), Arc::clone(&done));
+            let (active, peak, done) = (Arc::clone(&active), Arc::clone(&peak), Arc::clone(&done));
             async move {
-                most.fetch_max(now.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
-                // Whoever may begins meanwhile.
+                peak.fetch_max(
+                    active.fetch_add(1, Ordering::Relaxed) + 1,
+                    Ordering::Relaxed,
+                );
+                // Let every read that can get a permit start.
                 tokio::task::yield_now().await;
-                now.fetch_sub(1, Ordering::Relaxed);
+                active.fetch_sub(1, Ordering::Relaxed);
                 done.fetch_add(1, Ordering::Relaxed);
                 Ok(Some(()))
             }
         };
-        driver.read("test", read, |_, _| Input::TakenUp);
+        driver.spawn_read("test", read, |_, _| DriverCommand::InboxReplayed);
     }
-    world
-        .until(async || (done.load(Ordering::Relaxed) == FLOWS).then_some(()))
+    node.wait_until(async || (done.load(Ordering::Relaxed) == FLOWS).then_some(()))
         .await;
-    let most = most.load(Ordering::Relaxed);
-    assert!(most <= READS, "{most}");
+    let peak = peak.load(Ordering::Relaxed);
+    assert!(peak <= MAX_CONCURRENT_READS, "{peak}");
 }

@@ -1,10 +1,11 @@
-//! Maintenance mode: house-keeping in windows that begin at set times, on the active instance only.
+//! Maintenance mode: database cleanup in scheduled windows, on the active instance only.
 //!
-//! A window runs every task once, to its end, however long that takes; its duration is there to warn. A window that
-//! would begin while an earlier one still runs is not run, nor later: the next one is. What the tasks remove they remove
-//! a bounded number of rows at a time, through the group commit, and so under the fence.
+//! A window runs every task once, to completion. The configured duration only triggers a warning. A
+//! window that falls due while an earlier one is still running is skipped, not postponed. Tasks
+//! delete rows in batches of limited size through the group commit, so the deletions are fenced.
 //!
-//! [`Schedule`] and [`Period`] are pure; `Maintenance::run` is the task around them.
+//! [`Schedule`] and [`Period`] are pure values. `MaintenanceScheduler::run` is the task that uses
+//! them.
 
 mod period;
 mod schedule;
@@ -12,7 +13,7 @@ mod schedule;
 use std::time::Duration;
 
 use quorate_ledger::Timestamp;
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Shutdown};
 use quorate_storage::{CommitError, Store, UnitOfWork, Writer};
 
@@ -22,39 +23,40 @@ use crate::metrics::MaintenanceMetrics;
 pub use period::{Period, PeriodError};
 pub use schedule::{MAX_OVERLAPS, Overlap, Schedule, ScheduleError};
 
-/// Between two looks at the clock, which may be set meanwhile.
-const LOOK: Duration = Duration::from_secs(30);
+/// The longest sleep between checks of the wall clock, which may be adjusted at any time.
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How late a window may begin: later than that its beginning has passed.
-const TOLERANCE: Duration = Duration::from_secs(60);
+/// How late a window may start. A window that is later than this counts as missed.
+const MAX_START_DELAY: Duration = Duration::from_secs(60);
 
-/// For how long ahead overlaps are looked for at the start.
-const WEEK: Duration = Duration::from_secs(7 * 86_400);
+/// How far ahead the schedule is checked for overlapping windows at startup.
+const OVERLAP_HORIZON: Duration = Duration::from_secs(7 * 86_400);
 
-/// Missed windows that are told one by one.
-const MAX_TOLD: usize = 5;
+/// The maximum number of missed windows that are logged individually.
+const MAX_MISSED_LOGGED: usize = 5;
 
-/// Missed windows that are counted at a time.
-const MAX_COUNTED: usize = 100_000;
+/// The maximum number of missed windows that are counted at once.
+const MAX_MISSED_COUNTED: usize = 100_000;
 
-/// What is done in a window, in this order.
+/// A cleanup task. A maintenance window runs the tasks in the order listed here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Task {
-    /// Records of RPC that were kept long enough.
+pub(crate) enum MaintenanceTask {
+    /// Deletes expired RPC audit records.
     RpcAudit {
-        /// How long is enough.
+        /// How long audit records are kept.
         retention: Period,
     },
-    /// What is left of the queues that peers have begun anew.
+    /// Deletes the deduplication records of queue epochs that peers have replaced with new ones.
     ProcessedMessages {
-        /// For how long it is kept.
+        /// How long the deduplication records are kept.
         retention: Duration,
     },
 }
 
-impl Task {
-    /// The tasks of a node with this configuration, in a network with this event horizon.
-    pub(crate) fn of(mode: &MaintenanceMode, event_horizon: Duration) -> Vec<Self> {
+impl MaintenanceTask {
+    /// Returns the configured tasks. The network's event horizon affects the default retention of
+    /// deduplication records.
+    pub(crate) fn from_config(mode: &MaintenanceMode, event_horizon: Duration) -> Vec<Self> {
         let audit = Self::RpcAudit {
             retention: mode.rpc_audit_retention,
         };
@@ -66,7 +68,7 @@ impl Task {
             .collect()
     }
 
-    /// Its name in logs and metrics.
+    /// Returns the task's name in logs and metrics.
     fn name(self) -> &'static str {
         match self {
             Self::RpcAudit { .. } => "rpc-audit",
@@ -74,8 +76,8 @@ impl Task {
         }
     }
 
-    /// The end of what may go, at this time.
-    fn before(self, now: Timestamp) -> Timestamp {
+    /// Returns the time before which records may be deleted, as of `now`.
+    fn cutoff(self, now: Timestamp) -> Timestamp {
         match self {
             Self::RpcAudit { retention } => retention.before(now),
             Self::ProcessedMessages { retention } => now - retention,
@@ -83,43 +85,50 @@ impl Task {
     }
 }
 
-/// Why a task broke off.
+/// The reason why a maintenance task failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TaskError {
-    /// What is outdated could not be found.
+    /// The query for expired rows failed.
     #[error(transparent)]
     Read(#[from] quorate_storage::Error),
-    /// It could not be removed.
+    /// The expired rows could not be deleted.
     #[error(transparent)]
     Write(#[from] CommitError),
 }
 
-/// The tables that are kept clean.
-pub(crate) struct Tables {
+/// Deletes expired rows from the node's database.
+pub(crate) struct TableCleaner {
     pub(crate) store: Store,
     pub(crate) writer: Writer,
     pub(crate) shutdown: Shutdown,
 }
 
-impl Tables {
-    /// Does a task to its end, or until the node stops. The age of rows is judged by the database's clock, which has
-    /// dated them.
-    async fn perform(&self, task: Task, metrics: &MaintenanceMetrics) -> Result<u64, TaskError> {
-        let before = task.before(self.store.now().await?);
+impl TableCleaner {
+    /// Runs a task until it completes or the node stops, and returns the number of deleted rows.
+    /// Row age is measured with the database clock, which also set the rows' timestamps.
+    async fn perform(
+        &self,
+        task: MaintenanceTask,
+        metrics: &MaintenanceMetrics,
+    ) -> Result<u64, TaskError> {
+        let cutoff = task.cutoff(self.store.now().await?);
         let mut removed = 0;
-        let mut in_vain = 0;
-        while !self.shutdown.is_requested() && in_vain < 2 {
+        let mut empty_rounds = 0;
+        while !self.shutdown.is_requested() && empty_rounds < 2 {
             let outdated = match task {
-                Task::RpcAudit { .. } => self.store.outdated_rpc_audit(before).await?,
-                Task::ProcessedMessages { .. } => self.store.outdated_epochs(before).await?,
+                MaintenanceTask::RpcAudit { .. } => self.store.outdated_rpc_audit(cutoff).await?,
+                MaintenanceTask::ProcessedMessages { .. } => {
+                    self.store.outdated_epochs(cutoff).await?
+                }
             };
             if outdated.is_empty() {
                 break;
             }
             let committed = self.writer.commit(UnitOfWork::cleanup(outdated)).await?;
-            // What has come into use since it was found stays; what has just been dated goes some other day.
-            in_vain = if committed.removed_rows == 0 {
-                in_vain + 1
+            // A batch may delete nothing. Rows that came back into use since the query are kept,
+            // and rows that only just got a timestamp are deleted in a later window.
+            empty_rounds = if committed.removed_rows == 0 {
+                empty_rounds + 1
             } else {
                 0
             };
@@ -130,39 +139,47 @@ impl Tables {
     }
 }
 
-/// Waits for windows and runs them.
-pub(crate) struct Maintenance {
+/// Runs maintenance windows on schedule.
+pub(crate) struct MaintenanceScheduler {
     pub(crate) mode: MaintenanceMode,
     pub(crate) clock: Clock,
     pub(crate) shutdown: Shutdown,
     pub(crate) metrics: MaintenanceMetrics,
 }
 
-impl Maintenance {
-    /// Runs windows until the node stops. `tasks` tells, at the beginning of each, what is to be done.
-    pub(crate) async fn run(self, tables: Tables, tasks: impl Fn() -> Vec<Task> + Send) {
-        let (this, tables) = (&self, &tables);
-        this.run_windows(|| this.perform_all(tables, tasks())).await;
+impl MaintenanceScheduler {
+    /// Runs maintenance windows until the node stops. `tasks` is called at the start of each window
+    /// to get the tasks to run.
+    pub(crate) async fn run(
+        self,
+        cleaner: TableCleaner,
+        tasks: impl Fn() -> Vec<MaintenanceTask> + Send,
+    ) {
+        let (this, cleaner) = (&self, &cleaner);
+        this.run_windows(|| this.perform_all(cleaner, tasks()))
+            .await;
     }
 
-    /// Every task once; one that fails does not keep the others from being done.
-    async fn perform_all(&self, tables: &Tables, tasks: Vec<Task>) {
+    /// Runs every task once. A failed task does not prevent the others from running.
+    async fn perform_all(&self, cleaner: &TableCleaner, tasks: Vec<MaintenanceTask>) {
         for task in tasks {
-            match tables.perform(task, &self.metrics).await {
-                Ok(removed) => tracing::info!(task = task.name(), removed, "maintenance task done"),
+            match cleaner.perform(task, &self.metrics).await {
+                Ok(removed) => {
+                    tracing::info!(task = task.name(), removed, "maintenance task finished")
+                }
                 Err(error) => {
-                    self.metrics.failed(task.name());
+                    self.metrics.record_failure(task.name());
                     tracing::warn!(
                         task = task.name(),
-                        error = chain(&error),
-                        "a maintenance task broke off; it goes on in the next window"
+                        error = error_chain(&error),
+                        "a maintenance task failed and will continue in the next window"
                     );
                 }
             }
         }
     }
 
-    /// The loop, whatever is done in a window.
+    /// Calls `window` each time the schedule is due, until shutdown.
     async fn run_windows<F: Future<Output = ()>>(&self, window: impl Fn() -> F) {
         let MaintenanceMode {
             schedule, duration, ..
@@ -170,46 +187,48 @@ impl Maintenance {
         let mut now = self.now();
         self.warn_of_overlaps(now);
         while let Some(due) = schedule.next_after(now) {
-            tracing::debug!(%due, "the next maintenance window");
-            match self.wait(now, due).await {
-                Waited::Stopped => return,
-                Waited::SetBack => {
+            tracing::debug!(%due, "waiting for the next maintenance window");
+            match self.wait_until(now, due).await {
+                WaitOutcome::Stopped => return,
+                WaitOutcome::ClockSetBack => {
                     now = self.now();
                     continue;
                 }
-                Waited::Due => {}
+                WaitOutcome::Due => {}
             }
-            let began = self.now();
-            if began.since(due) > TOLERANCE {
-                let reason = "this process did not run at that time, or the clock was set";
-                self.tell_missed(due - Duration::from_secs(1), began, reason);
-                now = began;
+            let started_at = self.now();
+            if started_at.since(due) > MAX_START_DELAY {
+                let reason = "the process was not running at that time, or the clock was changed";
+                self.log_missed(due - Duration::from_secs(1), started_at, reason);
+                now = started_at;
                 continue;
             }
-            let (since, running) = (self.clock.monotonic(), &self.metrics.running);
-            tracing::info!(%due, "a maintenance window begins");
+            let (start_instant, running) = (self.clock.monotonic(), &self.metrics.running);
+            tracing::info!(%due, "starting a maintenance window");
             running.set(1);
             window().await;
             running.set(0);
             if self.shutdown.is_requested() {
                 return;
             }
-            let took = self.clock.monotonic().saturating_sub(since);
+            let elapsed = self.clock.monotonic().saturating_sub(start_instant);
             self.metrics.windows.inc();
-            self.metrics.duration.observe(took.as_secs_f64());
-            if took > *duration {
+            self.metrics.duration.observe(elapsed.as_secs_f64());
+            if elapsed > *duration {
                 self.metrics.overruns.inc();
                 tracing::warn!(
-                    "the maintenance window of {due} (UTC) took {took:.1?} and so longer than maintenanceMode.duration, \
-                     which is {duration:?}"
+                    "the maintenance window of {due} (UTC) took {elapsed:.1?}, which exceeds \
+                     maintenanceMode.duration ({duration:?})"
                 );
             }
-            let ended = self.now();
-            let reason =
-                format!("an earlier window, of {due} (UTC), did not finish until {ended} (UTC)");
-            self.tell_missed(due, ended, &reason);
-            // Also if the clock was set back meanwhile, this window was run.
-            now = ended.max(due);
+            let finished_at = self.now();
+            let reason = format!(
+                "the earlier window of {due} (UTC) did not finish until {finished_at} \
+                     (UTC)"
+            );
+            self.log_missed(due, finished_at, &reason);
+            // Do not repeat this window, even if the clock was set back while it ran.
+            now = finished_at.max(due);
         }
     }
 
@@ -217,19 +236,20 @@ impl Maintenance {
         Timestamp::from_micros(self.clock.now_micros())
     }
 
-    /// Waits from `now` until `due`, however the clock is set meanwhile.
-    async fn wait(&self, mut now: Timestamp, due: Timestamp) -> Waited {
+    /// Waits until the wall clock reaches `due`. Returns early if the clock is set back or the node
+    /// stops.
+    async fn wait_until(&self, mut now: Timestamp, due: Timestamp) -> WaitOutcome {
         loop {
-            let former = std::mem::replace(&mut now, self.now());
+            let previous = std::mem::replace(&mut now, self.now());
             if now >= due {
-                return Waited::Due;
+                return WaitOutcome::Due;
             }
-            if now < former {
-                return Waited::SetBack;
+            if now < previous {
+                return WaitOutcome::ClockSetBack;
             }
             tokio::select! {
-                () = self.clock.sleep(due.since(now).min(LOOK)) => {}
-                () = self.shutdown.requested() => return Waited::Stopped,
+                () = self.clock.sleep(due.since(now).min(CLOCK_POLL_INTERVAL)) => {}
+                () = self.shutdown.requested() => return WaitOutcome::Stopped,
             }
         }
     }
@@ -238,47 +258,48 @@ impl Maintenance {
         let MaintenanceMode {
             schedule, duration, ..
         } = &self.mode;
-        let (overlaps, count) = schedule.overlaps(now, now + WEEK, *duration);
+        let (overlaps, count) = schedule.overlaps(now, now + OVERLAP_HORIZON, *duration);
         for Overlap { first, second } in &overlaps {
             tracing::warn!(
-                "maintenance windows overlap: that of {first} (UTC) may take {duration:?} and so until {}, but the next \
-                 begins at {second}; make maintenanceMode.duration shorter or the schedule sparser",
+                "maintenance windows overlap: the window of {first} (UTC) may take \
+                 {duration:?} and last until {}, but the next one starts at {second}; shorten \
+                 maintenanceMode.duration or schedule fewer windows",
                 *first + *duration
             );
         }
         if count > overlaps.len() {
-            let further = count - overlaps.len();
+            let remaining = count - overlaps.len();
             tracing::warn!(
-                "at least {further} further maintenance windows of the coming week overlap"
+                "at least {remaining} more maintenance windows overlap in the coming week"
             );
         }
     }
 
-    /// Windows that would have begun after `after` and until `last`.
-    fn tell_missed(&self, after: Timestamp, last: Timestamp, reason: &str) {
+    /// Logs and counts the missed windows that were due after `after`, up to and including `last`.
+    fn log_missed(&self, after: Timestamp, last: Timestamp, reason: &str) {
         let mut count = 0;
         let missed = self.mode.schedule.between(after, last);
-        for (index, due) in missed.take(MAX_COUNTED).enumerate() {
+        for (index, due) in missed.take(MAX_MISSED_COUNTED).enumerate() {
             count = index + 1;
-            if count <= MAX_TOLD {
+            if count <= MAX_MISSED_LOGGED {
                 tracing::warn!(
                     "the maintenance window scheduled to run at {due} (UTC) was missed: {reason}"
                 );
             }
         }
-        if count > MAX_TOLD {
-            let further = count - MAX_TOLD;
-            tracing::warn!("{further} further maintenance windows were missed: {reason}");
+        if count > MAX_MISSED_LOGGED {
+            let remaining = count - MAX_MISSED_LOGGED;
+            tracing::warn!("{remaining} more maintenance windows were missed: {reason}");
         }
         self.metrics.missed.inc_by(count as u64);
     }
 }
 
-/// How a wait for a window has ended.
-enum Waited {
+/// The result of waiting for the next maintenance window.
+enum WaitOutcome {
     Due,
-    /// The clock was set back: other windows may come first.
-    SetBack,
+    /// The clock was set back, so an earlier window may now be the next one.
+    ClockSetBack,
     Stopped,
 }
 

@@ -1,4 +1,4 @@
-//! Periods of the calendar, as HOCON writes them. Pure.
+//! Calendar periods in HOCON syntax, such as `100d` or `6m`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,23 +9,23 @@ use time::{Date, Month, OffsetDateTime};
 
 const MICROS_PER_DAY: i64 = 86_400_000_000;
 
-/// The longest period: a hundred years.
+/// The longest allowed period in days (100 years).
 const MAX_DAYS: u32 = 36_525;
 
-/// So many days, or so many months of the calendar.
+/// A number of days or calendar months.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Period {
-    /// Days of 24 hours.
+    /// A number of 24-hour days.
     Days(u32),
-    /// Months, of whatever length they are.
+    /// A number of calendar months, which vary in length.
     Months(u32),
 }
 
-/// A text that is no period.
+/// An error returned for a string that is not a valid period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "is not a period: write a whole number from 1 and a unit, d (days), w (weeks), m (months) or y (years), as in 100d; \
-     at most a hundred years"
+    "is not a valid period; use a positive integer and one of the units d (days), w (weeks), \
+     m (months) or y (years), such as 100d, up to 100 years"
 )]
 pub struct PeriodError;
 
@@ -39,7 +39,7 @@ impl FromStr for Period {
             .unwrap_or(text.len());
         let (number, unit) = text.split_at(end);
         let number: u32 = number.parse().map_err(|_| PeriodError)?;
-        let (factor, most, of): (u32, u32, fn(u32) -> Self) = match unit.trim_start() {
+        let (factor, max, constructor): (u32, u32, fn(u32) -> Self) = match unit.trim_start() {
             "" | "d" | "day" | "days" => (1, MAX_DAYS, Self::Days),
             "w" | "week" | "weeks" => (7, MAX_DAYS, Self::Days),
             "m" | "mo" | "month" | "months" => (1, 1_200, Self::Months),
@@ -47,7 +47,7 @@ impl FromStr for Period {
             _ => return Err(PeriodError),
         };
         match number.checked_mul(factor) {
-            Some(count @ 1..) if count <= most => Ok(of(count)),
+            Some(count @ 1..) if count <= max => Ok(constructor(count)),
             _ => Err(PeriodError),
         }
     }
@@ -63,12 +63,13 @@ impl fmt::Display for Period {
 }
 
 impl Period {
-    /// So long before `time`. Where the month is too short for the day, its last day.
+    /// Returns `time` minus this period. If the resulting month is too short for the day of the
+    /// month, its last day is used.
     pub fn before(self, time: Timestamp) -> Timestamp {
         match self {
             Self::Days(days) => time - Duration::from_secs(u64::from(days) * 86_400),
             Self::Months(months) => months_before(time, months)
-                // Beyond the calendar nothing has ever happened.
+                // Saturate if the date is outside the calendar's range.
                 .unwrap_or(Timestamp::from_micros(i64::MIN)),
         }
     }
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn periods_are_days_or_months_of_the_calendar() {
+    fn periods_use_calendar_days_and_months() {
         let now: Timestamp = "2026-03-31T10:11:12.131415Z".parse().unwrap();
         for (text, then) in [
             ("100d", "2025-12-21T10:11:12.131415Z"),
@@ -125,7 +126,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_period_goes_back_and_can_be_written_down(
+        fn period_round_trips_and_subtracts(
             count in 1..=1_200_u32,
             months: bool,
             now in 0..10_000_000_000_i64,
@@ -135,8 +136,8 @@ mod tests {
             let now = Timestamp::from_seconds(now);
             let then = period.before(now);
             let days = now.since(then).as_secs() / 86_400;
-            let (least, most) = if months { (28, 31) } else { (1, 1) };
-            prop_assert!((u64::from(count) * least..=u64::from(count) * most).contains(&days));
+            let (min, max) = if months { (28, 31) } else { (1, 1) };
+            prop_assert!((u64::from(count) * min..=u64::from(count) * max).contains(&days));
             prop_assert!(Period::before(period, Timestamp::from_micros(i64::MIN)) <= then);
         }
     }

@@ -1,9 +1,11 @@
-//! When maintenance is due: a cron expression of six fields, in UTC. Pure.
+//! The maintenance schedule: a six-field cron expression, evaluated in UTC.
 //!
-//! Seconds, minutes, hours, days of the month, months, days of the week. A field is `*`, a number, a range `a-b`, each
-//! of the two with a step (`*/15`, `10-40/5`), or several of these with commas; months and days of the week may be
-//! written as `JAN` and `MON`. As in cron, a day is due if either of the two fields of days names it, unless one of
-//! them begins with `*` (or `?`): then both have to.
+//! The fields are seconds, minutes, hours, days of the month, months and days of the week. A field
+//! is `*`, a number, a range `a-b`, or a comma-separated list of these. `*` and ranges may have a
+//! step (`*/15`, `10-40/5`). Months and days of the week may be written as names (`JAN`, `MON`).
+//!
+//! As in cron, a day matches if either of the two day fields matches it. If one of those fields
+//! starts with `*` or `?`, both must match.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,65 +14,66 @@ use std::time::Duration;
 use quorate_ledger::Timestamp;
 use time::{Date, OffsetDateTime, Time};
 
-/// Days that are looked at for the next due one. The longest wait of a schedule that comes at all is for a 29 February
-/// of one day of the week: 40 years, across a century without a leap year.
-const MAX_DAYS: u32 = 41 * 366;
+/// The number of days searched for the next matching day. The longest possible gap is 40 years: 29
+/// February on a given weekday, across a century year that is not a leap year.
+const MAX_SEARCH_DAYS: u32 = 41 * 366;
 
-/// Windows that are looked at for overlaps: more than a week of one each ten seconds.
+/// The maximum number of windows checked for overlaps. This covers more than a week at one window
+/// every ten seconds.
 const MAX_WINDOWS: usize = 70_000;
 
-/// Overlaps that are told one by one.
+/// The maximum number of overlaps that are reported individually.
 pub const MAX_OVERLAPS: usize = 5;
 
-/// The longest expression, in bytes.
+/// The maximum length of a cron expression, in bytes.
 const MAX_BYTES: usize = 1024;
 
-/// A cron expression of six fields that has a next time.
+/// A six-field cron expression that matches at least one time.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Schedule {
     text: String,
-    seconds: Numbers,
-    minutes: Numbers,
-    hours: Numbers,
-    days: Numbers,
-    months: Numbers,
-    weekdays: Numbers,
-    /// Whether a day has to be in both fields of days.
-    both: bool,
+    seconds: NumberSet,
+    minutes: NumberSet,
+    hours: NumberSet,
+    days: NumberSet,
+    months: NumberSet,
+    weekdays: NumberSet,
+    /// Whether a day must match both the day-of-month and the day-of-week field.
+    match_both_day_fields: bool,
 }
 
-/// A set of numbers below 64.
+/// A bit set of numbers below 64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Numbers(u64);
+struct NumberSet(u64);
 
-impl Numbers {
-    fn has(self, number: u8) -> bool {
+impl NumberSet {
+    fn contains(self, number: u8) -> bool {
         self.0 >> number & 1 == 1
     }
 
-    /// The smallest that is `least` or more.
-    fn from(self, least: u8) -> Option<u8> {
-        let rest = self.0.checked_shr(u32::from(least)).unwrap_or(0);
-        let next = u32::from(least) + rest.trailing_zeros();
+    /// Returns the smallest member that is greater than or equal to `min`.
+    fn first_at_least(self, min: u8) -> Option<u8> {
+        let rest = self.0.checked_shr(u32::from(min)).unwrap_or(0);
+        let next = u32::from(min) + rest.trailing_zeros();
         (rest != 0).then_some(next as u8)
     }
 }
 
-/// What a field may hold.
-struct Field {
+/// The name and allowed values of one cron field.
+struct FieldSpec {
     name: &'static str,
-    least: u8,
-    most: u8,
-    /// Names of its numbers, from `least`.
+    min: u8,
+    max: u8,
+    /// Symbolic names for the field's values, starting at `min`.
     names: &'static [&'static str],
 }
 
-const FIELDS: [Field; 6] = [
-    Field::new("seconds", 0, 59, &[]),
-    Field::new("minutes", 0, 59, &[]),
-    Field::new("hours", 0, 23, &[]),
-    Field::new("days of the month", 1, 31, &[]),
-    Field::new(
+const FIELDS: [FieldSpec; 6] = [
+    FieldSpec::new("seconds", 0, 59, &[]),
+    FieldSpec::new("minutes", 0, 59, &[]),
+    FieldSpec::new("hours", 0, 23, &[]),
+    FieldSpec::new("days of the month", 1, 31, &[]),
+    FieldSpec::new(
         "months",
         1,
         12,
@@ -78,8 +81,8 @@ const FIELDS: [Field; 6] = [
             "JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC",
         ],
     ),
-    // 7 is another name of Sunday, as in cron.
-    Field::new(
+    // As in cron, both 0 and 7 mean Sunday.
+    FieldSpec::new(
         "days of the week",
         0,
         7,
@@ -87,52 +90,52 @@ const FIELDS: [Field; 6] = [
     ),
 ];
 
-/// A text that is no schedule.
+/// An error returned for a string that is not a valid schedule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
-    /// Another number of fields.
+    /// The expression does not have six fields.
     #[error(
         "has {0} fields but must have 6: seconds, minutes, hours, days of the month, months, days of the week, as in \
          \"00 30 14,15 * * 5\""
     )]
-    Fields(usize),
-    /// A field is wrong.
-    #[error("'{part}' in the field of {field} {reason}")]
-    Field {
-        /// Which field.
+    FieldCount(usize),
+    /// One field of the expression is invalid.
+    #[error("'{part}' in the {field} field {reason}")]
+    InvalidField {
+        /// The name of the invalid field.
         field: &'static str,
-        /// The part of it that is wrong.
+        /// The invalid list element within the field.
         part: String,
-        /// What is wrong with it.
+        /// The reason why the element is invalid.
         reason: String,
     },
-    /// No day has this date.
-    #[error("never comes: no month that it names has such a day")]
-    Never,
-    /// Too long to be one.
+    /// The expression matches no date, for example 30 February.
+    #[error("never matches: none of its months has such a day")]
+    NeverMatches,
+    /// The expression exceeds the length limit.
     #[error("is longer than {MAX_BYTES} bytes")]
-    Long,
+    TooLong,
 }
 
-impl Field {
-    const fn new(name: &'static str, least: u8, most: u8, names: &'static [&'static str]) -> Self {
+impl FieldSpec {
+    const fn new(name: &'static str, min: u8, max: u8, names: &'static [&'static str]) -> Self {
         Self {
             name,
-            least,
-            most,
+            min,
+            max,
             names,
         }
     }
 
     fn error(&self, part: &str, reason: impl Into<String>) -> ScheduleError {
-        ScheduleError::Field {
+        ScheduleError::InvalidField {
             field: self.name,
             part: part.to_owned(),
             reason: reason.into(),
         }
     }
 
-    fn parse(&self, text: &str) -> Result<Numbers, ScheduleError> {
+    fn parse(&self, text: &str) -> Result<NumberSet, ScheduleError> {
         let mut bits = 0;
         for part in text.split(',') {
             let (range, step) = match part.split_once('/') {
@@ -140,25 +143,28 @@ impl Field {
                 Some((range, step)) => {
                     let step = step.parse::<u8>().ok().filter(|step| *step > 0);
                     let step = step.ok_or_else(|| {
-                        self.error(part, "has no step: write a number from 1 behind the '/'")
+                        self.error(
+                            part,
+                            "has an invalid step; put a positive number after the '/'",
+                        )
                     })?;
                     (range, Some(step))
                 }
             };
             let (first, last) = match (range, range.split_once('-')) {
-                ("*" | "?", _) => (self.least, self.most),
+                ("*" | "?", _) => (self.min, self.max),
                 (_, Some((first, last))) => {
-                    let ends = (self.number(part, first)?, self.number(part, last)?);
-                    if ends.0 > ends.1 {
-                        let reason = "is a range that goes down: write it as two, as in 22-23,0-2";
+                    let endpoints = (self.number(part, first)?, self.number(part, last)?);
+                    if endpoints.0 > endpoints.1 {
+                        let reason = "is a descending range; split it in two, as in 22-23,0-2";
                         return Err(self.error(part, reason));
                     }
-                    ends
+                    endpoints
                 }
                 (_, None) => {
                     let first = self.number(part, range)?;
                     if step.is_some() {
-                        let reason = "steps from a single number: write a range, as in 10-59/5";
+                        let reason = "has a step after a single number; use a range, as in 10-59/5";
                         return Err(self.error(part, reason));
                     }
                     (first, first)
@@ -168,28 +174,25 @@ impl Field {
                 bits |= 1_u64 << number;
             }
         }
-        Ok(Numbers(bits))
+        Ok(NumberSet(bits))
     }
 
     fn number(&self, part: &str, text: &str) -> Result<u8, ScheduleError> {
         let upper = text.to_ascii_uppercase();
         if let Some(index) = self.names.iter().position(|name| *name == upper) {
-            return Ok(self.least + index as u8);
+            return Ok(self.min + index as u8);
         }
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let number = text.parse::<u8>().ok().filter(|_| digits);
         number
-            .filter(|number| (self.least..=self.most).contains(number))
+            .filter(|number| (self.min..=self.max).contains(number))
             .ok_or_else(|| {
                 let names = match (self.names.first(), self.names.last()) {
-                    (Some(first), Some(last)) => format!(", {first} to {last}"),
+                    (Some(first), Some(last)) => format!(" or a name from {first} to {last}"),
                     _ => String::new(),
                 };
-                let (least, most) = (self.least, self.most);
-                self.error(
-                    part,
-                    format!("is not a number from {least} to {most}{names}"),
-                )
+                let (min, max) = (self.min, self.max);
+                self.error(part, format!("is not a number from {min} to {max}{names}"))
             })
     }
 }
@@ -199,18 +202,18 @@ impl FromStr for Schedule {
 
     fn from_str(text: &str) -> Result<Self, ScheduleError> {
         if text.len() > MAX_BYTES {
-            return Err(ScheduleError::Long);
+            return Err(ScheduleError::TooLong);
         }
         let fields: Vec<&str> = text.split_ascii_whitespace().collect();
         let Ok([seconds, minutes, hours, days, months, weekdays]) =
             <[&str; 6]>::try_from(fields.as_slice())
         else {
-            return Err(ScheduleError::Fields(fields.len()));
+            return Err(ScheduleError::FieldCount(fields.len()));
         };
-        let open = |field: &str| field.starts_with(['*', '?']);
-        let both = open(days) || open(weekdays);
+        let is_wildcard = |field: &str| field.starts_with(['*', '?']);
+        let match_both_day_fields = is_wildcard(days) || is_wildcard(weekdays);
         let mut of_week = FIELDS[5].parse(weekdays)?;
-        // Sunday is 0 from here on.
+        // Normalise Sunday from 7 to 0.
         of_week.0 = of_week.0 & 0x7f | of_week.0 >> 7;
         let schedule = Self {
             text: fields.join(" "),
@@ -220,12 +223,13 @@ impl FromStr for Schedule {
             days: FIELDS[3].parse(days)?,
             months: FIELDS[4].parse(months)?,
             weekdays: of_week,
-            both,
+            match_both_day_fields,
         };
-        // Whatever comes at all comes within 41 years, wherever these begin.
+        // A schedule that matches at all does so within any 41 years, so the starting point does
+        // not matter.
         match schedule.next_after(Timestamp::EPOCH) {
             Some(_) => Ok(schedule),
-            None => Err(ScheduleError::Never),
+            None => Err(ScheduleError::NeverMatches),
         }
     }
 }
@@ -242,23 +246,25 @@ impl fmt::Debug for Schedule {
     }
 }
 
-/// Two windows of which the second begins before the first has to be over.
+/// Two consecutive maintenance windows, where the second starts before the first is expected to
+/// finish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Overlap {
-    /// The beginning of the first.
+    /// The start time of the first window.
     pub first: Timestamp,
-    /// The beginning of the second.
+    /// The start time of the second window.
     pub second: Timestamp,
 }
 
 impl Schedule {
-    /// The first moment after `time` that is due. `None` only at the end of the calendar.
+    /// Returns the first matching time after `time`. Returns `None` only at the end of the
+    /// calendar's range.
     pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
         let second = time.as_seconds().checked_add(1)?;
         let start = OffsetDateTime::from_unix_timestamp(second).ok()?;
         let (mut date, mut since) = (start.date(), start.time());
-        for _ in 0..MAX_DAYS {
-            if self.has_day(date)
+        for _ in 0..MAX_SEARCH_DAYS {
+            if self.matches_day(date)
                 && let Some(due) = self.time_of_day(since)
             {
                 let due = OffsetDateTime::new_utc(date, due).unix_timestamp();
@@ -270,7 +276,7 @@ impl Schedule {
         None
     }
 
-    /// What is due after `time` and not after `last`, in order.
+    /// Returns, in order, the matching times after `time`, up to and including `last`.
     pub fn between(
         &self,
         time: Timestamp,
@@ -280,8 +286,10 @@ impl Schedule {
             .take_while(move |due| *due <= last)
     }
 
-    /// Which windows of this duration overlap, among those that begin after `time` and not after `last`: the first
-    /// [`MAX_OVERLAPS`] of them, and how many there are.
+    /// Finds overlaps among windows of length `duration` that start after `time`, up to and
+    /// including `last`.
+    ///
+    /// Returns the first [`MAX_OVERLAPS`] overlaps and the total count.
     pub fn overlaps(
         &self,
         time: Timestamp,
@@ -289,9 +297,9 @@ impl Schedule {
         duration: Duration,
     ) -> (Vec<Overlap>, usize) {
         let (mut overlaps, mut count) = (Vec::new(), 0);
-        let mut former: Option<Timestamp> = None;
+        let mut previous: Option<Timestamp> = None;
         for second in self.between(time, last).take(MAX_WINDOWS) {
-            if let Some(first) = former
+            if let Some(first) = previous
                 && second < first + duration
             {
                 count += 1;
@@ -299,38 +307,40 @@ impl Schedule {
                     overlaps.push(Overlap { first, second });
                 }
             }
-            former = Some(second);
+            previous = Some(second);
         }
         (overlaps, count)
     }
 
-    fn has_day(&self, date: Date) -> bool {
-        let of_month = self.days.has(date.day());
-        let of_week = self.weekdays.has(date.weekday().number_days_from_sunday());
-        self.months.has(u8::from(date.month()))
-            && if self.both {
+    fn matches_day(&self, date: Date) -> bool {
+        let of_month = self.days.contains(date.day());
+        let of_week = self
+            .weekdays
+            .contains(date.weekday().number_days_from_sunday());
+        self.months.contains(u8::from(date.month()))
+            && if self.match_both_day_fields {
                 of_month && of_week
             } else {
                 of_month || of_week
             }
     }
 
-    /// The first time of a day that is due, `since` included.
+    /// Returns the first matching time of day at or after `since`.
     fn time_of_day(&self, since: Time) -> Option<Time> {
         let (mut hour, mut minute, mut second) = since.as_hms();
         loop {
-            let due = self.hours.from(hour)?;
+            let due = self.hours.first_at_least(hour)?;
             if due > hour {
                 (hour, minute, second) = (due, 0, 0);
             }
-            let Some(due) = self.minutes.from(minute) else {
+            let Some(due) = self.minutes.first_at_least(minute) else {
                 (hour, minute, second) = (hour + 1, 0, 0);
                 continue;
             };
             if due > minute {
                 (minute, second) = (due, 0);
             }
-            let Some(due) = self.seconds.from(second) else {
+            let Some(due) = self.seconds.first_at_least(second) else {
                 (minute, second) = (minute + 1, 0);
                 continue;
             };
@@ -355,9 +365,9 @@ mod tests {
     }
 
     #[test]
-    fn the_next_times_are_those_that_cron_knows() {
+    fn next_time_follows_cron_rules() {
         for (text, after, due) in [
-            // Half past two and half past three on Fridays.
+            // 14:30 and 15:30 on Fridays.
             (
                 "00 30 14,15 * * 5",
                 "2026-11-20T14:30:00Z",
@@ -373,7 +383,8 @@ mod tests {
                 "2026-11-16T00:00:00Z",
                 "2026-11-20T14:30:00Z",
             ),
-            // The moment itself has passed; a part of a second before it has not.
+            // The next time is strictly later than the given time, even if only by a fraction of a
+            // second.
             (
                 "0 0 0 * * *",
                 "2026-12-31T23:59:59.999999Z",
@@ -404,7 +415,7 @@ mod tests {
                 "2096-03-01T00:00:00Z",
                 "2104-02-29T12:00:00Z",
             ),
-            // Either of two days that are named, or both if one begins with a star.
+            // Either day field may match, unless one starts with `*`. Then both must match.
             (
                 "0 0 0 13 * 5",
                 "2026-11-14T00:00:00Z",
@@ -442,41 +453,41 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_field() {
-        for (text, wanted) in [
+    fn parse_error_names_field() {
+        for (text, expected) in [
             ("", "has 0 fields"),
             ("30 14 * * 5", "has 5 fields"),
             ("0 30 14 * * 5 root", "has 7 fields"),
             (
                 "60 * * * * *",
-                "'60' in the field of seconds is not a number from 0 to 59",
+                "'60' in the seconds field is not a number from 0 to 59",
             ),
             ("0 * 24 * * *", "hours"),
             (
                 "0 * * 0 * *",
-                "days of the month is not a number from 1 to 31",
+                "days of the month field is not a number from 1 to 31",
             ),
             (
                 "0 * * * 13 *",
-                "months is not a number from 1 to 12, JAN to DEC",
+                "months field is not a number from 1 to 12 or a name from JAN to DEC",
             ),
             ("0 * * * * 8", "days of the week"),
             ("0 * * * * MO", "'MO'"),
-            ("0 1, * * * *", "'' in the field of minutes"),
+            ("0 1, * * * *", "'' in the minutes field"),
             ("0 -1 * * * *", "'-1'"),
             ("0 +1 * * * *", "'+1'"),
-            ("0 * 22-2 * * *", "goes down"),
+            ("0 * 22-2 * * *", "descending range"),
             ("0 */0 * * * *", "step"),
             ("0 */x * * * *", "step"),
             ("0 5/10 * * * *", "range"),
-            ("0 0 0 30 2 *", "never comes"),
-            ("0 0 0 31 4,6,9,11 *", "never comes"),
+            ("0 0 0 30 2 *", "never matches"),
+            ("0 0 0 31 4,6,9,11 *", "never matches"),
         ] {
             let error = text.parse::<Schedule>().unwrap_err().to_string();
-            assert!(error.contains(wanted), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
         let long = format!("0 0 0 {}1 * *", "1,".repeat(2_000));
-        assert_eq!(long.parse::<Schedule>(), Err(ScheduleError::Long));
+        assert_eq!(long.parse::<Schedule>(), Err(ScheduleError::TooLong));
     }
 
     #[test]
@@ -488,19 +499,19 @@ mod tests {
         assert_eq!((overlaps.len(), count), (MAX_OVERLAPS, 7));
         assert_eq!(overlaps[0].first, at("2026-11-16T02:00:00Z"));
         assert_eq!(overlaps[0].second, at("2026-11-16T02:05:00Z"));
-        // To the end of one is not into the next.
+        // A window that starts exactly when the previous one finishes does not overlap it.
         let (_, count) = twice.overlaps(now, now + week, Duration::from_secs(300));
         assert_eq!(count, 0);
         let (_, count) = schedule("* * * * * *").overlaps(now, now + week, week);
         assert_eq!(count, MAX_WINDOWS - 1);
     }
 
-    /// A field as somebody might write it.
-    fn field(least: u8, most: u8) -> impl Strategy<Value = String> {
-        let number = move || least..=most;
+    /// Generates a valid cron field with values from `min` to `max`.
+    fn field(min: u8, max: u8) -> impl Strategy<Value = String> {
+        let number = move || min..=max;
         let part = prop_oneof![
             3 => Just("*".to_owned()),
-            1 => (1..=most).prop_map(|step| format!("*/{step}")),
+            1 => (1..=max).prop_map(|step| format!("*/{step}")),
             3 => number().prop_map(|number| number.to_string()),
             2 => (number(), number(), 1..=5_u8).prop_map(|(a, b, step)| {
                 format!("{}-{}/{step}", a.min(b), a.max(b))
@@ -521,13 +532,14 @@ mod tests {
         fields.prop_map(|(a, b, c, d, e, f)| format!("{a} {b} {c} {d} {e} {f}"))
     }
 
-    /// Whether a field names a number, found without any of the code above.
-    fn names(field: &str, least: u32, most: u32, number: u32) -> bool {
+    /// Returns whether a cron field matches `number`. This is an independent reference
+    /// implementation.
+    fn names(field: &str, min: u32, max: u32, number: u32) -> bool {
         field.split(',').any(|part| {
             let (range, step) = part.split_once('/').unwrap_or((part, "1"));
             let (first, last) = match range.split_once('-') {
                 Some((first, last)) => (first.parse().unwrap(), last.parse().unwrap()),
-                None if range == "*" => (least, most),
+                None if range == "*" => (min, max),
                 None => (range.parse().unwrap(), range.parse().unwrap()),
             };
             let step: u32 = step.parse().unwrap();
@@ -535,7 +547,7 @@ mod tests {
         })
     }
 
-    /// Whether a moment is due, by looking at it alone.
+    /// Returns whether the cron expression matches `time`, by checking each field directly.
     fn is_due(text: &str, time: Timestamp) -> bool {
         let fields: Vec<&str> = text.split(' ').collect();
         let moment = OffsetDateTime::from_unix_timestamp(time.as_seconds()).unwrap();
@@ -557,22 +569,24 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn the_next_time_is_due_and_nothing_before_it_is(
+        fn next_after_returns_earliest_match(
             text in any_schedule(),
             start in 0..4_000_000_000_i64,
         ) {
             let Ok(schedule) = text.parse::<Schedule>() else {
-                // Days 1 to 28 are in each month: with both fields of days to meet, there may be a week without.
-                return Err(TestCaseError::reject("never comes"));
+                // Every month has days 1 to 28, but a schedule that must match both day fields may
+                // still match no date.
+                return Err(TestCaseError::reject("never matches"));
             };
             let start = Timestamp::from_seconds(start);
             let next = schedule.next_after(start).unwrap();
             prop_assert!(next > start);
             prop_assert!(is_due(&text, next), "{text}: {next} is not due");
-            // Half an hour second by second from both ends, and places in between.
+            // Check every second of the half hour at each end of the gap, and sample points in
+            // between.
             let gap = i64::try_from(next.since(start).as_secs()).unwrap();
             let near = (1..1_800).flat_map(|second| [second, gap - second]);
-            let between = (1..500).map(|place| gap / 500 * place);
+            let between = (1..500).map(|step| gap / 500 * step);
             for second in near.chain(between).filter(|second| (1..gap).contains(second)) {
                 let time = Timestamp::from_seconds(start.as_seconds() + second);
                 prop_assert!(!is_due(&text, time), "{text}: {time} is due before {next}");
@@ -580,7 +594,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_is_too_much(text in "[-0-9*/,?A-Za-z ]{0,60}") {
+        fn parser_never_panics(text in "[-0-9*/,?A-Za-z ]{0,60}") {
             if let Ok(schedule) = text.parse::<Schedule>() {
                 prop_assert!(schedule.next_after(Timestamp::from_seconds(1_800_000_000)).is_some());
             }

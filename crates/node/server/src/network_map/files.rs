@@ -1,4 +1,4 @@
-//! Files of the network map: their names, bounded reading, durable writing, and how a change is noticed.
+//! The files of the network map: names, size-limited reads, atomic writes and change detection.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
@@ -14,89 +14,92 @@ use quorate_ledger::network::{
 };
 use quorate_runtime::Entropy;
 
-use super::parameters::Proposal;
+use super::parameters::ParametersProposal;
 
-/// The folder, inside a node's base directory, in which it finds the infos of other nodes.
+/// The subdirectory of a node's base directory that holds the node infos of other nodes.
 pub const ADDITIONAL_NODE_INFOS_DIRECTORY: &str = "additional-node-infos";
 
-/// How the names of node info files begin.
+/// The file name prefix of node info files.
 pub const NODE_INFO_PREFIX: &str = "nodeInfo-";
 
-/// The signed network parameters, in a node's base directory.
+/// The name of the signed network parameters file in a node's base directory.
 pub const NETWORK_PARAMETERS_FILE: &str = "network-parameters";
 
-/// Network parameters that are proposed, in a node's base directory.
+/// The name of the file with proposed network parameters in a node's base directory.
 pub const PARAMETERS_UPDATE_FILE: &str = "network-parameters-update";
 
-/// Node infos can be read by everybody, they are public in the network.
+/// The file mode for node infos and other public files: readable by all users.
 const PUBLIC_MODE: u32 = 0o644;
 
-/// Readable by the owner only.
+/// The file mode for secrets: readable only by the owner.
 pub(crate) const SECRET_MODE: u32 = 0o600;
 
-/// The name of the file in which the info of a node travels: the same for every info of that node, so that a newer one
-/// replaces the older one wherever it is copied to.
+/// Returns the file name for a node's node info.
+///
+/// The name depends only on the legal name, so a newer node info overwrites the older one wherever
+/// it is copied.
 #[must_use]
 pub fn node_info_file(legal_name: &X500Name) -> String {
-    let hash = SecureHash::of(legal_name.as_str().as_bytes());
+    let hash = SecureHash::sha256(legal_name.as_str().as_bytes());
     format!("{NODE_INFO_PREFIX}{hash}")
 }
 
-/// Why a file of the network map does not count.
+/// The reason why a network map file cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworkFileError {
-    /// The file system refuses.
-    #[error("the file {} cannot be read; check its owner and permissions", .path.display())]
+    /// The file cannot be read.
+    #[error("cannot read the file {}; check its owner and permissions", .path.display())]
     Read {
-        /// Which file.
+        /// The path of the unreadable file.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A directory, a pipe or the like.
-    #[error("{} is not a file", .path.display())]
+    /// The path is not a regular file, but for example a directory or a pipe.
+    #[error("{} is not a regular file", .path.display())]
     NotAFile {
-        /// Which path.
+        /// The path that was expected to be a regular file.
         path: PathBuf,
     },
-    /// Larger than anything of the network map.
-    #[error("the file {} has {size} bytes, at most {MAX_NETWORK_FILE_BYTES} are read; this is no {what}", .path.display())]
+    /// The file exceeds the size limit for network map files.
+    #[error("the file {} has {size} bytes, which exceeds the limit of {MAX_NETWORK_FILE_BYTES}; \
+         expected {expected}", .path.display())]
     TooLarge {
-        /// Which file.
+        /// The path of the oversized file.
         path: PathBuf,
-        /// What it should be.
-        what: &'static str,
-        /// Its size in bytes.
+        /// A description of the expected content.
+        expected: &'static str,
+        /// The size of the file in bytes.
         size: u64,
     },
-    /// Other bytes than expected.
-    #[error("the file {} holds no {what}; copy it again from the node that made it", .path.display())]
+    /// The file's content cannot be decoded.
+    #[error("the file {} contains no {expected}; copy it again from the node that created it", .path.display())]
     Malformed {
-        /// Which file.
+        /// The path of the malformed file.
         path: PathBuf,
-        /// What it should be.
-        what: &'static str,
-        /// What is wrong with the bytes.
+        /// A description of the expected content.
+        expected: &'static str,
+        /// The underlying decoding error.
         source: DecodeError,
     },
-    /// Readable, but not to be believed.
-    #[error("the {what} in the file {} is not accepted", .path.display())]
-    Refused {
-        /// Which file.
+    /// The file was decoded but failed verification.
+    #[error("the file {} was not accepted as {expected}", .path.display())]
+    Rejected {
+        /// The path of the rejected file.
         path: PathBuf,
-        /// What it should be.
-        what: &'static str,
-        /// Why.
+        /// A description of the expected content.
+        expected: &'static str,
+        /// The reason why verification failed.
         source: NetworkError,
     },
 }
 
 const NODE_INFO: &str = "signed node info";
 const PARAMETERS: &str = "signed network parameters";
-const UPDATE: &str = "signed proposal of network parameters";
+const UPDATE: &str = "signed network parameters proposal";
 
-/// Reads and verifies one node info.
+/// Reads and verifies a node info file.
 pub(crate) fn read_node_info(
     path: &Path,
     trust_root: &Certificate,
@@ -105,20 +108,20 @@ pub(crate) fn read_node_info(
     let bytes = read(path, NODE_INFO)?;
     let signed = SignedNodeInfo::decode(&bytes).map_err(|source| NetworkFileError::Malformed {
         path: path.to_owned(),
-        what: NODE_INFO,
+        expected: NODE_INFO,
         source,
     })?;
     let info = signed
         .verify(trust_root, now)
-        .map_err(|source| NetworkFileError::Refused {
+        .map_err(|source| NetworkFileError::Rejected {
             path: path.to_owned(),
-            what: NODE_INFO,
+            expected: NODE_INFO,
             source,
         })?;
     Ok((signed, info))
 }
 
-/// Reads and verifies network parameters.
+/// Reads and verifies a network parameters file.
 pub(crate) fn read_parameters(
     path: &Path,
     trust_root: &Certificate,
@@ -128,52 +131,54 @@ pub(crate) fn read_parameters(
     let signed =
         SignedNetworkParameters::decode(&bytes).map_err(|source| NetworkFileError::Malformed {
             path: path.to_owned(),
-            what: PARAMETERS,
+            expected: PARAMETERS,
             source,
         })?;
     let parameters =
         signed
             .verify(trust_root, now)
-            .map_err(|source| NetworkFileError::Refused {
+            .map_err(|source| NetworkFileError::Rejected {
                 path: path.to_owned(),
-                what: PARAMETERS,
+                expected: PARAMETERS,
                 source,
             })?;
     Ok((signed, parameters))
 }
 
-/// Reads and verifies a proposal of network parameters.
-pub(crate) fn read_update(
+/// Reads and verifies a file with proposed network parameters.
+pub(crate) fn read_proposal(
     path: &Path,
     trust_root: &Certificate,
     now: UnixTime,
-) -> Result<Proposal, NetworkFileError> {
+) -> Result<ParametersProposal, NetworkFileError> {
     let bytes = read(path, UPDATE)?;
     let signed =
         SignedParametersUpdate::decode(&bytes).map_err(|source| NetworkFileError::Malformed {
             path: path.to_owned(),
-            what: UPDATE,
+            expected: UPDATE,
             source,
         })?;
-    Proposal::verified(signed, trust_root, now).map_err(|source| NetworkFileError::Refused {
-        path: path.to_owned(),
-        what: UPDATE,
-        source,
+    ParametersProposal::verify(signed, trust_root, now).map_err(|source| {
+        NetworkFileError::Rejected {
+            path: path.to_owned(),
+            expected: UPDATE,
+            source,
+        }
     })
 }
 
-fn read(path: &Path, what: &'static str) -> Result<Vec<u8>, NetworkFileError> {
-    let failed = |source| NetworkFileError::Read {
+fn read(path: &Path, expected: &'static str) -> Result<Vec<u8>, NetworkFileError> {
+    let read_error = |source| NetworkFileError::Read {
         path: path.to_owned(),
         source,
     };
     let too_large = |size| NetworkFileError::TooLarge {
         path: path.to_owned(),
-        what,
+        expected,
         size,
     };
-    // Asked before opening: to open a pipe would wait for its writer.
-    let metadata = fs::metadata(path).map_err(failed)?;
+    // Check the file type first, because opening a pipe would block until it has a writer.
+    let metadata = fs::metadata(path).map_err(read_error)?;
     if !metadata.is_file() {
         return Err(NetworkFileError::NotAFile {
             path: path.to_owned(),
@@ -186,23 +191,23 @@ fn read(path: &Path, what: &'static str) -> Result<Vec<u8>, NetworkFileError> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(max + 1).read_to_end(&mut bytes))
-        .map_err(failed)?;
+        .map_err(read_error)?;
     match bytes.len() as u64 {
         size if size > max => Err(too_large(size)),
         _ => Ok(bytes),
     }
 }
 
-/// Replaces a public file at once or not at all; durable on return.
+/// Atomically replaces a world-readable file. The file is durable when this function returns.
 pub(crate) fn write_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write(path, bytes, PUBLIC_MODE)
 }
 
-/// As [`write_public`], with these permissions.
+/// Atomically and durably replaces a file, like [`write_public`], with the permissions in `mode`.
 pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let name = path
         .file_name()
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path names no file"))?;
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name"))?;
     let unique: [u8; 8] = Entropy::system().bytes();
     let mut temporary = std::ffi::OsString::from(".");
     temporary.push(name);
@@ -221,14 +226,14 @@ pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         fs::rename(&temporary, path)
     });
     if let Err(error) = written {
-        // The first error is the one worth reporting.
+        // Ignore a failed cleanup and report the original error.
         let _ = fs::remove_file(&temporary);
         return Err(error);
     }
     sync_directory_of(path)
 }
 
-/// Makes a name that was created, replaced or removed durable.
+/// Syncs the parent directory of `path`, so that a creation, rename or removal is durable.
 pub(crate) fn sync_directory_of(path: &Path) -> io::Result<()> {
     let directory = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -237,100 +242,105 @@ pub(crate) fn sync_directory_of(path: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// One file that is looked at again and again, and read only when it has changed.
-pub(crate) struct Watched {
+/// A file that is polled for changes and read only when it has changed.
+pub(crate) struct WatchedFile {
     path: PathBuf,
-    seen: Option<Fingerprint>,
-    /// The first failure with a new file is kept quiet: it may be in the middle of being copied.
-    failed: Option<Fingerprint>,
+    seen: Option<FileFingerprint>,
+    /// The fingerprint at the last failed read. The first failure of a changed file is not
+    /// reported, because a copy may still be in progress.
+    last_failed: Option<FileFingerprint>,
 }
 
-/// What has become of a file since it was looked at last.
-pub(crate) enum News<T> {
-    Nothing,
-    /// It was there and is there no longer.
-    Gone,
-    /// It cannot be believed; said once for each new content.
-    Refused(NetworkFileError),
-    Read(T),
+/// How a watched file has changed since the last poll.
+pub(crate) enum FileChange<T> {
+    Unchanged,
+    /// The file existed and has been removed.
+    Removed,
+    /// The file's content is invalid. Reported once for each new content.
+    Rejected(NetworkFileError),
+    Updated(T),
 }
 
-impl Watched {
-    /// A file that has not been seen yet.
+impl WatchedFile {
+    /// Starts watching a file without reading it. The file need not exist.
     pub(crate) fn new(path: PathBuf) -> Self {
         Self {
             path,
             seen: None,
-            failed: None,
+            last_failed: None,
         }
     }
 
-    /// A file that must be there now, and its content.
+    /// Reads a file that must exist, and starts watching it.
     pub(crate) fn read<T>(
         path: PathBuf,
         read: impl FnOnce(&Path) -> Result<T, NetworkFileError>,
     ) -> Result<(Self, T), NetworkFileError> {
         let mut watched = Self::new(path);
-        // Taken first: what is replaced while it is read is read again.
+        // Take the fingerprint first, so that a file replaced during the read is read again.
         watched.seen = watched.fingerprint();
         let content = read(&watched.path)?;
         Ok((watched, content))
     }
 
-    fn fingerprint(&self) -> Option<Fingerprint> {
-        fs::metadata(&self.path).ok().map(|m| Fingerprint::of(&m))
+    fn fingerprint(&self) -> Option<FileFingerprint> {
+        fs::metadata(&self.path)
+            .ok()
+            .map(|m| FileFingerprint::from_metadata(&m))
     }
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether the file holds something that could not be believed when it was looked at last.
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        self.failed.is_some() && self.failed == self.fingerprint()
+    /// Returns whether the file failed to load when it was last read and has not changed since.
+    pub(crate) fn is_invalid(&self) -> bool {
+        self.last_failed.is_some() && self.last_failed == self.fingerprint()
     }
 
-    pub(crate) fn look<T>(
+    pub(crate) fn poll<T>(
         &mut self,
         read: impl FnOnce(&Path) -> Result<T, NetworkFileError>,
-    ) -> News<T> {
+    ) -> FileChange<T> {
         let fingerprint = self.fingerprint();
         if fingerprint == self.seen {
-            return News::Nothing;
+            return FileChange::Unchanged;
         }
         if fingerprint.is_none() {
             self.seen = None;
-            return News::Gone;
+            return FileChange::Removed;
         }
         match read(&self.path) {
             Ok(content) => {
                 self.seen = fingerprint;
-                News::Read(content)
+                FileChange::Updated(content)
             }
-            Err(error) if self.failed == fingerprint => {
+            Err(error) if self.last_failed == fingerprint => {
                 self.seen = fingerprint;
-                News::Refused(error)
+                FileChange::Rejected(error)
             }
             Err(_) => {
-                self.failed = fingerprint;
-                News::Nothing
+                self.last_failed = fingerprint;
+                FileChange::Unchanged
             }
         }
     }
 }
 
-/// What changes whenever a file does. Size and time alone would miss a file that is replaced within one tick of the file
-/// system's clock, or by a copy that keeps the time.
+/// File metadata that changes whenever the file does.
+///
+/// Size and modification time alone would miss a file that is replaced within one tick of the file
+/// system clock, or by a copy that preserves the time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Fingerprint {
+pub(crate) struct FileFingerprint {
     size: u64,
     modified: Option<SystemTime>,
     #[cfg(unix)]
     identity: (u64, u64, i64, i64),
 }
 
-impl Fingerprint {
-    pub(crate) fn of(metadata: &Metadata) -> Self {
+impl FileFingerprint {
+    pub(crate) fn from_metadata(metadata: &Metadata) -> Self {
         #[cfg(unix)]
         use std::os::unix::fs::MetadataExt;
         Self {

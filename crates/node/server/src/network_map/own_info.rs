@@ -1,4 +1,5 @@
-//! Our own node info: made from the configuration, signed, and put where an operator finds it to give it to others.
+//! Builds and signs this node's own node info, and writes it to a file for the operator to
+//! distribute.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,58 +15,59 @@ use crate::config::NodeConfiguration;
 
 use super::files::{node_info_file, read_node_info, write_public};
 
-/// What a node says of itself.
+/// The inputs from which a node builds its own node info.
 #[derive(Debug, Clone, Copy)]
-pub struct OwnInfo<'a> {
-    /// Its keys.
+pub struct LocalNodeInfo<'a> {
+    /// The node's keys and certificates.
     pub keys: &'a NodeKeys,
-    /// `p2pAddress`, then `additionalP2PAddresses`.
+    /// The advertised addresses: `p2pAddress`, then `additionalP2PAddresses`.
     pub addresses: &'a [NetworkHostAndPort],
-    /// Whether it provides the notary service whose key it holds.
+    /// Whether the node provides the notary service whose key it holds.
     pub provides_notary_service: bool,
 }
 
-/// Why our own node info was not made.
+/// An error that prevents the node's own node info from being generated.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum OwnInfoError {
-    /// The configuration leads to an info that nobody accepts.
+pub enum LocalNodeInfoError {
+    /// The configuration produces an invalid node info.
     #[error(
-        "no node info can be made for {name}; check p2pAddress and additionalP2PAddresses (1 to {MAX_ADDRESSES} in all)"
+        "cannot generate a node info for {name}; check p2pAddress and additionalP2PAddresses \
+         (1 to {MAX_ADDRESSES} addresses in total)"
     )]
     Sign {
-        /// The node.
+        /// The node's legal name.
         name: X500Name,
-        /// The rule.
+        /// The validation rule that the node info violates.
         source: NetworkError,
     },
-    /// The file system refuses.
-    #[error("the node info {} cannot be written; check the owner and permissions of its directory", .path.display())]
+    /// The node info file cannot be written.
+    #[error("cannot write the node info {}; check the owner and permissions of its directory", .path.display())]
     Write {
-        /// Which file.
+        /// The path of the node info file.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// Our own node info, and the file that holds it.
+/// The node's own node info and the file that holds it.
 #[derive(Debug, Clone)]
-pub struct PublishedInfo {
-    /// The info.
+pub struct PublishedNodeInfo {
+    /// The content of the node info.
     pub info: NodeInfo,
-    /// As it was signed.
+    /// The signed form of the node info.
     pub signed: SignedNodeInfo,
-    /// Where it is.
+    /// The path of the node info file.
     pub path: PathBuf,
-    /// Whether the file was written now.
+    /// Whether the file was just written, rather than already being up to date.
     pub written: bool,
 }
 
-impl<'a> OwnInfo<'a> {
-    /// What a whole configuration says.
+impl<'a> LocalNodeInfo<'a> {
+    /// Takes the node info inputs from a node configuration.
     #[must_use]
-    pub fn of(configuration: &'a NodeConfiguration, keys: &'a NodeKeys) -> Self {
+    pub fn from_config(configuration: &'a NodeConfiguration, keys: &'a NodeKeys) -> Self {
         let notary = configuration.notary.as_ref();
         Self {
             keys,
@@ -85,7 +87,7 @@ impl<'a> OwnInfo<'a> {
             .collect()
     }
 
-    fn content(&self, serial: u64) -> NodeInfo {
+    fn build(&self, serial: u64) -> NodeInfo {
         let mut addresses: Vec<NetworkHostAndPort> = Vec::new();
         for address in self.addresses {
             if !addresses.contains(address) {
@@ -104,38 +106,42 @@ impl<'a> OwnInfo<'a> {
         }
     }
 
-    /// Writes the info into `base_directory`, unless the newest one that there is already says the same. `elsewhere` are
-    /// further files in which an info of ours may be: the serial has to exceed theirs, and if the newest of all says what
-    /// we want to say (it may have been made by this node's other machine), it is taken as it is.
+    /// Writes the node info into `base_directory`, unless the file there is already up to date.
+    ///
+    /// `other_files` may hold further node infos of this node, for example from its other instance.
+    /// If the newest node info among all files has the desired content, it is reused unchanged.
+    /// Otherwise a new one is signed, with a serial higher than all existing ones.
     pub(crate) fn publish(
         &self,
         base_directory: &Path,
-        elsewhere: &[PathBuf],
+        other_files: &[PathBuf],
         now: Timestamp,
-    ) -> Result<PublishedInfo, OwnInfoError> {
+    ) -> Result<PublishedNodeInfo, LocalNodeInfoError> {
         let name = self.keys.name();
         let path = base_directory.join(node_info_file(name));
-        let known = std::iter::once(&path)
-            .chain(elsewhere)
+        let existing = std::iter::once(&path)
+            .chain(other_files)
             .filter_map(|file| {
-                // An unreadable one is as good as none: it is replaced.
+                // Treat an unreadable file as missing, so that it is replaced.
                 let (signed, info) =
                     read_node_info(file, self.keys.trust_root(), now.into()).ok()?;
                 (info.identities[0].name() == name).then_some((info.serial, file, signed, info))
             })
             .max_by_key(|(serial, file, ..)| (*serial, **file == path));
-        let newest = known.as_ref().map(|(serial, ..)| *serial);
-        if let Some((serial, file, signed, info)) = known
-            && info == self.content(serial)
+        let newest = existing.as_ref().map(|(serial, ..)| *serial);
+        if let Some((serial, file, signed, info)) = existing
+            && info == self.build(serial)
         {
             let written = *file != path;
             if written {
-                write_public(&path, &signed.encode()).map_err(|source| OwnInfoError::Write {
-                    path: path.clone(),
-                    source,
+                write_public(&path, &signed.encode()).map_err(|source| {
+                    LocalNodeInfoError::Write {
+                        path: path.clone(),
+                        source,
+                    }
                 })?;
             }
-            return Ok(PublishedInfo {
+            return Ok(PublishedNodeInfo {
                 info,
                 signed,
                 path,
@@ -144,17 +150,18 @@ impl<'a> OwnInfo<'a> {
         }
         let millis = u64::try_from(now.as_micros().div_euclid(1_000)).unwrap_or(0);
         let serial = newest.map_or(millis, |newest| millis.max(newest.saturating_add(1)));
-        let info = self.content(serial);
+        let info = self.build(serial);
         let keys: Vec<_> = self.identities().into_iter().map(Identity::key).collect();
-        let signed = SignedNodeInfo::sign(&info, &keys).map_err(|source| OwnInfoError::Sign {
-            name: name.clone(),
-            source,
-        })?;
-        write_public(&path, &signed.encode()).map_err(|source| OwnInfoError::Write {
+        let signed =
+            SignedNodeInfo::sign(&info, &keys).map_err(|source| LocalNodeInfoError::Sign {
+                name: name.clone(),
+                source,
+            })?;
+        write_public(&path, &signed.encode()).map_err(|source| LocalNodeInfoError::Write {
             path: path.clone(),
             source,
         })?;
-        Ok(PublishedInfo {
+        Ok(PublishedNodeInfo {
             info,
             signed,
             path,

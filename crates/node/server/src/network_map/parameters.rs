@@ -1,8 +1,10 @@
-//! The network parameters: those in force, and those that the network's authority proposes.
+//! Tracks the current network parameters and any update that the network operator proposes.
 //!
-//! What is in force stands in the file `network-parameters`. Whoever lays a later epoch there has decided. A proposal comes
-//! as `network-parameters-update`, with a description and a deadline; it is shown, and no more. What an operator agrees to,
-//! and when that comes into force, is decided in `agreement`, which says it through [`Agreed`].
+//! The current parameters come from the `network-parameters` file. Replacing that file with a later
+//! epoch takes effect immediately. A proposal arrives as `network-parameters-update`, with a
+//! description and a deadline, and this module only exposes it. Acceptance by the node operator is
+//! handled elsewhere. Accepted parameters arrive through [`AcceptedParametersSender`] when they
+//! take effect.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,47 +14,47 @@ use quorate_ledger::network::{
     NetworkError, NetworkParameters, ParametersUpdate, SignedNetworkParameters,
     SignedParametersUpdate,
 };
-use quorate_runtime::tasks::chain;
+use quorate_runtime::tasks::error_chain;
 use tokio::sync::watch;
 
 use super::NetworkMapError;
 use super::files::{
-    NETWORK_PARAMETERS_FILE, News, PARAMETERS_UPDATE_FILE, Watched, read_parameters, read_update,
-    write_public,
+    FileChange, NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE, WatchedFile, read_parameters,
+    read_proposal, write_public,
 };
 
-/// Network parameters as they were signed, and what they say.
+/// Verified network parameters together with their signed form.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BelievedParameters {
-    /// As they were signed.
+pub struct VerifiedParameters {
+    /// The signed form of the parameters.
     pub signed: SignedNetworkParameters,
-    /// What they say.
+    /// The decoded parameters.
     pub parameters: NetworkParameters,
 }
 
-/// Where a network map is told which parameters are in force because the node's operator has accepted them.
-pub type Agreed = watch::Sender<Option<Arc<BelievedParameters>>>;
+/// Notifies the network map that parameters accepted by the node operator have taken effect.
+pub type AcceptedParametersSender = watch::Sender<Option<Arc<VerifiedParameters>>>;
 
-/// Network parameters that are proposed.
+/// A verified proposal to update the network parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Proposal {
-    /// As it was signed.
+pub struct ParametersProposal {
+    /// The signed form of the proposal.
     pub signed: SignedParametersUpdate,
-    /// Description and deadline.
+    /// The decoded proposal, with its description and deadline.
     pub update: ParametersUpdate,
-    /// What would come into force.
+    /// The proposed network parameters.
     pub parameters: NetworkParameters,
 }
 
-impl Proposal {
-    /// The hash by which it is accepted: that of the new parameters.
+impl ParametersProposal {
+    /// Returns the hash of the proposed parameters, which the operator uses to accept them.
     #[must_use]
     pub fn hash(&self) -> SecureHash {
         self.update.parameters.hash()
     }
 
-    /// One that is to be believed.
-    pub(crate) fn verified(
+    /// Verifies a signed proposal against the trust root.
+    pub(crate) fn verify(
         signed: SignedParametersUpdate,
         trust_root: &Certificate,
         now: UnixTime,
@@ -66,28 +68,28 @@ impl Proposal {
     }
 }
 
-/// What the node knows of network parameters.
+/// The current network parameters and the pending proposal, if any.
 #[derive(Debug, Clone)]
 pub(super) struct KnownParameters {
-    pub(super) in_force: Arc<NetworkParameters>,
+    pub(super) current: Arc<NetworkParameters>,
     pub(super) hash: SecureHash,
-    /// Of a later epoch than those in force.
-    pub(super) proposed: Option<Arc<Proposal>>,
+    /// A proposal with a later epoch than the current parameters.
+    pub(super) proposed: Option<Arc<ParametersProposal>>,
 }
 
-/// Reads the files, and decides what is in force.
-pub(super) struct Parameters {
+/// Watches the network parameter files and determines the current parameters.
+pub(super) struct ParametersWatcher {
     trust_root: Certificate,
-    file: Watched,
-    update_file: Watched,
-    agreed: watch::Receiver<Option<Arc<BelievedParameters>>>,
+    file: WatchedFile,
+    update_file: WatchedFile,
+    agreed: watch::Receiver<Option<Arc<VerifiedParameters>>>,
     known: KnownParameters,
 }
 
-impl Parameters {
+impl ParametersWatcher {
     pub(super) fn load(
         base_directory: &Path,
-        agreed: watch::Receiver<Option<Arc<BelievedParameters>>>,
+        agreed: watch::Receiver<Option<Arc<VerifiedParameters>>>,
         trust_root: Certificate,
         now: UnixTime,
     ) -> Result<Self, NetworkMapError> {
@@ -96,15 +98,15 @@ impl Parameters {
             return Err(NetworkMapError::ParametersMissing { path });
         }
         let (file, (signed, parameters)) =
-            Watched::read(path, |path| read_parameters(path, &trust_root, now))
+            WatchedFile::read(path, |path| read_parameters(path, &trust_root, now))
                 .map_err(NetworkMapError::Parameters)?;
         Ok(Self {
             trust_root,
             file,
-            update_file: Watched::new(base_directory.join(PARAMETERS_UPDATE_FILE)),
+            update_file: WatchedFile::new(base_directory.join(PARAMETERS_UPDATE_FILE)),
             agreed,
             known: KnownParameters {
-                in_force: Arc::new(parameters),
+                current: Arc::new(parameters),
                 hash: signed.hash(),
                 proposed: None,
             },
@@ -115,67 +117,71 @@ impl Parameters {
         &self.known
     }
 
-    /// Resolves when there is something to look at besides the files.
+    /// Waits until the accepted parameters change.
     pub(super) async fn agreed(&mut self) {
         if self.agreed.changed().await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// Whether anything else is in force or proposed than before.
-    pub(super) fn look(&mut self, now: UnixTime) -> bool {
-        let replaced = self.look_at_file(now);
-        let agreed = self.look_at_agreement();
-        let proposed = self.look_at_proposal(now);
+    /// Polls the files and the accepted parameters. Returns whether the current or the proposed
+    /// parameters have changed.
+    pub(super) fn poll(&mut self, now: UnixTime) -> bool {
+        let replaced = self.poll_parameters_file(now);
+        let agreed = self.poll_accepted();
+        let proposed = self.poll_proposal_file(now);
         replaced || agreed || proposed
     }
 
-    /// Only a later epoch comes into force; anything else is reported, and what was in force stays so.
-    fn look_at_file(&mut self, now: UnixTime) -> bool {
-        let news = self
+    /// Polls the `network-parameters` file. Only a later epoch takes effect. Any other content is
+    /// logged and ignored.
+    fn poll_parameters_file(&mut self, now: UnixTime) -> bool {
+        let change = self
             .file
-            .look(|path| read_parameters(path, &self.trust_root, now));
-        match news {
-            News::Nothing => false,
-            News::Gone => {
+            .poll(|path| read_parameters(path, &self.trust_root, now));
+        match change {
+            FileChange::Unchanged => false,
+            FileChange::Removed => {
                 tracing::warn!(file = %self.file.path().display(),
-                    "the network parameters were removed; this node goes on with those it has, but will not start again");
+                    "the network parameters file was removed; the node keeps its current \
+                     parameters but cannot restart without the file");
                 false
             }
-            News::Refused(error) => {
-                tracing::warn!(error = %chain(&error),
-                    "the new network parameters are ignored; this node goes on with those it has");
+            FileChange::Rejected(error) => {
+                tracing::warn!(error = %error_chain(&error),
+                    "ignoring an invalid network parameters file; the node keeps its current \
+                     parameters");
                 false
             }
-            News::Read((signed, _)) if signed.hash() == self.known.hash => false,
-            News::Read((_, parameters)) if !self.is_later(&parameters) => {
+            FileChange::Updated((signed, _)) if signed.hash() == self.known.hash => false,
+            FileChange::Updated((_, parameters)) if !self.is_newer(&parameters) => {
                 tracing::warn!(file = %self.file.path().display(), epoch = parameters.epoch,
-                    current = self.known.in_force.epoch,
-                    "these network parameters are not newer than those in force, and are ignored");
+                    current = self.known.current.epoch,
+                    "ignoring network parameters that are not newer than the current ones");
                 false
             }
-            News::Read((signed, parameters)) => {
-                self.enforce(parameters, signed.hash());
+            FileChange::Updated((signed, parameters)) => {
+                self.activate(parameters, signed.hash());
                 true
             }
         }
     }
 
-    fn look_at_proposal(&mut self, now: UnixTime) -> bool {
-        let news = self
+    fn poll_proposal_file(&mut self, now: UnixTime) -> bool {
+        let change = self
             .update_file
-            .look(|path| read_update(path, &self.trust_root, now));
-        let proposal = match news {
-            News::Nothing => return false,
-            News::Gone => return self.known.proposed.take().is_some(),
-            News::Refused(error) => {
-                tracing::warn!(error = %chain(&error), "the proposed network parameters are ignored");
+            .poll(|path| read_proposal(path, &self.trust_root, now));
+        let proposal = match change {
+            FileChange::Unchanged => return false,
+            FileChange::Removed => return self.known.proposed.take().is_some(),
+            FileChange::Rejected(error) => {
+                tracing::warn!(error = %error_chain(&error), "ignoring an invalid network parameters proposal");
                 return false;
             }
-            News::Read(proposal) => proposal,
+            FileChange::Updated(proposal) => proposal,
         };
-        // One that has long come into force may lie there for ever.
-        if !self.is_later(&proposal.parameters) {
+        // The file of a proposal that took effect long ago may never be removed.
+        if !self.is_newer(&proposal.parameters) {
             return self.known.proposed.take().is_some();
         }
         tracing::warn!(
@@ -190,34 +196,38 @@ impl Parameters {
         true
     }
 
-    /// Follows what the operator has agreed to, and leaves it where the next start finds it and people copy it from.
-    fn look_at_agreement(&mut self) -> bool {
+    /// Activates the parameters that the operator has accepted. Also writes them to the
+    /// `network-parameters` file, for the next start and for operators to copy.
+    fn poll_accepted(&mut self) -> bool {
         let Some(agreed) = self.agreed.borrow_and_update().clone() else {
             return false;
         };
-        if !self.is_later(&agreed.parameters) {
+        if !self.is_newer(&agreed.parameters) {
             return false;
         }
-        if self.file.is_in_doubt() {
-            tracing::warn!(file = %self.file.path().display(), "the file is left as it is, for it may be newer than the accepted parameters");
+        if self.file.is_invalid() {
+            tracing::warn!(file = %self.file.path().display(), "not overwriting the invalid network parameters file, because it may be \
+                 newer than the accepted parameters");
         } else if let Err(error) = write_public(self.file.path(), &agreed.signed.encode()) {
-            tracing::warn!(file = %self.file.path().display(), error = %chain(&error),
-                "the accepted network parameters could not be written here; they are in the node's database");
+            tracing::warn!(file = %self.file.path().display(), error = %error_chain(&error),
+                "cannot write the accepted network parameters to the file; they remain \
+                 stored in the node's database");
         }
-        self.enforce(agreed.parameters.clone(), agreed.signed.hash());
+        self.activate(agreed.parameters.clone(), agreed.signed.hash());
         true
     }
 
-    fn is_later(&self, parameters: &NetworkParameters) -> bool {
-        parameters.epoch > self.known.in_force.epoch
+    fn is_newer(&self, parameters: &NetworkParameters) -> bool {
+        parameters.epoch > self.known.current.epoch
     }
 
-    fn enforce(&mut self, parameters: NetworkParameters, hash: SecureHash) {
+    fn activate(&mut self, parameters: NetworkParameters, hash: SecureHash) {
         tracing::warn!(epoch = parameters.epoch, %hash,
-            "new network parameters are in force; a changed maxMessageSize takes full effect at the next start");
-        self.known.in_force = Arc::new(parameters);
+            "new network parameters are in effect; a changed maxMessageSize takes full \
+             effect after a restart");
+        self.known.current = Arc::new(parameters);
         self.known.hash = hash;
-        let stale = |proposal: &Arc<Proposal>| !self.is_later(&proposal.parameters);
+        let stale = |proposal: &Arc<ParametersProposal>| !self.is_newer(&proposal.parameters);
         if self.known.proposed.as_ref().is_some_and(stale) {
             self.known.proposed = None;
         }

@@ -1,38 +1,38 @@
-//! What is known of the network at one moment, as a value.
+//! An immutable view of the network at one point in time.
 //!
-//! A [`NetworkSnapshot`] is made of node infos that have been verified and chosen, and of the network parameters. It
-//! decides for whom each node may speak; it reads no files and changes never.
+//! A [`NetworkSnapshot`] is built from the selected node infos and the network parameters. It
+//! determines which identities each node may act for. It does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_flow::{FlowTimeout, Surroundings};
+use quorate_flow::{FlowTimeout, NetworkView};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::network::{NetworkParameters, NodeInfo, NotaryInfo, SignedNodeInfo};
 use quorate_messaging::{HostAndPort, MAX_ADDRESSES_PER_PEER};
 
-use super::folder::Believed;
-use super::parameters::{KnownParameters, Proposal};
+use super::directory::VerifiedNodeInfo;
+use super::parameters::{KnownParameters, ParametersProposal};
 
-/// Who is in the network, where they are reached, and for whom they may speak.
+/// The members of the network, their addresses, and the identities that each node may act for.
 #[derive(Debug)]
 pub struct NetworkSnapshot {
     own: X500Name,
-    /// By legal name; ours is among them.
-    nodes: BTreeMap<X500Name, Arc<Believed>>,
-    /// Everybody who can be addressed, services included.
+    /// All nodes by legal name, including this node.
+    nodes: BTreeMap<X500Name, Arc<VerifiedNodeInfo>>,
+    /// All addressable parties by name, including services.
     parties: BTreeMap<X500Name, Party>,
-    /// The legal names of the nodes that provide a service.
+    /// Maps each service name to the legal names of the nodes that provide the service.
     providers: BTreeMap<X500Name, Vec<X500Name>>,
     known: KnownParameters,
 }
 
 impl NetworkSnapshot {
-    /// Puts a map together. `nodes` are verified infos by legal name, `own` is ours. What is odd about them, and left out,
-    /// comes back in words.
+    /// Builds a snapshot from this node's own node info and the verified node infos of the other
+    /// nodes. Also returns warnings about inconsistent entries that were left out.
     pub(super) fn build(
-        own: Believed,
-        mut nodes: BTreeMap<X500Name, Arc<Believed>>,
+        own: VerifiedNodeInfo,
+        mut nodes: BTreeMap<X500Name, Arc<VerifiedNodeInfo>>,
         known: KnownParameters,
     ) -> (Self, Vec<String>) {
         let own_name = own.name().clone();
@@ -43,14 +43,16 @@ impl NetworkSnapshot {
             .collect();
         let mut notices = Vec::new();
 
-        // Who claims which service under which key. The infos are signed with these keys, so a claim is never a lie; but
-        // there may be two keys for one name, and then only one of them is the service.
+        // Collect the nodes that claim each service, with their keys. A node info is signed with
+        // the service key, so the node does hold that key. One name may still be claimed with two
+        // keys, and only one of them is the real service.
         let mut claims: BTreeMap<X500Name, Vec<(Party, &NodeInfo)>> = BTreeMap::new();
         for info in nodes.values().map(|node| &node.info) {
             for service in info.parties().skip(1) {
                 if parties.contains_key(&service.name) {
                     notices.push(format!(
-                        "{} offers a service under the legal name of the node {}; that name stands for the node only",
+                        "{} offers a service under the legal name of the node {}; the \
+                         service is ignored",
                         info.identities[0].name(),
                         service.name
                     ));
@@ -62,13 +64,13 @@ impl NetworkSnapshot {
         }
         let mut providers = BTreeMap::new();
         for (service, claims) in claims {
-            let key = match known.in_force.notary(&service) {
+            let key = match known.current.notary(&service) {
                 Some(notary) => notary.identity.owning_key.clone(),
                 None => {
                     let newest = claims
                         .iter()
                         .max_by_key(|(party, info)| (info.serial, party.clone()))
-                        .expect("a service is listed with its first claim");
+                        .expect("every listed service has at least one claim");
                     newest.0.owning_key.clone()
                 }
             };
@@ -79,8 +81,9 @@ impl NetworkSnapshot {
                     provided_by.push(node.clone());
                 } else {
                     notices.push(format!(
-                        "{node} offers the service {service} with the key {}, but that service has the key {}; \
-                         it is not asked. Members of one service need copies of one key",
+                        "{node} offers the service {service} with the key {}, but the \
+                         service's key is {}, so this provider is ignored; all providers of a \
+                         service need copies of the same key",
                         party.owning_key.to_string_short(),
                         key.to_string_short()
                     ));
@@ -91,18 +94,20 @@ impl NetworkSnapshot {
                 providers.insert(service, provided_by);
             }
         }
-        for notary in &known.in_force.notaries {
+        for notary in &known.current.notaries {
             match parties.get(&notary.identity.name) {
                 Some(party) if *party == notary.identity => {}
                 Some(party) => notices.push(format!(
-                    "the network parameters name the notary {} with the key {}, but the node infos say {}; \
-                     nobody can be asked to sign as that notary. Bootstrap the network again, or restore the node's keys",
+                    "the network parameters list the notary {} with the key {}, but the node \
+                     infos give the key {}, so no node can sign as that notary; bootstrap the \
+                     network again, or restore the notary's keys",
                     notary.identity,
                     notary.identity.owning_key.to_string_short(),
                     party.owning_key.to_string_short()
                 )),
                 None => notices.push(format!(
-                    "no node info tells where to reach the notary {}; copy the nodeInfo file of a node that provides it into {}",
+                    "no node info gives an address for the notary {}; copy the nodeInfo file \
+                     of a node that provides it into {}",
                     notary.identity,
                     super::ADDITIONAL_NODE_INFOS_DIRECTORY
                 )),
@@ -118,55 +123,59 @@ impl NetworkSnapshot {
         (snapshot, notices)
     }
 
-    /// Our own info.
+    /// Returns this node's own node info.
     #[must_use]
     pub fn own(&self) -> &NodeInfo {
         let own = self.nodes.get(&self.own);
-        &own.expect("our own info is put into every snapshot").info
+        &own.expect("every snapshot contains this node's own node info")
+            .info
     }
 
-    /// All nodes by legal name, our own included.
+    /// Returns the node infos of all nodes, including this one, sorted by legal name.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeInfo> {
         self.nodes.values().map(|node| &node.info)
     }
 
-    /// The info of the node with this legal name.
+    /// Returns the node info of the node with this legal name.
     #[must_use]
     pub fn node(&self, legal_name: &X500Name) -> Option<&NodeInfo> {
         self.nodes.get(legal_name).map(|node| &node.info)
     }
 
-    /// The same as its node has signed it.
+    /// Returns the signed node info of the node with this legal name.
     #[must_use]
     pub fn signed_node(&self, legal_name: &X500Name) -> Option<&SignedNodeInfo> {
         self.nodes.get(legal_name).map(|node| &node.signed)
     }
 
-    /// Everybody who can be addressed: nodes and services, ourselves included.
+    /// Returns all addressable parties: nodes and services, including this node.
     pub fn parties(&self) -> impl Iterator<Item = &Party> {
         self.parties.values()
     }
 
-    /// The party of this name.
+    /// Returns the node or service identity with this name.
     #[must_use]
     pub fn party(&self, name: &X500Name) -> Option<&Party> {
         self.parties.get(name)
     }
 
-    /// Where to reach a party, in the order in which to try; empty if nobody knows. For a service these are the
-    /// addresses of all nodes that provide it (except our own): the first of each, then the second of each. Different
-    /// nodes begin with different ones, so that the members of a service share the work.
+    /// Returns a party's addresses in the order in which to try them, or an empty list if none is
+    /// known.
+    ///
+    /// For a service, the list has the first address of every provider except this node, then the
+    /// second address of every provider, and so on. Different nodes start with different providers,
+    /// which spreads the load.
     #[must_use]
     pub fn addresses(&self, party: &X500Name) -> Vec<HostAndPort> {
         let mut nodes: Vec<_> = self
-            .answering(party)
+            .serving_nodes(party)
             .iter()
             .filter(|node| **node != self.own)
             .filter_map(|node| self.nodes.get(node))
             .map(|node| node.info.addresses.as_slice())
             .collect();
         if !nodes.is_empty() {
-            let start = usize::from(SecureHash::of(self.own.as_str().as_bytes()).as_bytes()[0]);
+            let start = usize::from(SecureHash::sha256(self.own.as_str().as_bytes()).as_bytes()[0]);
             let count = nodes.len();
             nodes.rotate_left(start % count);
         }
@@ -183,60 +192,63 @@ impl NetworkSnapshot {
             .collect()
     }
 
-    /// The legal names whose nodes may receive messages for a party: what their TLS certificates must say. For a service
-    /// the nodes that provide it; everybody else answers for themselves.
+    /// Returns the legal names of the nodes that may receive messages for `party`. The peer's TLS
+    /// certificate must match one of them.
+    ///
+    /// For a service, these are its providers. For any other party, it is the party itself.
     #[must_use]
-    pub fn answering(&self, party: &X500Name) -> Vec<X500Name> {
+    pub fn serving_nodes(&self, party: &X500Name) -> Vec<X500Name> {
         match self.providers.get(party) {
             Some(nodes) => nodes.clone(),
             None => vec![party.clone()],
         }
     }
 
-    /// Whether the node of legal name `node` may speak for `identity`.
+    /// Returns whether the node with the legal name `node` may act for `identity`.
     #[must_use]
-    pub fn serves(&self, node: &X500Name, identity: &X500Name) -> bool {
+    pub fn can_act_for(&self, node: &X500Name, identity: &X500Name) -> bool {
         match self.providers.get(identity) {
             Some(nodes) => nodes.contains(node),
             None => node == identity,
         }
     }
 
-    /// The notaries of the network.
+    /// Returns the notaries listed in the current network parameters.
     #[must_use]
     pub fn notaries(&self) -> &[NotaryInfo] {
-        &self.known.in_force.notaries
+        &self.known.current.notaries
     }
 
-    /// The network parameters in force.
+    /// Returns the current network parameters.
     #[must_use]
     pub fn parameters(&self) -> &NetworkParameters {
-        &self.known.in_force
+        &self.known.current
     }
 
-    /// The hash by which transactions refer to them.
+    /// Returns the hash by which transactions refer to the current network parameters.
     #[must_use]
     pub fn parameters_hash(&self) -> SecureHash {
         self.known.hash
     }
 
-    /// Network parameters of a later epoch that are proposed, accepted or not.
+    /// Returns the proposed network parameters of a later epoch, whether or not the operator has
+    /// accepted them.
     #[must_use]
-    pub fn proposed_parameters(&self) -> Option<&Arc<Proposal>> {
+    pub fn proposed_parameters(&self) -> Option<&Arc<ParametersProposal>> {
         self.known.proposed.as_ref()
     }
 
-    /// What flows see of the network; `contracts` are the installed ones with the hashes of their code, `flow_timeout` is
-    /// the configured one.
+    /// Builds the view of the network that flows see. `contracts` maps each installed contract to
+    /// its code hash, and `flow_timeout` comes from the node configuration.
     #[must_use]
-    pub fn surroundings(
+    pub fn network_view(
         &self,
         contracts: BTreeMap<String, SecureHash>,
         flow_timeout: FlowTimeout,
-    ) -> Surroundings {
+    ) -> NetworkView {
         let own = self.own();
         let services = own.parties().skip(1);
-        Surroundings {
+        NetworkView {
             me: own.identities[0].party(),
             services: services
                 .filter(|service| self.party(&service.name) == Some(service))
@@ -244,9 +256,9 @@ impl NetworkSnapshot {
             parties: self.parties.clone(),
             providers: self.providers.clone(),
             flow_timeout,
-            notaries: self.known.in_force.notaries.clone(),
+            notaries: self.known.current.notaries.clone(),
             parameters: Some(self.known.hash),
-            max_message_size: usize::try_from(self.known.in_force.max_message_size)
+            max_message_size: usize::try_from(self.known.current.max_message_size)
                 .unwrap_or(usize::MAX),
             contracts,
         }

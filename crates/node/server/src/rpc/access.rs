@@ -1,8 +1,8 @@
-//! Who may ask for what: users, their permissions, and what slows down those who guess passwords.
+//! RPC authentication and authorisation: users, permissions, and rate limiting of failed logins.
 //!
-//! Permissions are written as Corda's: `ALL`, `InvokeRpc.<operation>`, `StartFlow.<flow class>`;
-//! a trailing `*` stands for any ending. Corda's newer form names the interface, too:
-//! `InvokeRpc:<interface>#<operation>`. Pure: the time is an argument.
+//! Permissions use Corda's syntax: `ALL`, `InvokeRpc.<operation>` and `StartFlow.<flow class>`. A
+//! trailing `*` matches any suffix. Corda's newer form `InvokeRpc:<interface>#<operation>` is also
+//! supported. This module does no I/O and takes the current time as an argument.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
@@ -16,41 +16,48 @@ use quorate_flow::FlowTrace;
 use quorate_identity::SecureHash;
 use quorate_rpc::{ErrorCode, Method, Password, RpcError};
 
-/// Failed logins of a user from an address from which that user has not logged in before.
+/// The limit on a user's failed logins from an address that the user has not logged in from before.
 ///
-/// Those of a user are not counted together wherever they come from: whoever knows a name could keep its owner from logging in.
-/// The price is that a guesser with many addresses may use all of them.
-const STRANGER: Allowance = Allowance {
-    failures: 3,
+/// Failures are counted per user and address. A global limit per user would let anyone who knows a
+/// user name lock that user out. The cost is that an attacker with many addresses can use the limit
+/// of each.
+const NEW_ADDRESS_LIMIT: RateLimit = RateLimit {
+    burst: 3,
     refill: Duration::from_secs(30),
 };
-/// Failed logins of a user from an address from which that user has logged in before. It may be a load balancer's, which
-/// he shares with guessers: a few failures must not lock him out.
-const ACQUAINTANCE: Allowance = Allowance {
-    failures: 100,
+/// The limit on a user's failed logins from an address that the user has logged in from before.
+///
+/// The address may be a load balancer that attackers also use, so a few failures must not lock the
+/// user out.
+const KNOWN_ADDRESS_LIMIT: RateLimit = RateLimit {
+    burst: 100,
     refill: Duration::from_secs(1),
 };
-/// Failed logins from one address, whatever names are tried, without those of users who have logged in from it before.
-const ADDRESS: Allowance = Allowance {
-    failures: 100,
+/// The limit on failed logins from one address, across all user names. Users who have logged in
+/// from that address before are exempt.
+const PER_ADDRESS_LIMIT: RateLimit = RateLimit {
+    burst: 100,
     refill: Duration::from_secs(1),
 };
-/// Users and addresses with failures that are remembered; the oldest give way.
-const MAX_REMEMBERED: usize = 4096;
-/// Users at addresses from which they have logged in that are remembered; the latest stay.
-const MAX_KNOWN: usize = 1024;
-/// Longest user name and password, in bytes.
+/// The maximum number of users and addresses whose failed logins are tracked. The oldest entry is
+/// evicted first.
+const MAX_FAILURE_ENTRIES: usize = 4096;
+/// The maximum number of (user, address) pairs remembered from successful logins. The least
+/// recently used pair is evicted first.
+const MAX_KNOWN_LOGINS: usize = 1024;
+/// The maximum length of a user name or password, in bytes.
 const MAX_CREDENTIAL_BYTES: usize = 1024;
 
-/// The interfaces of Corda's that have operations which this node has, too.
+/// The Corda RPC interfaces that contain operations which Quorate also offers.
 const CORDA_RPC_OPS: &str = "net.corda.core.messaging.CordaRPCOps";
 const INTERNAL_RPC_OPS: &str = "net.corda.core.internal.messaging.InternalCordaRPCOps";
 const FLOW_MANAGER_RPC_OPS: &str = "net.corda.core.messaging.flows.FlowManagerRPCOps";
 const FLOW_RPC_OPS: &str = "net.corda.client.rpc.proxy.FlowRPCOps";
 const FLOW_STATUS_RPC_OPS: &str = "net.corda.client.rpc.proxy.NodeFlowStatusRpcOps";
 
-/// Interfaces whose operations are in another one, too: it extends them, or had them before.
-const ALSO_IN: [(&str, &str); 3] = [
+/// Pairs of Corda interfaces where the second also contains the operations of the first, because it
+/// extends the first or declared them in an earlier version.
+const INTERFACE_ALIASES: [(&str, &str); 3] = [
     (CORDA_RPC_OPS, INTERNAL_RPC_OPS),
     (FLOW_MANAGER_RPC_OPS, INTERNAL_RPC_OPS),
     (
@@ -59,7 +66,8 @@ const ALSO_IN: [(&str, &str); 3] = [
     ),
 ];
 
-/// The interface in which Corda has an operation, or would have it, and whether the operation changes nothing.
+/// Returns the Corda interface that an operation belongs to, or would belong to, and whether the
+/// operation is read-only.
 fn interface_of(method: Method) -> (&'static str, bool) {
     use Method as M;
     match method {
@@ -103,63 +111,66 @@ fn interface_of(method: Method) -> (&'static str, bool) {
     }
 }
 
-/// Whether an operation does not ask whose a client id is. No `*` stands for it.
-fn is_for_administrators(method: Method) -> bool {
+/// Returns whether an operation can access the client ids of all users. A `*` wildcard never grants
+/// such an operation.
+fn is_admin_only(method: Method) -> bool {
     matches!(
         method,
         Method::RemoveClientIdAsAdmin | Method::FinishedFlowsWithClientIdsAsAdmin
     )
 }
 
-/// Every name that an operation has.
-fn names(method: Method) -> impl Iterator<Item = &'static str> {
+/// Returns the name of an operation and all of its aliases.
+fn method_names(method: Method) -> impl Iterator<Item = &'static str> {
     std::iter::once(method.name()).chain(method.aliases().iter().copied())
 }
 
-/// A user as configured.
+/// An RPC user as defined in the node configuration.
 #[derive(Debug, Clone)]
 pub struct RpcUser {
-    /// The name.
+    /// The name that the user logs in with.
     pub username: String,
-    /// The password.
+    /// The user's password.
     pub password: Password,
-    /// `ALL`, `InvokeRpc.x`, `StartFlow.y`.
+    /// The user's permissions, each of the form `ALL`, `InvokeRpc.<operation>` or
+    /// `StartFlow.<flow class>`.
     pub permissions: Vec<String>,
 }
 
-/// The configured users cannot be.
+/// An error in the configured RPC users.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UsersError {
-    /// Basic authorization cannot carry the name.
+    /// A user name cannot be used with HTTP basic authentication.
     #[error(
-        "'{0}' cannot be the name of an RPC user: a name is not empty, not longer than \
-         {MAX_CREDENTIAL_BYTES} bytes, and has neither ':' nor control characters"
+        "'{0}' is not a valid RPC user name: a name must have 1 to {MAX_CREDENTIAL_BYTES} \
+         bytes and must not contain ':' or control characters"
     )]
-    Name(String),
-    /// An empty password, or one too long to be sent.
+    InvalidName(String),
+    /// A user's password is empty or too long.
     #[error("the password of RPC user '{0}' is empty or longer than {MAX_CREDENTIAL_BYTES} bytes")]
-    Password(String),
-    /// The same name twice.
+    InvalidPassword(String),
+    /// Two users have the same name.
     #[error("RPC user '{0}' is configured twice")]
-    Twice(String),
-    /// Not a permission.
+    Duplicate(String),
+    /// A permission string has an invalid syntax.
     #[error(
-        "'{permission}' of RPC user '{user}' is not a permission: write ALL, \
+        "'{permission}' of RPC user '{user}' is not a valid permission; use ALL, \
          InvokeRpc.<operation> or StartFlow.<flow class>"
     )]
-    Permission {
-        /// Whose.
+    InvalidPermission {
+        /// The user that has the invalid permission.
         user: String,
-        /// What was written.
+        /// The invalid permission string.
         permission: String,
     },
 }
 
-/// What a user may do.
+/// The operations that a user may invoke and the flows that the user may start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Permissions {
     all: bool,
-    /// Operations by name or prefix (`vault*`), and flows likewise.
+    /// The permitted operations, by name or by prefix (`vault*`). `start` holds the permitted flows
+    /// in the same form.
     invoke: Patterns,
     start: Patterns,
 }
@@ -180,7 +191,7 @@ impl Patterns {
         }
     }
 
-    fn cover(&self, name: &str) -> bool {
+    fn matches(&self, name: &str) -> bool {
         self.exact.contains(name) || self.prefixes.iter().any(|prefix| name.starts_with(prefix))
     }
 }
@@ -195,14 +206,14 @@ impl Permissions {
             return false;
         };
         let (kind, rest) = permission.split_at(at);
-        let is = |known: &str| kind.eq_ignore_ascii_case(known);
+        let name_is = |known: &str| kind.eq_ignore_ascii_case(known);
         match rest.split_at(1) {
             (_, "") => return false,
-            (".", name) if is("InvokeRpc") => self.invoke.add(name),
-            (".", class) if is("StartFlow") => self.start.add(class),
-            (":", name) if is("InvokeRpc") => match name.split_once('#') {
-                Some((interface, what)) if !interface.is_empty() && !what.is_empty() => {
-                    self.add_of(interface, what);
+            (".", name) if name_is("InvokeRpc") => self.invoke.add(name),
+            (".", class) if name_is("StartFlow") => self.start.add(class),
+            (":", name) if name_is("InvokeRpc") => match name.split_once('#') {
+                Some((interface, operation)) if !interface.is_empty() && !operation.is_empty() => {
+                    self.add_interface_permission(interface, operation);
                 }
                 _ => return false,
             },
@@ -211,52 +222,59 @@ impl Permissions {
         true
     }
 
-    /// One operation of an interface, or `ALL`, or those that change nothing: `READ_ONLY`.
-    fn add_of(&mut self, interface: &str, what: &str) {
-        let is = |known: &str| interface.eq_ignore_ascii_case(known);
-        let are = |group: &str| what.eq_ignore_ascii_case(group);
-        let meant = Method::all().filter(|method| {
-            let (place, reads) = interface_of(*method);
-            let also = |&(its, other): &(&str, &str)| its == place && is(other);
-            let has_it = is(place) || ALSO_IN.iter().any(also);
-            has_it && (are("ALL") || reads && are("READ_ONLY") || names(*method).any(are))
+    /// Grants operations of a Corda interface. `operation` is an operation name, `ALL` or
+    /// `READ_ONLY`.
+    fn add_interface_permission(&mut self, interface: &str, operation: &str) {
+        let name_is = |known: &str| interface.eq_ignore_ascii_case(known);
+        let operation_is = |group: &str| operation.eq_ignore_ascii_case(group);
+        let granted = Method::all().filter(|method| {
+            let (home_interface, is_read_only) = interface_of(*method);
+            let is_alias =
+                |&(original, other): &(&str, &str)| original == home_interface && name_is(other);
+            let in_interface = name_is(home_interface) || INTERFACE_ALIASES.iter().any(is_alias);
+            in_interface
+                && (operation_is("ALL")
+                    || is_read_only && operation_is("READ_ONLY")
+                    || method_names(*method).any(operation_is))
         });
-        let mut meant: Vec<_> = meant.map(|method| method.name().to_owned()).collect();
-        if meant.is_empty() {
-            // It allows nothing, and is told of as what it is.
-            meant.push(format!("{interface}#{what}"));
+        let mut granted: Vec<_> = granted.map(|method| method.name().to_owned()).collect();
+        if granted.is_empty() {
+            // The permission grants nothing. Keep its text, so that the warning about unknown
+            // operations can name it.
+            granted.push(format!("{interface}#{operation}"));
         }
-        self.invoke.exact.extend(meant);
+        self.invoke.exact.extend(granted);
     }
 
-    /// Whether the operation is allowed.
+    /// Returns whether the user may invoke the operation.
     pub(super) fn may_invoke(&self, method: Method) -> bool {
-        let covers = || names(method).any(|name| self.invoke.cover(name));
-        self.all || self.is_named(method) || !is_for_administrators(method) && covers()
+        let matches_pattern = || method_names(method).any(|name| self.invoke.matches(name));
+        self.all || self.is_granted_by_name(method) || !is_admin_only(method) && matches_pattern()
     }
 
-    /// Whether the operation is allowed by a name of its own.
-    fn is_named(&self, method: Method) -> bool {
-        names(method).any(|name| self.invoke.exact.contains(name))
+    /// Returns whether the operation is granted by its exact name, rather than by a wildcard.
+    fn is_granted_by_name(&self, method: Method) -> bool {
+        method_names(method).any(|name| self.invoke.exact.contains(name))
     }
 
-    /// Whether flows of this class may be started, and their outcomes asked for. Who may use the operation that starts
-    /// flows, and has it by its name, may start all of them, as with Corda.
+    /// Returns whether the user may start flows of this class and query their outcomes.
+    ///
+    /// As in Corda, a user who is granted the `startFlow` operation by name may start any flow.
     pub(super) fn may_start(&self, flow: &str) -> bool {
-        self.all || self.start.cover(flow) || self.is_named(Method::StartFlow)
+        self.all || self.start.matches(flow) || self.is_granted_by_name(Method::StartFlow)
     }
 }
 
-/// Who makes a call.
+/// The authenticated user behind an RPC call.
 #[derive(Clone)]
 pub struct Caller {
-    /// The user.
+    /// The name of the authenticated user.
     pub user: Arc<str>,
-    /// From where: an IP address and port.
+    /// The IP address and port that the call came from.
     pub origin: String,
-    /// By which interface.
+    /// The interface that the call came through: gRPC or JSON over HTTP.
     pub interface: &'static str,
-    /// The span of this call, if it is traced, and what caused it.
+    /// The span of this call and its parent, if tracing is enabled.
     pub trace: Option<FlowTrace>,
     permissions: Arc<Permissions>,
 }
@@ -268,28 +286,31 @@ impl fmt::Debug for Caller {
 }
 
 impl Caller {
-    /// Refuses an operation that the user may not use, naming the missing permission.
+    /// Returns an error that names the missing permission, unless the user may invoke the
+    /// operation.
     pub fn require(&self, method: Method) -> Result<(), RpcError> {
         if self.permissions.may_invoke(method) {
             return Ok(());
         }
-        Err(self.lacks(&method.permission()))
+        Err(self.permission_denied(&method.permission()))
     }
 
-    /// Refuses the start of a flow that the user may not start.
+    /// Returns an error that names the missing permission, unless the user may start the flow
+    /// class.
     pub fn require_start(&self, flow: &str) -> Result<(), RpcError> {
         if self.permissions.may_start(flow) {
             return Ok(());
         }
-        Err(self.lacks(&format!("StartFlow.{flow}")))
+        Err(self.permission_denied(&format!("StartFlow.{flow}")))
     }
 
-    /// Whether the user may ask for this operation about any flow.
+    /// Returns whether the user has the permission for this operation itself, which applies to
+    /// flows of any class.
     pub fn may_invoke(&self, method: Method) -> bool {
         self.permissions.may_invoke(method)
     }
 
-    fn lacks(&self, permission: &str) -> RpcError {
+    fn permission_denied(&self, permission: &str) -> RpcError {
         RpcError::new(
             ErrorCode::PermissionDenied,
             format!("user '{}' lacks the permission {permission}", self.user),
@@ -300,34 +321,36 @@ impl Caller {
     }
 }
 
-/// The users of a node.
+/// The validated RPC users of a node.
 #[derive(Debug, Clone, Default)]
 pub struct Users {
-    users: BTreeMap<Arc<str>, Entry>,
+    users: BTreeMap<Arc<str>, UserEntry>,
 }
 
 #[derive(Debug, Clone)]
-struct Entry {
-    /// Comparing digests takes the same time wherever two passwords differ.
+struct UserEntry {
+    /// The digest of the password. Digests have a fixed length, so they can be compared in constant
+    /// time.
     password: SecureHash,
     permissions: Arc<Permissions>,
 }
 
 fn digest(password: &str) -> SecureHash {
-    SecureHash::of_parts(&[b"quorate rpc password", password.as_bytes()])
+    SecureHash::sha256_parts(&[b"quorate rpc password", password.as_bytes()])
 }
 
-fn same(left: &SecureHash, right: &SecureHash) -> bool {
-    let pairs = left.as_bytes().iter().zip(right.as_bytes());
+fn constant_time_eq(left: &SecureHash, correct: &SecureHash) -> bool {
+    let pairs = left.as_bytes().iter().zip(correct.as_bytes());
     let difference = pairs.fold(0, |sum, (a, b)| sum | std::hint::black_box(a ^ b));
     difference == 0
 }
 
 impl Users {
-    /// Checks the configured users.
+    /// Validates the configured users.
     ///
-    /// A permission for an operation that this node does not have is kept and does nothing: a
-    /// node.conf may name operations of another version. [`Users::unknown_operations`] tells them.
+    /// A permission for an operation that this node does not have is accepted and grants nothing,
+    /// because a `node.conf` may be written for another version. [`Users::unknown_operations`]
+    /// lists such operations.
     pub fn new(configured: impl IntoIterator<Item = RpcUser>) -> Result<Self, UsersError> {
         let mut users = BTreeMap::new();
         for user in configured {
@@ -336,34 +359,35 @@ impl Users {
                 || name.len() > MAX_CREDENTIAL_BYTES
                 || name.contains(|c: char| c == ':' || c.is_control())
             {
-                return Err(UsersError::Name(name.chars().take(64).collect()));
+                return Err(UsersError::InvalidName(name.chars().take(64).collect()));
             }
-            let password = user.password.reveal();
+            let password = user.password.expose();
             if password.is_empty() || password.len() > MAX_CREDENTIAL_BYTES {
-                return Err(UsersError::Password(name));
+                return Err(UsersError::InvalidPassword(name));
             }
             let mut permissions = Permissions::default();
             for permission in &user.permissions {
                 if !permissions.add(permission.trim()) {
                     let permission = permission.clone();
-                    return Err(UsersError::Permission {
+                    return Err(UsersError::InvalidPermission {
                         user: name,
                         permission,
                     });
                 }
             }
-            let entry = Entry {
+            let entry = UserEntry {
                 password: digest(password),
                 permissions: Arc::new(permissions),
             };
             if users.insert(Arc::from(name.as_str()), entry).is_some() {
-                return Err(UsersError::Twice(name));
+                return Err(UsersError::Duplicate(name));
             }
         }
         Ok(Self { users })
     }
 
-    /// Operations named in permissions that this node does not have, for a warning at start.
+    /// Returns the operations that permissions name but this node does not have, for a warning at
+    /// startup.
     pub fn unknown_operations(&self) -> BTreeSet<String> {
         let named = self
             .users
@@ -375,18 +399,19 @@ impl Users {
             .collect()
     }
 
-    fn check(&self, user: &str, password: &str) -> Option<(Arc<str>, Arc<Permissions>)> {
+    fn verify_password(&self, user: &str, password: &str) -> Option<(Arc<str>, Arc<Permissions>)> {
         let given = digest(password);
         let Some((name, entry)) = self.users.get_key_value(user) else {
-            // An unknown user costs the same comparison as a known one.
-            let _ = same(&given, &SecureHash::of(user.as_bytes()));
+            // Do the same comparison for an unknown user, so that timing does not reveal which
+            // names exist.
+            let _ = constant_time_eq(&given, &SecureHash::sha256(user.as_bytes()));
             return None;
         };
-        same(&given, &entry.password).then(|| (name.clone(), entry.permissions.clone()))
+        constant_time_eq(&given, &entry.password).then(|| (name.clone(), entry.permissions.clone()))
     }
 }
 
-/// What is known about one connection: where it comes from, and who has logged in on it.
+/// The state of one client connection: its peer address and the user who has logged in on it.
 #[derive(Clone)]
 pub(super) struct Connection {
     peer: std::net::SocketAddr,
@@ -394,7 +419,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// A connection on which nobody has logged in.
+    /// Creates the state of a new, unauthenticated connection.
     pub(super) fn new(peer: std::net::SocketAddr) -> Self {
         Self {
             peer,
@@ -402,27 +427,27 @@ impl Connection {
         }
     }
 
-    /// Where it comes from.
+    /// Returns the client's address.
     pub(super) fn peer(&self) -> std::net::SocketAddr {
         self.peer
     }
 
-    /// Whether somebody has logged in on it.
+    /// Returns whether a user has logged in on this connection.
     pub(super) fn has_logged_in(&self) -> bool {
         let verified = self.verified.lock();
         verified.unwrap_or_else(PoisonError::into_inner).is_some()
     }
 }
 
-/// The check that every call passes.
+/// Authenticates every RPC call.
 #[derive(Debug)]
-pub(super) struct Gatekeeper {
+pub(super) struct Authenticator {
     users: Users,
-    logins: Mutex<Logins>,
+    logins: Mutex<LoginLimiter>,
 }
 
-impl Gatekeeper {
-    /// A check against these users.
+impl Authenticator {
+    /// Creates an authenticator for these users.
     pub(super) fn new(users: Users) -> Self {
         Self {
             users,
@@ -430,14 +455,15 @@ impl Gatekeeper {
         }
     }
 
-    /// Who calls, by the value of the `authorization` header.
+    /// Authenticates a call from the value of its `authorization` header.
     ///
-    /// What has been proved on a connection stays proved on it, whatever others do meanwhile:
-    /// the waiting times are for new proofs only. They do not depend on whether the password
-    /// offered is right, so nothing can be learnt by guessing during one.
+    /// Credentials that have been verified on a connection stay valid on it, and rate limiting
+    /// applies only to new logins. A rate-limited login is rejected whether or not its password is
+    /// correct, so guessing during that time reveals nothing.
     ///
-    /// New proofs are checked one at a time. Each costs a hash of a short text, so they need no queue.
-    pub(super) fn identify(
+    /// New logins are verified one at a time. Each only hashes a short string, so no queue is
+    /// needed.
+    pub(super) fn authenticate(
         &self,
         connection: &Connection,
         authorization: Option<&[u8]>,
@@ -445,44 +471,41 @@ impl Gatekeeper {
         now: Instant,
     ) -> Result<Caller, RpcError> {
         let header = authorization.ok_or_else(|| {
-            RpcError::new(
-                ErrorCode::Unauthenticated,
-                "the call carries no credentials",
-            )
-            .with_remedy(
-                "send an authorization header: Basic, user name and password of an RPC user",
+            RpcError::new(ErrorCode::Unauthenticated, "the call has no credentials").with_remedy(
+                "send a Basic authorization header with the user name and password of an RPC \
+                 user",
             )
         })?;
         let mut verified = connection
             .verified
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let proof = SecureHash::of(header);
+        let header_hash = SecureHash::sha256(header);
         if let Some((known, caller)) = &*verified
-            && same(known, &proof)
+            && constant_time_eq(known, &header_hash)
         {
             return Ok(caller.clone());
         }
-        let (user, password) = basic(header).ok_or_else(|| {
+        let (user, password) = parse_basic_auth(header).ok_or_else(|| {
             RpcError::new(
                 ErrorCode::Unauthenticated,
-                "the authorization header is not basic authorization",
+                "the authorization header is not valid Basic authentication",
             )
         })?;
         let address = connection.peer.ip();
         let mut logins = self.logins.lock().unwrap_or_else(PoisonError::into_inner);
-        let wait = logins.wait(&user, address, now);
-        if !wait.is_zero() {
-            let seconds = wait.as_secs() + 1;
+        let delay = logins.required_delay(&user, address, now);
+        if !delay.is_zero() {
+            let seconds = delay.as_secs() + 1;
             return Err(RpcError::new(
                 ErrorCode::TooManyAttempts,
-                "there were too many failed logins from this address",
+                "too many failed logins from this address",
             )
             .with_remedy(format!("try again in {seconds} s, or from another address")));
         }
-        match self.users.check(&user, &password) {
+        match self.users.verify_password(&user, &password) {
             Some((user, permissions)) => {
-                logins.succeeded(&user, address);
+                logins.record_success(&user, address);
                 let caller = Caller {
                     user,
                     origin: connection.peer.to_string(),
@@ -490,11 +513,11 @@ impl Gatekeeper {
                     trace: None,
                     permissions,
                 };
-                *verified = Some((proof, caller.clone()));
+                *verified = Some((header_hash, caller.clone()));
                 Ok(caller)
             }
             None => {
-                logins.failed(&user, address, now);
+                logins.record_failure(&user, address, now);
                 Err(RpcError::new(
                     ErrorCode::Unauthenticated,
                     "the user name or the password is wrong",
@@ -503,17 +526,20 @@ impl Gatekeeper {
         }
     }
 
-    /// The user whose name stands in an `authorization` header, right or wrong as the password may be; `None` for a name
-    /// that nobody has, which may well be a password in the wrong field.
-    pub(super) fn named(&self, authorization: &[u8]) -> Option<Arc<str>> {
-        let (user, _) = basic(authorization)?;
+    /// Returns the configured user named in an `authorization` header, without checking the
+    /// password.
+    ///
+    /// Returns `None` for an unknown name, which must not be logged because it may be a password
+    /// typed into the wrong field.
+    pub(super) fn claimed_user(&self, authorization: &[u8]) -> Option<Arc<str>> {
+        let (user, _) = parse_basic_auth(authorization)?;
         let (name, _) = self.users.users.get_key_value(user.as_str())?;
         Some(name.clone())
     }
 }
 
-/// User name and password of a basic authorization header.
-fn basic(header: &[u8]) -> Option<(String, zeroize::Zeroizing<String>)> {
+/// Parses the user name and password from a Basic authorization header.
+fn parse_basic_auth(header: &[u8]) -> Option<(String, zeroize::Zeroizing<String>)> {
     let text = std::str::from_utf8(header).ok()?;
     let (scheme, encoded) = text.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") || encoded.len() > 4 * MAX_CREDENTIAL_BYTES {
@@ -527,85 +553,88 @@ fn basic(header: &[u8]) -> Option<(String, zeroize::Zeroizing<String>)> {
     ))
 }
 
-/// How many logins may fail at once, and after which time one more may.
+/// A token bucket for failed logins. It allows `burst` failures at once, and one more after each
+/// `refill` interval.
 #[derive(Debug, Clone, Copy)]
-struct Allowance {
-    failures: u32,
+struct RateLimit {
+    burst: u32,
     refill: Duration,
 }
 
-/// Whose failures are counted together.
+/// The key under which failed logins are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Suspect {
-    /// A user at an address, by the hash of the name: it may be any text.
+enum RateLimitKey {
+    /// A user name at an address. The name is hashed because the client can send any text.
     User(SecureHash, IpAddr),
     Address(IpAddr),
 }
 
-impl Suspect {
+impl RateLimitKey {
     fn user(name: &str, address: IpAddr) -> Self {
-        Self::User(SecureHash::of(name.as_bytes()), subnet(address))
+        Self::User(SecureHash::sha256(name.as_bytes()), subnet(address))
     }
 }
 
-/// What is remembered of logins, bounded.
+/// Rate-limits failed logins, with a limited amount of memory.
 #[derive(Debug, Default)]
-struct Logins {
-    /// When all failures are forgotten: each puts it off by the time in which one more is allowed.
-    failures: HashMap<Suspect, Instant>,
-    /// In the order of first failure; the first gives way when there are too many.
-    order: VecDeque<Suspect>,
-    /// Users at addresses from which they have logged in, the latest last.
-    known: VecDeque<Suspect>,
+struct LoginLimiter {
+    /// For each key, the time at which its token bucket is full again. Each failure postpones that
+    /// time by one refill interval.
+    failures: HashMap<RateLimitKey, Instant>,
+    /// The keys in order of their first failure. The oldest is evicted when the table is full.
+    order: VecDeque<RateLimitKey>,
+    /// The (user, address) pairs of successful logins, with the most recent last.
+    known: VecDeque<RateLimitKey>,
 }
 
-impl Logins {
-    /// Whose failures hold up a login, and count if it fails.
-    fn suspects(&self, user: &str, address: IpAddr) -> Vec<(Suspect, Allowance)> {
-        let user = Suspect::user(user, address);
+impl LoginLimiter {
+    /// Returns the keys and rate limits that apply to a login of `user` from `address`.
+    fn limits_for(&self, user: &str, address: IpAddr) -> Vec<(RateLimitKey, RateLimit)> {
+        let user = RateLimitKey::user(user, address);
         if self.known.contains(&user) {
-            return vec![(user, ACQUAINTANCE)];
+            return vec![(user, KNOWN_ADDRESS_LIMIT)];
         }
-        let address = Suspect::Address(subnet(address));
-        vec![(user, STRANGER), (address, ADDRESS)]
+        let address = RateLimitKey::Address(subnet(address));
+        vec![(user, NEW_ADDRESS_LIMIT), (address, PER_ADDRESS_LIMIT)]
     }
 
-    /// How long a login has to wait.
-    fn wait(&self, user: &str, address: IpAddr, now: Instant) -> Duration {
-        let suspects = self.suspects(user, address).into_iter();
-        let waits = suspects.filter_map(|(suspect, allowance)| {
-            let left = self.failures.get(&suspect)?.saturating_duration_since(now);
-            Some(left.saturating_sub(allowance.refill * (allowance.failures - 1)))
+    /// Returns how long the client must wait before this login may be attempted.
+    fn required_delay(&self, user: &str, address: IpAddr, now: Instant) -> Duration {
+        let limits = self.limits_for(user, address).into_iter();
+        let delays = limits.filter_map(|(key, limit)| {
+            let remaining = self.failures.get(&key)?.saturating_duration_since(now);
+            Some(remaining.saturating_sub(limit.refill * (limit.burst - 1)))
         });
-        waits.max().unwrap_or_default()
+        delays.max().unwrap_or_default()
     }
 
-    fn failed(&mut self, user: &str, address: IpAddr, now: Instant) {
-        for (suspect, allowance) in self.suspects(user, address) {
-            if !self.failures.contains_key(&suspect) {
-                if self.failures.len() >= MAX_REMEMBERED
+    fn record_failure(&mut self, user: &str, address: IpAddr, now: Instant) {
+        for (key, limit) in self.limits_for(user, address) {
+            if !self.failures.contains_key(&key) {
+                if self.failures.len() >= MAX_FAILURE_ENTRIES
                     && let Some(oldest) = self.order.pop_front()
                 {
                     self.failures.remove(&oldest);
                 }
-                self.order.push_back(suspect);
+                self.order.push_back(key);
             }
-            let forgotten = self.failures.entry(suspect).or_insert(now);
-            *forgotten = now.max(*forgotten) + allowance.refill;
+            let cleared_at = self.failures.entry(key).or_insert(now);
+            *cleared_at = now.max(*cleared_at) + limit.refill;
         }
     }
 
-    fn succeeded(&mut self, user: &str, address: IpAddr) {
-        let user = Suspect::user(user, address);
+    fn record_success(&mut self, user: &str, address: IpAddr) {
+        let user = RateLimitKey::user(user, address);
         self.known.retain(|known| *known != user);
-        if self.known.len() >= MAX_KNOWN {
+        if self.known.len() >= MAX_KNOWN_LOGINS {
             self.known.pop_front();
         }
         self.known.push_back(user);
     }
 }
 
-/// Whoever has an IPv6 address has a whole /64 of them.
+/// Returns the address to use for rate limiting. An IPv6 address is reduced to its /64 prefix,
+/// because one client usually controls the whole prefix.
 fn subnet(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => IpAddr::V4(address),
@@ -632,8 +661,8 @@ mod tests {
         format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))).into_bytes()
     }
 
-    trait ByGrpc {
-        fn identify_by_grpc(
+    trait AuthenticateGrpc {
+        fn authenticate_grpc(
             &self,
             connection: &Connection,
             authorization: Option<&[u8]>,
@@ -641,23 +670,23 @@ mod tests {
         ) -> Result<Caller, RpcError>;
     }
 
-    impl ByGrpc for Gatekeeper {
-        fn identify_by_grpc(
+    impl AuthenticateGrpc for Authenticator {
+        fn authenticate_grpc(
             &self,
             connection: &Connection,
             authorization: Option<&[u8]>,
             now: Instant,
         ) -> Result<Caller, RpcError> {
-            self.identify(connection, authorization, crate::rpc::GRPC_INTERFACE, now)
+            self.authenticate(connection, authorization, crate::rpc::GRPC_INTERFACE, now)
         }
     }
 
-    fn from(address: &str) -> Connection {
+    fn connection_from(address: &str) -> Connection {
         Connection::new(address.parse().unwrap())
     }
 
     #[test]
-    fn permissions_are_by_method_by_flow_or_all() {
+    fn permissions_cover_methods_flows_or_all() {
         let users = Users::new([
             user("ops", &["ALL"]),
             user(
@@ -670,76 +699,88 @@ mod tests {
             ),
         ])
         .unwrap();
-        let gate = Gatekeeper::new(users);
-        let who = |name| {
+        let authenticator = Authenticator::new(users);
+        let caller_for = |name| {
             let header = header(name, "pa:ss");
-            gate.identify_by_grpc(&from("10.0.0.1:1"), Some(&header), Instant::now())
+            authenticator
+                .authenticate_grpc(
+                    &connection_from("10.0.0.1:1"),
+                    Some(&header),
+                    Instant::now(),
+                )
                 .unwrap()
         };
-        let ops = who("ops");
+        let ops = caller_for("ops");
         assert!(Method::all().all(|method| ops.require(method).is_ok()));
         ops.require_start("any.Flow").unwrap();
-        let app = who("app");
+        let app = caller_for("app");
         app.require(Method::VaultQuery).unwrap();
         app.require_start("cash.Payment").unwrap();
         app.require_start("iou.Issue").unwrap();
-        let refused = app.require(Method::KillFlow).unwrap_err();
-        assert_eq!(refused.code, ErrorCode::PermissionDenied);
-        assert!(refused.message.contains("InvokeRpc.killFlow"), "{refused}");
-        let refused = app.require_start("cash.PaymentX").unwrap_err();
+        let rejected = app.require(Method::KillFlow).unwrap_err();
+        assert_eq!(rejected.code, ErrorCode::PermissionDenied);
         assert!(
-            refused.message.contains("StartFlow.cash.PaymentX"),
-            "{refused}"
+            rejected.message.contains("InvokeRpc.killFlow"),
+            "{rejected}"
+        );
+        let rejected = app.require_start("cash.PaymentX").unwrap_err();
+        assert!(
+            rejected.message.contains("StartFlow.cash.PaymentX"),
+            "{rejected}"
         );
     }
 
     #[test]
-    fn cordas_newer_permissions_allow_what_they_do_there() {
+    fn interface_permissions_match_corda() {
         use Method as M;
-        let may = |permission: &str| {
+        let parse_permission = |permission: &str| {
             let mut permissions = Permissions::default();
             assert!(permissions.add(permission), "{permission}");
             permissions
         };
-        let all = may("InvokeRpc:net.corda.core.messaging.CordaRPCOps#ALL");
+        let all = parse_permission("InvokeRpc:net.corda.core.messaging.CordaRPCOps#ALL");
         assert!(all.may_invoke(M::Terminate) && all.may_invoke(M::VaultQuery));
         assert!(all.may_start("any.Flow"));
         assert!(!all.may_invoke(M::DumpCheckpoints) && !all.may_invoke(M::PauseAllFlows));
-        let internal = may("InvokeRpc:net.corda.core.internal.messaging.InternalCordaRPCOps#ALL");
+        let internal =
+            parse_permission("InvokeRpc:net.corda.core.internal.messaging.InternalCordaRPCOps#ALL");
         assert!(internal.may_invoke(M::DumpCheckpoints) && internal.may_invoke(M::Terminate));
 
-        let read = may("InvokeRpc:net.corda.core.messaging.CordaRPCOps#READ_ONLY");
+        let read = parse_permission("InvokeRpc:net.corda.core.messaging.CordaRPCOps#READ_ONLY");
         assert!(read.may_invoke(M::VaultQuery) && read.may_invoke(M::StateMachinesFeed));
         assert!(!read.may_invoke(M::Terminate) && !read.may_start("any.Flow"));
 
-        // In any case, by any of its names, and nothing else.
-        let one = may("invokerpc:net.corda.core.messaging.cordarpcops#vaultqueryby");
-        let allowed: Vec<M> = M::all().filter(|method| one.may_invoke(*method)).collect();
+        // Matching is case-insensitive and accepts aliases, but grants only that one operation.
+        let single =
+            parse_permission("invokerpc:net.corda.core.messaging.cordarpcops#vaultqueryby");
+        let allowed: Vec<M> = M::all()
+            .filter(|method| single.may_invoke(*method))
+            .collect();
         assert_eq!(allowed, [M::VaultQuery]);
-        let flows = may("InvokeRpc:net.corda.client.rpc.proxy.FlowRPCOps#ALL");
+        let flows = parse_permission("InvokeRpc:net.corda.client.rpc.proxy.FlowRPCOps#ALL");
         assert!(flows.may_invoke(M::RetryFlow) && !flows.may_invoke(M::KillFlow));
-        // Somebody else's interface may have an operation of the same name.
-        let other = may("InvokeRpc:com.example.CustomOps#terminate");
+        // An operation of the same name in an unrelated interface grants nothing.
+        let other = parse_permission("InvokeRpc:com.example.CustomOps#terminate");
         assert!(!M::all().any(|method| other.may_invoke(method)));
 
-        // Corda has had this one in three places.
+        // Corda has declared this operation in three different interfaces.
         for interface in [
             "net.corda.core.messaging.flows.FlowManagerRPCOps",
             "net.corda.core.internal.messaging.FlowManagerRPCOps",
             "net.corda.core.internal.messaging.InternalCordaRPCOps",
         ] {
-            let dump = may(&format!("InvokeRpc:{interface}#dumpCheckpoints"));
+            let dump = parse_permission(&format!("InvokeRpc:{interface}#dumpCheckpoints"));
             let allowed: Vec<M> = M::all().filter(|method| dump.may_invoke(*method)).collect();
             assert_eq!(allowed, [M::DumpCheckpoints], "{interface}");
         }
 
-        // Corda's older way to allow all flows. A `*` leaves them out.
-        assert!(may("InvokeRpc.startFlow").may_start("any.Flow"));
-        assert!(!may("InvokeRpc.*").may_start("any.Flow"));
+        // Corda's older way to allow all flows. A `*` wildcard does not have this effect.
+        assert!(parse_permission("InvokeRpc.startFlow").may_start("any.Flow"));
+        assert!(!parse_permission("InvokeRpc.*").may_start("any.Flow"));
     }
 
     #[test]
-    fn what_reaches_over_the_client_ids_of_others_has_to_be_named() {
+    fn wildcards_exclude_admin_operations() {
         use Method as M;
         let allowed = |permission: &str| {
             let mut permissions = Permissions::default();
@@ -753,22 +794,22 @@ mod tests {
             .map(|method| permissions.may_invoke(method))
         };
         assert_eq!(allowed("InvokeRpc.*"), [true, false, true, false]);
-        let begins_like_it = allowed("InvokeRpc.removeClientIdAs*");
-        assert_eq!(begins_like_it, [false; 4]);
+        let by_prefix = allowed("InvokeRpc.removeClientIdAs*");
+        assert_eq!(by_prefix, [false; 4]);
         let named = allowed("InvokeRpc.removeClientIdAsAdmin");
         assert_eq!(named, [false, true, false, false]);
         assert_eq!(allowed("ALL"), [true; 4]);
     }
 
     #[test]
-    fn configured_nonsense_is_named() {
-        let refused = |users: Vec<RpcUser>| Users::new(users).unwrap_err().to_string();
-        assert!(refused(vec![user("a:b", &[])]).contains("a:b"));
-        assert!(refused(vec![user("a", &[]), user("a", &[])]).contains("twice"));
-        assert!(refused(vec![user("a", &["StartFlow"])]).contains("'StartFlow'"));
-        assert!(refused(vec![user("a", &["InvokeRpc."])]).contains("InvokeRpc."));
-        assert!(refused(vec![user("a", &["EVERYTHING"])]).contains("ALL"));
-        assert!(refused(vec![user("a", &["InvokeRpc:nodeInfo"])]).contains("InvokeRpc:"));
+    fn invalid_user_configuration_is_reported() {
+        let rejected = |users: Vec<RpcUser>| Users::new(users).unwrap_err().to_string();
+        assert!(rejected(vec![user("a:b", &[])]).contains("a:b"));
+        assert!(rejected(vec![user("a", &[]), user("a", &[])]).contains("twice"));
+        assert!(rejected(vec![user("a", &["StartFlow"])]).contains("'StartFlow'"));
+        assert!(rejected(vec![user("a", &["InvokeRpc."])]).contains("InvokeRpc."));
+        assert!(rejected(vec![user("a", &["EVERYTHING"])]).contains("ALL"));
+        assert!(rejected(vec![user("a", &["InvokeRpc:nodeInfo"])]).contains("InvokeRpc:"));
         let users = Users::new([user("a", &["InvokeRpc.vaultQuery", "InvokeRpc.jdbc"])]).unwrap();
         assert_eq!(
             users.unknown_operations(),
@@ -777,101 +818,106 @@ mod tests {
         assert!(!format!("{users:?}").contains("pa:ss"));
     }
 
-    /// Logs in on a new connection.
+    /// Attempts a login on a new connection.
     fn login(
-        gate: &Gatekeeper,
+        authenticator: &Authenticator,
         address: &str,
         user: &str,
         password: &str,
         now: Instant,
     ) -> Result<(), ErrorCode> {
-        let connection = from(&format!("{address}:1"));
-        let caller = gate.identify_by_grpc(&connection, Some(&header(user, password)), now);
+        let connection = connection_from(&format!("{address}:1"));
+        let caller =
+            authenticator.authenticate_grpc(&connection, Some(&header(user, password)), now);
         caller.map(drop).map_err(|error| error.code)
     }
 
     #[test]
-    fn who_guesses_has_to_wait_and_the_owner_elsewhere_has_not() {
-        let gate = Gatekeeper::new(Users::new([user("ops", &["ALL"])]).unwrap());
+    fn failed_logins_throttle_only_their_address() {
+        let authenticator = Authenticator::new(Users::new([user("ops", &["ALL"])]).unwrap());
         let now = Instant::now();
-        let guess = |now| login(&gate, "10.0.0.2", "ops", "guess", now);
-        for _ in 0..STRANGER.failures {
+        let guess = |now| login(&authenticator, "10.0.0.2", "ops", "guess", now);
+        for _ in 0..NEW_ADDRESS_LIMIT.burst {
             assert_eq!(guess(now), Err(ErrorCode::Unauthenticated));
         }
-        // Now even the right password has to wait there …
-        let right = |address, now| login(&gate, address, "ops", "pa:ss", now);
-        assert_eq!(right("10.0.0.2", now), Err(ErrorCode::TooManyAttempts));
-        // … and nowhere else.
-        right("10.0.0.3", now).unwrap();
-        // After the wait there is one more attempt.
-        let later = now + STRANGER.refill;
+        // Even the correct password is now throttled from that address.
+        let correct = |address, now| login(&authenticator, address, "ops", "pa:ss", now);
+        assert_eq!(correct("10.0.0.2", now), Err(ErrorCode::TooManyAttempts));
+        // Other addresses are unaffected.
+        correct("10.0.0.3", now).unwrap();
+        // After the refill interval, one more attempt is allowed.
+        let later = now + NEW_ADDRESS_LIMIT.refill;
         assert_eq!(guess(later), Err(ErrorCode::Unauthenticated));
-        assert_eq!(right("10.0.0.2", later), Err(ErrorCode::TooManyAttempts));
-        right("10.0.0.2", later + STRANGER.refill).unwrap();
+        assert_eq!(correct("10.0.0.2", later), Err(ErrorCode::TooManyAttempts));
+        correct("10.0.0.2", later + NEW_ADDRESS_LIMIT.refill).unwrap();
     }
 
     #[test]
-    fn who_has_logged_in_from_an_address_is_not_locked_out_by_a_few_failures_there() {
+    fn known_address_tolerates_more_failures() {
         let users = [user("ops", &["ALL"]), user("app", &["ALL"])];
-        let gate = Gatekeeper::new(Users::new(users).unwrap());
+        let authenticator = Authenticator::new(Users::new(users).unwrap());
         let now = Instant::now();
-        // That of a load balancer, say.
-        let login = |user, password, now| login(&gate, "10.0.0.1", user, password, now);
-        let settled = from("10.0.0.1:2");
-        let right = header("ops", "pa:ss");
-        gate.identify_by_grpc(&settled, Some(&right), now).unwrap();
-        for _ in 0..ACQUAINTANCE.failures {
+        // All logins come from one address, such as that of a load balancer.
+        let login = |user, password, now| login(&authenticator, "10.0.0.1", user, password, now);
+        let logged_in = connection_from("10.0.0.1:2");
+        let correct = header("ops", "pa:ss");
+        authenticator
+            .authenticate_grpc(&logged_in, Some(&correct), now)
+            .unwrap();
+        for _ in 0..KNOWN_ADDRESS_LIMIT.burst {
             login("ops", "pa:ss", now).unwrap();
-            let refused = login("ops", "guess", now);
-            assert_eq!(refused, Err(ErrorCode::Unauthenticated));
+            let rejected = login("ops", "guess", now);
+            assert_eq!(rejected, Err(ErrorCode::Unauthenticated));
         }
-        // Guessing has its limit there, too …
-        let refused = login("ops", "pa:ss", now);
-        assert_eq!(refused, Err(ErrorCode::TooManyAttempts));
-        login("ops", "pa:ss", now + ACQUAINTANCE.refill).unwrap();
-        // … which is no concern of other users, nor of connections that have logged in.
+        // Failed logins are limited from a known address too.
+        let rejected = login("ops", "pa:ss", now);
+        assert_eq!(rejected, Err(ErrorCode::TooManyAttempts));
+        login("ops", "pa:ss", now + KNOWN_ADDRESS_LIMIT.refill).unwrap();
+        // The limit affects neither other users nor connections that have already logged in.
         login("app", "pa:ss", now).unwrap();
-        gate.identify_by_grpc(&settled, Some(&right), now).unwrap();
+        authenticator
+            .authenticate_grpc(&logged_in, Some(&correct), now)
+            .unwrap();
     }
 
     #[test]
-    fn strangers_at_an_address_are_slowed_down_whatever_names_they_try() {
+    fn address_is_throttled_across_user_names() {
         let users = [user("ops", &["ALL"]), user("app", &["ALL"])];
-        let gate = Gatekeeper::new(Users::new(users).unwrap());
+        let authenticator = Authenticator::new(Users::new(users).unwrap());
         let now = Instant::now();
-        login(&gate, "[2001:db8::1]", "ops", "pa:ss", now).unwrap();
-        for n in 0..ADDRESS.failures {
+        login(&authenticator, "[2001:db8::1]", "ops", "pa:ss", now).unwrap();
+        for n in 0..PER_ADDRESS_LIMIT.burst {
             let address = format!("[2001:db8::{n}]");
-            let refused = login(&gate, &address, &format!("user{n}"), "guess", now);
-            assert_eq!(refused, Err(ErrorCode::Unauthenticated));
+            let rejected = login(&authenticator, &address, &format!("user{n}"), "guess", now);
+            assert_eq!(rejected, Err(ErrorCode::Unauthenticated));
         }
-        let right = |user| login(&gate, "[2001:db8::ffff]", user, "pa:ss", now);
-        assert_eq!(right("app"), Err(ErrorCode::TooManyAttempts));
-        right("ops").unwrap();
+        let correct = |user| login(&authenticator, "[2001:db8::ffff]", user, "pa:ss", now);
+        assert_eq!(correct("app"), Err(ErrorCode::TooManyAttempts));
+        correct("ops").unwrap();
     }
 
     #[test]
-    fn what_is_remembered_of_logins_is_bounded() {
-        let gate = Gatekeeper::new(Users::new([user("ops", &["ALL"])]).unwrap());
+    fn login_state_is_limited() {
+        let authenticator = Authenticator::new(Users::new([user("ops", &["ALL"])]).unwrap());
         let now = Instant::now();
-        for n in 0..2 * MAX_REMEMBERED {
+        for n in 0..2 * MAX_FAILURE_ENTRIES {
             let address = format!("10.{}.{}.1", n / 256, n % 256);
-            let refused = login(&gate, &address, "ops", "guess", now);
-            assert_eq!(refused, Err(ErrorCode::Unauthenticated));
+            let rejected = login(&authenticator, &address, "ops", "guess", now);
+            assert_eq!(rejected, Err(ErrorCode::Unauthenticated));
         }
-        for n in 0..2 * MAX_KNOWN {
+        for n in 0..2 * MAX_KNOWN_LOGINS {
             let address = format!("11.{}.{}.1", n / 256, n % 256);
-            login(&gate, &address, "ops", "pa:ss", now).unwrap();
+            login(&authenticator, &address, "ops", "pa:ss", now).unwrap();
         }
-        let logins = gate.logins.lock().unwrap();
-        assert_eq!(logins.failures.len(), MAX_REMEMBERED);
-        assert_eq!(logins.order.len(), MAX_REMEMBERED);
-        assert_eq!(logins.known.len(), MAX_KNOWN);
+        let logins = authenticator.logins.lock().unwrap();
+        assert_eq!(logins.failures.len(), MAX_FAILURE_ENTRIES);
+        assert_eq!(logins.order.len(), MAX_FAILURE_ENTRIES);
+        assert_eq!(logins.known.len(), MAX_KNOWN_LOGINS);
     }
 
     #[test]
-    fn headers_of_nonsense_are_refused() {
-        let gate = Gatekeeper::new(Users::new([user("ops", &["ALL"])]).unwrap());
+    fn malformed_headers_are_rejected() {
+        let authenticator = Authenticator::new(Users::new([user("ops", &["ALL"])]).unwrap());
         let long = format!("Basic {}", "A".repeat(100_000));
         for header in [
             &b""[..],
@@ -883,12 +929,16 @@ mod tests {
             b"\xff\xfe",
             long.as_bytes(),
         ] {
-            let refused = gate.identify_by_grpc(&from("10.0.0.1:1"), Some(header), Instant::now());
-            assert_eq!(refused.unwrap_err().code, ErrorCode::Unauthenticated);
+            let rejected = authenticator.authenticate_grpc(
+                &connection_from("10.0.0.1:1"),
+                Some(header),
+                Instant::now(),
+            );
+            assert_eq!(rejected.unwrap_err().code, ErrorCode::Unauthenticated);
         }
-        let refused = gate
-            .identify_by_grpc(&from("10.0.0.1:1"), None, Instant::now())
+        let rejected = authenticator
+            .authenticate_grpc(&connection_from("10.0.0.1:1"), None, Instant::now())
             .unwrap_err();
-        assert!(refused.remedy.is_some());
+        assert!(rejected.remedy.is_some());
     }
 }

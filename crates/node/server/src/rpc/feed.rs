@@ -1,6 +1,8 @@
-//! What streams of both edges are made of: the node is asked for the next batch only when the
-//! client has taken the last one, so a slow client holds one batch and no more. A feed ends when
-//! the client goes, when this instance ceases to serve, or when it stops.
+//! The update streams of both the gRPC and the HTTP server.
+//!
+//! A feed fetches the next batch only after the client has consumed the previous one
+//! (backpressure), so a slow client holds at most one batch. A feed closes when the client
+//! disconnects or when this instance stops serving.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,68 +15,69 @@ use quorate_runtime::Shutdown;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::access::Caller;
-use super::desk::{self, Desk, MAX_WAIT};
+use super::dispatcher::{self, MAX_WAIT, RpcDispatcher};
 
-/// Updates of the vault from a cursor on.
+/// A stream of vault updates that follow a cursor.
 pub(super) struct VaultFeed {
-    desk: Arc<Desk>,
+    dispatcher: Arc<RpcDispatcher>,
     shutdown: Shutdown,
     cursor: Cursor,
-    waiting: VecDeque<api::VaultUpdate>,
-    ended: bool,
-    _place: OwnedSemaphorePermit,
+    buffered: VecDeque<api::VaultUpdate>,
+    finished: bool,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl VaultFeed {
-    /// A feed of what comes after a cursor, or after now.
+    /// Opens a feed of the updates after the cursor `after`. If `after` is `None`, the feed starts
+    /// with the next update.
     pub(super) async fn open(
-        desk: &Arc<Desk>,
+        dispatcher: &Arc<RpcDispatcher>,
         caller: &Caller,
         after: Option<Cursor>,
         shutdown: Shutdown,
     ) -> Result<Self, RpcError> {
-        let (cursor, place) = desk.begin_vault_track(caller, after).await?;
+        let (cursor, permit) = dispatcher.open_vault_stream(caller, after).await?;
         Ok(Self {
-            desk: desk.clone(),
+            dispatcher: dispatcher.clone(),
             shutdown,
             cursor,
-            waiting: VecDeque::new(),
-            ended: false,
-            _place: place,
+            buffered: VecDeque::new(),
+            finished: false,
+            _permit: permit,
         })
     }
 
-    /// Where the feed stands.
+    /// Returns the feed's current cursor.
     pub(super) fn position(&self) -> Cursor {
         self.cursor
     }
 
     async fn next(&mut self) -> Option<Result<api::VaultUpdate, RpcError>> {
         loop {
-            if let Some(update) = self.waiting.pop_front() {
+            if let Some(update) = self.buffered.pop_front() {
                 return Some(Ok(update));
             }
-            if self.ended {
+            if self.finished {
                 return None;
             }
-            let more = tokio::select! {
-                more = self.desk.more_updates(self.cursor) => more,
-                () = self.shutdown.requested() => Err(desk::stopping()),
+            let result = tokio::select! {
+                result = self.dispatcher.next_vault_updates(self.cursor) => result,
+                () = self.shutdown.requested() => Err(dispatcher::stopping_error()),
             };
-            match more {
+            match result {
                 Ok(batch) => {
                     self.cursor = batch.cursor;
-                    self.waiting.extend(batch.updates);
+                    self.buffered.extend(batch.updates);
                 }
                 Err(error) => {
-                    self.ended = true;
+                    self.finished = true;
                     return Some(Err(error));
                 }
             }
         }
     }
 
-    /// The updates; an error is the last item.
+    /// Converts the feed into a stream. An error is always the last item.
     pub(super) fn into_stream(self) -> impl Stream<Item = Result<api::VaultUpdate, RpcError>> {
         stream::unfold(self, |mut feed| async move {
             let next = feed.next().await?;
@@ -83,48 +86,52 @@ impl VaultFeed {
     }
 }
 
-/// Flows that are new or changed.
+/// A stream of new and changed flows.
 pub(super) struct FlowFeed {
-    desk: Arc<Desk>,
+    dispatcher: Arc<RpcDispatcher>,
     shutdown: Shutdown,
     cursor: u64,
-    ended: bool,
-    _place: OwnedSemaphorePermit,
+    finished: bool,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl FlowFeed {
-    /// A feed of what comes after a cursor; 0 begins with all flows.
+    /// Opens a feed of the flow changes after the cursor `after`. With cursor 0, the feed starts
+    /// with all unfinished flows.
     pub(super) async fn open(
-        desk: &Arc<Desk>,
+        dispatcher: &Arc<RpcDispatcher>,
         caller: &Caller,
         after: u64,
         shutdown: Shutdown,
     ) -> Result<Self, RpcError> {
         Ok(Self {
-            desk: desk.clone(),
+            dispatcher: dispatcher.clone(),
             shutdown,
             cursor: after,
-            ended: false,
-            _place: desk.begin_watch(caller, Method::StateMachinesFeed).await?,
+            finished: false,
+            _permit: dispatcher
+                .open_watch_stream(caller, Method::StateMachinesFeed)
+                .await?,
         })
     }
 
     async fn next(&mut self) -> Option<Result<api::FlowUpdates, RpcError>> {
-        while !self.ended {
-            let more = tokio::select! {
-                more = self.desk.more_flows(self.cursor, MAX_WAIT) => more,
-                () = self.shutdown.requested() => Err(desk::stopping()),
+        while !self.finished {
+            let result = tokio::select! {
+                result = self.dispatcher.next_flow_updates(self.cursor, MAX_WAIT) => result,
+                () = self.shutdown.requested() => Err(dispatcher::stopping_error()),
             };
-            match more {
+            match result {
                 Ok(updates) => {
                     self.cursor = updates.cursor;
-                    // That none is left is news, too.
+                    // Send a full snapshot even if it is empty, so that the client learns that no
+                    // flows remain.
                     if updates.all || !updates.flows.is_empty() {
                         return Some(Ok(updates));
                     }
                 }
                 Err(error) => {
-                    self.ended = true;
+                    self.finished = true;
                     return Some(Err(error));
                 }
             }
@@ -132,7 +139,7 @@ impl FlowFeed {
         None
     }
 
-    /// The updates; an error is the last item.
+    /// Converts the feed into a stream. An error is always the last item.
     pub(super) fn into_stream(self) -> impl Stream<Item = Result<api::FlowUpdates, RpcError>> {
         stream::unfold(self, |mut feed| async move {
             let next = feed.next().await?;
@@ -141,37 +148,39 @@ impl FlowFeed {
     }
 }
 
-/// The network map whenever it is another one.
+/// A stream that yields the network map whenever it changes.
 pub(super) struct NetworkMapFeed {
-    desk: Arc<Desk>,
+    dispatcher: Arc<RpcDispatcher>,
     shutdown: Shutdown,
     known: Option<SecureHash>,
-    ended: bool,
-    _place: OwnedSemaphorePermit,
+    finished: bool,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl NetworkMapFeed {
-    /// A feed that begins with the present map, unless that is the known one.
+    /// Opens a feed that starts with the current network map, unless its hash equals `known`.
     pub(super) async fn open(
-        desk: &Arc<Desk>,
+        dispatcher: &Arc<RpcDispatcher>,
         caller: &Caller,
         known: Option<SecureHash>,
         shutdown: Shutdown,
     ) -> Result<Self, RpcError> {
         Ok(Self {
-            desk: desk.clone(),
+            dispatcher: dispatcher.clone(),
             shutdown,
             known,
-            ended: false,
-            _place: desk.begin_watch(caller, Method::NetworkMapFeed).await?,
+            finished: false,
+            _permit: dispatcher
+                .open_watch_stream(caller, Method::NetworkMapFeed)
+                .await?,
         })
     }
 
     async fn next(&mut self) -> Option<Result<api::NetworkMap, RpcError>> {
-        while !self.ended {
+        while !self.finished {
             let next = tokio::select! {
-                next = self.desk.next_network_map(self.known, MAX_WAIT) => next,
-                () = self.shutdown.requested() => Err(desk::stopping()),
+                next = self.dispatcher.next_network_map(self.known, MAX_WAIT) => next,
+                () = self.shutdown.requested() => Err(dispatcher::stopping_error()),
             };
             match next {
                 Ok(map) if Some(map.hash) == self.known => {}
@@ -180,7 +189,7 @@ impl NetworkMapFeed {
                     return Some(Ok(map));
                 }
                 Err(error) => {
-                    self.ended = true;
+                    self.finished = true;
                     return Some(Err(error));
                 }
             }
@@ -188,7 +197,7 @@ impl NetworkMapFeed {
         None
     }
 
-    /// The maps; an error is the last item.
+    /// Converts the feed into a stream. An error is always the last item.
     pub(super) fn into_stream(self) -> impl Stream<Item = Result<api::NetworkMap, RpcError>> {
         stream::unfold(self, |mut feed| async move {
             let next = feed.next().await?;

@@ -1,4 +1,4 @@
-//! The gRPC edge: translates between messages and the desk.
+//! The gRPC transport, which translates between protobuf messages and the RPC dispatcher.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -23,56 +23,60 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::GRPC_INTERFACE;
 use super::access::{self, Caller};
-use super::desk::{self, Desk};
+use super::dispatcher::{self, RpcDispatcher};
 use super::feed::{FlowFeed, NetworkMapFeed, VaultFeed};
-use super::listen::{BindError, ListenOptions, Port};
+use super::listen::{BindError, ListenOptions, Listener};
 
-/// How often a silent client is pinged, and how long it may take to answer.
+/// The keep-alive ping interval for idle clients, and the timeout for their response.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(20));
-/// Calls under way on one connection; further ones wait at the client.
+/// The maximum number of concurrent calls on one connection. The client queues any further calls.
 const MAX_STREAMS: u32 = 4096;
-/// After how many bytes of a list the next message begins.
+/// The size in bytes at which a list response is split into another message.
 const PART_BYTES: usize = 1024 * 1024;
-/// Largest flow that is told with its result to whoever watches flows: he hears of many at once, and has to hold them all.
+/// The largest flow status, in bytes, that is sent to watchers with its result. A watcher receives
+/// many flows at once and must hold them all in memory.
 const MAX_FLOW_BYTES: usize = 1024 * 1024;
-/// HTTP/2 windows: what a client may send ahead.
+/// The HTTP/2 flow control window: the number of bytes that a client may send before the server has
+/// read them.
 const WINDOW_BYTES: u32 = 1024 * 1024;
 
-/// The gRPC port, open but not yet served.
+/// A gRPC server whose port is bound but not yet served.
 pub struct RpcServer {
-    port: Port,
+    port: Listener,
 }
 
 impl RpcServer {
-    /// Opens the port.
+    /// Binds the gRPC port.
     pub async fn bind(options: &ListenOptions) -> Result<Self, BindError> {
-        let port = Port::open("RPC server", options, &[b"h2"]).await?;
+        let port = Listener::open("RPC server", options, &[b"h2"]).await?;
         Ok(Self { port })
     }
 
-    /// The address that was opened, with the real port.
+    /// Returns the bound address, including the actual port.
     pub fn address(&self) -> SocketAddr {
         self.port.address()
     }
 
-    /// Serves until the owner stops. Calls under way then are finished; streams and long polls
-    /// are ended with `NOT_READY`, so that their clients go elsewhere.
-    pub fn serve(self, tasks: &Tasks, desk: Arc<Desk>) {
+    /// Serves clients until `tasks` is stopped.
+    ///
+    /// Calls in progress are then completed. Streams and long polls are closed with `NOT_READY`, so
+    /// that their clients fail over to another address.
+    pub fn serve(self, tasks: &Tasks, dispatcher: Arc<RpcDispatcher>) {
         let owner = tasks.child("rpc");
-        let admission = middleware::from_fn_with_state(Arc::clone(&desk), admit);
-        let edge = Edge {
-            desk,
+        let auth_layer = middleware::from_fn_with_state(Arc::clone(&dispatcher), auth_middleware);
+        let grpc_service = GrpcService {
+            dispatcher,
             shutdown: owner.shutdown().clone(),
         };
-        let service = NodeRpcServer::new(edge)
+        let service = NodeRpcServer::new(grpc_service)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let router = Routes::new(service).into_axum_router().layer(admission);
-        let (interval, patience) = KEEP_ALIVE;
+        let router = Routes::new(service).into_axum_router().layer(auth_layer);
+        let (interval, keep_alive_timeout) = KEEP_ALIVE;
         let mut http = http2::Builder::new(TokioExecutor::new());
         http.timer(TokioTimer::new())
             .keep_alive_interval(interval)
-            .keep_alive_timeout(patience)
+            .keep_alive_timeout(keep_alive_timeout)
             .max_concurrent_streams(MAX_STREAMS)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES);
@@ -83,10 +87,11 @@ impl RpcServer {
     }
 }
 
-/// An update that a message can carry. The readable fields repeat what the states' bytes say, so
-/// they are what is left out where there is too much of both: a stream must not stop at a large
-/// transaction for ever.
-fn fitted(mut update: proto::VaultUpdate) -> proto::VaultUpdate {
+/// Drops the JSON form of the states if a vault update exceeds the message size limit.
+///
+/// The JSON only repeats the states' bytes, and a large transaction must not block the stream
+/// forever.
+fn fit_to_message(mut update: proto::VaultUpdate) -> proto::VaultUpdate {
     if prost::Message::encoded_len(&update) > MAX_MESSAGE_BYTES {
         let states = update.produced.iter_mut().chain(&mut update.consumed);
         states.for_each(|state| state.content_json = None);
@@ -94,9 +99,12 @@ fn fitted(mut update: proto::VaultUpdate) -> proto::VaultUpdate {
     update
 }
 
-/// A flow for whoever watches flows. Applications end theirs with results and errors of any size, which must neither stop
-/// him nor fill his memory.
-fn in_short(flow: api::FlowStatus) -> proto::FlowStatus {
+/// Converts a flow status for watchers, dropping the result and truncating the error if the status
+/// is too large.
+///
+/// Results and errors can have any size, and must neither break a watcher's stream nor exhaust its
+/// memory.
+fn abbreviate(flow: api::FlowStatus) -> proto::FlowStatus {
     let mut flow = proto::FlowStatus::from(flow);
     if prost::Message::encoded_len(&flow) > MAX_FLOW_BYTES {
         flow.result_json = None;
@@ -107,8 +115,9 @@ fn in_short(flow: api::FlowStatus) -> proto::FlowStatus {
     flow
 }
 
-/// A list for as many messages as it takes, one at least: all flows that a node has can be more than one message carries.
-fn in_parts<T, M: prost::Message + From<T>>(items: Vec<T>) -> Vec<Vec<M>> {
+/// Splits a list into one or more parts of about [`PART_BYTES`] each. The list of all flows, for
+/// example, may not fit into one message.
+fn split_into_parts<T, M: prost::Message + From<T>>(items: Vec<T>) -> Vec<Vec<M>> {
     let mut parts = vec![Vec::new()];
     let mut bytes = 0;
     for item in items.into_iter().map(M::from) {
@@ -126,20 +135,21 @@ fn in_parts<T, M: prost::Message + From<T>>(items: Vec<T>) -> Vec<Vec<M>> {
 }
 
 #[derive(Clone)]
-struct Edge {
-    desk: Arc<Desk>,
+struct GrpcService {
+    dispatcher: Arc<RpcDispatcher>,
     shutdown: Shutdown,
 }
 
 type Reply<T> = Result<Response<T>, Status>;
-type Out<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// A message of a client that has a field that cannot be.
-fn invalid(error: WireError) -> Status {
+/// Converts the error for an invalid request field into a gRPC status.
+fn invalid_argument(error: WireError) -> Status {
     RpcError::invalid(error.to_string()).to_status()
 }
 
-/// An answer as a message, or a refusal that tells more than the transport's own.
+/// Wraps a message in a response. An oversized message yields an error that is more helpful than
+/// the transport's own.
 fn reply<M: prost::Message>(message: M) -> Reply<M> {
     let bytes = message.encoded_len();
     if bytes <= MAX_MESSAGE_BYTES {
@@ -147,48 +157,50 @@ fn reply<M: prost::Message>(message: M) -> Reply<M> {
     }
     Err(RpcError::new(
         ErrorCode::TooLarge,
-        format!("the answer has {bytes} bytes; at most {MAX_MESSAGE_BYTES} are sent"),
+        format!("the response has {bytes} bytes, which exceeds the limit of {MAX_MESSAGE_BYTES}"),
     )
-    .with_remedy("ask for a smaller page, or for less at once")
+    .with_remedy("request a smaller page, or less data per call")
     .to_status())
 }
 
-fn answer<T, M: prost::Message + From<T>>(outcome: Result<T, RpcError>) -> Reply<M> {
+fn respond<T, M: prost::Message + From<T>>(outcome: Result<T, RpcError>) -> Reply<M> {
     match outcome {
         Ok(value) => reply(M::from(value)),
         Err(error) => Err(error.to_status()),
     }
 }
 
-/// An answer that is a list, in as many messages as it takes.
-fn answer_in_parts<T, P, M>(
+/// Returns a list as a stream of as many messages as it needs.
+fn respond_in_parts<T, P, M>(
     outcome: Result<Vec<T>, RpcError>,
     list: impl Fn(Vec<P>) -> M + Send + 'static,
-) -> Reply<Out<M>>
+) -> Reply<ResponseStream<M>>
 where
     P: prost::Message + From<T> + 'static,
     M: 'static,
 {
     let items = outcome.map_err(|error| error.to_status())?;
-    let messages = in_parts(items).into_iter().map(move |part| Ok(list(part)));
+    let messages = split_into_parts(items)
+        .into_iter()
+        .map(move |part| Ok(list(part)));
     Ok(Response::new(Box::pin(stream::iter(messages))))
 }
 
-fn yes_or_no(outcome: Result<bool, RpcError>) -> Reply<proto::BoolReply> {
+fn respond_bool(outcome: Result<bool, RpcError>) -> Reply<proto::BoolReply> {
     match outcome {
         Ok(value) => reply(proto::BoolReply { value }),
         Err(error) => Err(error.to_status()),
     }
 }
 
-/// Finds out who calls before anything is read of what he sends: strangers could have thousands of
-/// large messages put together here.
-async fn admit(
-    State(desk): State<Arc<Desk>>,
+/// Authenticates a call before its body is read. Otherwise, unauthenticated clients could make the
+/// server buffer thousands of large messages.
+async fn auth_middleware(
+    State(dispatcher): State<Arc<RpcDispatcher>>,
     mut request: extract::Request,
     next: Next,
 ) -> axum::response::Response {
-    let caller = identify(&desk, &request);
+    let caller = authenticate(&dispatcher, &request);
     match caller {
         Ok(caller) => {
             request.extensions_mut().insert(caller);
@@ -198,14 +210,17 @@ async fn admit(
     }
 }
 
-fn identify(desk: &Desk, request: &extract::Request) -> Result<Caller, RpcError> {
+fn authenticate(
+    dispatcher: &RpcDispatcher,
+    request: &extract::Request,
+) -> Result<Caller, RpcError> {
     let connection = request
         .extensions()
         .get::<access::Connection>()
-        .ok_or_else(|| RpcError::internal("the connection has no address"))?;
+        .ok_or_else(|| RpcError::internal("the request has no connection information"))?;
     let authorization = request.headers().get("authorization");
     let traceparent = request.headers().get("traceparent");
-    desk.identify(
+    dispatcher.authenticate(
         connection,
         authorization.map(|value| value.as_bytes()),
         GRPC_INTERFACE,
@@ -214,31 +229,31 @@ fn identify(desk: &Desk, request: &extract::Request) -> Result<Caller, RpcError>
     )
 }
 
-/// Whom [`admit`] has found.
+/// Returns the caller that [`auth_middleware`] has authenticated.
 fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
-    caller.ok_or_else(|| RpcError::internal("nobody has asked who calls").to_status())
+    caller.ok_or_else(|| RpcError::internal("the request bypassed authentication").to_status())
 }
 
 #[tonic::async_trait]
-impl NodeRpc for Edge {
+impl NodeRpc for GrpcService {
     async fn hello(&self, request: Request<proto::HelloRequest>) -> Reply<proto::HelloReply> {
         let caller = caller(&request)?;
-        self.desk
+        self.dispatcher
             .hello(&caller)
             .map_err(|error| error.to_status())?;
-        let theirs = request.get_ref().api_version;
-        if theirs == 0 || theirs > API_VERSION {
+        let client_version = request.get_ref().api_version;
+        if client_version == 0 || client_version > API_VERSION {
             tracing::debug!(
-                theirs,
+                client_version,
                 ours = API_VERSION,
-                "a client speaks another version of the API"
+                "a client uses a different API version"
             );
         }
         reply(proto::HelloReply {
             api_version: API_VERSION,
-            release: self.desk.release().to_owned(),
-            legal_name: self.desk.legal_name().to_string(),
+            release: self.dispatcher.release().to_owned(),
+            legal_name: self.dispatcher.legal_name().to_string(),
         })
     }
 
@@ -247,8 +262,8 @@ impl NodeRpc for Edge {
         request: Request<proto::StartFlowRequest>,
     ) -> Reply<proto::FlowHandle> {
         let caller = caller(&request)?;
-        let start = api::StartFlow::try_from(request.into_inner()).map_err(invalid)?;
-        answer(self.desk.start_flow(&caller, start).await)
+        let start = api::StartFlow::try_from(request.into_inner()).map_err(invalid_argument)?;
+        respond(self.dispatcher.start_flow(&caller, start).await)
     }
 
     async fn flow_status(
@@ -257,15 +272,15 @@ impl NodeRpc for Edge {
     ) -> Reply<proto::FlowStatus> {
         let caller = caller(&request)?;
         let request = request.into_inner();
-        let key = api::FlowKey::try_from(request.key).map_err(invalid)?;
+        let key = api::FlowKey::try_from(request.key).map_err(invalid_argument)?;
         let wait = Duration::from_millis(request.wait_millis);
         let outcome = tokio::select! {
-            outcome = self.desk.flow_status(&caller, key, wait) => outcome,
-            () = self.shutdown.requested(), if !wait.is_zero() => Err(desk::stopping()),
+            outcome = self.dispatcher.flow_status(&caller, key, wait) => outcome,
+            () = self.shutdown.requested(), if !wait.is_zero() => Err(dispatcher::stopping_error()),
         };
         match outcome {
-            Ok(flow) if request.in_short => reply(in_short(flow)),
-            outcome => answer(outcome),
+            Ok(flow) if request.in_short => reply(abbreviate(flow)),
+            outcome => respond(outcome),
         }
     }
 
@@ -275,9 +290,11 @@ impl NodeRpc for Edge {
     ) -> Reply<proto::BoolReply> {
         let caller = caller(&request)?;
         let request = request.into_inner();
-        let id = wire::client_id(request.client_id).map_err(invalid)?;
-        let removed = self.desk.remove_client_id(&caller, id, request.as_admin);
-        yes_or_no(removed.await)
+        let id = wire::client_id(request.client_id).map_err(invalid_argument)?;
+        let removed = self
+            .dispatcher
+            .remove_client_id(&caller, id, request.as_admin);
+        respond_bool(removed.await)
     }
 
     async fn finished_flows_with_client_ids(
@@ -287,23 +304,23 @@ impl NodeRpc for Edge {
         let caller = caller(&request)?;
         let request = request.into_inner();
         let after = request.after.map(wire::client_id).transpose();
-        let after = after.map_err(invalid)?;
-        let finished = self
-            .desk
-            .finished_flows_with_client_ids(&caller, after, request.as_admin);
-        answer(finished.await)
+        let after = after.map_err(invalid_argument)?;
+        let finished =
+            self.dispatcher
+                .finished_flows_with_client_ids(&caller, after, request.as_admin);
+        respond(finished.await)
     }
 
-    type ListFlowsStream = Out<proto::FlowList>;
+    type ListFlowsStream = ResponseStream<proto::FlowList>;
 
     async fn list_flows(&self, request: Request<proto::Empty>) -> Reply<Self::ListFlowsStream> {
         let caller = caller(&request)?;
-        answer_in_parts(self.desk.flows(&caller).await, |flows| proto::FlowList {
-            flows,
+        respond_in_parts(self.dispatcher.flows(&caller).await, |flows| {
+            proto::FlowList { flows }
         })
     }
 
-    type WatchFlowsStream = Out<proto::FlowUpdates>;
+    type WatchFlowsStream = ResponseStream<proto::FlowUpdates>;
 
     async fn watch_flows(
         &self,
@@ -311,21 +328,21 @@ impl NodeRpc for Edge {
     ) -> Reply<Self::WatchFlowsStream> {
         let caller = caller(&request)?;
         let after = request.get_ref().cursor;
-        let feed = FlowFeed::open(&self.desk, &caller, after, self.shutdown.clone());
+        let feed = FlowFeed::open(&self.dispatcher, &caller, after, self.shutdown.clone());
         let feed = feed.await.map_err(|error| error.to_status())?;
         let updates = feed.into_stream().flat_map(|update| {
             let messages: Vec<Result<_, Status>> = match update {
                 Ok(api::FlowUpdates { cursor, all, flows }) => {
-                    let flows: Vec<_> = flows.into_iter().map(in_short).collect();
-                    let parts = in_parts(flows);
-                    let mut left = parts.len();
+                    let flows: Vec<_> = flows.into_iter().map(abbreviate).collect();
+                    let parts = split_into_parts(flows);
+                    let mut remaining = parts.len();
                     let messages = parts.into_iter().map(|flows| {
-                        left -= 1;
+                        remaining -= 1;
                         Ok(proto::FlowUpdates {
                             cursor,
                             flows,
                             all,
-                            more: left > 0,
+                            more: remaining > 0,
                         })
                     });
                     messages.collect()
@@ -339,20 +356,23 @@ impl NodeRpc for Edge {
 
     async fn kill_flow(&self, request: Request<proto::FlowIdRequest>) -> Reply<proto::BoolReply> {
         let caller = caller(&request)?;
-        let flow = wire::parsed("flow_id", &request.get_ref().flow_id).map_err(invalid)?;
-        yes_or_no(self.desk.kill_flow(&caller, flow).await)
+        let flow =
+            wire::parse_field("flow_id", &request.get_ref().flow_id).map_err(invalid_argument)?;
+        respond_bool(self.dispatcher.kill_flow(&caller, flow).await)
     }
 
     async fn pause_flow(&self, request: Request<proto::FlowIdRequest>) -> Reply<proto::BoolReply> {
         let caller = caller(&request)?;
-        let flow = wire::parsed("flow_id", &request.get_ref().flow_id).map_err(invalid)?;
-        yes_or_no(self.desk.pause_flow(&caller, flow).await)
+        let flow =
+            wire::parse_field("flow_id", &request.get_ref().flow_id).map_err(invalid_argument)?;
+        respond_bool(self.dispatcher.pause_flow(&caller, flow).await)
     }
 
     async fn retry_flow(&self, request: Request<proto::FlowIdRequest>) -> Reply<proto::BoolReply> {
         let caller = caller(&request)?;
-        let flow = wire::parsed("flow_id", &request.get_ref().flow_id).map_err(invalid)?;
-        yes_or_no(self.desk.retry_flow(&caller, flow).await)
+        let flow =
+            wire::parse_field("flow_id", &request.get_ref().flow_id).map_err(invalid_argument)?;
+        respond_bool(self.dispatcher.retry_flow(&caller, flow).await)
     }
 
     async fn control_flows(
@@ -360,32 +380,34 @@ impl NodeRpc for Edge {
         request: Request<proto::ControlFlowsRequest>,
     ) -> Reply<proto::CountReply> {
         let caller = caller(&request)?;
-        let action = api::FlowControl::try_from(request.get_ref().action()).map_err(invalid)?;
-        match self.desk.control_flows(&caller, action).await {
+        let action =
+            api::FlowControl::try_from(request.get_ref().action()).map_err(invalid_argument)?;
+        match self.dispatcher.control_flows(&caller, action).await {
             Ok(count) => reply(proto::CountReply { count }),
             Err(error) => Err(error.to_status()),
         }
     }
 
-    type HospitalStream = Out<proto::HospitalList>;
+    type HospitalStream = ResponseStream<proto::HospitalList>;
 
     async fn hospital(&self, request: Request<proto::Empty>) -> Reply<Self::HospitalStream> {
         let caller = caller(&request)?;
-        answer_in_parts(self.desk.hospital(&caller).await, |records| {
+        respond_in_parts(self.dispatcher.hospital(&caller).await, |records| {
             proto::HospitalList { records }
         })
     }
 
-    type DumpCheckpointsStream = Out<proto::Checkpoints>;
+    type DumpCheckpointsStream = ResponseStream<proto::Checkpoints>;
 
     async fn dump_checkpoints(
         &self,
         request: Request<proto::Empty>,
     ) -> Reply<Self::DumpCheckpointsStream> {
         let caller = caller(&request)?;
-        answer_in_parts(self.desk.dump_checkpoints(&caller).await, |checkpoints| {
-            proto::Checkpoints { checkpoints }
-        })
+        respond_in_parts(
+            self.dispatcher.dump_checkpoints(&caller).await,
+            |checkpoints| proto::Checkpoints { checkpoints },
+        )
     }
 
     async fn registered_flows(
@@ -393,7 +415,7 @@ impl NodeRpc for Edge {
         request: Request<proto::Empty>,
     ) -> Reply<proto::RegisteredFlowsReply> {
         let caller = caller(&request)?;
-        answer(self.desk.registered_flows(&caller).await)
+        respond(self.dispatcher.registered_flows(&caller).await)
     }
 
     async fn vault_query(
@@ -401,11 +423,12 @@ impl NodeRpc for Edge {
         request: Request<proto::VaultQueryRequest>,
     ) -> Reply<proto::VaultPage> {
         let caller = caller(&request)?;
-        let query = wire::json("query_json", &request.get_ref().query_json).map_err(invalid)?;
-        answer(self.desk.vault_query(&caller, query).await)
+        let query = wire::parse_json("query_json", &request.get_ref().query_json)
+            .map_err(invalid_argument)?;
+        respond(self.dispatcher.vault_query(&caller, query).await)
     }
 
-    type VaultTrackStream = Out<proto::VaultUpdate>;
+    type VaultTrackStream = ResponseStream<proto::VaultUpdate>;
 
     async fn vault_track(
         &self,
@@ -414,7 +437,7 @@ impl NodeRpc for Edge {
         let caller = caller(&request)?;
         let request = request.into_inner();
         let after = (!request.from_now).then_some(Cursor(request.cursor));
-        let feed = VaultFeed::open(&self.desk, &caller, after, self.shutdown.clone()).await;
+        let feed = VaultFeed::open(&self.dispatcher, &caller, after, self.shutdown.clone()).await;
         let feed = feed.map_err(|error| error.to_status())?;
         let position = proto::VaultUpdate {
             cursor: feed.position().0,
@@ -422,7 +445,7 @@ impl NodeRpc for Edge {
             ..Default::default()
         };
         let updates = feed.into_stream().map(|update| match update {
-            Ok(update) => Ok(fitted(proto::VaultUpdate::from(update))),
+            Ok(update) => Ok(fit_to_message(proto::VaultUpdate::from(update))),
             Err(error) => Err(error.to_status()),
         });
         let updates = stream::iter([Ok(position)]).chain(updates);
@@ -434,8 +457,8 @@ impl NodeRpc for Edge {
         request: Request<proto::TransactionRequest>,
     ) -> Reply<proto::TransactionReply> {
         let caller = caller(&request)?;
-        let id = wire::parsed("tx", &request.get_ref().tx).map_err(invalid)?;
-        answer(self.desk.transaction(&caller, id).await)
+        let id = wire::parse_field("tx", &request.get_ref().tx).map_err(invalid_argument)?;
+        respond(self.dispatcher.transaction(&caller, id).await)
     }
 
     async fn upload_attachment(
@@ -443,18 +466,18 @@ impl NodeRpc for Edge {
         request: Request<Streaming<proto::AttachmentChunk>>,
     ) -> Reply<proto::AttachmentIdReply> {
         let caller = caller(&request)?;
-        self.desk
+        self.dispatcher
             .admit_upload(&caller)
             .await
             .map_err(|error| error.to_status())?;
         let mut chunks = request.into_inner();
         let mut bytes = Vec::new();
         while let Some(chunk) = chunks.message().await? {
-            desk::attachment_size(bytes.len() + chunk.data.len().max(1))
+            dispatcher::check_attachment_size(bytes.len() + chunk.data.len().max(1))
                 .map_err(|error| error.to_status())?;
             bytes.extend_from_slice(&chunk.data);
         }
-        match self.desk.upload_attachment(&caller, bytes).await {
+        match self.dispatcher.upload_attachment(&caller, bytes).await {
             Ok(id) => reply(proto::AttachmentIdReply { id: id.to_string() }),
             Err(error) => Err(error.to_status()),
         }
@@ -465,8 +488,8 @@ impl NodeRpc for Edge {
         request: Request<proto::AttachmentRequest>,
     ) -> Reply<proto::BoolReply> {
         let caller = caller(&request)?;
-        let id = wire::parsed("id", &request.get_ref().id).map_err(invalid)?;
-        yes_or_no(self.desk.attachment_exists(&caller, id).await)
+        let id = wire::parse_field("id", &request.get_ref().id).map_err(invalid_argument)?;
+        respond_bool(self.dispatcher.attachment_exists(&caller, id).await)
     }
 
     async fn query_attachments(
@@ -475,18 +498,18 @@ impl NodeRpc for Edge {
     ) -> Reply<proto::AttachmentList> {
         let caller = caller(&request)?;
         let query = request.into_inner().into();
-        answer(self.desk.query_attachments(&caller, query).await)
+        respond(self.dispatcher.query_attachments(&caller, query).await)
     }
 
-    type OpenAttachmentStream = Out<proto::AttachmentChunk>;
+    type OpenAttachmentStream = ResponseStream<proto::AttachmentChunk>;
 
     async fn open_attachment(
         &self,
         request: Request<proto::AttachmentRequest>,
     ) -> Reply<Self::OpenAttachmentStream> {
         let caller = caller(&request)?;
-        let id = wire::parsed("id", &request.get_ref().id).map_err(invalid)?;
-        let outcome = self.desk.open_attachment(&caller, id).await;
+        let id = wire::parse_field("id", &request.get_ref().id).map_err(invalid_argument)?;
+        let outcome = self.dispatcher.open_attachment(&caller, id).await;
         let bytes = outcome.map_err(|error| error.to_status())?;
         let chunks: Vec<_> = bytes
             .chunks(api::ATTACHMENT_CHUNK_BYTES)
@@ -501,7 +524,7 @@ impl NodeRpc for Edge {
 
     async fn node_info(&self, request: Request<proto::Empty>) -> Reply<proto::NodeInfoReply> {
         let caller = caller(&request)?;
-        answer(self.desk.node_info(&caller).await)
+        respond(self.dispatcher.node_info(&caller).await)
     }
 
     async fn network_map_snapshot(
@@ -509,20 +532,21 @@ impl NodeRpc for Edge {
         request: Request<proto::Empty>,
     ) -> Reply<proto::NetworkMap> {
         let caller = caller(&request)?;
-        answer(self.desk.network_map_snapshot(&caller).await)
+        respond(self.dispatcher.network_map_snapshot(&caller).await)
     }
 
-    type WatchNetworkMapStream = Out<proto::NetworkMap>;
+    type WatchNetworkMapStream = ResponseStream<proto::NetworkMap>;
 
     async fn watch_network_map(
         &self,
         request: Request<proto::Empty>,
     ) -> Reply<Self::WatchNetworkMapStream> {
         let caller = caller(&request)?;
-        let feed = NetworkMapFeed::open(&self.desk, &caller, None, self.shutdown.clone()).await;
+        let feed =
+            NetworkMapFeed::open(&self.dispatcher, &caller, None, self.shutdown.clone()).await;
         let feed = feed.map_err(|error| error.to_status())?;
         let maps = feed.into_stream().map(|map| {
-            let message: Reply<proto::NetworkMap> = answer(map.map(|map| map.nodes));
+            let message: Reply<proto::NetworkMap> = respond(map.map(|map| map.nodes));
             message.map(Response::into_inner)
         });
         Ok(Response::new(Box::pin(maps)))
@@ -530,7 +554,7 @@ impl NodeRpc for Edge {
 
     async fn notary_identities(&self, request: Request<proto::Empty>) -> Reply<proto::PartyList> {
         let caller = caller(&request)?;
-        answer(self.desk.notary_identities(&caller).await)
+        respond(self.dispatcher.notary_identities(&caller).await)
     }
 
     async fn network_parameters(
@@ -538,7 +562,7 @@ impl NodeRpc for Edge {
         request: Request<proto::Empty>,
     ) -> Reply<proto::NetworkParametersReply> {
         let caller = caller(&request)?;
-        answer(self.desk.network_parameters(&caller).await)
+        respond(self.dispatcher.network_parameters(&caller).await)
     }
 
     async fn accept_new_network_parameters(
@@ -546,9 +570,12 @@ impl NodeRpc for Edge {
         request: Request<proto::AcceptParametersRequest>,
     ) -> Reply<proto::Empty> {
         let caller = caller(&request)?;
-        let hash = wire::parsed("parameters_hash", &request.get_ref().parameters_hash);
-        let hash = hash.map_err(invalid)?;
-        let outcome = self.desk.accept_new_network_parameters(&caller, hash).await;
+        let hash = wire::parse_field("parameters_hash", &request.get_ref().parameters_hash);
+        let hash = hash.map_err(invalid_argument)?;
+        let outcome = self
+            .dispatcher
+            .accept_new_network_parameters(&caller, hash)
+            .await;
         outcome.map_err(|error| error.to_status())?;
         reply(proto::Empty {})
     }
@@ -558,10 +585,10 @@ impl NodeRpc for Edge {
         request: Request<proto::PartyFromNameRequest>,
     ) -> Reply<proto::PartyReply> {
         let caller = caller(&request)?;
-        let name = wire::parsed("name", &request.get_ref().name).map_err(invalid)?;
-        match self.desk.party_from_name(&caller, name).await {
+        let name = wire::parse_field("name", &request.get_ref().name).map_err(invalid_argument)?;
+        match self.dispatcher.party_from_name(&caller, name).await {
             Ok(party) => reply(proto::PartyReply {
-                party: party.map(wire::party_out),
+                party: party.map(wire::party_to_proto),
             }),
             Err(error) => Err(error.to_status()),
         }
@@ -569,7 +596,7 @@ impl NodeRpc for Edge {
 
     async fn current_node_time(&self, request: Request<proto::Empty>) -> Reply<proto::TimeReply> {
         let caller = caller(&request)?;
-        match self.desk.current_node_time(&caller).await {
+        match self.dispatcher.current_node_time(&caller).await {
             Ok(now) => reply(proto::TimeReply {
                 micros: now.as_micros(),
             }),
@@ -579,7 +606,7 @@ impl NodeRpc for Edge {
 
     async fn diagnostics(&self, request: Request<proto::Empty>) -> Reply<proto::DiagnosticsReply> {
         let caller = caller(&request)?;
-        answer(self.desk.diagnostics(&caller).await)
+        respond(self.dispatcher.diagnostics(&caller).await)
     }
 
     async fn set_flows_draining_mode(
@@ -588,7 +615,10 @@ impl NodeRpc for Edge {
     ) -> Reply<proto::Empty> {
         let caller = caller(&request)?;
         let enabled = request.get_ref().enabled;
-        let outcome = self.desk.set_flows_draining_mode(&caller, enabled).await;
+        let outcome = self
+            .dispatcher
+            .set_flows_draining_mode(&caller, enabled)
+            .await;
         outcome.map_err(|error| error.to_status())?;
         reply(proto::Empty {})
     }
@@ -598,7 +628,7 @@ impl NodeRpc for Edge {
         request: Request<proto::Empty>,
     ) -> Reply<proto::BoolReply> {
         let caller = caller(&request)?;
-        yes_or_no(self.desk.is_flows_draining_mode(&caller).await)
+        respond_bool(self.dispatcher.is_flows_draining_mode(&caller).await)
     }
 
     async fn graceful_shutdown(
@@ -607,7 +637,7 @@ impl NodeRpc for Edge {
     ) -> Reply<proto::Empty> {
         let caller = caller(&request)?;
         let outcome = self
-            .desk
+            .dispatcher
             .graceful_shutdown(&caller, request.get_ref().drain)
             .await;
         outcome.map_err(|error| error.to_status())?;

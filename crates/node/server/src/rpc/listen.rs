@@ -1,6 +1,8 @@
-//! Connections for both edges: bounded in number, with TLS if configured, and with patience for
-//! neither slow handshakes nor those who do not read what they are sent. Strangers give way to
-//! others. A load balancer's bare TCP probe costs nothing and says nothing in the log.
+//! Accepts connections for the gRPC and HTTP servers, with TLS if configured.
+//!
+//! The number of connections is limited, and unauthenticated connections are evicted to admit new
+//! ones. Slow handshakes and clients that stop reading time out. A load balancer's plain TCP probe
+//! is cheap and causes no warning in the log.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -20,118 +22,128 @@ use tokio_rustls::TlsAcceptor;
 
 use super::access;
 
-/// See [`ListenOptions::max_connections`].
+/// The default for [`ListenOptions::max_connections`].
 const MAX_CONNECTIONS: usize = 1024;
-/// See [`ListenOptions::unread_patience`].
-const UNREAD_PATIENCE: Duration = Duration::from_secs(60);
-/// Time for the TLS handshake.
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
-/// Time for the connection of a stranger to end in an orderly way when we do.
-const FAREWELL_PATIENCE: Duration = Duration::from_secs(2);
-/// The pause after an accept has failed, which means that the process is out of descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The default for [`ListenOptions::unread_timeout`].
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an unauthenticated connection may take to close gracefully when the server stops.
+const UNAUTHENTICATED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay after a failed `accept`, which means that the process has run out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Where to listen, and on what terms.
+/// The address, TLS configuration and connection limits of a server.
 #[derive(Clone)]
 pub struct ListenOptions {
-    /// `host:port`; port 0 takes a free one.
+    /// The address to bind, as `host:port`. Port 0 selects a free port.
     pub address: String,
-    /// The server's certificate, and whom it lets in.
+    /// The TLS configuration, with the server's certificate and client authentication policy.
+    /// `None` disables TLS.
     pub tls: Option<Arc<rustls::ServerConfig>>,
-    /// Connections at once, those in the TLS handshake among them. When one more comes, the one that
-    /// has been there longest without a login is closed.
+    /// The maximum number of open connections, including those in the TLS handshake. At the limit,
+    /// a new connection evicts the oldest unauthenticated one.
     pub max_connections: usize,
-    /// How long a client may leave unread what it is sent, until its connection is closed.
-    pub unread_patience: Duration,
+    /// How long a client may leave sent data unread before its connection is closed.
+    pub unread_timeout: Duration,
 }
 
 impl ListenOptions {
-    /// The terms on which a node listens.
+    /// Creates options with the node's default limits.
     pub fn new(address: impl Into<String>, tls: Option<Arc<rustls::ServerConfig>>) -> Self {
         Self {
             address: address.into(),
             tls,
             max_connections: MAX_CONNECTIONS,
-            unread_patience: UNREAD_PATIENCE,
+            unread_timeout: UNREAD_TIMEOUT,
         }
     }
 }
 
-/// The port cannot be opened.
+/// An error returned when a server cannot bind its port.
 #[derive(Debug, thiserror::Error)]
 #[error("the {endpoint} cannot listen on {address}")]
 pub struct BindError {
-    /// What wanted to listen.
+    /// The name of the server that tried to bind.
     pub endpoint: &'static str,
-    /// Where, as configured.
+    /// The configured listen address.
     pub address: String,
-    /// Why not.
+    /// The underlying I/O error.
     #[source]
     pub source: io::Error,
 }
 
-/// An open port.
-pub(super) struct Port {
+/// A bound TCP listener with its TLS acceptor and connection limit.
+pub(super) struct Listener {
     listener: TcpListener,
     address: SocketAddr,
     tls: Option<TlsAcceptor>,
-    places: Places,
+    slots: ConnectionSlots,
 }
 
-/// The connections of a port, the oldest first.
+/// The open connections of a listener, oldest first.
 ///
-/// If a new one had to wait until another one ends, whoever can reach the port could keep everybody
-/// else out: a time limit would leave the places to those who come again and again.
-struct Places {
-    number: usize,
-    /// Each is told when its place is needed; who has left has dropped the other end.
-    taken: VecDeque<(access::Connection, oneshot::Sender<()>)>,
+/// New connections evict old ones instead of waiting for a free slot. Otherwise, anyone who can
+/// reach the port could lock out all other clients. A timeout would not help, because an attacker
+/// can keep reconnecting.
+struct ConnectionSlots {
+    capacity: usize,
+    /// Each connection with the sender that evicts it. A connection that has closed has dropped the
+    /// receiver.
+    occupied: VecDeque<(access::Connection, oneshot::Sender<()>)>,
 }
 
-impl Places {
-    /// A place for `connection`, which ends when the place is needed. There is none if all belong to
-    /// connections on which somebody has logged in: these stay.
-    fn take(&mut self, connection: &access::Connection) -> Option<oneshot::Receiver<()>> {
-        if self.taken.len() >= self.number {
-            self.taken.retain(|(_, needed)| !needed.is_closed());
+impl ConnectionSlots {
+    /// Reserves a slot for `connection`, and returns a receiver that fires if the connection is
+    /// evicted.
+    ///
+    /// Returns `None` if authenticated connections occupy all slots, because those are never
+    /// evicted.
+    fn acquire(&mut self, connection: &access::Connection) -> Option<oneshot::Receiver<()>> {
+        if self.occupied.len() >= self.capacity {
+            self.occupied.retain(|(_, eviction)| !eviction.is_closed());
         }
-        if self.taken.len() >= self.number {
-            let mut taken = self.taken.iter();
-            let stranger = taken.position(|(connection, _)| !connection.has_logged_in())?;
-            let (_, needed) = self.taken.remove(stranger)?;
-            // Fails if it has left in this moment.
-            let _ = needed.send(());
+        if self.occupied.len() >= self.capacity {
+            let mut occupied = self.occupied.iter();
+            let unauthenticated =
+                occupied.position(|(connection, _)| !connection.has_logged_in())?;
+            let (_, eviction) = self.occupied.remove(unauthenticated)?;
+            // Sending fails only if the connection has just closed.
+            let _ = eviction.send(());
         }
-        let (needed, place) = oneshot::channel();
-        self.taken.push_back((connection.clone(), needed));
-        Some(place)
+        let (eviction, evicted) = oneshot::channel();
+        self.occupied.push_back((connection.clone(), eviction));
+        Some(evicted)
     }
 }
 
-/// The bytes of a connection, with TLS or without.
-pub(super) trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
+/// The byte stream of a connection, with or without TLS.
+pub(super) trait IoStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> IoStream for T {}
 
-impl Port {
-    /// Opens the port. `protocols` are what TLS may negotiate above itself.
+impl Listener {
+    /// Binds the port. `protocols` are the ALPN protocols that TLS may negotiate.
     pub(super) async fn open(
         endpoint: &'static str,
         options: &ListenOptions,
         protocols: &[&[u8]],
     ) -> Result<Self, BindError> {
-        let failed = |source| BindError {
+        let bind_error = |source| BindError {
             endpoint,
             address: options.address.clone(),
             source,
         };
-        let listener = TcpListener::bind(&options.address).await.map_err(failed)?;
-        // Connections inherit it. The system counts from when a client has no room for more.
+        let listener = TcpListener::bind(&options.address)
+            .await
+            .map_err(bind_error)?;
+        // Accepted connections inherit this option. The kernel starts the timer when the client's
+        // receive window is full.
         #[cfg(target_os = "linux")]
         socket2::SockRef::from(&listener)
-            .set_tcp_user_timeout(Some(options.unread_patience))
-            .map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
+            .set_tcp_user_timeout(Some(options.unread_timeout))
+            .map_err(bind_error)?;
+        let address = listener.local_addr().map_err(bind_error)?;
         let tls = options.tls.as_ref().map(|config| {
             let mut config = rustls::ServerConfig::clone(config);
             config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
@@ -141,9 +153,9 @@ impl Port {
             listener,
             address,
             tls,
-            places: Places {
-                number: options.max_connections,
-                taken: VecDeque::new(),
+            slots: ConnectionSlots {
+                capacity: options.max_connections,
+                occupied: VecDeque::new(),
             },
         })
     }
@@ -152,17 +164,19 @@ impl Port {
         self.address
     }
 
-    /// Serves connections until the owner stops; requests that have begun by then are finished
-    /// within the owner's patience. `speak` makes HTTP of the bytes of one.
+    /// Serves connections until `tasks` is stopped. Requests in progress may then finish within the
+    /// stop timeout.
+    ///
+    /// `serve_http` runs the HTTP protocol on one connection's byte stream.
     pub(super) fn serve<C>(
         mut self,
         tasks: &Tasks,
-        speak: impl Fn(Box<dyn Wire>, access::Connection) -> C + Clone + Send + 'static,
+        serve_http: impl Fn(Box<dyn IoStream>, access::Connection) -> C + Clone + Send + 'static,
     ) where
         C: GracefulConnection<Error = hyper::Error> + Send + 'static,
     {
         let owner = tasks.clone();
-        // Accepting is waiting: it ends at once when the owner stops.
+        // The accept loop has no work to finish, so it exits as soon as shutdown is requested.
         tasks.spawn_essential("accept", async move {
             let shutdown = owner.shutdown().clone();
             loop {
@@ -173,28 +187,29 @@ impl Port {
                 let (stream, peer) = match accepted {
                     Ok(accepted) => accepted,
                     Err(error) => {
-                        tracing::warn!(%error, "a connection could not be accepted");
-                        sleep(ACCEPT_PAUSE).await;
+                        tracing::warn!(%error, "cannot accept a connection");
+                        sleep(ACCEPT_BACKOFF).await;
                         continue;
                     }
                 };
                 let connection = access::Connection::new(peer);
-                let Some(needed) = self.places.take(&connection) else {
-                    let most = self.places.number;
-                    tracing::warn!(%peer, most, "no room for a connection: on all others users have logged in");
+                let Some(eviction) = self.slots.acquire(&connection) else {
+                    let limit = self.slots.capacity;
+                    tracing::warn!(%peer, limit, "connection rejected: limit reached, and all open connections are \
+                         authenticated");
                     continue;
                 };
                 let tls = self.tls.clone();
-                let attending = attend(stream, connection, tls, speak.clone(), owner.clone());
+                let handling = handle_connection(stream, connection, tls, serve_http.clone(), owner.clone());
                 owner.spawn(format!("connection from {peer}"), async move {
-                    let ended = tokio::select! {
-                        ended = attending => ended,
-                        // An error means that nobody is accepted any more.
-                        Ok(()) = needed => Err("its place was needed for a new one".into()),
+                    let result = tokio::select! {
+                        result = handling => result,
+                        // A receive error only means that the accept loop has exited.
+                        Ok(()) = eviction => Err("evicted to admit a new connection".into()),
                     };
-                    if let Err(error) = ended {
-                        // Probes and vanished clients: their business, not ours.
-                        tracing::debug!(%peer, %error, "a connection ended early");
+                    if let Err(error) = result {
+                        // Probes and disconnected clients are normal, so log at debug level.
+                        tracing::debug!(%peer, %error, "a connection closed early");
                     }
                 });
             }
@@ -202,12 +217,13 @@ impl Port {
     }
 }
 
-/// A connection from its handshake to its end. The owner is there as long as it has connections.
-async fn attend<C>(
+/// Serves one connection from its handshake until it closes. Holding `owner` keeps the task group
+/// alive while it has connections.
+async fn handle_connection<C>(
     stream: TcpStream,
     connection: access::Connection,
     tls: Option<TlsAcceptor>,
-    speak: impl FnOnce(Box<dyn Wire>, access::Connection) -> C,
+    serve_http: impl FnOnce(Box<dyn IoStream>, access::Connection) -> C,
     owner: Tasks,
 ) -> Result<(), Box<dyn Error + Send + Sync>>
 where
@@ -216,26 +232,26 @@ where
     let shutdown = owner.shutdown();
     let stream = tokio::select! {
         () = shutdown.requested() => return Ok(()),
-        greeted = greet(stream, tls.as_ref()) => greeted?,
+        established = handshake(stream, tls.as_ref()) => established?,
     };
-    let mut serving = pin!(speak(stream, connection.clone()));
+    let mut serving = pin!(serve_http(stream, connection.clone()));
     tokio::select! {
-        ended = serving.as_mut() => return Ok(ended?),
+        result = serving.as_mut() => return Ok(result?),
         () = shutdown.requested() => {}
     }
-    // HTTP/2 says which requests are not taken any more, so that none is lost.
+    // HTTP/2's GOAWAY frame identifies the requests that were not accepted, so none is lost.
     serving.as_mut().graceful_shutdown();
     tokio::select! {
-        ended = serving.as_mut() => Ok(ended?),
-        () = sleep(FAREWELL_PATIENCE), if !connection.has_logged_in() => Ok(()),
+        result = serving.as_mut() => Ok(result?),
+        () = sleep(UNAUTHENTICATED_CLOSE_TIMEOUT), if !connection.has_logged_in() => Ok(()),
     }
 }
 
-async fn greet(stream: TcpStream, tls: Option<&TlsAcceptor>) -> io::Result<Box<dyn Wire>> {
+async fn handshake(stream: TcpStream, tls: Option<&TlsAcceptor>) -> io::Result<Box<dyn IoStream>> {
     stream.set_nodelay(true)?;
     let Some(tls) = tls else {
         return Ok(Box::new(stream));
     };
-    let stream = timeout(HANDSHAKE_PATIENCE, tls.accept(stream)).await??;
+    let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
     Ok(Box::new(stream))
 }

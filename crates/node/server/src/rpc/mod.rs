@@ -1,12 +1,12 @@
-//! The node's door to applications and operators: gRPC, and the same as JSON over HTTP.
+//! The node's API for applications and operators, served over gRPC and as JSON over HTTP.
 //!
-//! [`NodeOperations`] is what the node's core offers; this module knows nothing of how it is
-//! done. [`RpcServer`] and [`WebServer`] open the ports. Both edges hand every call to one `Desk`,
-//! which checks credentials, permissions and bounds, and writes the audit log; an edge only
-//! translates. `access` has the users and their permissions.
+//! [`NodeOperations`] is the interface to the node's core, whose implementation this module does
+//! not know. [`RpcServer`] and [`WebServer`] bind the ports and only translate requests. Both pass
+//! every call to one [`RpcDispatcher`], which checks credentials, permissions and limits, and
+//! writes the audit log.
 
 mod access;
-mod desk;
+mod dispatcher;
 mod feed;
 mod grpc;
 mod listen;
@@ -25,227 +25,254 @@ use quorate_rpc::api;
 use quorate_runtime::{Clock, Entropy, Traces};
 
 pub use access::{Caller, RpcUser, Users, UsersError};
-pub use desk::Desk;
+pub use dispatcher::RpcDispatcher;
 pub use grpc::RpcServer;
 pub use listen::{BindError, ListenOptions};
 pub use openapi::description as openapi_description;
 pub use web::WebServer;
 
-/// What an operation answers, in time.
-pub type Answer<'a, T> = BoxFuture<'a, Result<T, RpcError>>;
+/// The future that an RPC operation returns.
+pub type RpcFuture<'a, T> = BoxFuture<'a, Result<T, RpcError>>;
 
-/// What the node can be asked to do. The node's core implements it; permissions, argument sizes
-/// and bounds on concurrent calls have been checked when a method is called.
+/// The operations that the node's core offers to the RPC servers.
 ///
-/// The caller may go away at any moment: a future may be dropped at any await. What it was asked
-/// to do then either happens wholly or not at all.
+/// Permissions, argument sizes and concurrency limits have already been checked when a method is
+/// called.
+///
+/// A client may disconnect at any time, so a returned future may be dropped at any await point. The
+/// operation must then take effect either completely or not at all.
 pub trait NodeOperations: Send + Sync + 'static {
-    /// Whether this instance serves. An error, usually `NOT_READY`, is the answer to every call,
-    /// and makes clients try the node's other addresses.
+    /// Checks that this instance is serving. An error, usually `NOT_READY`, is returned for every
+    /// call and makes clients try the node's other addresses.
     fn ready(&self) -> Result<(), RpcError> {
         Ok(())
     }
 
-    /// Whether calls are to be [recorded](Self::record_call).
+    /// Returns whether calls must be [recorded](Self::record_call) for auditing.
     fn records_calls(&self) -> bool {
         false
     }
 
-    /// Records a call durably, before it is done; also one that is about to be refused because the
-    /// user lacks the permission. If it fails, the call is not done, and this is its answer.
-    fn record_call(&self, call: Call) -> Answer<'_, ()> {
+    /// Durably records a call before it is executed. Calls that will be rejected for a missing
+    /// permission are recorded too.
+    ///
+    /// If recording fails, the call is not executed and the client receives this error.
+    fn record_call(&self, call: AuditedCall) -> RpcFuture<'_, ()> {
         drop(call);
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Starts a flow, durably, before it answers. Under a client id that is known already, it
-    /// answers with the flow that has it, running or ended.
+    /// Starts a flow and returns once the start is durable. If the client id is already known,
+    /// returns the existing flow, whether it is running or finished.
     ///
-    /// Errors: `NOT_FOUND` for a class that is not registered (naming near ones),
-    /// `INVALID_ARGUMENT` for arguments that are not the flow's fields, `CONFLICT` for a client id
-    /// that belongs to a flow of another class or with other arguments, `PERMISSION_DENIED` for one
-    /// that is another user's, `DRAINING`.
+    /// # Errors
+    /// * `NOT_FOUND` if the flow class is not registered. The error suggests similar names.
+    /// * `INVALID_ARGUMENT` if the arguments do not match the flow's fields.
+    /// * `CONFLICT` if the client id belongs to a flow with a different class or different
+    ///   arguments.
+    /// * `PERMISSION_DENIED` if the client id belongs to another user.
+    /// * `DRAINING_SETTING` if the node is in draining mode.
     fn start_flow<'a>(
         &'a self,
         caller: &'a Caller,
         request: api::StartFlow,
-    ) -> Answer<'a, api::FlowHandle>;
+    ) -> RpcFuture<'a, api::FlowHandle>;
 
-    /// A flow as it stands, running or ended. With a `wait`, answers when the flow has ended or
-    /// the time is over, whichever comes first. `NOT_FOUND` if nothing is known of it, or its
-    /// client id is not this user's.
+    /// Returns the status of a running or finished flow, waiting up to `wait` for it to finish.
+    ///
+    /// Returns `NOT_FOUND` if the flow is unknown or the client id belongs to another user.
     fn flow_status<'a>(
         &'a self,
         user: &'a str,
         key: api::FlowKey,
         wait: Duration,
-    ) -> Answer<'a, api::FlowStatus>;
+    ) -> RpcFuture<'a, api::FlowStatus>;
 
-    /// Forgets a client id of this user's, or without one whoever's it is, and the outcome kept
-    /// under it; false if there is none. `CONFLICT` while its flow runs.
-    fn remove_client_id<'a>(&'a self, user: Option<&'a str>, id: api::ClientId)
-    -> Answer<'a, bool>;
+    /// Deletes a client id and the flow outcome stored under it. If `user` is `None`, the client id
+    /// may belong to any user.
+    ///
+    /// Returns `false` if there is no such client id, and `CONFLICT` while its flow is running.
+    fn remove_client_id<'a>(
+        &'a self,
+        user: Option<&'a str>,
+        id: api::ClientId,
+    ) -> RpcFuture<'a, bool>;
 
-    /// Ended flows, of this user or of all, whose outcomes are kept under client ids, in the order of those, from after
-    /// `after`. An answer may leave out later ones; an empty one says that there are no more.
+    /// Returns the finished flows that have client ids, for `user` or, if `None`, for all users.
+    ///
+    /// The flows are sorted by client id, starting after `after`. The result may be truncated. An
+    /// empty result means that there are no more flows.
     fn finished_flows_with_client_ids<'a>(
         &'a self,
         user: Option<&'a str>,
         after: Option<api::ClientId>,
-    ) -> Answer<'a, Vec<api::FinishedFlow>>;
+    ) -> RpcFuture<'a, Vec<api::FinishedFlow>>;
 
-    /// All flows that have not ended.
-    fn flows(&self) -> Answer<'_, Vec<api::FlowStatus>>;
+    /// Returns all unfinished flows.
+    fn flows(&self) -> RpcFuture<'_, Vec<api::FlowStatus>>;
 
-    /// Flows that are new or changed after a cursor, each as it stands now, and every one that has
-    /// ended, whoever started it; waits up to `wait` for there to be one. An answer may leave out later
-    /// changes: its cursor says how far it goes. After cursor 0, and after
-    /// one that this process has not given out or has given out too long ago, it is all flows that
-    /// have not ended, and the answer says so.
-    fn flow_updates(&self, after: u64, wait: Duration) -> Answer<'_, api::FlowUpdates>;
+    /// Returns the current status of the flows that have started, changed or finished since the
+    /// cursor `after`, whichever user started them. Waits up to `wait` for a change.
+    ///
+    /// The result may be truncated, and its cursor shows where to continue. If `after` is 0, too
+    /// old or from another process, the result is a snapshot of all unfinished flows and is marked
+    /// as such.
+    fn flow_updates(&self, after: u64, wait: Duration) -> RpcFuture<'_, api::FlowUpdates>;
 
-    /// Ends a flow; false if it does not run.
-    fn kill_flow(&self, flow: api::FlowId) -> Answer<'_, bool>;
+    /// Kills a flow. Returns `false` if the flow is not running.
+    fn kill_flow(&self, flow: api::FlowId) -> RpcFuture<'_, bool>;
 
-    /// Stops a flow until it is retried; false if it cannot be paused now.
-    fn pause_flow(&self, flow: api::FlowId) -> Answer<'_, bool>;
+    /// Pauses a flow until it is retried. Returns `false` if the flow cannot be paused now.
+    fn pause_flow(&self, flow: api::FlowId) -> RpcFuture<'_, bool>;
 
-    /// Continues a paused or hospitalised flow; false if it is neither.
-    fn retry_flow(&self, flow: api::FlowId) -> Answer<'_, bool>;
+    /// Resumes a paused or hospitalised flow. Returns `false` if the flow is neither.
+    fn retry_flow(&self, flow: api::FlowId) -> RpcFuture<'_, bool>;
 
-    /// The same for many flows; answers how many.
-    fn control_flows(&self, action: api::FlowControl) -> Answer<'_, u64>;
+    /// Pauses or retries all flows that `action` selects, and returns their number.
+    fn control_flows(&self, action: api::FlowControl) -> RpcFuture<'_, u64>;
 
-    /// The flows in the hospital.
-    fn hospital(&self) -> Answer<'_, Vec<api::HospitalRecord>>;
+    /// Returns the records of the flow hospital.
+    fn hospital(&self) -> RpcFuture<'_, Vec<api::HospitalRecord>>;
 
-    /// All checkpoints in readable form.
-    fn dump_checkpoints(&self) -> Answer<'_, Vec<api::Checkpoint>>;
+    /// Returns the checkpoints of unfinished flows in human-readable form.
+    fn dump_checkpoints(&self) -> RpcFuture<'_, Vec<api::Checkpoint>>;
 
-    /// The flows that can be started by RPC.
-    fn registered_flows(&self) -> Answer<'_, Vec<api::RegisteredFlow>>;
+    /// Returns the flow classes that can be started by RPC.
+    fn registered_flows(&self) -> RpcFuture<'_, Vec<api::RegisteredFlow>>;
 
-    /// One page of states.
-    fn vault_query(&self, query: VaultQuery) -> Answer<'_, api::VaultPage>;
+    /// Returns one page of the vault states that match `query`.
+    fn vault_query(&self, query: VaultQuery) -> RpcFuture<'_, api::VaultPage>;
 
-    /// The place of the vault's latest update; zero when there is none.
-    fn vault_cursor(&self) -> Answer<'_, Cursor>;
+    /// Returns the cursor of the latest vault update, or zero if there is none.
+    fn vault_cursor(&self) -> RpcFuture<'_, Cursor>;
 
-    /// Up to `limit` updates after a cursor, oldest first; waits up to `wait` for there to be one.
-    /// The answer's cursor is that of its last update, or `after`. Two calls with the same cursor
-    /// tell the same.
+    /// Returns up to `limit` vault updates after the cursor `after`, oldest first. Waits up to
+    /// `wait` for the first one.
+    ///
+    /// The returned cursor is that of the last update, or `after` if there is none. Repeating a
+    /// call with the same cursor returns the same updates.
     fn vault_updates(
         &self,
         after: Cursor,
         limit: usize,
         wait: Duration,
-    ) -> Answer<'_, api::VaultUpdates>;
+    ) -> RpcFuture<'_, api::VaultUpdates>;
 
-    /// A recorded transaction; `NOT_FOUND` if the node does not have it.
-    fn transaction(&self, id: TxId) -> Answer<'_, api::Transaction>;
+    /// Returns a recorded transaction, or `NOT_FOUND` if the node does not have it.
+    fn transaction(&self, id: TxId) -> RpcFuture<'_, api::Transaction>;
 
-    /// Stores an attachment durably before it answers. Storing the same again is not an error.
+    /// Stores an attachment and returns once it is durable. Uploading the same attachment again is
+    /// not an error.
     fn upload_attachment<'a>(
         &'a self,
         caller: &'a Caller,
         bytes: Vec<u8>,
-    ) -> Answer<'a, AttachmentId>;
+    ) -> RpcFuture<'a, AttachmentId>;
 
-    /// Whether an attachment is there.
-    fn attachment_exists(&self, id: AttachmentId) -> Answer<'_, bool>;
+    /// Returns whether the node has the attachment.
+    fn attachment_exists(&self, id: AttachmentId) -> RpcFuture<'_, bool>;
 
-    /// Attachments without their bytes, oldest first. An answer has a limit; whoever wants later ones asks from the time of
-    /// the last.
+    /// Returns the metadata of the matching attachments, oldest first.
+    ///
+    /// The result size is limited. To get more, query again from the time of the last result.
     fn query_attachments(
         &self,
         query: api::AttachmentQuery,
-    ) -> Answer<'_, Vec<api::AttachmentInfo>>;
+    ) -> RpcFuture<'_, Vec<api::AttachmentInfo>>;
 
-    /// An attachment's bytes; `NOT_FOUND` if it is not there.
-    fn open_attachment(&self, id: AttachmentId) -> Answer<'_, Vec<u8>>;
+    /// Returns the content of an attachment, or `NOT_FOUND` if the node does not have it.
+    fn open_attachment(&self, id: AttachmentId) -> RpcFuture<'_, Vec<u8>>;
 
-    /// The node's own entry in the network map.
-    fn node_info(&self) -> Answer<'_, api::NodeInfo>;
+    /// Returns the node's own entry in the network map.
+    fn node_info(&self) -> RpcFuture<'_, api::NodeInfo>;
 
-    /// All entries of the network map.
-    fn network_map_snapshot(&self) -> Answer<'_, Vec<api::NodeInfo>>;
+    /// Returns all entries of the network map.
+    fn network_map_snapshot(&self) -> RpcFuture<'_, Vec<api::NodeInfo>>;
 
-    /// The network map as soon as its hash is another one than `known`; after `wait` in any case.
+    /// Returns the network map as soon as its hash differs from `known`, or after `wait` at the
+    /// latest.
     fn network_map_updates(
         &self,
         known: Option<SecureHash>,
         wait: Duration,
-    ) -> Answer<'_, api::NetworkMap>;
+    ) -> RpcFuture<'_, api::NetworkMap>;
 
-    /// The notaries of the network.
-    fn notary_identities(&self) -> Answer<'_, Vec<Party>>;
+    /// Returns the identities of the network's notaries.
+    fn notary_identities(&self) -> RpcFuture<'_, Vec<Party>>;
 
-    /// The network parameters in force, and those that are proposed.
-    fn network_parameters(&self) -> Answer<'_, api::NetworkParameters>;
+    /// Returns the current network parameters and any proposed update.
+    fn network_parameters(&self) -> RpcFuture<'_, api::NetworkParameters>;
 
-    /// Accepts the proposed network parameters with this hash, durably: they come into force at their deadline. `NOT_FOUND`
-    /// if others are proposed, or none.
-    fn accept_new_network_parameters(&self, hash: SecureHash) -> Answer<'_, ()>;
+    /// Durably accepts the proposed network parameters with this hash. They take effect at their
+    /// deadline.
+    ///
+    /// Returns `NOT_FOUND` if there is no proposal with this hash.
+    fn accept_new_network_parameters(&self, hash: SecureHash) -> RpcFuture<'_, ()>;
 
-    /// The party of a legal name, if the network map has it.
-    fn party_from_name(&self, name: X500Name) -> Answer<'_, Option<Party>>;
+    /// Returns the party with this legal name, if it is in the network map.
+    fn party_from_name(&self, name: X500Name) -> RpcFuture<'_, Option<Party>>;
 
-    /// The node's clock.
-    fn current_node_time(&self) -> Answer<'_, Timestamp>;
+    /// Returns the current time on the node's clock.
+    fn current_node_time(&self) -> RpcFuture<'_, Timestamp>;
 
-    /// Version, role, lease, flows and queues. Answered also while the instance does not serve.
-    fn diagnostics(&self) -> Answer<'_, api::Diagnostics>;
+    /// Returns the node's version, role, lease, flow counts and queues. Available even while the
+    /// instance is not serving.
+    fn diagnostics(&self) -> RpcFuture<'_, api::Diagnostics>;
 
-    /// Turns draining mode on or off, durably: while it is on, no flow starts.
-    fn set_flows_draining_mode(&self, enabled: bool) -> Answer<'_, ()>;
+    /// Durably turns draining mode on or off. No new flow starts while it is on.
+    fn set_flows_draining_mode(&self, enabled: bool) -> RpcFuture<'_, ()>;
 
-    /// Whether draining mode is on.
-    fn is_flows_draining_mode(&self) -> Answer<'_, bool>;
+    /// Returns whether draining mode is on.
+    fn is_flows_draining_mode(&self) -> RpcFuture<'_, bool>;
 
-    /// Asks the node to stop, after its flows have ended if `drain`. Answers when the request is
-    /// accepted; the node stops later.
-    fn graceful_shutdown(&self, drain: bool) -> Answer<'_, ()>;
+    /// Requests a shutdown of the node. With `drain`, the node first waits for its flows to finish.
+    ///
+    /// Returns once the request is accepted, before the node stops.
+    fn graceful_shutdown(&self, drain: bool) -> RpcFuture<'_, ()>;
 }
 
-/// A call, as it is recorded. It holds no flow's arguments, and nothing else that may be secret.
+/// The audit record of an RPC call. It contains no flow arguments or other potentially secret data.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Call {
-    /// Who calls.
+pub struct AuditedCall {
+    /// The name of the calling user.
     pub user: Arc<str>,
-    /// By which interface: [`GRPC_INTERFACE`] or [`WEB_INTERFACE`].
+    /// The interface that the call came through: [`GRPC_INTERFACE`] or [`WEB_INTERFACE`].
     pub interface: &'static str,
-    /// The operation.
+    /// The name of the RPC operation.
     pub action: &'static str,
-    /// Its parameters, as the shell writes them; of a flow only class and client id.
+    /// The call's parameters in shell syntax. For a flow start, these are only the class and the
+    /// client id.
     pub parameters: String,
-    /// Whether the user has the permission.
+    /// Whether the user has the permission for the call.
     pub allowed: bool,
 }
 
-/// The interface of calls by gRPC: its service.
+/// The interface name recorded for gRPC calls. It is the name of the gRPC service.
 pub const GRPC_INTERFACE: &str = "quorate.rpc.v1.NodeRpc";
 
-/// The interface of calls as JSON over HTTP.
+/// The interface name recorded for calls to the HTTP API.
 pub const WEB_INTERFACE: &str = "JSON over HTTP";
 
-/// What both edges need to know.
+/// The settings shared by the gRPC and HTTP servers.
 pub struct RpcOptions {
-    /// Who may call.
+    /// The users who may call the API.
     pub users: Users,
-    /// Whose node it is.
+    /// The node's legal name.
     pub legal_name: X500Name,
-    /// Release of the software, for clients and the status page.
+    /// The release version of the software, shown to clients and on the status page.
     pub release: String,
-    /// Takes a span of each call.
+    /// The exporter that receives a trace span for each call.
     pub traces: Traces,
-    /// Where the ids of spans come from.
+    /// The source of random trace and span ids.
     pub entropy: Entropy,
-    /// What they are timed by.
+    /// The clock that timestamps the spans.
     pub clock: Clock,
 }
 
-/// The check-in desk for these users in front of a node; share one between both edges, so that
-/// failed logins count wherever they happen.
-pub fn desk(node: Arc<dyn NodeOperations>, options: RpcOptions) -> Arc<Desk> {
-    Arc::new(Desk::new(node, options))
+/// Creates the RPC dispatcher for a node.
+///
+/// Share one dispatcher between the gRPC and HTTP servers, so that failed logins on both count
+/// towards the same limits.
+pub fn new_dispatcher(node: Arc<dyn NodeOperations>, options: RpcOptions) -> Arc<RpcDispatcher> {
+    Arc::new(RpcDispatcher::new(node, options))
 }

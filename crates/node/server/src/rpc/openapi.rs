@@ -1,59 +1,59 @@
-//! The web API's routes, and their description in OpenAPI's words.
+//! The routes of the HTTP API and their OpenAPI description.
 
 use quorate_rpc::{API_VERSION, Method};
 use serde_json::{Map, Value, json};
 
-/// What every path of the API begins with.
+/// The path prefix of all API routes.
 pub(super) const PREFIX: &str = "/api/v1";
 
-/// HTTP's methods, by another name because ours have that one.
+/// An HTTP request method, as distinct from an RPC [`Method`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verb {
+pub(super) enum HttpMethod {
     Get,
     Post,
     Put,
     Delete,
 }
 
-/// One operation on the web.
+/// The HTTP route of one RPC operation.
 pub(super) struct Route {
     pub(super) method: Method,
-    pub(super) verb: Verb,
+    pub(super) http_method: HttpMethod,
     pub(super) path: &'static str,
-    /// Parameters after `?`: name, type, what it means.
+    /// The name, type and description of each query parameter.
     query: &'static [(&'static str, &'static str, &'static str)],
-    /// The schema of the body; nothing for none.
+    /// The schema name of the request body, or `None` if there is no body.
     input: Option<&'static str>,
-    /// The schema of the answer; `[]` after it for a list of them.
+    /// The schema name of the response. The suffix `[]` denotes an array.
     output: &'static str,
 }
 
 const WAIT: (&str, &str, &str) = (
     "waitMillis",
     "integer",
-    "How long to hold the answer back for something to happen; at most 30000",
+    "How long to wait for an event before responding, in milliseconds (at most 30000)",
 );
 const CURSOR: (&str, &str, &str) = (
     "cursor",
     "integer",
-    "What comes after this is answered; a cursor comes with every answer",
+    "Return updates after this cursor. Every response includes the next cursor",
 );
 const LIMIT: (&str, &str, &str) = (
     "limit",
     "integer",
-    "Most updates in the answer; at most 1000",
+    "The maximum number of updates to return (at most 1000)",
 );
 
 const AFTER: (&str, &str, &str) = (
     "after",
     "string",
-    "Flows after this client id, in the order of client ids. An answer may leave out later ones: ask for those after the \
-     last, until there are none",
+    "Return flows after this client id, sorted by client id. The response may be truncated: \
+     repeat the request with the last client id until the response is empty",
 );
 
 const fn route(
     method: Method,
-    verb: Verb,
+    http_method: HttpMethod,
     path: &'static str,
     query: &'static [(&'static str, &'static str, &'static str)],
     input: Option<&'static str>,
@@ -61,7 +61,7 @@ const fn route(
 ) -> Route {
     Route {
         method,
-        verb,
+        http_method,
         path,
         query,
         input,
@@ -72,7 +72,7 @@ const fn route(
 #[rustfmt::skip]
 pub(super) static ROUTES: [Route; 38] = {
     use Method as M;
-    use Verb::{Delete, Get, Post, Put};
+    use HttpMethod::{Delete, Get, Post, Put};
     [
         route(M::StartFlow, Post, "/flows", &[], Some("StartFlow"), "FlowHandle"),
         route(M::StateMachinesSnapshot, Get, "/flows", &[], None, "FlowStatus[]"),
@@ -98,21 +98,22 @@ pub(super) static ROUTES: [Route; 38] = {
         route(M::Transaction, Get, "/transactions/{id}", &[], None, "Transaction"),
         route(M::UploadAttachment, Post, "/attachments", &[], Some("binary"), "AttachmentId"),
         route(M::QueryAttachments, Get, "/attachments",
-            &[("uploader", "string", "Brought by this user or flow: user NAME, flow ID"),
-                ("from", "string", "Stored at this time or later"),
-                ("until", "string", "Stored before this time. An answer has the oldest 10000 at most")],
+            &[("uploader", "string", "The user or flow that uploaded the attachment, as 'user NAME' or 'flow ID'"),
+                ("from", "string", "Return attachments stored at or after this time"),
+                ("until", "string", "Return attachments stored before this time. A response contains at most \
+                     the oldest 10000")],
             None, "AttachmentInfo[]"),
         route(M::OpenAttachment, Get, "/attachments/{id}", &[], None, "binary"),
         route(M::AttachmentExists, Get, "/attachments/{id}/exists", &[], None, "boolean"),
         route(M::NodeInfo, Get, "/node", &[], None, "NodeInfo"),
         route(M::NetworkMapSnapshot, Get, "/network-map", &[], None, "NodeInfo[]"),
         route(M::NetworkMapFeed, Get, "/network-map-updates",
-            &[("hash", "string", "Another map than the one with this hash is waited for"), WAIT], None, "NetworkMap"),
+            &[("hash", "string", "Wait for a network map whose hash differs from this one"), WAIT], None, "NetworkMap"),
         route(M::NotaryIdentities, Get, "/notaries", &[], None, "Party[]"),
         route(M::NetworkParameters, Get, "/network-parameters", &[], None, "NetworkParameters"),
         route(M::AcceptNewNetworkParameters, Post, "/network-parameters/{parametersHash}/accept", &[], None, "nothing"),
         route(M::WellKnownPartyFromX500Name, Get, "/parties",
-            &[("name", "string", "A legal name: O=PartyA, L=Osaka, C=JP")], None, "Party"),
+            &[("name", "string", "A legal name, such as O=PartyA, L=Osaka, C=JP")], None, "Party"),
         route(M::CurrentNodeTime, Get, "/time", &[], None, "Time"),
         route(M::NodeDiagnosticInfo, Get, "/diagnostics", &[], None, "Diagnostics"),
         route(M::IsFlowsDrainingModeEnabled, Get, "/draining", &[], None, "boolean"),
@@ -121,17 +122,17 @@ pub(super) static ROUTES: [Route; 38] = {
     ]
 };
 
-/// The schemas that the routes name.
+/// The JSON schemas that the routes refer to.
 const SCHEMAS: &str = include_str!("openapi_schemas.json");
 
-/// The whole description, for the release of the software that serves it.
+/// Returns the OpenAPI document of the HTTP API. `release` is the software version to state in it.
 pub fn description(release: &str) -> Value {
     let mut paths = Map::new();
     for route in &ROUTES {
         let path = paths
             .entry(format!("{PREFIX}{}", route.path))
             .or_insert_with(|| json!({}));
-        path[verb_name(route.verb)] = operation(route);
+        path[http_method_name(route.http_method)] = operation(route);
     }
     let schemas: Value = serde_json::from_str(SCHEMAS).unwrap_or_default();
     json!({
@@ -141,9 +142,10 @@ pub fn description(release: &str) -> Value {
             "version": release,
             "summary": "The API of a ledger node for applications and operators",
             "description": format!(
-                "Version {API_VERSION} of the API, the same that the node offers over gRPC. Legal names are X.500 \
-                 texts, times are RFC 3339, hashes are upper-case hex. An answer that is an error is an object \
-                 {{\"error\": …}} that says what to do."
+                "Version {API_VERSION} of the API, which the node also offers over gRPC. \
+                 Legal names are X.500 strings, times are in RFC 3339 format, and hashes are \
+                 upper-case hex. An error response is an object {{\"error\": …}} that \
+                 includes a remedy."
             ),
         },
         "security": [{ "basic": [] }],
@@ -155,16 +157,16 @@ pub fn description(release: &str) -> Value {
     })
 }
 
-fn verb_name(verb: Verb) -> &'static str {
-    match verb {
-        Verb::Get => "get",
-        Verb::Post => "post",
-        Verb::Put => "put",
-        Verb::Delete => "delete",
+fn http_method_name(http_method: HttpMethod) -> &'static str {
+    match http_method {
+        HttpMethod::Get => "get",
+        HttpMethod::Post => "post",
+        HttpMethod::Put => "put",
+        HttpMethod::Delete => "delete",
     }
 }
 
-/// A schema by the name that a route uses.
+/// Returns the OpenAPI schema for a schema name used in a route.
 fn schema(name: &str) -> Value {
     if let Some(item) = name.strip_suffix("[]") {
         return json!({ "type": "array", "items": schema(item) });
@@ -182,18 +184,18 @@ fn content(name: &str) -> Value {
     }
 }
 
-fn in_path(path: &str) -> impl Iterator<Item = &str> {
+fn path_parameters(path: &str) -> impl Iterator<Item = &str> {
     path.split('/')
         .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'))
 }
 
 fn operation(route: &Route) -> Value {
-    let mut parameters: Vec<Value> = in_path(route.path)
+    let mut parameters: Vec<Value> = path_parameters(route.path)
         .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } }))
         .collect();
-    for (name, kind, about) in route.query {
+    for (name, kind, help) in route.query {
         parameters.push(json!({
-            "name": name, "in": "query", "description": about, "required": *name == "name", "schema": { "type": kind },
+            "name": name, "in": "query", "description": help, "required": *name == "name", "schema": { "type": kind },
         }));
     }
     let permission = match route.method {
@@ -209,24 +211,23 @@ fn operation(route: &Route) -> Value {
         ),
         (_, output) => (
             "200",
-            json!({ "description": "The answer", "content": content(output) }),
+            json!({ "description": "The result of the operation", "content": content(output) }),
         ),
     };
     if matches!(
         route.method,
         Method::VaultTrack | Method::StateMachinesFeed | Method::NetworkMapFeed
     ) {
-        // The same as a stream, for clients that say that they accept one.
+        // These operations also return server-sent events to clients that accept them.
         success["content"]["text/event-stream"] = json!({});
     }
-    let refusal =
-        json!({ "description": "The node refused or failed", "content": content("Refusal") });
+    let error_response = json!({ "description": "The request was rejected or failed", "content": content("Refusal") });
     let mut operation = json!({
         "operationId": route.method.name(),
         "summary": route.method.about(),
         "description": format!("Permission: {permission}"),
         "parameters": parameters,
-        "responses": { "default": refusal },
+        "responses": { "default": error_response },
     });
     operation["responses"][status] = success;
     if let Some(input) = route.input {
@@ -240,7 +241,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    fn references(value: &Value, found: &mut BTreeSet<String>) {
+    fn collect_references(value: &Value, found: &mut BTreeSet<String>) {
         match value {
             Value::Object(fields) => {
                 for (name, value) in fields {
@@ -248,27 +249,29 @@ mod tests {
                         Value::String(target) if name == "$ref" => {
                             found.insert(target.clone());
                         }
-                        value => references(value, found),
+                        value => collect_references(value, found),
                     }
                 }
             }
-            Value::Array(items) => items.iter().for_each(|item| references(item, found)),
+            Value::Array(items) => items
+                .iter()
+                .for_each(|item| collect_references(item, found)),
             _ => {}
         }
     }
 
     #[test]
-    fn every_operation_is_on_the_web_once_and_every_schema_exists() {
+    fn routes_and_schemas_are_complete() {
         let served: Vec<_> = ROUTES.iter().map(|route| route.method).collect();
         let all: BTreeSet<_> = Method::all().collect();
         assert_eq!(served.len(), all.len());
         assert_eq!(served.into_iter().collect::<BTreeSet<_>>(), all);
 
         let description = description("1.2.3");
-        let mut wanted = BTreeSet::new();
-        references(&description, &mut wanted);
-        assert!(wanted.len() > 15, "{wanted:?}");
-        for reference in wanted {
+        let mut referenced = BTreeSet::new();
+        collect_references(&description, &mut referenced);
+        assert!(referenced.len() > 15, "{referenced:?}");
+        for reference in referenced {
             let pointer = reference.trim_start_matches('#');
             assert!(description.pointer(pointer).is_some(), "{reference}");
         }

@@ -1,7 +1,7 @@
-//! The web edge: the API as JSON over HTTP, its description, and a page at `/` for people and for
-//! load balancers' probes.
+//! The HTTP transport: the API as JSON over HTTP, its OpenAPI description, and a status page at `/`
+//! for users and load balancer probes.
 //!
-//! The routes are those of [`openapi::ROUTES`], so that what is described is what is served.
+//! The router is built from [`openapi::ROUTES`], so the description always matches what is served.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,45 +33,48 @@ use serde_json::json;
 
 use super::WEB_INTERFACE;
 use super::access::{self, Caller};
-use super::desk::{self, Desk};
+use super::dispatcher::{self, RpcDispatcher};
 use super::feed::{FlowFeed, NetworkMapFeed, VaultFeed};
-use super::listen::{BindError, ListenOptions, Port};
-use super::openapi::{self, ROUTES, Verb};
+use super::listen::{BindError, ListenOptions, Listener};
+use super::openapi::{self, HttpMethod, ROUTES};
 
-/// How long a client may take to send the head of a request, the first one or the next one on the
-/// same connection.
-const HEADER_PATIENCE: Duration = Duration::from_secs(15);
-/// How long a client may take to send a request's body.
-const BODY_PATIENCE: Duration = Duration::from_secs(60);
-/// Pause between signs of life on a stream of events.
+/// How long a client may take to send the headers of a request. This also limits the idle time
+/// between requests on a connection.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a client may take to send the body of a request.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval between keep-alive messages on a stream of server-sent events.
 const EVENT_KEEP_ALIVE: Duration = Duration::from_secs(15);
 
-/// The web port, open but not yet served.
+/// An HTTP server whose port is bound but not yet served.
 pub struct WebServer {
-    port: Port,
+    port: Listener,
 }
 
 impl WebServer {
-    /// Opens the port.
+    /// Binds the HTTP port.
     pub async fn bind(options: &ListenOptions) -> Result<Self, BindError> {
-        let port = Port::open("web server", options, &[b"http/1.1"]).await?;
+        let port = Listener::open("web server", options, &[b"http/1.1"]).await?;
         Ok(Self { port })
     }
 
-    /// The address that was opened, with the real port.
+    /// Returns the bound address, including the actual port.
     pub fn address(&self) -> SocketAddr {
         self.port.address()
     }
 
-    /// Serves until the owner stops. Requests under way then are finished; streams of events and
-    /// long polls are ended.
-    pub fn serve(self, tasks: &Tasks, desk: Arc<Desk>) {
+    /// Serves clients until `tasks` is stopped. Requests in progress are then completed, and event
+    /// streams and long polls are closed.
+    pub fn serve(self, tasks: &Tasks, dispatcher: Arc<RpcDispatcher>) {
         let owner = tasks.child("web");
         let shutdown = owner.shutdown().clone();
-        let router = router(Web { desk, shutdown });
+        let router = router(WebState {
+            dispatcher,
+            shutdown,
+        });
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new())
-            .header_read_timeout(HEADER_PATIENCE);
+            .header_read_timeout(HEADER_TIMEOUT);
         self.port.serve(&owner, move |stream, connection| {
             let router = router.clone().layer(Extension(connection));
             http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
@@ -80,33 +83,33 @@ impl WebServer {
 }
 
 #[derive(Clone)]
-struct Web {
-    desk: Arc<Desk>,
+struct WebState {
+    dispatcher: Arc<RpcDispatcher>,
     shutdown: Shutdown,
 }
 
-fn router(web: Web) -> Router {
+fn router(web: WebState) -> Router {
     let mut router = Router::new()
         .route("/", get(page))
         .route("/openapi.json", get(description));
     for route in &ROUTES {
         let path = format!("{}{}", openapi::PREFIX, route.path);
-        router = router.route(&path, handler(route.method, route.verb));
+        router = router.route(&path, handler(route.method, route.http_method));
     }
     router
-        .fallback(no_such_path)
-        .method_not_allowed_fallback(no_such_verb)
-        .layer(middleware::from_fn(same_origin))
+        .fallback(not_found)
+        .method_not_allowed_fallback(method_not_allowed)
+        .layer(middleware::from_fn(reject_cross_origin))
         .layer(middleware::map_response(headers))
         .with_state(web)
 }
 
-fn handler(method: Method, verb: Verb) -> MethodRouter<Web> {
-    let filter = match verb {
-        Verb::Get => MethodFilter::GET,
-        Verb::Post => MethodFilter::POST,
-        Verb::Put => MethodFilter::PUT,
-        Verb::Delete => MethodFilter::DELETE,
+fn handler(method: Method, http_method: HttpMethod) -> MethodRouter<WebState> {
+    let filter = match http_method {
+        HttpMethod::Get => MethodFilter::GET,
+        HttpMethod::Post => MethodFilter::POST,
+        HttpMethod::Put => MethodFilter::PUT,
+        HttpMethod::Delete => MethodFilter::DELETE,
     };
     match method {
         Method::StartFlow => on(filter, start_flow),
@@ -121,13 +124,13 @@ fn handler(method: Method, verb: Verb) -> MethodRouter<Web> {
         Method::KillFlow => on(filter, kill_flow),
         Method::PauseFlow => on(filter, pause_flow),
         Method::RetryFlow => on(filter, retry_flow),
-        Method::PauseAllFlows => control(filter, api::FlowControl::PauseAll),
+        Method::PauseAllFlows => control_flows(filter, api::FlowControl::PauseAll),
         Method::PauseAllHospitalizedFlows => {
-            control(filter, api::FlowControl::PauseAllHospitalized)
+            control_flows(filter, api::FlowControl::PauseAllHospitalized)
         }
-        Method::RetryAllPausedFlows => control(filter, api::FlowControl::RetryAllPaused),
+        Method::RetryAllPausedFlows => control_flows(filter, api::FlowControl::RetryAllPaused),
         Method::RetryAllPausedHospitalizedFlows => {
-            control(filter, api::FlowControl::RetryAllPausedHospitalized)
+            control_flows(filter, api::FlowControl::RetryAllPausedHospitalized)
         }
         Method::HospitalSnapshot => on(filter, hospital),
         Method::DumpCheckpoints => on(filter, dump_checkpoints),
@@ -154,16 +157,16 @@ fn handler(method: Method, verb: Verb) -> MethodRouter<Web> {
     }
 }
 
-/// An error as an answer: `{"error": {"code", "message", "retryable", "remedy"}}`.
-struct Refusal(RpcError);
+/// An HTTP error response with the body `{"error": {"code", "message", "retryable", "remedy"}}`.
+struct ErrorResponse(RpcError);
 
-impl From<RpcError> for Refusal {
+impl From<RpcError> for ErrorResponse {
     fn from(error: RpcError) -> Self {
         Self(error)
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.0.code.http_status())
             .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -176,78 +179,84 @@ impl IntoResponse for Refusal {
     }
 }
 
-type Outcome<T> = Result<Json<T>, Refusal>;
+type JsonResult<T> = Result<Json<T>, ErrorResponse>;
 
-fn json_of<T>(outcome: Result<T, RpcError>) -> Outcome<T> {
-    outcome.map(Json).map_err(Refusal)
+fn json_response<T>(outcome: Result<T, RpcError>) -> JsonResult<T> {
+    outcome.map(Json).map_err(ErrorResponse)
 }
 
-/// The caller, known before anything else of the request is looked at.
-struct Who(Caller);
+/// Extracts the authenticated caller. It runs before any other part of the request is parsed.
+struct Authenticated(Caller);
 
-impl FromRequestParts<Web> for Who {
-    type Rejection = Refusal;
+impl FromRequestParts<WebState> for Authenticated {
+    type Rejection = ErrorResponse;
 
-    async fn from_request_parts(parts: &mut Parts, web: &Web) -> Result<Self, Refusal> {
+    async fn from_request_parts(parts: &mut Parts, web: &WebState) -> Result<Self, ErrorResponse> {
         let connection = parts
             .extensions
             .get::<access::Connection>()
-            .ok_or_else(|| RpcError::internal("the connection has no address"))?;
+            .ok_or_else(|| RpcError::internal("the request has no connection information"))?;
         let authorization = parts.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
         let traceparent = parts.headers.get("traceparent").map(HeaderValue::as_bytes);
         let path = parts.uri.path();
-        let caller =
-            web.desk
-                .identify(connection, authorization, WEB_INTERFACE, path, traceparent)?;
+        let caller = web.dispatcher.authenticate(
+            connection,
+            authorization,
+            WEB_INTERFACE,
+            path,
+            traceparent,
+        )?;
         Ok(Self(caller))
     }
 }
 
-/// A JSON body.
-struct Input<T>(T);
+/// Extracts a JSON request body.
+struct JsonBody<T>(T);
 
-impl<T: DeserializeOwned> FromRequest<Web> for Input<T> {
-    type Rejection = Refusal;
+impl<T: DeserializeOwned> FromRequest<WebState> for JsonBody<T> {
+    type Rejection = ErrorResponse;
 
-    async fn from_request(request: Request, _: &Web) -> Result<Self, Refusal> {
+    async fn from_request(request: Request, _: &WebState) -> Result<Self, ErrorResponse> {
         let content_type = request.headers().get(CONTENT_TYPE);
         let is_json = content_type
             .and_then(|value| value.to_str().ok())
             .and_then(|value| value.split(';').next())
             .is_some_and(|value| value.trim().eq_ignore_ascii_case("application/json"));
         if !is_json {
-            return Err(RpcError::invalid("the body is not declared as JSON")
-                .with_remedy("send the header Content-Type: application/json")
-                .into());
+            return Err(
+                RpcError::invalid("the request body is not declared as JSON")
+                    .with_remedy("send the header Content-Type: application/json")
+                    .into(),
+            );
         }
         let bytes = body(request.into_body(), MAX_MESSAGE_BYTES).await?;
         let value = serde_json::from_slice(&bytes)
-            .map_err(|error| RpcError::invalid(format!("the body: {error}")))?;
+            .map_err(|error| RpcError::invalid(format!("invalid request body: {error}")))?;
         Ok(Self(value))
     }
 }
 
 async fn body(body: Body, limit: usize) -> Result<Bytes, RpcError> {
-    match tokio::time::timeout(BODY_PATIENCE, axum::body::to_bytes(body, limit)).await {
+    match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, limit)).await {
         Ok(Ok(bytes)) => Ok(bytes),
         Ok(Err(_)) => Err(RpcError::new(
             ErrorCode::TooLarge,
-            format!("the body ended early or has more than {limit} bytes"),
+            format!("the request body is truncated or exceeds {limit} bytes"),
         )),
         Err(_) => Err(RpcError::new(
             ErrorCode::TimedOut,
-            "the body did not come in time",
+            "timed out reading the request body",
         )),
     }
 }
 
-/// The part of the URL after `?`.
+/// Extracts the query string of a request.
 struct Query<T>(T);
 
-impl<T: DeserializeOwned> FromRequestParts<Web> for Query<T> {
-    type Rejection = Refusal;
+impl<T: DeserializeOwned> FromRequestParts<WebState> for Query<T> {
+    type Rejection = ErrorResponse;
 
-    async fn from_request_parts(parts: &mut Parts, _: &Web) -> Result<Self, Refusal> {
+    async fn from_request_parts(parts: &mut Parts, _: &WebState) -> Result<Self, ErrorResponse> {
         match axum::extract::Query::try_from_uri(&parts.uri) {
             Ok(axum::extract::Query(value)) => Ok(Self(value)),
             Err(error) => Err(RpcError::invalid(error.body_text()).into()),
@@ -255,7 +264,7 @@ impl<T: DeserializeOwned> FromRequestParts<Web> for Query<T> {
     }
 }
 
-fn in_path<T>(name: &str, text: &str) -> Result<T, RpcError>
+fn parse_parameter<T>(name: &str, text: &str) -> Result<T, RpcError>
 where
     T: std::str::FromStr,
     T::Err: std::fmt::Display,
@@ -264,19 +273,20 @@ where
         .map_err(|error| RpcError::invalid(format!("{name}: {error}")))
 }
 
-/// A browser that knows a password must not be led to use it by a page of somebody else.
-async fn same_origin(request: Request, next: Next) -> Response {
-    if is_foreign(request.headers()) {
+/// Rejects cross-origin requests, so that another site cannot use a browser's stored credentials
+/// (CSRF).
+async fn reject_cross_origin(request: Request, next: Next) -> Response {
+    if is_cross_origin(request.headers()) {
         let error = RpcError::new(
             ErrorCode::PermissionDenied,
-            "requests from pages of other origins are not served",
+            "cross-origin requests are not allowed",
         );
-        return Refusal(error).into_response();
+        return ErrorResponse(error).into_response();
     }
     next.run(request).await
 }
 
-fn is_foreign(headers: &HeaderMap) -> bool {
+fn is_cross_origin(headers: &HeaderMap) -> bool {
     let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     headers.contains_key(ORIGIN) && {
         let authority = header(ORIGIN).and_then(|origin| origin.split_once("://"));
@@ -298,30 +308,30 @@ async fn headers(mut response: Response) -> Response {
     response
 }
 
-async fn no_such_path() -> Refusal {
-    Refusal(
-        RpcError::not_found("there is nothing at this path")
-            .with_remedy("/openapi.json describes what there is"),
+async fn not_found() -> ErrorResponse {
+    ErrorResponse(
+        RpcError::not_found("no such path").with_remedy("/openapi.json lists the available paths"),
     )
 }
 
-async fn no_such_verb() -> Response {
-    let error = RpcError::invalid("this path is not used with this HTTP method")
-        .with_remedy("/openapi.json describes how it is used");
-    let mut response = Refusal(error).into_response();
+async fn method_not_allowed() -> Response {
+    let error = RpcError::invalid("this path does not support this HTTP method")
+        .with_remedy("/openapi.json lists the supported methods");
+    let mut response = ErrorResponse(error).into_response();
     *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
     response
 }
 
-/// 200 where clients should go; that is all a load balancer looks at.
-async fn page(State(web): State<Web>) -> (StatusCode, Html<String>) {
-    let (status, state) = match web.desk.ready() {
+/// Serves the status page. The status code is 200 only if this instance is serving, which is all
+/// that a load balancer checks.
+async fn page(State(web): State<WebState>) -> (StatusCode, Html<String>) {
+    let (status, state) = match web.dispatcher.ready() {
         Ok(()) => (StatusCode::OK, "serving".to_owned()),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.message),
     };
-    let name = escaped(&web.desk.legal_name().to_string());
-    let state = escaped(&state);
-    let release = escaped(web.desk.release());
+    let name = escape_html(&web.dispatcher.legal_name().to_string());
+    let state = escape_html(&state);
+    let release = escape_html(web.dispatcher.release());
     let page = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{name}</title>\
          <style>body{{font:16px/1.5 system-ui,sans-serif;max-width:40em;margin:4em auto;padding:0 1em}}</style>\
@@ -332,7 +342,7 @@ async fn page(State(web): State<Web>) -> (StatusCode, Html<String>) {
     (status, Html(page))
 }
 
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
@@ -347,52 +357,53 @@ fn escaped(text: &str) -> String {
     safe
 }
 
-async fn description(State(web): State<Web>) -> Json<serde_json::Value> {
-    Json(openapi::description(web.desk.release()))
+async fn description(State(web): State<WebState>) -> Json<serde_json::Value> {
+    Json(openapi::description(web.dispatcher.release()))
 }
 
-/// How long to wait for something to happen.
+/// The query parameter that sets how long a long poll waits.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Wait {
+struct WaitParams {
     #[serde(default)]
     wait_millis: u64,
 }
 
-impl Wait {
-    fn time(&self) -> Duration {
+impl WaitParams {
+    fn duration(&self) -> Duration {
         Duration::from_millis(self.wait_millis)
     }
 }
 
-/// Long polls end when this instance stops, with an answer that sends the client elsewhere.
+/// Runs a long poll. If this instance stops first, returns an error that makes the client fail over
+/// to another address.
 async fn unless_stopping<T>(
-    web: &Web,
+    web: &WebState,
     work: impl Future<Output = Result<T, RpcError>>,
 ) -> Result<T, RpcError> {
     tokio::select! {
         outcome = work => outcome,
-        () = web.shutdown.requested() => Err(desk::stopping()),
+        () = web.shutdown.requested() => Err(dispatcher::stopping_error()),
     }
 }
 
 async fn start_flow(
-    State(web): State<Web>,
-    Who(caller): Who,
-    Input(request): Input<api::StartFlow>,
-) -> Outcome<api::FlowHandle> {
-    json_of(web.desk.start_flow(&caller, request).await)
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+    JsonBody(request): JsonBody<api::StartFlow>,
+) -> JsonResult<api::FlowHandle> {
+    json_response(web.dispatcher.start_flow(&caller, request).await)
 }
 
 async fn flow_status(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Path(flow): Path<String>,
-    Query(wait): Query<Wait>,
-) -> Outcome<api::FlowStatus> {
-    let key = api::FlowKey::Flow(in_path("flowId", &flow)?);
-    let work = web.desk.flow_status(&caller, key, wait.time());
-    json_of(unless_stopping(&web, work).await)
+    Query(wait): Query<WaitParams>,
+) -> JsonResult<api::FlowStatus> {
+    let key = api::FlowKey::Flow(parse_parameter("flowId", &flow)?);
+    let work = web.dispatcher.flow_status(&caller, key, wait.duration());
+    json_response(unless_stopping(&web, work).await)
 }
 
 fn client_id(text: String) -> Result<api::ClientId, RpcError> {
@@ -400,117 +411,128 @@ fn client_id(text: String) -> Result<api::ClientId, RpcError> {
 }
 
 async fn reattach(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Path(id): Path<String>,
-    Query(wait): Query<Wait>,
-) -> Outcome<api::FlowStatus> {
+    Query(wait): Query<WaitParams>,
+) -> JsonResult<api::FlowStatus> {
     let key = api::FlowKey::Client(client_id(id)?);
-    let work = web.desk.flow_status(&caller, key, wait.time());
-    json_of(unless_stopping(&web, work).await)
+    let work = web.dispatcher.flow_status(&caller, key, wait.duration());
+    json_response(unless_stopping(&web, work).await)
 }
 
-fn remove_client_id(filter: MethodFilter, as_admin: bool) -> MethodRouter<Web> {
+fn remove_client_id(filter: MethodFilter, as_admin: bool) -> MethodRouter<WebState> {
     on(
         filter,
-        move |State(web): State<Web>, Who(caller): Who, Path(id): Path<String>| async move {
+        move |State(web): State<WebState>,
+              Authenticated(caller): Authenticated,
+              Path(id): Path<String>| async move {
             let id = client_id(id)?;
-            json_of(web.desk.remove_client_id(&caller, id, as_admin).await)
+            json_response(web.dispatcher.remove_client_id(&caller, id, as_admin).await)
         },
     )
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct After {
+struct PageParams {
     after: Option<api::ClientId>,
 }
 
-fn finished_flows(filter: MethodFilter, as_admin: bool) -> MethodRouter<Web> {
+fn finished_flows(filter: MethodFilter, as_admin: bool) -> MethodRouter<WebState> {
     on(
         filter,
-        move |State(web): State<Web>, Who(caller): Who, Query(it): Query<After>| async move {
-            let finished = web
-                .desk
-                .finished_flows_with_client_ids(&caller, it.after, as_admin);
-            json_of(finished.await)
+        move |State(web): State<WebState>,
+              Authenticated(caller): Authenticated,
+              Query(params): Query<PageParams>| async move {
+            let finished =
+                web.dispatcher
+                    .finished_flows_with_client_ids(&caller, params.after, as_admin);
+            json_response(finished.await)
         },
     )
 }
 
-async fn flows(State(web): State<Web>, Who(caller): Who) -> Outcome<Vec<api::FlowStatus>> {
-    json_of(web.desk.flows(&caller).await)
+async fn flows(
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+) -> JsonResult<Vec<api::FlowStatus>> {
+    json_response(web.dispatcher.flows(&caller).await)
 }
 
 async fn kill_flow(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Path(flow): Path<String>,
-) -> Outcome<bool> {
-    let flow = in_path("flowId", &flow)?;
-    json_of(web.desk.kill_flow(&caller, flow).await)
+) -> JsonResult<bool> {
+    let flow = parse_parameter("flowId", &flow)?;
+    json_response(web.dispatcher.kill_flow(&caller, flow).await)
 }
 
 async fn pause_flow(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Path(flow): Path<String>,
-) -> Outcome<bool> {
-    let flow = in_path("flowId", &flow)?;
-    json_of(web.desk.pause_flow(&caller, flow).await)
+) -> JsonResult<bool> {
+    let flow = parse_parameter("flowId", &flow)?;
+    json_response(web.dispatcher.pause_flow(&caller, flow).await)
 }
 
 async fn retry_flow(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Path(flow): Path<String>,
-) -> Outcome<bool> {
-    let flow = in_path("flowId", &flow)?;
-    json_of(web.desk.retry_flow(&caller, flow).await)
+) -> JsonResult<bool> {
+    let flow = parse_parameter("flowId", &flow)?;
+    json_response(web.dispatcher.retry_flow(&caller, flow).await)
 }
 
-fn control(filter: MethodFilter, action: api::FlowControl) -> MethodRouter<Web> {
+fn control_flows(filter: MethodFilter, action: api::FlowControl) -> MethodRouter<WebState> {
     on(
         filter,
-        move |State(web): State<Web>, Who(caller): Who| async move {
-            json_of(web.desk.control_flows(&caller, action).await)
+        move |State(web): State<WebState>, Authenticated(caller): Authenticated| async move {
+            json_response(web.dispatcher.control_flows(&caller, action).await)
         },
     )
 }
 
-async fn hospital(State(web): State<Web>, Who(caller): Who) -> Outcome<Vec<api::HospitalRecord>> {
-    json_of(web.desk.hospital(&caller).await)
+async fn hospital(
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+) -> JsonResult<Vec<api::HospitalRecord>> {
+    json_response(web.dispatcher.hospital(&caller).await)
 }
 
 async fn dump_checkpoints(
-    State(web): State<Web>,
-    Who(caller): Who,
-) -> Outcome<Vec<api::Checkpoint>> {
-    json_of(web.desk.dump_checkpoints(&caller).await)
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+) -> JsonResult<Vec<api::Checkpoint>> {
+    json_response(web.dispatcher.dump_checkpoints(&caller).await)
 }
 
 async fn registered_flows(
-    State(web): State<Web>,
-    Who(caller): Who,
-) -> Outcome<Vec<api::RegisteredFlow>> {
-    json_of(web.desk.registered_flows(&caller).await)
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+) -> JsonResult<Vec<api::RegisteredFlow>> {
+    json_response(web.dispatcher.registered_flows(&caller).await)
 }
 
 async fn vault_query(
-    State(web): State<Web>,
-    Who(caller): Who,
-    Input(query): Input<VaultQuery>,
-) -> Outcome<api::VaultPage> {
-    json_of(web.desk.vault_query(&caller, query).await)
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+    JsonBody(query): JsonBody<VaultQuery>,
+) -> JsonResult<api::VaultPage> {
+    json_response(web.dispatcher.vault_query(&caller, query).await)
 }
 
-fn wants_events(headers: &HeaderMap) -> bool {
+fn accepts_event_stream(headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     accept.is_some_and(|value| value.contains("text/event-stream"))
 }
 
-/// The cursor or hash after which a browser's `EventSource` wants to continue.
-fn last_event<T>(headers: &HeaderMap) -> Result<Option<T>, RpcError>
+/// Parses the `Last-Event-ID` header: the cursor or hash after which a browser's `EventSource`
+/// resumes.
+fn last_event_id<T>(headers: &HeaderMap) -> Result<Option<T>, RpcError>
 where
     T: std::str::FromStr,
     T::Err: std::fmt::Display,
@@ -519,7 +541,7 @@ where
         return Ok(None);
     };
     let text = value.to_str().unwrap_or_default();
-    in_path("Last-Event-ID", text).map(Some)
+    parse_parameter("Last-Event-ID", text).map(Some)
 }
 
 fn events<T: serde::Serialize + 'static>(
@@ -545,20 +567,22 @@ struct VaultPoll {
 }
 
 async fn vault_updates(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Query(poll): Query<VaultPoll>,
     headers: HeaderMap,
-) -> Result<Response, Refusal> {
-    if wants_events(&headers) {
-        let after = last_event(&headers)?.or(poll.cursor).map(Cursor);
-        let feed = VaultFeed::open(&web.desk, &caller, after, web.shutdown.clone()).await?;
+) -> Result<Response, ErrorResponse> {
+    if accepts_event_stream(&headers) {
+        let after = last_event_id(&headers)?.or(poll.cursor).map(Cursor);
+        let feed = VaultFeed::open(&web.dispatcher, &caller, after, web.shutdown.clone()).await?;
         let id = |update: &api::VaultUpdate| update.cursor.to_string();
         return Ok(events(feed.into_stream(), id));
     }
     let wait = Duration::from_millis(poll.wait_millis);
     let after = poll.cursor.map(Cursor);
-    let work = web.desk.vault_updates(&caller, after, poll.limit, wait);
+    let work = web
+        .dispatcher
+        .vault_updates(&caller, after, poll.limit, wait);
     let updates = unless_stopping(&web, work).await?;
     Ok(Json(updates).into_response())
 }
@@ -573,77 +597,86 @@ struct FlowPoll {
 }
 
 async fn flow_updates(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Query(poll): Query<FlowPoll>,
     headers: HeaderMap,
-) -> Result<Response, Refusal> {
-    if wants_events(&headers) {
-        let after = last_event(&headers)?.unwrap_or(poll.cursor);
-        let feed = FlowFeed::open(&web.desk, &caller, after, web.shutdown.clone()).await?;
+) -> Result<Response, ErrorResponse> {
+    if accepts_event_stream(&headers) {
+        let after = last_event_id(&headers)?.unwrap_or(poll.cursor);
+        let feed = FlowFeed::open(&web.dispatcher, &caller, after, web.shutdown.clone()).await?;
         let id = |update: &api::FlowUpdates| update.cursor.to_string();
         return Ok(events(feed.into_stream(), id));
     }
     let wait = Duration::from_millis(poll.wait_millis);
-    let work = web.desk.flow_updates(&caller, poll.cursor, wait);
+    let work = web.dispatcher.flow_updates(&caller, poll.cursor, wait);
     let updates = unless_stopping(&web, work).await?;
     Ok(Json(updates).into_response())
 }
 
 async fn transaction(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Path(id): Path<String>,
-) -> Outcome<api::Transaction> {
-    let id = in_path("id", &id)?;
-    json_of(web.desk.transaction(&caller, id).await)
+) -> JsonResult<api::Transaction> {
+    let id = parse_parameter("id", &id)?;
+    json_response(web.dispatcher.transaction(&caller, id).await)
 }
 
 async fn upload_attachment(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     request: Request,
-) -> Result<(StatusCode, Json<serde_json::Value>), Refusal> {
-    web.desk.admit_upload(&caller).await?;
+) -> Result<(StatusCode, Json<serde_json::Value>), ErrorResponse> {
+    web.dispatcher.admit_upload(&caller).await?;
     let bytes = body(request.into_body(), api::MAX_ATTACHMENT_BYTES).await?;
-    let id = web.desk.upload_attachment(&caller, bytes.into()).await?;
+    let id = web
+        .dispatcher
+        .upload_attachment(&caller, bytes.into())
+        .await?;
     Ok((StatusCode::CREATED, Json(json!({ "id": id }))))
 }
 
 async fn attachment_exists(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Path(id): Path<String>,
-) -> Outcome<bool> {
-    let id = in_path("id", &id)?;
-    json_of(web.desk.attachment_exists(&caller, id).await)
+) -> JsonResult<bool> {
+    let id = parse_parameter("id", &id)?;
+    json_response(web.dispatcher.attachment_exists(&caller, id).await)
 }
 
 async fn query_attachments(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Query(query): Query<api::AttachmentQuery>,
-) -> Outcome<Vec<api::AttachmentInfo>> {
-    json_of(web.desk.query_attachments(&caller, query).await)
+) -> JsonResult<Vec<api::AttachmentInfo>> {
+    json_response(web.dispatcher.query_attachments(&caller, query).await)
 }
 
 async fn open_attachment(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Path(id): Path<String>,
-) -> Result<Response, Refusal> {
-    let id = in_path("id", &id)?;
-    let bytes = web.desk.open_attachment(&caller, id).await?;
+) -> Result<Response, ErrorResponse> {
+    let id = parse_parameter("id", &id)?;
+    let bytes = web.dispatcher.open_attachment(&caller, id).await?;
     let kind = HeaderValue::from_static("application/octet-stream");
     Ok(([(CONTENT_TYPE, kind)], bytes).into_response())
 }
 
-async fn node_info(State(web): State<Web>, Who(caller): Who) -> Outcome<api::NodeInfo> {
-    json_of(web.desk.node_info(&caller).await)
+async fn node_info(
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+) -> JsonResult<api::NodeInfo> {
+    json_response(web.dispatcher.node_info(&caller).await)
 }
 
-async fn network_map(State(web): State<Web>, Who(caller): Who) -> Outcome<Vec<api::NodeInfo>> {
-    json_of(web.desk.network_map_snapshot(&caller).await)
+async fn network_map(
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+) -> JsonResult<Vec<api::NodeInfo>> {
+    json_response(web.dispatcher.network_map_snapshot(&caller).await)
 }
 
 #[derive(Deserialize)]
@@ -655,43 +688,44 @@ struct NetworkMapPoll {
 }
 
 async fn network_map_updates(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Query(poll): Query<NetworkMapPoll>,
     headers: HeaderMap,
-) -> Result<Response, Refusal> {
-    if wants_events(&headers) {
-        let known = last_event(&headers)?.or(poll.hash);
-        let feed = NetworkMapFeed::open(&web.desk, &caller, known, web.shutdown.clone()).await?;
+) -> Result<Response, ErrorResponse> {
+    if accepts_event_stream(&headers) {
+        let known = last_event_id(&headers)?.or(poll.hash);
+        let feed =
+            NetworkMapFeed::open(&web.dispatcher, &caller, known, web.shutdown.clone()).await?;
         return Ok(events(feed.into_stream(), |map| map.hash.to_string()));
     }
     let wait = Duration::from_millis(poll.wait_millis);
-    let work = web.desk.network_map_updates(&caller, poll.hash, wait);
+    let work = web.dispatcher.network_map_updates(&caller, poll.hash, wait);
     let map = unless_stopping(&web, work).await?;
     Ok(Json(map).into_response())
 }
 
 async fn notaries(
-    State(web): State<Web>,
-    Who(caller): Who,
-) -> Outcome<Vec<quorate_identity::Party>> {
-    json_of(web.desk.notary_identities(&caller).await)
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+) -> JsonResult<Vec<quorate_identity::Party>> {
+    json_response(web.dispatcher.notary_identities(&caller).await)
 }
 
 async fn network_parameters(
-    State(web): State<Web>,
-    Who(caller): Who,
-) -> Outcome<api::NetworkParameters> {
-    json_of(web.desk.network_parameters(&caller).await)
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+) -> JsonResult<api::NetworkParameters> {
+    json_response(web.dispatcher.network_parameters(&caller).await)
 }
 
 async fn accept_parameters(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Path(hash): Path<String>,
-) -> Result<StatusCode, Refusal> {
-    let hash = in_path("parametersHash", &hash)?;
-    web.desk
+) -> Result<StatusCode, ErrorResponse> {
+    let hash = parse_parameter("parametersHash", &hash)?;
+    web.dispatcher
         .accept_new_network_parameters(&caller, hash)
         .await?;
     Ok(StatusCode::NO_CONTENT)
@@ -704,20 +738,26 @@ struct PartyName {
 }
 
 async fn party(
-    State(web): State<Web>,
-    Who(caller): Who,
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
     Query(PartyName { name }): Query<PartyName>,
-) -> Outcome<Option<quorate_identity::Party>> {
-    let name = in_path("name", &name)?;
-    json_of(web.desk.party_from_name(&caller, name).await)
+) -> JsonResult<Option<quorate_identity::Party>> {
+    let name = parse_parameter("name", &name)?;
+    json_response(web.dispatcher.party_from_name(&caller, name).await)
 }
 
-async fn time(State(web): State<Web>, Who(caller): Who) -> Outcome<quorate_ledger::Timestamp> {
-    json_of(web.desk.current_node_time(&caller).await)
+async fn time(
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+) -> JsonResult<quorate_ledger::Timestamp> {
+    json_response(web.dispatcher.current_node_time(&caller).await)
 }
 
-async fn diagnostics(State(web): State<Web>, Who(caller): Who) -> Outcome<api::Diagnostics> {
-    json_of(web.desk.diagnostics(&caller).await)
+async fn diagnostics(
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+) -> JsonResult<api::Diagnostics> {
+    json_response(web.dispatcher.diagnostics(&caller).await)
 }
 
 #[derive(Deserialize)]
@@ -727,24 +767,31 @@ struct Draining {
 }
 
 async fn set_draining(
-    State(web): State<Web>,
-    Who(caller): Who,
-    Input(draining): Input<Draining>,
-) -> Result<StatusCode, Refusal> {
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+    JsonBody(draining): JsonBody<Draining>,
+) -> Result<StatusCode, ErrorResponse> {
     let enabled = draining.enabled;
-    web.desk.set_flows_draining_mode(&caller, enabled).await?;
+    web.dispatcher
+        .set_flows_draining_mode(&caller, enabled)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn is_draining(State(web): State<Web>, Who(caller): Who) -> Outcome<bool> {
-    json_of(web.desk.is_flows_draining_mode(&caller).await)
+async fn is_draining(
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+) -> JsonResult<bool> {
+    json_response(web.dispatcher.is_flows_draining_mode(&caller).await)
 }
 
 async fn terminate(
-    State(web): State<Web>,
-    Who(caller): Who,
-    Input(shutdown): Input<api::Shutdown>,
-) -> Result<StatusCode, Refusal> {
-    web.desk.graceful_shutdown(&caller, shutdown.drain).await?;
+    State(web): State<WebState>,
+    Authenticated(caller): Authenticated,
+    JsonBody(shutdown): JsonBody<api::Shutdown>,
+) -> Result<StatusCode, ErrorResponse> {
+    web.dispatcher
+        .graceful_shutdown(&caller, shutdown.drain)
+        .await?;
     Ok(StatusCode::ACCEPTED)
 }

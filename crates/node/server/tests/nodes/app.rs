@@ -1,4 +1,5 @@
-//! An application that does what cash does not: effects outside, attachments, waiting, illness, a double spend, forgeries.
+//! A test application for features that the cash application does not use: side effects,
+//! attachments, sleeping, the flow hospital, double spends and forgeries.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -23,16 +24,16 @@ use quorate_ledger::{
 };
 use serde::{Deserialize, Serialize};
 
-/// What has happened outside of a node, and how it is there.
+/// A simulated external system that a node's side effects call.
 #[derive(Default)]
-pub(crate) struct Outside {
-    /// Identities of the effects that were performed.
+pub(crate) struct ExternalSystem {
+    /// The idempotency keys of the side effects performed so far.
     pub(crate) performed: Mutex<Vec<String>>,
-    /// Whether those who ask find it well.
-    pub(crate) well: AtomicBool,
+    /// Whether health checks succeed.
+    pub(crate) healthy: AtomicBool,
 }
 
-pub(crate) struct TestApp(pub(crate) Arc<Outside>);
+pub(crate) struct TestApp(pub(crate) Arc<ExternalSystem>);
 
 impl App for TestApp {
     fn name(&self) -> &str {
@@ -61,49 +62,52 @@ impl App for TestApp {
             .flow::<Counterfeit>()
             .flow::<Coax>()
             .flow::<Introduce>()
-            .responder::<Answer>()
-            .responder::<Meet>()
+            .responder::<AskResponder>()
+            .responder::<IntroduceResponder>()
             .responder::<ReceiveNote>();
     }
 
     fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
         vec![
-            ("test.Notify", Arc::new(Performer(Arc::clone(&self.0)))),
-            ("test.Examine", Arc::new(Physician(Arc::clone(&self.0)))),
+            ("test.Notify", Arc::new(NotifyEffect(Arc::clone(&self.0)))),
+            (
+                "test.Examine",
+                Arc::new(HealthCheckEffect(Arc::clone(&self.0))),
+            ),
         ]
     }
 }
 
-struct Performer(Arc<Outside>);
+struct NotifyEffect(Arc<ExternalSystem>);
 
 type Effect = Pin<Box<dyn Future<Output = Result<serde_json::Value, HostError>> + Send>>;
 
-impl SideEffect for Performer {
+impl SideEffect for NotifyEffect {
     fn perform(&self, identity: String, arguments: serde_json::Value) -> Effect {
-        let outside = Arc::clone(&self.0);
+        let external = Arc::clone(&self.0);
         Box::pin(async move {
-            outside.performed.lock().unwrap().push(identity.clone());
-            Ok(serde_json::json!({ "identity": identity, "told": arguments }))
+            external.performed.lock().unwrap().push(identity.clone());
+            Ok(serde_json::json!({ "identity": identity, "received": arguments }))
         })
     }
 }
 
-struct Physician(Arc<Outside>);
+struct HealthCheckEffect(Arc<ExternalSystem>);
 
-impl SideEffect for Physician {
+impl SideEffect for HealthCheckEffect {
     fn perform(&self, _: String, _: serde_json::Value) -> Effect {
-        let well = self.0.well.load(Ordering::SeqCst);
+        let healthy = self.0.healthy.load(Ordering::SeqCst);
         Box::pin(async move {
-            if well {
-                Ok(serde_json::Value::from("well"))
+            if healthy {
+                Ok(serde_json::Value::from("healthy"))
             } else {
-                Err(FlowError::NeedsCare("it is not well".to_owned()).into())
+                Err(FlowError::NeedsOperator("the external system is unhealthy".to_owned()).into())
             }
         })
     }
 }
 
-/// Tells the outside something.
+/// Sends a text to the external system as a side effect.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Notify {
@@ -119,7 +123,7 @@ impl Flow for Notify {
     }
 }
 
-/// Ends in the hospital as long as the outside is not well.
+/// Goes to the flow hospital while the external system is unhealthy.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Examine {}
 
@@ -132,7 +136,6 @@ impl Flow for Examine {
     }
 }
 
-/// Sleeps.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Nap {
     millis: u64,
@@ -149,12 +152,12 @@ impl Flow for Nap {
     }
 }
 
-/// Asks a peer, who answers after a while.
+/// Sends a request to a peer, which responds after `millis` milliseconds.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Ask {
     peer: X500Name,
     millis: u64,
-    /// By how much the question is longer than it has to be.
+    /// The number of padding bytes added to the request.
     #[serde(default)]
     padding: usize,
 }
@@ -165,15 +168,15 @@ impl Flow for Ask {
 
     async fn call(self, ctx: Context) -> Result<u64, FlowError> {
         let session = ctx.session(&self.peer).await?;
-        let question = format!("{}{}", self.millis, " ".repeat(self.padding));
-        session.send_bytes(question.into_bytes()).await?;
+        let request = format!("{}{}", self.millis, " ".repeat(self.padding));
+        session.send_bytes(request.into_bytes()).await?;
         session.receive().await
     }
 }
 
-pub(crate) struct Answer;
+pub(crate) struct AskResponder;
 
-impl Responder for Answer {
+impl Responder for AskResponder {
     const INITIATED_BY: &'static str = Ask::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
@@ -183,7 +186,7 @@ impl Responder for Answer {
     }
 }
 
-/// Introduces a party to a peer; returns whom the peer has learnt of, and finds then.
+/// Introduces a party to a peer. Returns the names that the peer has learnt and can look up.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Introduce {
     peer: X500Name,
@@ -204,22 +207,22 @@ impl Flow for Introduce {
     }
 }
 
-pub(crate) struct Meet;
+pub(crate) struct IntroduceResponder;
 
-impl Responder for Meet {
+impl Responder for IntroduceResponder {
     const INITIATED_BY: &'static str = Introduce::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         let mut found = BTreeSet::new();
         for name in receive_identities(&ctx, &session).await? {
-            // At once, not some time later.
+            // The lookup must succeed immediately.
             found.insert(ctx.party(&name).await?.name);
         }
         session.send(&found).await
     }
 }
 
-/// A note, with an attachment, that its owners share.
+/// A state shared by several owners. Its transaction carries an attachment.
 #[derive(BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub(crate) struct Note {
     owners: Vec<PublicKey>,
@@ -234,7 +237,7 @@ impl ContractState for Note {
     }
 }
 
-/// A note has exactly one attachment.
+/// Requires a transaction to have exactly one attachment.
 struct NoteContract;
 
 impl Contract for NoteContract {
@@ -243,7 +246,7 @@ impl Contract for NoteContract {
     }
 
     fn code(&self) -> SecureHash {
-        SecureHash::of(b"test.Note 1")
+        SecureHash::sha256(b"test.Note 1")
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
@@ -257,7 +260,7 @@ impl Contract for NoteContract {
     }
 }
 
-/// Makes a note about an attachment that the node has, together with a peer.
+/// Creates a note, shared with a peer, that refers to an attachment stored on this node.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Share {
     attachment: AttachmentId,
@@ -313,7 +316,7 @@ async fn sign_wire(ctx: &Context, wire: WireTransaction) -> Result<SignedTransac
     SignedTransaction::new(wire, signatures).map_err(|e| FlowError::failed(e.to_string()))
 }
 
-/// Spends states whatever the vault says of them.
+/// Spends states even if the vault marks them as consumed.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SpendAgain {
     states: Vec<StateRef>,
@@ -328,7 +331,7 @@ impl Flow for SpendAgain {
         let notary = states[0].state.notary.clone();
         let me = ctx.me().owning_key;
         let mut builder =
-            TransactionBuilder::new(notary).add_command(quorate_cash::cash::moved([me]));
+            TransactionBuilder::new(notary).add_command(quorate_cash::cash::move_command([me]));
         for state in states {
             let output = state.state.clone();
             builder = builder.add_input(&state).add_output(output);
@@ -338,8 +341,8 @@ impl Flow for SpendAgain {
     }
 }
 
-/// Offers a peer a transaction that nobody has verified, and a history that is no better. It comes as a [`Share`], of which
-/// the peer takes whatever its node finds valid.
+/// Sends a peer an unverified transaction and backchain. The session poses as a [`Share`] flow,
+/// whose responder accepts any transaction that its node finds valid.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Offer {
     peer: X500Name,
@@ -359,7 +362,7 @@ impl Flow for Offer {
     }
 }
 
-/// Offers a peer the bytes of a transaction that this node would not even read. Otherwise like [`Offer`].
+/// Like [`Offer`], but sends raw transaction bytes that this node would refuse to decode.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Smuggle {
     peer: X500Name,
@@ -372,7 +375,7 @@ impl Flow for Smuggle {
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         let session = ctx.session_for(&self.peer, Share::NAME).await?;
-        // What `send_transaction` says first: number 0 of its messages, and the transaction with its length in front.
+        // The first message of `send_transaction`: variant 0, then the length-prefixed transaction.
         let offer = borsh::to_vec(&(0u8, self.transaction)).unwrap();
         session.send_bytes(offer).await?;
         session.receive_bytes().await?;
@@ -380,7 +383,8 @@ impl Flow for Smuggle {
     }
 }
 
-/// Has a transaction notarised that somebody else has made, and gives it to a peer as a [`Share`].
+/// Notarises a transaction built by another party and sends it to a peer, posing as a [`Share`]
+/// flow.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Finish {
     peer: X500Name,
@@ -397,11 +401,12 @@ impl Flow for Finish {
     }
 }
 
-/// Makes two coins of one: moves it to this node as if that were a notary, and signs two different ways back.
+/// Duplicates a coin: changes its notary to this node, then signs two different notary changes that
+/// both consume it.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Counterfeit {
     state: StateRef,
-    /// The notary of the two.
+    /// The notary of the two resulting coins.
     notary: X500Name,
 }
 
@@ -429,11 +434,12 @@ impl Flow for Counterfeit {
     }
 }
 
-/// Asks the notary of a state to agree, as a party, to its move to another one. Says whether it has signed.
+/// Requests a state's notary to sign a notary change as an ordinary party. Returns whether the
+/// notary signed.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Coax {
     state: StateRef,
-    /// The other one.
+    /// The new notary.
     notary: X500Name,
 }
 
@@ -443,12 +449,12 @@ impl Flow for Coax {
 
     async fn call(self, ctx: Context) -> Result<bool, FlowError> {
         let states = ctx.states(vec![self.state]).await?;
-        let present = states[0].state.notary.clone();
+        let current = states[0].state.notary.clone();
         let other = ctx.party(&self.notary).await?;
         let change = change_notary(&ctx, &states, &other).await?;
-        let session = ctx.session_for(&present.name, ChangeNotary::NAME).await?;
+        let session = ctx.session_for(&current.name, ChangeNotary::NAME).await?;
         let collected = collect_signatures(&ctx, &change, &[session]).await?;
-        Ok(collected.is_signed_by(&present.owning_key))
+        Ok(collected.is_signed_by(&current.owning_key))
     }
 }
 

@@ -1,4 +1,4 @@
-//! What users ask for is recorded before it is done, and cleaned up when its time is over.
+//! Tests that RPC calls are audited before they run, and that expired audit records are removed.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::world::*;
 
 const AUDIT: &str = "enterpriseConfiguration.auditService.eventsToRecord = RPC";
 
-async fn store(world: &World, organisation: &str) -> Store {
+async fn store(world: &TestNetwork, organisation: &str) -> Store {
     let directory = world.directory(organisation);
     let options = LoadOptions::default();
     let configuration = NodeConfiguration::load(&directory, None, &options).unwrap();
@@ -26,8 +26,8 @@ async fn audit(store: &Store, filter: &RpcAuditFilter) -> Vec<RpcAuditRecord> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_are_recorded_with_user_parameters_and_permission_but_no_secrets() {
-    let world = World::new(vec![plan("PartyA").with(AUDIT)]).await;
+async fn calls_are_audited_without_secrets() {
+    let world = TestNetwork::new(vec![node_spec("PartyA").with(AUDIT)]).await;
     let a = world.start("PartyA").await;
     let admin = a.client().await;
     let id = ClientId::new("one").unwrap();
@@ -36,19 +36,19 @@ async fn calls_are_recorded_with_user_parameters_and_permission_but_no_secrets()
         .start_flow_with_client_id(id.clone(), "test.Notify", json!({ "text": text }))
         .await
         .unwrap();
-    flow.result(PATIENCE).await.unwrap();
+    flow.result(TIMEOUT).await.unwrap();
     admin.vault_query(&VaultQuery::default()).await.unwrap();
     admin.set_flows_draining_mode(false).await.unwrap();
     let web = a.addresses.web.unwrap();
     let (status, _) = http(web, "GET", "/api/v1/node", Some("admin:secret"), "").await;
     assert_eq!(status, 200);
-    // Who may not is recorded, too; who is nobody is not.
-    let payer = a.client_of("payer", "pay").await.unwrap();
-    let refused = payer.kill_flow(flow.id().clone()).await.unwrap_err();
-    assert_eq!(refused.code(), Some(ErrorCode::PermissionDenied));
-    let refused = payer.start_flow("test.Notify", json!({})).await;
-    let refused = refused.expect_err("it must be refused");
-    assert_eq!(refused.code(), Some(ErrorCode::PermissionDenied));
+    // Denied calls are audited. Unauthenticated calls are not.
+    let payer = a.client_as("payer", "pay").await.unwrap();
+    let rejected = payer.kill_flow(flow.id().clone()).await.unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::PermissionDenied));
+    let rejected = payer.start_flow("test.Notify", json!({})).await;
+    let rejected = rejected.expect_err("the call must be rejected");
+    assert_eq!(rejected.code(), Some(ErrorCode::PermissionDenied));
     let key = FlowKey::Client(id);
     assert!(payer.flow_status(key, Duration::ZERO).await.is_err());
     let (status, _) = http(web, "GET", "/api/v1/flows", Some("admin:guess"), "").await;
@@ -71,7 +71,7 @@ async fn calls_are_recorded_with_user_parameters_and_permission_but_no_secrets()
         })
         .collect();
     let flow = flow.id();
-    for wanted in [
+    for expected in [
         "admin quorate.rpc.v1.NodeRpc startFlow(flow: test.Notify, clientId: one) true".to_owned(),
         "admin quorate.rpc.v1.NodeRpc reattachFlowWithClientId(clientId: one) true".to_owned(),
         "admin quorate.rpc.v1.NodeRpc setFlowsDrainingModeEnabled(enabled: false) true".to_owned(),
@@ -80,7 +80,7 @@ async fn calls_are_recorded_with_user_parameters_and_permission_but_no_secrets()
         "payer quorate.rpc.v1.NodeRpc startFlow(flow: test.Notify) false".to_owned(),
         "payer quorate.rpc.v1.NodeRpc reattachFlowWithClientId(clientId: one) false".to_owned(),
     ] {
-        assert!(lines.contains(&wanted), "{wanted}\n=> {lines:#?}");
+        assert!(lines.contains(&expected), "{expected}\n=> {lines:#?}");
     }
     let query = "admin quorate.rpc.v1.NodeRpc vaultQuery(criteria: ";
     assert!(
@@ -93,11 +93,11 @@ async fn calls_are_recorded_with_user_parameters_and_permission_but_no_secrets()
             "{lines:#?}"
         );
     }
-    // The order is that in which they were asked.
+    // Records are in call order.
     assert!(lines[0].contains("startFlow"), "{lines:#?}");
     a.stop().await;
 
-    // They outlive the process, and without the key nothing is added.
+    // Records survive a restart. Without the configuration key, no new records are written.
     let file = world.directory("PartyA").join("node.conf");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replace(AUDIT, "")).unwrap();
@@ -108,39 +108,47 @@ async fn calls_are_recorded_with_user_parameters_and_permission_but_no_secrets()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_recorded_is_not_done() {
-    let world = World::new(vec![plan("Refusing").on_postgres().with(AUDIT)]).await;
+async fn call_is_rejected_if_audit_fails() {
+    let world = TestNetwork::new(vec![node_spec("Refusing").on_postgres().with(AUDIT)]).await;
     let a = world.start("Refusing").await;
     let client = a.client().await;
     let flow = || client.start_flow("test.Notify", json!({ "text": "x" }));
-    let away = "ALTER TABLE rpc_audit RENAME TO away";
-    world.sql("Refusing", away).await;
-    let refused = flow().await.expect_err("it must be refused");
-    assert_eq!(refused.code(), Some(ErrorCode::Internal), "{refused}");
-    assert!(refused.to_string().contains("recorded"), "{refused}");
+    let rename_table = "ALTER TABLE rpc_audit RENAME TO away";
+    world.sql("Refusing", rename_table).await;
+    let rejected = flow().await.expect_err("the call must be rejected");
+    assert_eq!(rejected.code(), Some(ErrorCode::Internal), "{rejected}");
+    assert!(
+        rejected
+            .to_string()
+            .contains("audit record cannot be written"),
+        "{rejected}"
+    );
     assert!(
         world
-            .outside("Refusing")
+            .external("Refusing")
             .performed
             .lock()
             .unwrap()
             .is_empty()
     );
-    let back = "ALTER TABLE away RENAME TO rpc_audit";
-    world.sql("Refusing", back).await;
-    flow().await.unwrap().result(PATIENCE).await.unwrap();
-    assert_eq!(world.outside("Refusing").performed.lock().unwrap().len(), 1);
+    let restore_table = "ALTER TABLE away RENAME TO rpc_audit";
+    world.sql("Refusing", restore_table).await;
+    flow().await.unwrap().result(TIMEOUT).await.unwrap();
+    assert_eq!(
+        world.external("Refusing").performed.lock().unwrap().len(),
+        1
+    );
     a.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn windows_of_the_active_instance_remove_what_is_outdated() {
+async fn maintenance_windows_remove_expired_rows() {
     let maintenance = r#"enterpriseConfiguration {
   auditService { eventsToRecord = ALL }
   maintenanceMode { schedule = "* * * * * *", duration = "1s", rpcAuditDataRetentionPeriod = "100d" }
   processedMessageCleanup { senderRetentionPeriodInDays = 7 }
 }"#;
-    let world = World::new(vec![plan("Cleaning").on_postgres().with(maintenance)]).await;
+    let world = TestNetwork::new(vec![node_spec("Cleaning").on_postgres().with(maintenance)]).await;
     let a = world.start("Cleaning").await;
     let client = a.client().await;
     let store = store(&world, "Cleaning").await;
@@ -149,21 +157,21 @@ async fn windows_of_the_active_instance_remove_what_is_outdated() {
         client.node_info().await.unwrap();
     }
     assert_eq!(audit(&store, &all).await.len(), 5);
-    let measured = async |what: &str| {
+    let metric_value = async |suffix: &str| {
         let (_, page) = http(a.operations, "GET", "/metrics", None, "").await;
-        let name = format!("quorate_maintenance_{what} ");
+        let name = format!("quorate_maintenance_{suffix} ");
         let line = page.lines().find_map(|line| line.strip_prefix(&name));
         line.unwrap_or("0").parse::<u64>().unwrap()
     };
-    // What is young stays, however many windows come.
-    let before = measured("windows_total").await;
+    // Maintenance windows keep recent records.
+    let before = metric_value("windows_total").await;
     eventually("two windows", || async {
-        measured("windows_total").await >= before + 2
+        metric_value("windows_total").await >= before + 2
     })
     .await;
     assert_eq!(audit(&store, &all).await.len(), 5);
 
-    // Three of them are 101 days old, and a peer has left two of its queues long ago.
+    // Make three records 101 days old, and add two long-superseded queue epochs of a peer.
     let day: i64 = 86_400_000_000;
     world
         .sql(
@@ -178,15 +186,16 @@ async fn windows_of_the_active_instance_remove_what_is_outdated() {
             ),
         )
         .await;
-    // Each counter is updated after its commit, and the two tasks may remove their rows in different windows.
+    // Each counter is updated after its commit, and the two tasks may remove their rows in
+    // different windows.
     let calls = r#"removed_rows_total{task="rpc-audit"}"#;
-    eventually("the old ones are gone", || async {
+    eventually("the expired rows are removed", || async {
         let messages = r#"removed_rows_total{task="processed-messages"}"#;
         audit(&store, &all).await.len() == 2
-            && measured(messages).await == 2
-            && measured(calls).await >= 3
+            && metric_value(messages).await == 2
+            && metric_value(calls).await >= 3
     })
     .await;
-    assert_eq!(measured(calls).await, 3);
+    assert_eq!(metric_value(calls).await, 3);
     a.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Nodes whose keys are in a hardware security module: they pay each other, it goes away, it comes back.
+//! Tests payments between nodes whose keys are in an HSM, before, during and after an HSM outage.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use crate::world::*;
 
 const TOKEN: &str = "quorate nodes";
 
-/// A node with all of its keys in the token, under labels of its own.
-fn in_module(organisation: &'static str, conf: &Path) -> Plan {
+/// Returns the spec of a node that keeps all its keys in the token, under unique labels.
+fn hsm_node(organisation: &'static str, conf: &Path) -> NodeSpec {
     let (lower, conf) = (organisation.to_ascii_lowercase(), conf.display());
     let service = format!(r#"cryptoServiceName = PKCS11, cryptoServiceConf = "{conf}""#);
-    plan(organisation).with(&format!(
+    node_spec(organisation).with(&format!(
         "{service}\nenterpriseConfiguration {{ tlsCryptoServiceConfig {{ {service} }}\n\
          identityKeyAlias = {lower}-identity, clientCaKeyAlias = {lower}-ca, tlsKeyAlias = {lower}-tls }}"
     ))
@@ -28,19 +28,19 @@ async fn state(client: &Client, key: FlowKey) -> FlowState {
     status.unwrap().state
 }
 
-async fn exercise(tokens: Tokens) {
-    let folder = tempfile::tempdir().unwrap();
-    let conf = folder.path().join("hsm.conf");
+async fn pay_through_outage(tokens: Tokens) {
+    let dir = tempfile::tempdir().unwrap();
+    let conf = dir.path().join("hsm.conf");
     let library = library().unwrap();
     let text = format!(
         "library = \"{}\"\ntokenLabel = \"{TOKEN}\"\npin = \"{PIN}\"\n",
         library.display()
     );
     std::fs::write(&conf, text).unwrap();
-    let world = World::new(vec![
-        in_module("PartyA", &conf).with("cryptoServiceFlowRetryCount = 1"),
-        in_module("PartyB", &conf).with("cryptoServiceFlowRetryCount = -1"),
-        in_module("Notary", &conf).notary(),
+    let world = TestNetwork::new(vec![
+        hsm_node("PartyA", &conf).with("cryptoServiceFlowRetryCount = 1"),
+        hsm_node("PartyB", &conf).with("cryptoServiceFlowRetryCount = -1"),
+        hsm_node("Notary", &conf).notary(),
     ])
     .await;
 
@@ -71,29 +71,32 @@ async fn exercise(tokens: Tokens) {
     .await;
     pay(&client_b, "10", "PartyA").await.unwrap();
 
-    tokens.take_away().unwrap();
+    tokens.unplug().unwrap();
     let held = client_a
         .start_flow("cash.Payment", payment("20", "PartyB"))
         .await
         .unwrap();
     let key = || FlowKey::Flow(held.id().clone());
-    eventually("the flow is held", || async {
+    eventually("the flow is in the hospital", || async {
         state(&client_a, key()).await == FlowState::Hospitalised
     })
     .await;
     let records = client_a.hospital().await.unwrap();
-    let told = format!("{records:?}");
+    let output = format!("{records:?}");
     assert!(
-        told.contains("cannot sign now") && !told.contains(PIN),
-        "{told}"
+        output.contains("is temporarily unavailable") && !output.contains(PIN),
+        "{output}"
     );
     let failed = pay(&client_b, "5", "PartyA").await.unwrap_err();
-    assert!(failed.to_string().contains("cannot sign now"), "{failed}");
+    assert!(
+        failed.to_string().contains("is temporarily unavailable"),
+        "{failed}"
+    );
 
-    tokens.bring_back().unwrap();
+    tokens.plug_in().unwrap();
     assert!(client_a.retry_flow(held.id().clone()).await.unwrap());
-    held.result(PATIENCE).await.unwrap();
-    eventually("both have what they should", || async {
+    held.result(TIMEOUT).await.unwrap();
+    eventually("both balances are correct", || async {
         balance(&client_a).await == 6000 && balance(&client_b).await == 4000
     })
     .await;
@@ -104,9 +107,9 @@ async fn exercise(tokens: Tokens) {
 }
 
 #[test]
-fn nodes_with_keys_in_a_module_pay_through_its_outage() {
+fn payments_survive_hsm_outage() {
     with_token(TOKEN, |tokens| {
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        runtime.block_on(exercise(tokens));
+        runtime.block_on(pay_through_outage(tokens));
     });
 }

@@ -1,21 +1,21 @@
-//! An instance that may not serve any more.
+//! Tests instances that lose, hand over or cannot acquire the lease.
 
 use std::time::{Duration, Instant};
 
 use quorate_node::NodeError;
 use quorate_node::config::{LoadOptions, NodeConfiguration};
-use quorate_node::control::Question;
+use quorate_node::control::ControlRequest;
 use quorate_rpc::api::FlowState;
 use quorate_runtime::Clock;
-use quorate_storage::lease::{Attempt, Candidate, Holder, Policy};
+use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{CommitError, Error, Store};
 use serde_json::json;
 use tokio::net::TcpStream;
 
 use crate::world::*;
 
-/// The intervals of the lease, in milliseconds.
-fn exclusive(update: u64, wait: u64) -> String {
+/// Returns a mutual exclusion configuration with the given lease intervals, in milliseconds.
+fn lease_config(update: u64, wait: u64) -> String {
     format!(
         "enterpriseConfiguration {{ mutualExclusionConfiguration {{ on = true, machineName = one, \
          updateInterval = {update}, waitInterval = {wait} }} }}"
@@ -23,7 +23,7 @@ fn exclusive(update: u64, wait: u64) -> String {
 }
 
 /// Waits until none of the node's ports is open.
-async fn every_port_is_closed(node: &Running) {
+async fn wait_until_ports_closed(node: &ActiveNode) {
     let addresses = &node.addresses;
     let ports = [Some(addresses.p2p), Some(addresses.rpc), addresses.web];
     for address in ports.into_iter().flatten() {
@@ -35,9 +35,12 @@ async fn every_port_is_closed(node: &Running) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_instance_whose_lease_was_taken_stops() {
-    // It finds out long before it has to renew the lease.
-    let world = World::new(vec![plan("PartyA").with(&exclusive(120_000, 240_000))]).await;
+async fn fenced_instance_stops() {
+    // The instance must detect the takeover long before its next renewal.
+    let world = TestNetwork::new(vec![
+        node_spec("PartyA").with(&lease_config(120_000, 240_000)),
+    ])
+    .await;
     let a = world.start("PartyA").await;
     let client = a.client().await;
     client.current_node_time().await.unwrap();
@@ -46,13 +49,16 @@ async fn an_instance_whose_lease_was_taken_stops() {
     let store = Store::connect(configuration.database.store_options(), Vec::new())
         .await
         .unwrap();
-    // As a person does who promotes another instance by force.
+    // Simulate an operator's forced promotion of another instance.
     let other = Holder::this_process("two", "/opt/node");
     let taken = Candidate::new(&store, "node", other, Policy::Always)
-        .attempt()
+        .try_acquire()
         .await;
-    assert!(matches!(taken, Ok(Attempt::Acquired(_))), "{taken:?}");
-    every_port_is_closed(&a).await;
+    assert!(
+        matches!(taken, Ok(AcquireOutcome::Acquired(_))),
+        "{taken:?}"
+    );
+    wait_until_ports_closed(&a).await;
     let failure = a.stopped().await;
     let fenced = match failure.as_deref() {
         Some(NodeError::Renewal(error)) => matches!(error, Error::Fenced { .. }),
@@ -63,21 +69,21 @@ async fn an_instance_whose_lease_was_taken_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_instance_that_cannot_renew_is_silent_before_another_may_take_over() {
+async fn failed_renewal_closes_ports_before_lease_expires() {
     const WAIT: Duration = Duration::from_secs(6);
-    let exclusion = exclusive(500, WAIT.as_millis() as u64);
-    let world = World::new(vec![plan("PartyA").on_postgres().with(&exclusion)]).await;
+    let exclusion = lease_config(500, WAIT.as_millis() as u64);
+    let world = TestNetwork::new(vec![node_spec("PartyA").on_postgres().with(&exclusion)]).await;
     let a = world.start("PartyA").await;
     let blocked = Instant::now();
-    // The database answers, but not to this.
+    // The database stays up, but lease renewals block.
     let lock = "BEGIN; LOCK TABLE leases IN ACCESS EXCLUSIVE MODE; SELECT pg_sleep(60); COMMIT";
     let blocking = world.spawn_sql("PartyA", lock);
-    every_port_is_closed(&a).await;
+    wait_until_ports_closed(&a).await;
     assert!(blocked.elapsed() < WAIT, "{:?}", blocked.elapsed());
-    // It does not wait for the database to get better.
+    // The instance stops without waiting for the database to recover.
     let failure = a.stopped().await;
-    let silent = matches!(failure.as_deref(), Some(NodeError::NotRenewed { .. }));
-    assert!(silent, "{failure:?}");
+    let not_renewed = matches!(failure.as_deref(), Some(NodeError::LeaseNotRenewed { .. }));
+    assert!(not_renewed, "{failure:?}");
     assert!(!blocking.is_finished());
     let unlock = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
         WHERE datname = current_database() AND wait_event = 'PgSleep'";
@@ -89,32 +95,35 @@ async fn an_instance_that_cannot_renew_is_silent_before_another_may_take_over() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_standby_is_not_handed_over_unnoticed() {
+async fn handover_without_standby_is_reported() {
     let plans = vec![
-        plan("PartyA").with(&exclusive(20_000, 40_000)),
-        plan("PartyB"),
+        node_spec("PartyA").with(&lease_config(20_000, 40_000)),
+        node_spec("PartyB"),
     ];
-    let world = World::new(plans).await;
+    let world = TestNetwork::new(plans).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let clock = Clock::system();
-    // There cannot be a standby.
-    let refused = b.control.answer(Question::HandOver, &clock).await;
-    assert_eq!((refused.ok, refused.role.as_str()), (false, "active"));
+    // Without mutual exclusion, no standby can exist.
+    let rejected = b.control.handle(ControlRequest::HandOver, &clock).await;
+    assert_eq!((rejected.ok, rejected.role.as_str()), (false, "active"));
     assert!(
-        refused.message.contains("nobody would serve"),
-        "{refused:?}"
+        rejected.message.contains("no instance would be active"),
+        "{rejected:?}"
     );
 
-    // There could be one.
-    for question in [Question::HandOver, Question::Check] {
-        let answer = a.control.answer(question, &clock).await;
-        assert!(answer.message.contains("NOBODY SERVES"), "{answer:?}");
-        assert_eq!(answer.report["handedOver"], true);
+    // With mutual exclusion, a standby might exist.
+    for request in [ControlRequest::HandOver, ControlRequest::Check] {
+        let response = a.control.handle(request, &clock).await;
+        assert!(
+            response.message.contains("NO INSTANCE IS ACTIVE"),
+            "{response:?}"
+        );
+        assert_eq!(response.report["handedOver"], true);
     }
-    let promote = Question::Promote { force: false };
-    assert!(a.control.answer(promote, &clock).await.ok);
-    eventually("it serves again", || async {
-        a.control.answer(Question::Status, &clock).await.role == "active"
+    let promote = ControlRequest::Promote { force: false };
+    assert!(a.control.handle(promote, &clock).await.ok);
+    eventually("the instance is active again", || async {
+        a.control.handle(ControlRequest::Status, &clock).await.role == "active"
     })
     .await;
     for node in [a, b] {
@@ -122,12 +131,15 @@ async fn a_node_without_a_standby_is_not_handed_over_unnoticed() {
     }
 }
 
-/// What an operator has let go on is not stopped when the process serves a second time, and the rest still waits.
+/// When a process becomes active a second time, flows that an operator resumed keep running and the
+/// others stay paused.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_pauses_the_flows_of_before_once() {
-    let exclusion = exclusive(20_000, 40_000);
-    let safe = plan("PartyA").with(&exclusion).with("smmStartMode = Safe");
-    let world = World::new(vec![safe]).await;
+async fn safe_start_pauses_flows_once_per_process() {
+    let exclusion = lease_config(20_000, 40_000);
+    let safe = node_spec("PartyA")
+        .with(&exclusion)
+        .with("smmStartMode = Safe");
+    let world = TestNetwork::new(vec![safe]).await;
     let a = world.start("PartyA").await;
     let client = a.client().await;
     let mut naps = Vec::new();
@@ -148,26 +160,32 @@ async fn a_process_pauses_the_flows_of_before_once() {
     let a = world.start("PartyA").await;
     assert_eq!(states().await, [FlowState::Paused; 2]);
     assert!(client.retry_flow(naps[0].clone()).await.unwrap());
-    let one_goes_on = [FlowState::Suspended, FlowState::Paused];
-    eventually("one goes on", async || states().await == one_goes_on).await;
-
-    let clock = Clock::system();
-    a.control.answer(Question::HandOver, &clock).await;
-    let promote = Question::Promote { force: false };
-    assert!(a.control.answer(promote, &clock).await.ok);
-    eventually("it serves again", async || {
-        a.control.answer(Question::Status, &clock).await.role == "active"
+    let one_resumed = [FlowState::Suspended, FlowState::Paused];
+    eventually("one flow has resumed", async || {
+        states().await == one_resumed
     })
     .await;
-    eventually("one goes on", async || states().await == one_goes_on).await;
+
+    let clock = Clock::system();
+    a.control.handle(ControlRequest::HandOver, &clock).await;
+    let promote = ControlRequest::Promote { force: false };
+    assert!(a.control.handle(promote, &clock).await.ok);
+    eventually("the instance is active again", async || {
+        a.control.handle(ControlRequest::Status, &clock).await.role == "active"
+    })
+    .await;
+    eventually("one flow has resumed", async || {
+        states().await == one_resumed
+    })
+    .await;
     a.stop().await;
 }
 
-/// Nobody serves, and the database has no room for a change of hands.
+/// No instance is active, and a full database disk prevents the standby from acquiring the lease.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_that_cannot_take_the_lease_is_not_well() {
-    let exclusion = exclusive(120_000, 240_000);
-    let world = World::new(vec![plan("Hindered").on_postgres().with(&exclusion)]).await;
+async fn standby_that_cannot_acquire_lease_is_unhealthy() {
+    let exclusion = lease_config(120_000, 240_000);
+    let world = TestNetwork::new(vec![node_spec("Hindered").on_postgres().with(&exclusion)]).await;
     world.start("Hindered").await.stop().await;
     let fill = "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
         CREATE TRIGGER no_room BEFORE UPDATE ON leases FOR EACH ROW EXECUTE FUNCTION no_room()";
@@ -175,20 +193,23 @@ async fn a_standby_that_cannot_take_the_lease_is_not_well() {
     let directory = world.directory("Hindered");
     let standby = world.launch("Hindered", &directory, world.apps("Hindered"));
     let standby = standby.await.unwrap();
-    eventually("it stands by", async || standby.role().await == "standby").await;
-    let check = standby.answer(Question::Check).await;
+    eventually("the instance is on standby", async || {
+        standby.role().await == "standby"
+    })
+    .await;
+    let check = standby.send_control(ControlRequest::Check).await;
     assert!(!check.ok, "{check:?}");
-    for words in ["disk_full", "[errorCode=database]"] {
-        assert!(check.message.contains(words), "{check:?}");
+    for expected in ["disk_full", "[errorCode=database]"] {
+        assert!(check.message.contains(expected), "{check:?}");
     }
     let get = |path: &'static str| http(standby.operations, "GET", path, None, "");
     let (status, health) = get("/healthz").await;
     assert!(status == 503 && health.contains("disk_full"), "{health}");
-    // To start it again would not help.
+    // A restart would not help, so a liveness probe can exclude the lease.
     assert_eq!(get("/healthz?exclude=lease").await.0, 200);
 
     world.sql("Hindered", "DROP FUNCTION no_room CASCADE").await;
-    let active = standby.serving().await.unwrap();
+    let active = standby.wait_until_active().await.unwrap();
     assert_eq!(
         http(active.operations, "GET", "/healthz", None, "").await.0,
         200
@@ -196,23 +217,26 @@ async fn a_standby_that_cannot_take_the_lease_is_not_well() {
     active.stop().await;
 }
 
-/// The database's disk is full when an instance has the lease and is about to serve.
+/// The database disk fills up after an instance acquires the lease and before it becomes active.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_instance_that_cannot_write_when_it_begins_to_serve_stands_by() {
-    let exclusion = exclusive(120_000, 240_000);
+async fn write_failure_on_activation_returns_to_standby() {
+    let exclusion = lease_config(120_000, 240_000);
     let exclusion = exclusion.replace("on = true", "on = true, whenLost = STANDBY");
-    let world = World::new(vec![plan("Beginner").on_postgres().with(&exclusion)]).await;
+    let world = TestNetwork::new(vec![node_spec("Beginner").on_postgres().with(&exclusion)]).await;
     world.start("Beginner").await.stop().await;
-    // The first thing that it writes is whose database this is.
+    // An instance first writes the identity of the node that owns the database.
     let fill = "DELETE FROM settings WHERE name = 'identity';
         CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
         CREATE TRIGGER no_room BEFORE INSERT ON settings FOR EACH ROW EXECUTE FUNCTION no_room()";
     world.sql("Beginner", fill).await;
     let directory = world.directory("Beginner");
-    let beginner = world.launch("Beginner", &directory, world.apps("Beginner"));
-    let beginner = beginner.await.unwrap();
-    eventually("it stands by", async || beginner.role().await == "standby").await;
+    let instance = world.launch("Beginner", &directory, world.apps("Beginner"));
+    let instance = instance.await.unwrap();
+    eventually("the instance is on standby", async || {
+        instance.role().await == "standby"
+    })
+    .await;
     let clear = "DROP FUNCTION no_room CASCADE";
     world.sql("Beginner", clear).await;
-    beginner.serving().await.unwrap().stop().await;
+    instance.wait_until_active().await.unwrap().stop().await;
 }

@@ -1,4 +1,4 @@
-//! Starting, stopping, and learning while running.
+//! Tests node startup, shutdown and restore, and network changes at runtime.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use quorate_flow::{Envelope, Owner, SessionId, SessionMessage};
 use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::network_map::node_info_file;
 use quorate_rpc::api::{ClientId, FlowKey, FlowState, NetworkMapChange};
-use quorate_storage::lease::{self, Attempt, Candidate, Holder, Policy};
+use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{Received, Relevance, Store, UnitOfWork};
-use quorate_testkit::{folder, own_process, tier};
+use quorate_testkit::{directory, own_process, tier};
 use serde_json::json;
 
 use crate::world::*;
@@ -30,15 +30,15 @@ fn in_own_process(test: impl Future<Output = ()>) {
     });
 }
 
-/// A machine under a node may start and stop serving any number of times within a process.
+/// An instance may become active and inactive any number of times within one process.
 #[test]
-fn starting_and_stopping_leaves_nothing_behind() {
+fn restarts_leak_no_resources() {
     in_own_process(start_and_stop_repeatedly());
 }
 
 async fn start_and_stop_repeatedly() {
     let rounds: usize = tier::scale(15, 30);
-    let world = World::new(vec![plan("PartyA")]).await;
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     let mut before = usize::MAX;
     for round in 0..rounds {
         let a = world.start("PartyA").await;
@@ -49,28 +49,28 @@ async fn start_and_stop_repeatedly() {
         }
         a.stop().await;
         eventually("all tasks have ended", || async { alive_tasks() <= 1 }).await;
-        // The first rounds fill caches and pools of threads; from then on nothing is added.
-        let what = format!("round {round}: no more than {before} open files");
-        eventually(&what, || async { open_files() <= before }).await;
+        // The first rounds fill caches and thread pools. Later rounds must not open more files.
+        let description = format!("round {round}: no more than {before} open files");
+        eventually(&description, || async { open_files() <= before }).await;
         if round == 5 {
             before = open_files();
         }
         assert!(threads() < 64, "round {round}: {} threads", threads());
     }
     assert_eq!(
-        world.outside("PartyA").performed.lock().unwrap().len(),
+        world.external("PartyA").performed.lock().unwrap().len(),
         rounds / 5
     );
 }
 
-/// A start that is broken off says why, gives the lease back and lets go of what it had opened.
+/// A failed start reports the cause, releases the lease and closes its resources.
 #[test]
-fn a_start_that_fails_leaves_nothing_behind() {
+fn failed_start_leaks_no_resources() {
     in_own_process(start_with_unusable_addresses());
 }
 
 async fn start_with_unusable_addresses() {
-    let world = World::new(vec![plan("PartyA")]).await;
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     let a = world.start("PartyA").await;
     let addresses = a.addresses.clone();
     a.stop().await;
@@ -83,7 +83,8 @@ async fn start_with_unusable_addresses() {
         ("webAddress", addresses.web.unwrap()),
     ];
     for (round, (key, address)) in listeners.repeat(3).into_iter().enumerate() {
-        // A node retries an occupied port for seconds, but fails at once on an address that this machine does not have.
+        // A node retries an occupied port for seconds, but fails at once on an address that this
+        // host does not have.
         let (occupied, unusable) = if round == 2 || tier::is_full() {
             let listener = std::net::TcpListener::bind(address).unwrap();
             (Some(listener), address.to_string())
@@ -92,7 +93,7 @@ async fn start_with_unusable_addresses() {
         };
         std::fs::write(&file, format!("{configuration}\n{key} = \"{unusable}\"\n")).unwrap();
         let error = world.try_start("PartyA").await.err();
-        let text = quorate_runtime::tasks::chain(&error.expect("the address is unusable"));
+        let text = quorate_runtime::tasks::error_chain(&error.expect("the address is unusable"));
         assert!(text.contains(&unusable), "{text}");
         drop(occupied);
         eventually("all tasks have ended", || async { alive_tasks() <= 1 }).await;
@@ -100,13 +101,13 @@ async fn start_with_unusable_addresses() {
         match before {
             None => before = Some(open_files()),
             Some(before) => {
-                let what = format!("no more than {before} open files");
-                eventually(&what, || async { open_files() <= before }).await;
+                let description = format!("no more than {before} open files");
+                eventually(&description, || async { open_files() <= before }).await;
             }
         }
     }
     std::fs::write(&file, configuration).unwrap();
-    // Nobody has to wait for a lease to lapse.
+    // The lease was released, so this start need not wait for it to expire.
     let a = world.start("PartyA").await;
     let client = a.client().await;
     run(&client, "test.Notify", json!({ "text": "x" }))
@@ -115,22 +116,22 @@ async fn start_with_unusable_addresses() {
     a.stop().await;
 }
 
-/// Rows that the program cannot read stop neither the node nor the flow's partners, and what they send is not lost. All the
-/// while notaries are asked whether they work.
+/// A flow's corrupt database rows stop neither the node nor the flow's counterparties, and no
+/// incoming message is lost. Notary health checks run throughout.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flow_with_damaged_rows_waits_with_its_mail() {
-    let checking = plan("Damaged").with("notaryHealthCheck { waitPeriodSeconds = 1 }");
+async fn corrupt_flow_keeps_its_pending_messages() {
+    let checking = node_spec("Damaged").with("notaryHealthCheck { waitPeriodSeconds = 1 }");
     let plans = vec![
         checking.on_postgres(),
-        plan("PartyB"),
-        plan("Notary").notary(),
+        node_spec("PartyB"),
+        node_spec("Notary").notary(),
     ];
-    let world = World::new(plans).await;
-    // PartyB starts later, so that its answer arrives after the damage.
+    let world = TestNetwork::new(plans).await;
+    // PartyB starts later, so that its response arrives after the row is corrupted.
     let [a, notary] = world.start_all(["Damaged", "Notary"]).await;
-    let question = json!({ "peer": name("PartyB"), "millis": 1 });
-    let asking = a.client().await.start_flow("test.Ask", question).await;
-    let flow = asking.unwrap().id().clone();
+    let request = json!({ "peer": name("PartyB"), "millis": 1 });
+    let request_flow = a.client().await.start_flow("test.Ask", request).await;
+    let flow = request_flow.unwrap().id().clone();
     wait_until_queued(&a.client().await, "PartyB", 1).await;
     a.stop().await;
     // A notary health check may be running at any time, and its row must stay intact.
@@ -140,16 +141,21 @@ async fn a_flow_with_damaged_rows_waits_with_its_mail() {
     let b = world.start("PartyB").await;
     let a = world.start("Damaged").await;
     let client = a.client().await;
-    let sick = client.hospital().await.unwrap();
-    assert_eq!((sick.len(), &sick[0].flow_id), (1, &flow));
-    assert!(sick[0].error.contains("cannot be read"), "{sick:?}");
-    eventually("PartyB has answered", || async {
+    let records = client.hospital().await.unwrap();
+    assert_eq!((records.len(), &records[0].flow_id), (1, &flow));
+    assert!(
+        records[0]
+            .error
+            .contains("cannot read the flow's checkpoint"),
+        "{records:?}"
+    );
+    eventually("PartyB has responded", || async {
         let client = b.client().await;
-        let asked = !client.diagnostics().await.unwrap().queues.is_empty();
-        asked && client.flows().await.unwrap().is_empty()
+        let contacted = !client.diagnostics().await.unwrap().queues.is_empty();
+        contacted && client.flows().await.unwrap().is_empty()
     })
     .await;
-    eventually("the answer is here", || async {
+    eventually("the response has arrived", || async {
         let queues = b.client().await.diagnostics().await.unwrap().queues;
         queues.iter().all(|queue| queue.queued == 0)
     })
@@ -157,7 +163,7 @@ async fn a_flow_with_damaged_rows_waits_with_its_mail() {
     world.sql("Damaged", &set_origin("substr(origin, 2)")).await;
     assert!(client.retry_flow(flow.clone()).await.unwrap());
     let key = FlowKey::Flow(flow);
-    let result = client.flow_result(key, PATIENCE).await.unwrap();
+    let result = client.flow_result(key, TIMEOUT).await.unwrap();
     assert_eq!(result, json!(2));
 
     eventually("the notary has signed", || async {
@@ -171,20 +177,20 @@ async fn a_flow_with_damaged_rows_waits_with_its_mail() {
     }
 }
 
-/// Puts a question of PartyA into PartyB's inbox, whose answer takes long.
-async fn receive_question(store: &Store) {
+/// Puts a request from PartyA into PartyB's inbox. The responder flow sleeps for ten minutes.
+async fn receive_request(store: &Store) {
     let owner = Owner {
         instance: "a:/".to_owned(),
         generation: 1,
     };
-    let question = SessionMessage::Initiate {
+    let request = SessionMessage::Initiate {
         flow: "test.Ask".to_owned(),
         app_version: 1,
         first: Some(b"600000".to_vec()),
     };
     let (peer, session) = (name("PartyA"), SessionId::from_bytes([9; 16]));
     let ends = (session, true);
-    let envelope = Envelope::new(peer.clone(), name("PartyB"), ends, 0, owner, question);
+    let envelope = Envelope::new(peer.clone(), name("PartyB"), ends, 0, owner, request);
     let unit = UnitOfWork::receive(vec![Received {
         peer,
         epoch: [9; 16],
@@ -193,8 +199,8 @@ async fn receive_question(store: &Store) {
     }]);
     let holder = Holder::this_process("test", "/");
     let mut candidate = Candidate::new(store, "node", holder, Policy::Always);
-    let fence = match candidate.attempt().await.unwrap() {
-        Attempt::Acquired(fence) => fence,
+    let fence = match candidate.try_acquire().await.unwrap() {
+        AcquireOutcome::Acquired(fence) => fence,
         other => panic!("{other:?}"),
     };
     let (writer, service) = store.writer(fence.clone(), Relevance::default());
@@ -206,10 +212,11 @@ async fn receive_question(store: &Store) {
     lease::release(store, &fence).await.unwrap();
 }
 
-/// What has come and gone since the backup is forgotten on one side only. Both understand each other all the same.
+/// A restored node has lost the messages exchanged since the backup, but its peers have not.
+/// Messaging must still work in both directions.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_restored_from_a_backup_talks_to_its_old_peers() {
-    let world = World::new(three()).await;
+async fn restored_node_communicates_with_existing_peers() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     issue(&client_a, "100").await;
@@ -218,35 +225,35 @@ async fn a_node_that_was_restored_from_a_backup_talks_to_its_old_peers() {
         balance(&client_b).await == 1_000 && client_b.flows().await.unwrap().is_empty()
     })
     .await;
-    // When the backup is made, a question waits for its peer.
+    // The backup contains a request that is still queued for the peer.
     a.stop().await;
-    let question = json!({ "peer": name("PartyA"), "millis": 1 });
-    let asking = client_b.start_flow("test.Ask", question).await.unwrap();
-    let asking = asking.id().clone();
+    let request = json!({ "peer": name("PartyA"), "millis": 1 });
+    let request_flow = client_b.start_flow("test.Ask", request).await.unwrap();
+    let request_flow = request_flow.id().clone();
     wait_until_queued(&client_b, "PartyA", 1).await;
     b.stop().await;
     let (directory, backup) = (world.directory("PartyB"), tempfile::tempdir().unwrap());
-    folder::copy(&directory, backup.path()).unwrap();
+    directory::copy(&directory, backup.path()).unwrap();
 
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     for _ in 0..2 {
         pay(&client_a, "5", "PartyB").await.unwrap();
     }
-    eventually("the answer and the money are there", || async {
+    eventually("the response and the money have arrived", || async {
         client_b.flows().await.unwrap().is_empty() && balance(&client_b).await == 2_000
     })
     .await;
     b.stop().await;
 
     std::fs::remove_dir_all(&directory).unwrap();
-    folder::copy(backup.path(), &directory).unwrap();
+    directory::copy(backup.path(), &directory).unwrap();
     let configuration = NodeConfiguration::load(&directory, None, &LoadOptions::default()).unwrap();
     let store = Store::connect(configuration.database.store_options(), Vec::new());
     let store = store.await.unwrap();
-    // It had come when the backup was made, and may have been answered since.
-    receive_question(&store).await;
-    quorate_node::begin_anew(&configuration, &store)
+    // Simulate a request that was in the inbox at backup time and may have been processed since.
+    receive_request(&store).await;
+    quorate_node::mark_restored(&configuration, &store)
         .await
         .unwrap();
     store.close().await;
@@ -254,7 +261,7 @@ async fn a_node_that_was_restored_from_a_backup_talks_to_its_old_peers() {
     let client_b = b.client().await;
     let flows = client_b.flows().await.unwrap();
     assert_eq!((flows.len(), flows[0].state), (1, FlowState::Paused));
-    assert!(client_b.kill_flow(asking).await.unwrap());
+    assert!(client_b.kill_flow(request_flow).await.unwrap());
     assert_eq!(balance(&client_b).await, 1_000);
     pay(&client_a, "7", "PartyB").await.unwrap();
     eventually("new money arrives", || async {
@@ -268,20 +275,20 @@ async fn a_node_that_was_restored_from_a_backup_talks_to_its_old_peers() {
     }
 }
 
-/// What was queued when the network permitted more does not keep those waiting that are behind it.
+/// A message queued under an earlier, larger size limit does not block the messages behind it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_that_has_become_too_large_ends_its_own_flow_only() {
-    let world = World::new(vec![plan("PartyA"), plan("PartyB")]).await;
+async fn oversized_queued_message_fails_only_its_flow() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
     let a = world.start("PartyA").await;
     let client = a.client().await;
-    let question = |padding: usize| {
+    let request = |padding: usize| {
         let peer = name("PartyB");
         json!({ "peer": peer, "millis": 1, "padding": padding })
     };
     for (id, padding) in [("large", 500_000), ("small", 0)] {
         let id = ClientId::new(id).unwrap();
-        let asking = client.start_flow_with_client_id(id, "test.Ask", question(padding));
-        asking.await.unwrap();
+        let request_flow = client.start_flow_with_client_id(id, "test.Ask", request(padding));
+        request_flow.await.unwrap();
     }
     wait_until_queued(&client, "PartyB", 2).await;
     a.stop().await;
@@ -290,14 +297,14 @@ async fn a_message_that_has_become_too_large_ends_its_own_flow_only() {
     let client = a.client().await;
     let result = async |id: &str| {
         let key = FlowKey::Client(ClientId::new(id).unwrap());
-        client.flow_result(key, PATIENCE).await
+        client.flow_result(key, TIMEOUT).await
     };
     assert_eq!(result("small").await.unwrap(), json!(2));
     let error = result("large").await.unwrap_err().to_string();
-    assert!(error.contains("our limit is 200000"), "{error}");
-    // From now on a flow is told so before anything is queued.
-    let refused = run(&client, "test.Ask", question(200_000)).await;
-    let error = refused.unwrap_err().to_string();
+    assert!(error.contains("this node's limit is 200000"), "{error}");
+    // New oversized messages are rejected before they are queued.
+    let rejected = run(&client, "test.Ask", request(200_000)).await;
+    let error = rejected.unwrap_err().to_string();
     assert!(error.contains("send it in parts"), "{error}");
     for node in [a, b] {
         node.stop().await;
@@ -311,8 +318,8 @@ fn alive_tasks() -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn proposed_network_parameters_are_accepted_by_an_operator() {
-    let world = World::new(three()).await;
+async fn operator_accepts_proposed_parameters() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     let before = client_a.network_parameters().await.unwrap();
@@ -322,7 +329,7 @@ async fn proposed_network_parameters_are_accepted_by_an_operator() {
         nothing
             .unwrap_err()
             .to_string()
-            .contains("in force already")
+            .contains("already in effect")
     );
 
     issue(&client_a, "10").await;
@@ -338,28 +345,29 @@ async fn proposed_network_parameters_are_accepted_by_an_operator() {
         .accept_new_network_parameters(update.hash)
         .await
         .unwrap();
-    eventually("they are in force", || async {
+    eventually("the new parameters are in effect", || async {
         client_a.network_parameters().await.unwrap().hash == update.hash
     })
     .await;
     let more = json!({ "amount": "10", "currency": "GBP" });
-    let refused = run(&client_a, "cash.Issue", more).await;
-    let error = refused.unwrap_err().to_string();
+    let rejected = run(&client_a, "cash.Issue", more).await;
+    let error = rejected.unwrap_err().to_string();
     assert!(error.contains("maxTransactionSize"), "{error}");
-    // The other organisation has not agreed to anything.
+    // PartyB has not accepted the proposal.
     assert_eq!(
         client_b.network_parameters().await.unwrap().hash,
         before.hash
     );
 
-    // Another machine of the node, which has only the old file, learns it from the database.
+    // Another instance of the node, which has only the old file, loads the accepted parameters from
+    // the database.
     a.stop().await;
     let file = world.directory("PartyA").join("network-parameters");
     std::fs::copy(world.directory("PartyB").join("network-parameters"), &file).unwrap();
     std::fs::remove_file(file.with_file_name("network-parameters-update")).unwrap();
     let a = world.start("PartyA").await;
     let client_a = a.client().await;
-    eventually("they are in force again", || async {
+    eventually("the new parameters are in effect again", || async {
         client_a.network_parameters().await.unwrap().hash == update.hash
     })
     .await;
@@ -369,8 +377,8 @@ async fn proposed_network_parameters_are_accepted_by_an_operator() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_party_becomes_known_while_the_node_runs() {
-    let world = World::new(three()).await;
+async fn new_party_is_discovered_at_runtime() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
     let directory = world.directory("PartyA");
     let aside = tempfile::tempdir_in(directory.parent().unwrap()).unwrap();
     let moved = take_node_info(&directory, "PartyB", aside.path());
@@ -384,7 +392,7 @@ async fn a_party_becomes_known_while_the_node_runs() {
     assert_eq!(client_a.network_map_snapshot().await.unwrap().len(), 2);
     let mut watcher = client_a.watch_network_map().await.unwrap();
     let mut next = async || {
-        let change = tokio::time::timeout(PATIENCE, watcher.next()).await;
+        let change = tokio::time::timeout(TIMEOUT, watcher.next()).await;
         match change.unwrap().unwrap() {
             NetworkMapChange::Added { node } => node.legal_identities[0].party.name.clone(),
             other => panic!("{other:?}"),
@@ -430,12 +438,12 @@ async fn a_party_becomes_known_while_the_node_runs() {
     }
 }
 
-/// PartyB has no file of PartyC. PartyA knows both.
+/// PartyB has no node info file for PartyC. PartyA knows both.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_party_is_introduced_by_another_one() {
-    let mut plans = three();
-    plans.push(plan("PartyC"));
-    let world = World::new(plans).await;
+async fn peer_introduces_unknown_party() {
+    let mut plans = two_parties_and_notary();
+    plans.push(node_spec("PartyC"));
+    let world = TestNetwork::new(plans).await;
     let directory = world.directory("PartyB");
     let aside = tempfile::tempdir_in(directory.parent().unwrap()).unwrap();
     take_node_info(&directory, "PartyC", aside.path());
@@ -448,14 +456,14 @@ async fn a_party_is_introduced_by_another_one() {
     assert!(error.contains("not known"), "{error}");
 
     let introduce = async || {
-        let who = json!({ "peer": name("PartyB"), "party": name("PartyC") });
-        run(&client_a, "test.Introduce", who).await.unwrap()
+        let arguments = json!({ "peer": name("PartyB"), "party": name("PartyC") });
+        run(&client_a, "test.Introduce", arguments).await.unwrap()
     };
     assert_eq!(introduce().await, json!([name("PartyC")]));
     pay(&client_b, "4", "PartyC").await.unwrap();
-    assert_eq!(introduce().await, json!([]), "it is known");
+    assert_eq!(introduce().await, json!([]), "PartyC is already known");
 
-    // Another machine of PartyB has its own folder, and the same database.
+    // Another instance of PartyB has its own directory but shares the database.
     b.stop().await;
     let b = world.start("PartyB").await;
     let client_b = b.client().await;
@@ -465,7 +473,7 @@ async fn a_party_is_introduced_by_another_one() {
     })
     .await;
 
-    // The operator of PartyB wants nothing to do with PartyC.
+    // PartyB's operator blocks PartyC with an empty node info file.
     let file = node_info_file(&name("PartyC"));
     std::fs::write(directory.join("additional-node-infos").join(file), b"").unwrap();
     eventually("the node has seen the empty file", || async {
@@ -473,7 +481,7 @@ async fn a_party_is_introduced_by_another_one() {
         found.is_none()
     })
     .await;
-    assert_eq!(introduce().await, json!([]), "it is barred");
+    assert_eq!(introduce().await, json!([]), "PartyC is blocked");
     for node in [a, b, c, notary] {
         node.stop().await;
     }

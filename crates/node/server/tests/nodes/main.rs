@@ -1,9 +1,9 @@
-//! Whole nodes in this process, over real sockets, TLS and databases, driven as applications and operators drive them.
+//! Integration tests that run complete nodes in this process, with real sockets, TLS and databases.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "all of this is tests, their helpers included"
+    reason = "this crate contains only tests and their helpers"
 )]
 
 mod app;

@@ -1,32 +1,32 @@
-//! What nodes measure, and the board that shows it.
+//! Tests the node's metrics and the Grafana dashboard that uses them.
 
 use quorate_testkit::grafana;
 
 use crate::world::*;
 
-const BOARD: &str = include_str!(concat!(
+const DASHBOARD: &str = include_str!(concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../../../deploy/grafana/quorate-nodes.json"
 ));
 
-async fn metrics(node: &Running) -> String {
+async fn metrics(node: &ActiveNode) -> String {
     let (status, text) = http(node.operations, "GET", "/metrics", None, "").await;
     assert_eq!(status, 200, "{text}");
     text
 }
 
-/// A metric, with its labels if it has any; `None` if nothing has been measured.
-async fn measured(node: &Running, metric: &str) -> Option<f64> {
+/// Returns the value of `metric` (including any labels), or `None` if the node does not export it.
+async fn metric_value(node: &ActiveNode, metric: &str) -> Option<f64> {
     let text = metrics(node).await;
     let mut lines = text.lines();
     let value = lines.find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '))?;
     Some(value.parse().unwrap())
 }
 
-/// A payment to somebody who is away at first.
+/// The recipient of the payment is initially offline.
 #[tokio::test(flavor = "multi_thread")]
 async fn flows_and_messages_are_measured_on_both_sides() {
-    let world = World::new(three()).await;
+    let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
     let client = a.client().await;
     issue(&client, "2").await;
@@ -34,11 +34,11 @@ async fn flows_and_messages_are_measured_on_both_sides() {
         .start_flow("cash.Payment", payment("2", "PartyB"))
         .await
         .unwrap();
-    let to_b = async |what: &str| {
+    let to_b = async |suffix: &str| {
         let peer = name("PartyB");
-        measured(
+        metric_value(
             &a,
-            &format!("quorate_p2p_outbound_{what}{{peer=\"{peer}\"}}"),
+            &format!("quorate_p2p_outbound_{suffix}{{peer=\"{peer}\"}}"),
         )
         .await
     };
@@ -50,33 +50,34 @@ async fn flows_and_messages_are_measured_on_both_sides() {
     assert_eq!(to_b("connected").await, Some(0.0));
 
     let b = world.start("PartyB").await;
-    paying.result(PATIENCE).await.unwrap();
-    // The gauges are sampled once a second, so an empty queue may be a sample from before the last message was queued.
+    paying.result(TIMEOUT).await.unwrap();
+    // The gauges are sampled once a second, so an empty queue may be a sample from before the last
+    // message was queued.
     eventually("the peer has accepted everything", || async {
         to_b("queue_length").await == Some(0.0)
             && to_b("connected").await == Some(1.0)
             && to_b("first_message_age_seconds").await == Some(0.0)
     })
     .await;
-    assert!(measured(&a, "quorate_p2p_send_seconds_count").await > Some(0.0));
+    assert!(metric_value(&a, "quorate_p2p_send_seconds_count").await > Some(0.0));
 
-    // PartyB has started nothing: what has ended there is the flow that answers.
+    // PartyB has started no flows, so its only finished flow is the responder.
     let duration =
         r#"quorate_flows_duration_seconds_count{class="cash.Payment",outcome="success"}"#;
-    eventually("the flow that answers has ended", || async {
-        measured(&b, duration).await == Some(1.0)
+    eventually("the responder flow has finished", || async {
+        metric_value(&b, duration).await == Some(1.0)
     })
     .await;
     for metric in [
         "quorate_flows_finished_total",
         "quorate_flows_success_total",
     ] {
-        assert_eq!(measured(&b, metric).await, Some(1.0), "{metric}");
+        assert_eq!(metric_value(&b, metric).await, Some(1.0), "{metric}");
     }
 
-    let there = metrics(&a).await + &metrics(&notary).await;
-    for name in grafana::metrics_of(BOARD) {
-        assert!(there.contains(&format!("# TYPE {name} ")), "{name}");
+    let exported = metrics(&a).await + &metrics(&notary).await;
+    for name in grafana::queried_metrics(DASHBOARD) {
+        assert!(exported.contains(&format!("# TYPE {name} ")), "{name}");
     }
     for node in [a, b, notary] {
         node.stop().await;

@@ -1,17 +1,17 @@
-//! Notaries of every kind.
+//! Tests validating and non-validating notaries, notary changes and overload.
 
 use std::collections::BTreeSet;
 
 use quorate_ledger::vault::{Criteria, VaultQuery};
 use quorate_ledger::{StateRef, TxId};
 use quorate_node::NodeError;
-use quorate_testkit::folder;
+use quorate_testkit::directory;
 use serde_json::json;
 
 use crate::world::*;
 
-/// What the notary of the network prevents, whatever kind it is.
-async fn nobody_spends_twice(world: &World) {
+/// Checks that the network's notary prevents a double spend.
+async fn assert_double_spend_is_rejected(world: &TestNetwork) {
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     let issued = issue(&client_a, "10").await;
@@ -23,10 +23,10 @@ async fn nobody_spends_twice(world: &World) {
         .to_string();
     assert!(
         error.contains(&paid.to_string()),
-        "it names who was first: {error}"
+        "the error must name the consuming transaction: {error}"
     );
     assert_eq!(balance(&client_a).await, 600);
-    // A chain of some length.
+    // Build a longer backchain.
     for _ in 0..3 {
         eventually("the money has arrived", || async {
             balance(&client_b).await == 400
@@ -45,16 +45,17 @@ async fn nobody_spends_twice(world: &World) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_notary_that_sees_little_prevents_double_spends() {
-    nobody_spends_twice(&World::new(three()).await).await;
+async fn non_validating_notary_prevents_double_spends() {
+    assert_double_spend_is_rejected(&TestNetwork::new(two_parties_and_notary()).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_validating_notary_prevents_double_spends() {
-    let notary = plan("Notary").with("notary { validating = true }");
-    let world = World::new(vec![plan("PartyA"), plan("PartyB"), notary]).await;
-    nobody_spends_twice(&world).await;
-    // It has verified, and keeps, what it has signed; nothing of it is in its vault.
+async fn validating_notary_prevents_double_spends() {
+    let notary = node_spec("Notary").with("notary { validating = true }");
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB"), notary]).await;
+    assert_double_spend_is_rejected(&world).await;
+    // The notary stores the transactions that it verified and signed, but none of their states
+    // enter its vault.
     let node = world.start("Notary").await;
     let client = node.client().await;
     let everything = VaultQuery {
@@ -69,13 +70,13 @@ async fn a_validating_notary_prevents_double_spends() {
 #[tokio::test(flavor = "multi_thread")]
 async fn states_change_their_notary() {
     let plans = vec![
-        plan("PartyA"),
-        plan("PartyB"),
-        plan("PartyC"),
-        plan("Notary").notary(),
-        plan("OtherNotary").notary(),
+        node_spec("PartyA"),
+        node_spec("PartyB"),
+        node_spec("PartyC"),
+        node_spec("Notary").notary(),
+        node_spec("OtherNotary").notary(),
     ];
-    let world = World::new(plans).await;
+    let world = TestNetwork::new(plans).await;
     let [a, b, old, new] = world
         .start_all(["PartyA", "PartyB", "Notary", "OtherNotary"])
         .await;
@@ -103,24 +104,26 @@ async fn states_change_their_notary() {
     })
     .await;
     assert_eq!(balance(&client_a).await, 700);
-    // The old one is consumed, also for the old notary.
+    // The original state is consumed, both in the vault and at the old notary.
     let error = run(&client_a, "quorate.ChangeNotary", change)
         .await
         .unwrap_err()
         .to_string();
-    assert!(error.contains("not enough"), "{error}");
+    assert!(error.contains("insufficient balance"), "{error}");
     let again = json!({ "states": [state] });
     let error = run(&client_a, "test.SpendAgain", again)
         .await
         .unwrap_err()
         .to_string();
-    assert!(error.contains("consumed already"), "{error}");
-    // Its signature as a party would be as good as one as the notary.
+    assert!(error.contains("already consumed"), "{error}");
+    // The old notary must not sign as a party, because that signature would also count as a
+    // notarisation.
     let coax = json!({ "state": state, "notary": name("OtherNotary") });
     let signed = run(&client_a, "test.Coax", coax).await.unwrap();
     assert_eq!(signed, json!(false));
 
-    // A state of which the old one is a participant moves, too, and it learns of that.
+    // A state in which the old notary is a participant can also change notary, and the old notary
+    // receives the transaction.
     let debt = json!({ "amount": "5", "currency": "GBP", "lender": name("Notary"), "notary": name("Notary") });
     let issued = run(&client_a, "cash.IssueIOU", debt).await.unwrap();
     let issued: TxId = serde_json::from_value(issued["tx"].clone()).unwrap();
@@ -135,16 +138,16 @@ async fn states_change_their_notary() {
     })
     .await;
 
-    // It can ask itself whether it works, as others do.
+    // A notary can run a health check against itself.
     let check = json!({ "notary": name("Notary") });
     let checked = run(&client_old, "quorate.CheckNotary", check)
         .await
         .unwrap();
     assert!(checked["milliseconds"].is_u64(), "{checked}");
 
-    // What the old one has signed is believed by who comes when it is a notary no longer.
+    // A node that starts after a notary was removed still trusts that notary's earlier signatures.
     old.stop().await;
-    world.expel("Notary").await;
+    world.remove_node("Notary").await;
     let c = world.start("PartyC").await;
     let client_c = c.client().await;
     let parameters = client_c.network_parameters().await.unwrap().parameters;
@@ -161,13 +164,17 @@ async fn states_change_their_notary() {
     }
 }
 
-/// A notary with next to no room declines, and nobody's payment fails for that.
+/// A notary with a tiny queue rejects requests as overloaded, but no payment fails.
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_come_back_to_an_overloaded_notary() {
+async fn clients_retry_overloaded_notary() {
     const PAYMENTS: usize = 24;
     let small = "notary { validating = false, jpa { maxQueueSize = 1, maxBatchSize = 1 } }";
-    let plans = vec![plan("PartyA"), plan("PartyB"), plan("Notary").with(small)];
-    let world = World::new(plans).await;
+    let plans = vec![
+        node_spec("PartyA"),
+        node_spec("PartyB"),
+        node_spec("Notary").with(small),
+    ];
+    let world = TestNetwork::new(plans).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     for _ in 0..PAYMENTS {
@@ -176,32 +183,33 @@ async fn clients_come_back_to_an_overloaded_notary() {
     let start = || client_a.start_flow("cash.Payment", payment("1", "PartyB"));
     let flows = futures::future::join_all((0..PAYMENTS).map(|_| start())).await;
     for flow in flows {
-        flow.unwrap().result(PATIENCE).await.unwrap();
+        flow.unwrap().result(TIMEOUT).await.unwrap();
     }
     eventually("all has arrived", || async {
         balance(&client_b).await == PAYMENTS as i64 * 100
     })
     .await;
     let (_, metrics) = http(notary.operations, "GET", "/metrics", None, "").await;
-    let declined = metrics
+    let overloads = metrics
         .lines()
         .find_map(|line| line.strip_prefix("quorate_notary_overloads_total "));
-    let declined: u64 = declined.expect("the metric is there").parse().unwrap();
-    assert!(declined > 0, "the test means to overload it");
+    let overloads: u64 = overloads.expect("the metric is there").parse().unwrap();
+    assert!(overloads > 0, "the test must overload the notary");
     for node in [a, b, notary] {
         node.stop().await;
     }
 }
 
-/// The database was made before there was a service, and knows it from then on.
+/// A database created before the notary service existed records the service's identity from then
+/// on.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_has_served_becomes_a_notary_with_a_name_of_its_own() {
-    let world = World::new(vec![plan("PartyA")]).await;
+async fn existing_node_becomes_notary_service() {
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     world.start("PartyA").await.stop().await;
     let directory = world.directory("PartyA");
     let (certificates, file) = (directory.join("certificates"), directory.join("node.conf"));
     let before = tempfile::tempdir().unwrap();
-    folder::copy(&certificates, before.path()).unwrap();
+    directory::copy(&certificates, before.path()).unwrap();
     let party = std::fs::read_to_string(&file).unwrap();
     let notary = "notary { validating = false, serviceLegalName = \"O=Service, L=Osaka, C=JP\" }";
     std::fs::write(&file, format!("{party}\n{notary}\n")).unwrap();
@@ -209,13 +217,14 @@ async fn a_node_that_has_served_becomes_a_notary_with_a_name_of_its_own() {
         world.start("PartyA").await.stop().await;
     }
 
-    // Another machine of the node that was not given the service's key, and one that has made its own.
+    // Simulate another instance without the service key, then one that has generated a different
+    // key.
     std::fs::remove_dir_all(&certificates).unwrap();
-    folder::copy(before.path(), &certificates).unwrap();
+    directory::copy(before.path(), &certificates).unwrap();
     for configuration in [party.clone(), format!("{party}\n{notary}\n")] {
         std::fs::write(&file, configuration).unwrap();
         match world.try_start("PartyA").await.err() {
-            Some(NodeError::OtherIdentity { database, .. }) => {
+            Some(NodeError::IdentityMismatch { database, .. }) => {
                 assert!(database.contains("O=Service"), "{database}");
             }
             other => panic!("{other:?}"),

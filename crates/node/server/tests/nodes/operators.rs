@@ -1,4 +1,5 @@
-//! What operators and careful clients do.
+//! Tests operator and client RPC calls: client ids, flow control, draining, permissions and
+//! attachments.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -15,21 +16,24 @@ async fn state(client: &Client, flow: &FlowId) -> FlowState {
     client.flow_status(key, Duration::ZERO).await.unwrap().state
 }
 
-async fn reaches(client: &Client, flow: &FlowId, wanted: FlowState) {
-    let what = format!("flow {flow} is {wanted:?}");
-    eventually(&what, || async { state(client, flow).await == wanted }).await;
+async fn wait_for_state(client: &Client, flow: &FlowId, expected: FlowState) {
+    let description = format!("flow {flow} is {expected:?}");
+    eventually(&description, || async {
+        state(client, flow).await == expected
+    })
+    .await;
 }
 
 fn code(result: Result<impl Sized, ClientError>) -> ErrorCode {
-    let error = result.err().expect("it must be refused");
+    let error = result.err().expect("the call must be rejected");
     error
         .code()
-        .unwrap_or_else(|| panic!("not the node's refusal: {error}"))
+        .unwrap_or_else(|| panic!("expected a rejection by the node: {error}"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_id_leads_to_one_flow_and_its_result_until_it_is_removed() {
-    let world = World::new(vec![plan("PartyA")]).await;
+async fn client_id_identifies_one_flow_until_removed() {
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     let a = world.start("PartyA").await;
     let client = a.client().await;
     let id = ClientId::new("one").unwrap();
@@ -43,23 +47,29 @@ async fn a_client_id_leads_to_one_flow_and_its_result_until_it_is_removed() {
         .iter()
         .filter(|running| !running.handle().reattached);
     assert_eq!(fresh.count(), 1);
-    let result = started[0].result(PATIENCE).await.unwrap();
-    assert_eq!(result["told"], "x");
-    assert_eq!(world.outside("PartyA").performed.lock().unwrap().len(), 1);
-    // The id is this flow's, whoever else would like it.
+    let result = started[0].result(TIMEOUT).await.unwrap();
+    assert_eq!(result["received"], "x");
+    assert_eq!(world.external("PartyA").performed.lock().unwrap().len(), 1);
+    // The id cannot be reused with another flow class or other arguments.
     let other = client.start_flow_with_client_id(id.clone(), "test.Nap", json!({ "millis": 1 }));
     assert_eq!(code(other.await), ErrorCode::Conflict);
-    let otherwise =
+    let start_with_other_arguments =
         || client.start_flow_with_client_id(id.clone(), "test.Notify", json!({ "text": "y" }));
-    assert_eq!(code(otherwise().await), ErrorCode::Conflict);
+    assert_eq!(
+        code(start_with_other_arguments().await),
+        ErrorCode::Conflict
+    );
 
-    // The result outlives the process.
+    // The result survives a restart.
     a.stop().await;
     let a = world.start("PartyA").await;
     let again = start().await.unwrap();
     assert_eq!((again.id(), again.handle().reattached), (&flow, true));
-    assert_eq!(again.result(PATIENCE).await.unwrap(), result);
-    assert_eq!(code(otherwise().await), ErrorCode::Conflict);
+    assert_eq!(again.result(TIMEOUT).await.unwrap(), result);
+    assert_eq!(
+        code(start_with_other_arguments().await),
+        ErrorCode::Conflict
+    );
     let finished = client.finished_flows_with_client_ids().await.unwrap();
     assert_eq!(finished.len(), 1);
     assert!(finished[0].succeeded && finished[0].client_id == id);
@@ -68,10 +78,10 @@ async fn a_client_id_leads_to_one_flow_and_its_result_until_it_is_removed() {
     assert!(!client.remove_client_id(id.clone()).await.unwrap());
     let gone = client.reattach_flow_with_client_id(id.clone()).await;
     assert_eq!(code(gone), ErrorCode::NotFound);
-    let anew = start().await.unwrap();
-    assert!(*anew.id() != flow && !anew.handle().reattached);
-    anew.result(PATIENCE).await.unwrap();
-    // A flow that runs keeps its id.
+    let new_flow = start().await.unwrap();
+    assert!(*new_flow.id() != flow && !new_flow.handle().reattached);
+    new_flow.result(TIMEOUT).await.unwrap();
+    // The id of a running flow cannot be removed.
     let id = ClientId::new("two").unwrap();
     let nap = client.start_flow_with_client_id(id.clone(), "test.Nap", json!({ "millis": 60_000 }));
     let nap = nap.await.unwrap();
@@ -80,17 +90,17 @@ async fn a_client_id_leads_to_one_flow_and_its_result_until_it_is_removed() {
         ErrorCode::Conflict
     );
     assert!(client.kill_flow(nap.id().clone()).await.unwrap());
-    assert!(nap.result(PATIENCE).await.is_err());
+    assert!(nap.result(TIMEOUT).await.is_err());
     assert!(client.remove_client_id(id).await.unwrap());
     a.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_id_is_no_other_users_while_its_flow_runs_and_afterwards() {
-    let world = World::new(vec![plan("PartyA")]).await;
+async fn client_id_is_private_to_its_user() {
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     let a = world.start("PartyA").await;
     let own = a.client().await;
-    let other = a.client_of("colleague", "secret").await.unwrap();
+    let other = a.client_as("colleague", "secret").await.unwrap();
     let id = ClientId::new("one").unwrap();
     let start = async |client: &Client| {
         let nap = json!({ "millis": 600_000 });
@@ -101,7 +111,7 @@ async fn a_client_id_is_no_other_users_while_its_flow_runs_and_afterwards() {
     for ends in [false, true] {
         if ends {
             assert!(own.kill_flow(started.id().clone()).await.unwrap());
-            assert!(started.result(PATIENCE).await.is_err());
+            assert!(started.result(TIMEOUT).await.is_err());
         }
         assert_eq!(code(start(&other).await), ErrorCode::PermissionDenied);
         let unknown = other.reattach_flow_with_client_id(id.clone()).await;
@@ -116,19 +126,19 @@ async fn a_client_id_is_no_other_users_while_its_flow_runs_and_afterwards() {
     assert_eq!((all.len(), &all[0].client_id), (1, &id));
     assert_eq!(own.finished_flows_with_client_ids().await.unwrap(), all);
     assert!(other.remove_client_id_as_admin(id.clone()).await.unwrap());
-    // Now it is whose who comes first.
+    // Once removed, the id is available to any user.
     assert!(!start(&other).await.unwrap().handle().reattached);
     assert_eq!(code(start(&own).await), ErrorCode::PermissionDenied);
     a.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn flows_are_listed_paused_continued_cured_and_killed() {
-    let world = World::new(vec![plan("PartyA"), plan("PartyB")]).await;
+async fn flows_are_listed_paused_retried_and_killed() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let client = a.client().await;
 
-    // Asleep, then paused, over a restart, then continued.
+    // A sleeping flow is paused, stays paused across a restart, and is then resumed.
     let nap = client
         .start_flow("test.Nap", json!({ "millis": 300 }))
         .await
@@ -143,42 +153,42 @@ async fn flows_are_listed_paused_continued_cured_and_killed() {
             .iter()
             .any(|flow| flow.flow_id == *long.id() && flow.class == "test.Nap")
     );
-    eventually("the flow says what it does", || async {
+    eventually("the flow reports its progress", || async {
         let status = long.status().await.unwrap();
         status.progress.as_deref() == Some("Sleeping.") && status.waiting_for.is_some()
     })
     .await;
     assert!(client.pause_flow(long.id().clone()).await.unwrap());
-    reaches(&client, long.id(), FlowState::Paused).await;
-    assert_eq!(nap.result(PATIENCE).await.unwrap(), json!(300));
+    wait_for_state(&client, long.id(), FlowState::Paused).await;
+    assert_eq!(nap.result(TIMEOUT).await.unwrap(), json!(300));
     a.stop().await;
     let a = world.start("PartyA").await;
     assert_eq!(state(&client, long.id()).await, FlowState::Paused);
     assert!(client.retry_flow(long.id().clone()).await.unwrap());
-    reaches(&client, long.id(), FlowState::Suspended).await;
+    wait_for_state(&client, long.id(), FlowState::Suspended).await;
     assert!(
         !client.retry_flow(long.id().clone()).await.unwrap(),
-        "it runs"
+        "the flow is already running"
     );
 
-    // Ill, seen by the operator, tried in vain, cured.
-    let ill = client.start_flow("test.Examine", json!({})).await.unwrap();
-    reaches(&client, ill.id(), FlowState::Hospitalised).await;
+    // A hospitalised flow fails again when retried, and completes once the cause is fixed.
+    let hospitalised = client.start_flow("test.Examine", json!({})).await.unwrap();
+    wait_for_state(&client, hospitalised.id(), FlowState::Hospitalised).await;
     let records = client.hospital().await.unwrap();
     assert_eq!(records.len(), 1);
     assert!(
-        records[0].error.contains("not well"),
+        records[0].error.contains("is unhealthy"),
         "{}",
         records[0].error
     );
-    assert!(client.retry_flow(ill.id().clone()).await.unwrap());
-    // It has left the hospital and come back: the state alone may still be the former one.
-    eventually("it was tried and is ill again", || async {
+    assert!(client.retry_flow(hospitalised.id().clone()).await.unwrap());
+    // Wait for a new hospital record, because the flow state may still be from before the retry.
+    eventually("the retried flow is back in the hospital", || async {
         let again = client.hospital().await.unwrap();
         again.len() == 1 && again[0] != records[0]
     })
     .await;
-    reaches(&client, ill.id(), FlowState::Hospitalised).await;
+    wait_for_state(&client, hospitalised.id(), FlowState::Hospitalised).await;
     assert_eq!(
         client
             .control_flows(FlowControl::PauseAllHospitalized)
@@ -186,8 +196,11 @@ async fn flows_are_listed_paused_continued_cured_and_killed() {
             .unwrap(),
         1
     );
-    reaches(&client, ill.id(), FlowState::Paused).await;
-    world.outside("PartyA").well.store(true, Ordering::SeqCst);
+    wait_for_state(&client, hospitalised.id(), FlowState::Paused).await;
+    world
+        .external("PartyA")
+        .healthy
+        .store(true, Ordering::SeqCst);
     assert_eq!(
         client
             .control_flows(FlowControl::RetryAllPausedHospitalized)
@@ -195,7 +208,10 @@ async fn flows_are_listed_paused_continued_cured_and_killed() {
             .unwrap(),
         1
     );
-    assert_eq!(ill.result(PATIENCE).await.unwrap(), json!("well"));
+    assert_eq!(
+        hospitalised.result(TIMEOUT).await.unwrap(),
+        json!("healthy")
+    );
     assert!(
         client
             .dump_checkpoints()
@@ -205,30 +221,30 @@ async fn flows_are_listed_paused_continued_cured_and_killed() {
             .any(|c| c.flow_id == *long.id())
     );
 
-    // Killed: it ends, and its counterparty's flow with it.
+    // Kill a flow, then its counterparty's flow.
     let client_b = b.client().await;
     let ask = json!({ "peer": name("PartyB"), "millis": 600_000 });
-    let asking = client.start_flow("test.Ask", ask).await.unwrap();
+    let request_flow = client.start_flow("test.Ask", ask).await.unwrap();
     eventually("the peer's flow runs", || async {
         client_b.flows().await.unwrap().len() == 1
     })
     .await;
     let theirs = client_b.flows().await.unwrap().remove(0).flow_id;
-    for flow in [asking.id(), long.id()] {
+    for flow in [request_flow.id(), long.id()] {
         assert!(client.kill_flow(flow.clone()).await.unwrap());
-        reaches(&client, flow, FlowState::Killed).await;
+        wait_for_state(&client, flow, FlowState::Killed).await;
     }
     assert!(
-        asking
-            .result(PATIENCE)
+        request_flow
+            .result(TIMEOUT)
             .await
             .unwrap_err()
             .to_string()
             .contains("kill")
     );
     assert!(
-        !client.kill_flow(asking.id().clone()).await.unwrap(),
-        "it is over"
+        !client.kill_flow(request_flow.id().clone()).await.unwrap(),
+        "the flow has already finished"
     );
     assert!(client_b.kill_flow(theirs).await.unwrap());
     for client in [&client, &client_b] {
@@ -238,7 +254,7 @@ async fn flows_are_listed_paused_continued_cured_and_killed() {
         .await;
     }
 
-    // What cannot be started.
+    // Invalid start requests.
     let start = |flow: &'static str, arguments| client.start_flow(flow, arguments);
     assert_eq!(
         code(start("test.Nothing", json!({})).await),
@@ -260,68 +276,69 @@ async fn flows_are_listed_paused_continued_cured_and_killed() {
     let status = client.flow_status(FlowKey::Flow(unknown), Duration::ZERO);
     let error = status.await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NotFound));
-    assert!(error.to_string().contains("it has ended"), "{error}");
+    assert!(error.to_string().contains("it has finished"), "{error}");
     for node in [a, b] {
         node.stop().await;
     }
 }
 
-/// Whoever wants to look first starts the node so that the flows of before wait, also those whose peers have answered.
+/// In safe start mode, existing flows stay paused until an operator resumes them, even if their
+/// peers have responded.
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_safe_start_flows_of_before_wait_for_an_operator() {
-    let safe = plan("PartyA").with("smmStartMode = Safe");
-    let world = World::new(vec![safe, plan("PartyB")]).await;
+async fn safe_start_pauses_existing_flows() {
+    let safe = node_spec("PartyA").with("smmStartMode = Safe");
+    let world = TestNetwork::new(vec![safe, node_spec("PartyB")]).await;
     let a = world.start("PartyA").await;
     let client = a.client().await;
-    let question = json!({ "peer": name("PartyB"), "millis": 1 });
-    let asking = client.start_flow("test.Ask", question).await.unwrap();
+    let request = json!({ "peer": name("PartyB"), "millis": 1 });
+    let request_flow = client.start_flow("test.Ask", request).await.unwrap();
     wait_until_queued(&client, "PartyB", 1).await;
     a.stop().await;
 
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let client_b = b.client().await;
-    eventually("PartyB has answered", || async {
-        let asked = !client_b.diagnostics().await.unwrap().queues.is_empty();
-        asked && client_b.flows().await.unwrap().is_empty()
+    eventually("PartyB has responded", || async {
+        let contacted = !client_b.diagnostics().await.unwrap().queues.is_empty();
+        contacted && client_b.flows().await.unwrap().is_empty()
     })
     .await;
-    eventually("the answer is here", || async {
+    eventually("the response has arrived", || async {
         let queues = client_b.diagnostics().await.unwrap().queues;
         queues.iter().all(|queue| queue.queued == 0)
     })
     .await;
-    // What is started now runs.
+    // New flows run normally.
     run(&client, "test.Nap", json!({ "millis": 1 }))
         .await
         .unwrap();
-    assert_eq!(state(&client, asking.id()).await, FlowState::Paused);
+    assert_eq!(state(&client, request_flow.id()).await, FlowState::Paused);
 
     let continued = client.control_flows(FlowControl::RetryAllPaused).await;
     assert_eq!(continued.unwrap(), 1);
-    assert_eq!(asking.result(PATIENCE).await.unwrap(), json!(2));
+    assert_eq!(request_flow.result(TIMEOUT).await.unwrap(), json!(2));
     for node in [a, b] {
         node.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_watches_flows_hears_of_every_end() {
-    let world = World::new(vec![plan("PartyA"), plan("PartyB")]).await;
+async fn flow_watcher_sees_every_completion() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let client = b.client().await;
     let mut watcher = client.watch_flows().await.unwrap();
-    // One that answers a peer, and one whose result is forgotten at once: nothing is left of either.
+    // Neither a responder flow nor a flow whose client id is removed leaves a database record.
     let ask = json!({ "peer": name("PartyB"), "millis": 1 });
     run(&a.client().await, "test.Ask", ask).await.unwrap();
     let id = ClientId::new("one").unwrap();
     let nap = client.start_flow_with_client_id(id, "test.Nap", json!({ "millis": 1 }));
     let nap = nap.await.unwrap();
-    nap.result(PATIENCE).await.unwrap();
-    assert!(nap.forget().await.unwrap());
+    nap.result(TIMEOUT).await.unwrap();
+    assert!(nap.remove_client_id().await.unwrap());
     let mut missing = BTreeSet::from(["test.Ask", "test.Nap"]);
     while !missing.is_empty() {
-        let flow = tokio::time::timeout(PATIENCE, watcher.next()).await;
-        let flow = flow.unwrap_or_else(|_| panic!("not told: {missing:?}"));
+        let flow = tokio::time::timeout(TIMEOUT, watcher.next()).await;
+        let flow = flow.unwrap_or_else(|_| panic!("completions not reported: {missing:?}"));
         let flow = flow.unwrap();
         if flow.state == FlowState::Completed {
             missing.remove(flow.class.as_str());
@@ -333,8 +350,8 @@ async fn who_watches_flows_hears_of_every_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn diagnostics_tell_since_when_messages_wait_for_a_peer() {
-    let world = World::new(vec![plan("PartyA"), plan("PartyB")]).await;
+async fn diagnostics_report_oldest_queued_message() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
     let a = world.start("PartyA").await;
     let client = a.client().await;
     let queue = async || {
@@ -344,15 +361,18 @@ async fn diagnostics_tell_since_when_messages_wait_for_a_peer() {
             .find(|queue| queue.peer == name("PartyB"))
     };
     let ask = json!({ "peer": name("PartyB"), "millis": 1 });
-    let asking = client.start_flow("test.Ask", ask).await.unwrap();
-    eventually("the question waits", || async { queue().await.is_some() }).await;
+    let request_flow = client.start_flow("test.Ask", ask).await.unwrap();
+    eventually("the request is queued", || async {
+        queue().await.is_some()
+    })
+    .await;
     let waiting = queue().await.unwrap();
     assert!(waiting.queued > 0, "{waiting:?}");
     let started_at = client.diagnostics().await.unwrap().started_at;
     assert!(waiting.oldest_at > Some(started_at), "{waiting:?}");
     let b = world.start("PartyB").await;
-    asking.result(PATIENCE).await.unwrap();
-    eventually("nothing waits any more", || async {
+    request_flow.result(TIMEOUT).await.unwrap();
+    eventually("the queue is empty", || async {
         let queue = queue().await.unwrap();
         queue.queued == 0 && queue.oldest_at.is_none()
     })
@@ -363,27 +383,27 @@ async fn diagnostics_tell_since_when_messages_wait_for_a_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_draining_node_starts_nothing_and_lets_its_peers_wait() {
-    let world = World::new(vec![plan("PartyA"), plan("PartyB")]).await;
+async fn draining_node_rejects_starts_and_defers_responders() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
-    // What runs goes on.
+    // Running flows continue.
     let running = client_b
         .start_flow("test.Ask", json!({ "peer": name("PartyA"), "millis": 200 }))
         .await
         .unwrap();
     client_b.set_flows_draining_mode(true).await.unwrap();
     let nap = client_b.start_flow("test.Nap", json!({ "millis": 1 }));
-    let refused = nap.await.err().unwrap();
-    assert_eq!(refused.code(), Some(ErrorCode::Draining));
-    let way_out = "setFlowsDrainingModeEnabled enabled: false";
-    assert!(refused.to_string().contains(way_out), "{refused}");
-    assert_eq!(running.result(PATIENCE).await.unwrap(), json!(201));
+    let rejected = nap.await.err().unwrap();
+    assert_eq!(rejected.code(), Some(ErrorCode::Draining));
+    let remedy = "setFlowsDrainingModeEnabled enabled: false";
+    assert!(rejected.to_string().contains(remedy), "{rejected}");
+    assert_eq!(running.result(TIMEOUT).await.unwrap(), json!(201));
     let waiting = client_a
         .start_flow("test.Ask", json!({ "peer": name("PartyB"), "millis": 1 }))
         .await
         .unwrap();
-    // The mode is a property of the node, not of the process.
+    // Draining mode survives a restart.
     b.stop().await;
     let b = world.start("PartyB").await;
     assert!(client_b.is_flows_draining_mode().await.unwrap());
@@ -408,28 +428,28 @@ async fn a_draining_node_starts_nothing_and_lets_its_peers_wait() {
     })
     .await;
     assert!(client_b.flows().await.unwrap().is_empty());
-    assert!(!state(&client_a, waiting.id()).await.ended());
+    assert!(!state(&client_a, waiting.id()).await.is_finished());
     client_b.set_flows_draining_mode(false).await.unwrap();
-    eventually("it is seen that the node works again", || async {
+    eventually("/readyz no longer reports draining", || async {
         !ready().await.1.contains("draining")
     })
     .await;
-    assert_eq!(waiting.result(PATIENCE).await.unwrap(), json!(2));
+    assert_eq!(waiting.result(TIMEOUT).await.unwrap(), json!(2));
     for node in [a, b] {
         node.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_shuts_down_gracefully_ends_its_flows_first() {
-    let world = World::new(vec![plan("PartyA"), plan("PartyB")]).await;
+async fn graceful_shutdown_drains_flows() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
     let a = world.start("PartyA").await;
     let client = a.client().await;
     let id = ClientId::new("last").unwrap();
     // This flow cannot end until PartyB runs.
-    let question = json!({ "peer": name("PartyB"), "millis": 1 });
-    let asking = client.start_flow_with_client_id(id, "test.Ask", question.clone());
-    let asking = asking.await.unwrap();
+    let request = json!({ "peer": name("PartyB"), "millis": 1 });
+    let request_flow = client.start_flow_with_client_id(id, "test.Ask", request.clone());
+    let request_flow = request_flow.await.unwrap();
     client.graceful_shutdown(true).await.unwrap();
     assert_eq!(
         code(client.start_flow("test.Nap", json!({ "millis": 1 })).await),
@@ -439,19 +459,19 @@ async fn a_node_that_shuts_down_gracefully_ends_its_flows_first() {
     a.stopped().await;
     b.stop().await;
     let a = world.start("PartyA").await;
-    let status = asking.status().await.unwrap();
+    let status = request_flow.status().await.unwrap();
     assert_eq!(
         (status.state, status.result),
         (FlowState::Completed, Some(json!(2)))
     );
     assert!(
         !client.is_flows_draining_mode().await.unwrap(),
-        "the next start serves again"
+        "draining must be off after the restart"
     );
     run(&client, "test.Nap", json!({ "millis": 1 }))
         .await
         .unwrap();
-    // Meanwhile everybody can see that it is going to stop, and who thinks better of it switches draining off.
+    // A pending shutdown is reported, and disabling draining cancels it.
     let nap = json!({ "millis": 600_000 });
     let nap = client.start_flow("test.Nap", nap).await.unwrap();
     client.graceful_shutdown(true).await.unwrap();
@@ -463,12 +483,12 @@ async fn a_node_that_shuts_down_gracefully_ends_its_flows_first() {
             diagnostics.stops_when_drained,
         )
     };
-    eventually("it is said that the node will stop", || async {
+    eventually("the pending shutdown is reported", || async {
         will_stop().await == (true, true)
     })
     .await;
     client.set_flows_draining_mode(false).await.unwrap();
-    eventually("it is not said any more", || async {
+    eventually("the shutdown is no longer reported", || async {
         will_stop().await == (false, false)
     })
     .await;
@@ -476,28 +496,28 @@ async fn a_node_that_shuts_down_gracefully_ends_its_flows_first() {
     run(&client, "test.Nap", json!({ "millis": 200 }))
         .await
         .unwrap();
-    // Without draining, flows are continued by whoever starts next.
-    let asking = client.start_flow("test.Ask", question).await.unwrap();
+    // Without draining, flows resume at the next start.
+    let request_flow = client.start_flow("test.Ask", request).await.unwrap();
     let nap = client.start_flow("test.Nap", json!({ "millis": 500 }));
     let nap = nap.await.unwrap();
     client.graceful_shutdown(false).await.unwrap();
     a.stopped().await;
     let b = world.start("PartyB").await;
     let a = world.start("PartyA").await;
-    assert_eq!(asking.result(PATIENCE).await.unwrap(), json!(2));
-    assert_eq!(nap.result(PATIENCE).await.unwrap(), json!(500));
+    assert_eq!(request_flow.result(TIMEOUT).await.unwrap(), json!(2));
+    assert_eq!(nap.result(TIMEOUT).await.unwrap(), json!(500));
     for node in [a, b] {
         node.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_may_do_what_they_are_permitted() {
-    let world = World::new(three()).await;
+async fn permissions_are_enforced() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let admin = a.client().await;
     issue(&admin, "5").await;
-    let payer = a.client_of("payer", "pay").await.unwrap();
+    let payer = a.client_as("payer", "pay").await.unwrap();
     pay(&payer, "5", "PartyB").await.unwrap();
     let issue = payer
         .start_flow("cash.Issue", json!({ "amount": "1", "currency": "GBP" }))
@@ -517,9 +537,9 @@ async fn users_may_do_what_they_are_permitted() {
         code(payer.graceful_shutdown(false).await),
         ErrorCode::PermissionDenied
     );
-    let wrong = a.client_of("payer", "secret").await;
+    let wrong = a.client_as("payer", "secret").await;
     assert_eq!(code(wrong), ErrorCode::Unauthenticated);
-    let unknown = a.client_of("nobody", "pay").await;
+    let unknown = a.client_as("nobody", "pay").await;
     assert_eq!(code(unknown), ErrorCode::Unauthenticated);
     for node in [a, b, notary] {
         node.stop().await;
@@ -528,18 +548,25 @@ async fn users_may_do_what_they_are_permitted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn effects_and_attachments() {
-    let world = World::new(three()).await;
+    let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
-    // Performed once, with a name by which the outside recognises it.
-    let told = run(&client_a, "test.Notify", json!({ "text": "hello" }))
+    // The side effect runs once and carries an idempotency key.
+    let output = run(&client_a, "test.Notify", json!({ "text": "hello" }))
         .await
         .unwrap();
-    let performed = world.outside("PartyA").performed.lock().unwrap().clone();
-    assert_eq!(performed, [told["identity"].as_str().unwrap()]);
-    assert!(world.outside("PartyB").performed.lock().unwrap().is_empty());
+    let performed = world.external("PartyA").performed.lock().unwrap().clone();
+    assert_eq!(performed, [output["identity"].as_str().unwrap()]);
+    assert!(
+        world
+            .external("PartyB")
+            .performed
+            .lock()
+            .unwrap()
+            .is_empty()
+    );
 
-    // An attachment travels with the transaction that names it.
+    // An attachment is sent with the transaction that refers to it.
     let bytes: Vec<u8> = (0..300_000u32).flat_map(|n| n.to_le_bytes()).collect();
     let id = client_a.upload_attachment(&bytes).await.unwrap();
     assert_eq!(client_a.upload_attachment(&bytes).await.unwrap(), id);
@@ -551,7 +578,7 @@ async fn effects_and_attachments() {
     let share = json!({ "attachment": id, "peer": name("PartyB") });
     let tx = run(&client_a, "test.Share", share).await.unwrap();
     let tx = tx.as_str().unwrap().parse().unwrap();
-    eventually("the peer has it", || async {
+    eventually("the peer has the transaction", || async {
         client_b.transaction(tx).await.is_ok_and(|t| t.is_final)
     })
     .await;
@@ -563,7 +590,7 @@ async fn effects_and_attachments() {
         assert_eq!((found[0].id, found[0].size), (id, bytes.len() as u64));
         assert!(found[0].uploader.starts_with(uploader), "{found:?}");
     }
-    // One that nobody has.
+    // An unknown attachment.
     let nothing = quorate_ledger::AttachmentId::of(b"nothing");
     let share = json!({ "attachment": nothing, "peer": name("PartyB") });
     let error = run(&client_a, "test.Share", share)

@@ -1,4 +1,4 @@
-//! Cash between two parties, and what the vaults tell about it.
+//! Tests cash payments between two parties and the resulting vault contents.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::world::*;
 
-async fn pay_and_look(world: World) {
+async fn pay_and_check_vaults(world: TestNetwork) {
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     let mut track = client_b.vault_track(TrackFrom::Now).await.unwrap();
@@ -19,8 +19,8 @@ async fn pay_and_look(world: World) {
     let issued = issue(&client_a, "100").await;
     let paid = pay(&client_a, "30.50", "PartyB").await.unwrap();
     assert_eq!(balance(&client_a).await, 6950);
-    // The recipient records a moment later than the payer's flow ends.
-    let update = tokio::time::timeout(PATIENCE, track.next())
+    // The recipient records the transaction shortly after the payer's flow finishes.
+    let update = tokio::time::timeout(TIMEOUT, track.next())
         .await
         .unwrap()
         .unwrap();
@@ -33,16 +33,16 @@ async fn pay_and_look(world: World) {
     assert_eq!(balance(&client_b).await, 3050);
 
     // Both have the same transaction with the notary's signature; the payer sees what it consumed.
-    let (of_a, of_b) = (
+    let (payer_tx, recipient_tx) = (
         client_a.transaction(paid).await.unwrap(),
         client_b.transaction(paid).await.unwrap(),
     );
-    assert!(of_a.is_final && of_b.is_final);
-    assert_eq!(of_a.signed, of_b.signed);
-    of_a.signed.verify_required_signatures().unwrap();
-    assert_eq!(of_a.signed.signatures().len(), 2);
-    assert_eq!(of_a.content, of_b.content);
-    // The history came along.
+    assert!(payer_tx.is_final && recipient_tx.is_final);
+    assert_eq!(payer_tx.signed, recipient_tx.signed);
+    payer_tx.signed.verify_required_signatures().unwrap();
+    assert_eq!(payer_tx.signed.signatures().len(), 2);
+    assert_eq!(payer_tx.content, recipient_tx.content);
+    // The recipient also received the backchain.
     assert!(client_b.transaction(issued).await.unwrap().is_final);
     let consumed = VaultQuery {
         criteria: Criteria::Status(StateStatus::Consumed),
@@ -54,7 +54,7 @@ async fn pay_and_look(world: World) {
     assert_eq!(page.states[0].consumed_by, Some(paid));
     assert_eq!(client_b.vault_query(&consumed).await.unwrap().total, 0);
 
-    // Back again, all of it, and too much.
+    // Pay everything back, then try to overspend.
     pay(&client_b, "30.50", "PartyA").await.unwrap();
     eventually("the money is back", || async {
         balance(&client_a).await == 10000
@@ -66,7 +66,7 @@ async fn pay_and_look(world: World) {
         .unwrap_err()
         .to_string();
     assert!(error.contains("not enough"), "{error}");
-    let unknown = TxId::from(quorate_identity::SecureHash::of(b"nothing"));
+    let unknown = TxId::from(quorate_identity::SecureHash::sha256(b"nothing"));
     let error = client_a.transaction(unknown).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NotFound));
     for node in [a, b, notary] {
@@ -76,36 +76,39 @@ async fn pay_and_look(world: World) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_parties_pay_each_other_on_sqlite() {
-    pay_and_look(World::new(three()).await).await;
+    pay_and_check_vaults(TestNetwork::new(two_parties_and_notary()).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_parties_pay_each_other_on_postgres() {
-    let plans = three().into_iter().map(Plan::on_postgres).collect();
-    pay_and_look(World::new(plans).await).await;
+    let plans = two_parties_and_notary()
+        .into_iter()
+        .map(NodeSpec::on_postgres)
+        .collect();
+    pay_and_check_vaults(TestNetwork::new(plans).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_follows_the_vault_misses_nothing_while_the_node_is_away() {
-    let world = World::new(three()).await;
+async fn vault_tracking_survives_node_restart() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
-    // A coin for each payment, so that none has to wait for another's change.
+    // Issue one coin per payment, so that no payment waits for another's change.
     for _ in 0..4 {
         issue(&client_a, "2").await;
     }
     let mut track = client_b.vault_track(TrackFrom::Now).await.unwrap();
-    let mut wanted = vec![pay(&client_a, "1", "PartyB").await.unwrap()];
+    let mut expected = vec![pay(&client_a, "1", "PartyB").await.unwrap()];
     let next = async |track: &mut quorate_rpc::VaultTracker| {
-        tokio::time::timeout(PATIENCE, track.next())
+        tokio::time::timeout(TIMEOUT, track.next())
             .await
             .unwrap()
             .unwrap()
     };
     let first = next(&mut track).await;
-    assert_eq!(first.tx, wanted[0]);
+    assert_eq!(first.tx, expected[0]);
 
-    // The node goes, is paid meanwhile, and comes back. The client and its tracker stay.
+    // The node is paid while it is stopped, then restarts. The client and its tracker are reused.
     b.stop().await;
     let mut flows = Vec::new();
     for _ in 0..3 {
@@ -118,17 +121,17 @@ async fn who_follows_the_vault_misses_nothing_while_the_node_is_away() {
     }
     let b = world.start("PartyB").await;
     for flow in flows {
-        let paid = flow.result(PATIENCE).await.unwrap();
-        wanted.push(paid["tx"].as_str().unwrap().parse().unwrap());
+        let paid = flow.result(TIMEOUT).await.unwrap();
+        expected.push(paid["tx"].as_str().unwrap().parse().unwrap());
     }
     let mut seen = vec![first.tx];
-    while seen.len() < wanted.len() {
+    while seen.len() < expected.len() {
         seen.push(next(&mut track).await.tx);
     }
     seen[1..].sort();
-    wanted[1..].sort();
-    assert_eq!(seen, wanted);
-    // An application that was restarted as well begins where it was.
+    expected[1..].sort();
+    assert_eq!(seen, expected);
+    // A restarted application resumes from its saved cursor.
     let mut again = client_b
         .vault_track(TrackFrom::Cursor(first.cursor))
         .await
@@ -138,21 +141,22 @@ async fn who_follows_the_vault_misses_nothing_while_the_node_is_away() {
         later.push(next(&mut again).await.tx);
     }
     later.sort();
-    assert_eq!(later, wanted[1..]);
+    assert_eq!(later, expected[1..]);
     let more = tokio::time::timeout(Duration::from_millis(100), again.next()).await;
-    assert!(more.is_err(), "nothing comes twice");
+    assert!(more.is_err(), "no update may be delivered twice");
     for node in [a, b, notary] {
         node.stop().await;
     }
 }
 
-/// Whoever dies while payments are under way: all end, none is lost, none is doubled.
+/// Every payment completes exactly once, even when any of the nodes restarts while payments are in
+/// flight.
 #[tokio::test(flavor = "multi_thread")]
-async fn payments_survive_restarts_of_everybody() {
+async fn payments_survive_restarts_of_all_nodes() {
     const RESTARTS: [usize; 5] = [0, 1, 2, 0, 1];
     let batch = tier::scale(2, 8);
     let payments = 2 * batch * RESTARTS.len();
-    let world = World::new(three()).await;
+    let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let client_a = a.client().await;
     let client_b = b.client().await;
@@ -171,10 +175,11 @@ async fn payments_survive_restarts_of_everybody() {
                     payment("1", "PartyB"),
                 )
             };
-            // A start whose answer is lost is repeated by the client: the id makes that safe.
+            // The client retries a start whose response was lost. The client id makes the retry
+            // safe.
             eventually("the payment has started", async || match start().await {
                 Ok(_) => true,
-                Err(error) if error.retryable() => false,
+                Err(error) if error.is_retryable() => false,
                 Err(error) => panic!("{error}"),
             })
             .await;
@@ -193,7 +198,7 @@ async fn payments_survive_restarts_of_everybody() {
     for number in 0..payments {
         let id = ClientId::new(format!("payment {number}")).unwrap();
         client_a
-            .flow_result(FlowKey::Client(id), PATIENCE)
+            .flow_result(FlowKey::Client(id), TIMEOUT)
             .await
             .unwrap();
     }

@@ -1,9 +1,9 @@
-//! A node that only answers questions, beside the one that serves and after it.
+//! Tests a read-only instance, both alongside the active instance and after that instance stops.
 
 use std::time::Duration;
 
 use quorate_node::config::{LoadOptions, NodeConfiguration};
-use quorate_node::control::Question;
+use quorate_node::control::ControlRequest;
 use quorate_rpc::api::{ClientId, FlowControl, FlowKey, Role};
 use quorate_rpc::{Client, ErrorCode, Options, Password};
 use quorate_testkit::ports::free_port;
@@ -13,8 +13,8 @@ use tokio::net::TcpStream;
 use crate::world::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_only_node_answers_from_the_database_of_another_one() {
-    let world = World::new(vec![plan("PartyA"), plan("Notary").notary()]).await;
+async fn read_only_node_serves_queries_from_shared_database() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
     let database = world.directory("PartyA").join("persistence.db");
     let ports: [u16; 3] = std::array::from_fn(|_| free_port());
     let directory = world.copy("PartyA", "reports", |text| {
@@ -39,7 +39,7 @@ enterpriseConfiguration {{ readOnlyMode = true }}
     let id = ClientId::new("nap").unwrap();
     let nap = json!({ "millis": 1 });
     let nap = client.start_flow_with_client_id(id.clone(), "test.Nap", nap);
-    nap.await.unwrap().result(PATIENCE).await.unwrap();
+    nap.await.unwrap().result(TIMEOUT).await.unwrap();
 
     let reports = world
         .launch("PartyA", &directory, world.apps("PartyA"))
@@ -51,43 +51,47 @@ enterpriseConfiguration {{ readOnlyMode = true }}
         Client::connect(Options::new([address], "admin", Password::new("secret")))
     };
     // The node publishes its role after it has opened its ports.
-    eventually("it is read-only", async || {
+    eventually("the instance is read-only", async || {
         reports.role().await == "read-only"
     })
     .await;
     let reader = reader().await.unwrap();
-    // Its watchdog leaves it alone.
-    assert!(reports.answer(Question::Check).await.ok);
+    // The watchdog's health check passes.
+    assert!(reports.send_control(ControlRequest::Check).await.ok);
     let diagnostics = reader.diagnostics().await.unwrap();
     assert_eq!(diagnostics.role, Role::ReadOnly);
-    // The lease is still that of the node that serves.
+    // The active instance still holds the lease.
     let holder = diagnostics.lease.unwrap().holder;
     assert_ne!(holder, diagnostics.instance);
-    // And so are its flows.
+    // The active instance also owns the flows.
     let nap = reader.flow_status(FlowKey::Client(id), Duration::ZERO);
     assert_eq!(nap.await.unwrap().owner, Some(holder));
 
     assert_eq!(balance(&reader).await, 1_000);
     assert!(reader.transaction(first).await.is_ok());
-    // What is recorded while it runs is seen, too.
+    // New transactions are visible too.
     let second = issue(&client, "5.00").await;
     assert_eq!(balance(&reader).await, 1_500);
     assert!(reader.transaction(second).await.is_ok());
 
     let start = reader.start_flow("cash.Issue", json!({ "amount": "1", "currency": "GBP" }));
-    let refusal = start.await.err().unwrap();
-    assert_eq!(refusal.code(), Some(ErrorCode::Unimplemented), "{refusal}");
-    assert!(refusal.to_string().contains("read-only"), "{refusal}");
+    let rejection = start.await.err().unwrap();
+    assert_eq!(
+        rejection.code(),
+        Some(ErrorCode::Unimplemented),
+        "{rejection}"
+    );
+    assert!(rejection.to_string().contains("read-only"), "{rejection}");
     assert!(reader.control_flows(FlowControl::PauseAll).await.is_err());
     assert!(reader.upload_attachment(&[1, 2, 3]).await.is_err());
-    // Peers do not find it.
+    // The P2P port is closed.
     let peers = TcpStream::connect(("127.0.0.1", ports[0])).await;
     assert!(peers.is_err());
 
-    // The books of a node that serves no more.
+    // Queries still work after the active instance stops.
     a.stop().await;
     notary.stop().await;
     assert_eq!(balance(&reader).await, 1_500);
     reader.graceful_shutdown(false).await.unwrap();
-    reports.ended(Duration::from_secs(10)).await;
+    reports.wait_for_exit(Duration::from_secs(10)).await;
 }

@@ -1,4 +1,5 @@
-//! Two machines of one node change to a release whose tables are others, one after the other, while peers pay.
+//! Tests a rolling upgrade of a node's two instances to a release with a new schema, while peers
+//! make payments.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, Sche
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_ledger::{Contract, TransactionState};
 use quorate_node::config::{LoadOptions, NodeConfiguration};
-use quorate_node::control::Question;
+use quorate_node::control::ControlRequest;
 use quorate_rpc::Client;
 use quorate_rpc::api::ClientId;
 use quorate_runtime::Clock;
@@ -64,34 +65,36 @@ fn with_notary(state: &TransactionState) -> Option<Vec<ColumnValue>> {
     Some(columns)
 }
 
-/// Waits until a node has this much: a payment is made when the payer has it, and comes a little later.
-async fn has(owner: &Client, pence: i64) {
+/// Waits until the node has the given balance. A recipient records a payment shortly after the
+/// payer does.
+async fn wait_for_balance(owner: &Client, pence: i64) {
     eventually("the payment has come", async || {
         balance(owner).await == pence
     })
     .await;
 }
 
-/// How many states of the vault lack what the next release has added to their row.
-async fn without_notary(store: &Store) -> u64 {
+/// Counts the vault states whose `notary` column, added by the next release, is null.
+async fn count_without_notary(store: &Store) -> u64 {
     let schema = quorate_cash::cash::schema().name;
     let without = Criteria::column(schema, "notary", Cmp::Equal, ColumnValue::Null);
     let page = store.vault_query(&VaultQuery::new(without)).await;
     page.unwrap().total
 }
 
-/// The guide's steps: the cold one is stopped and changed, the tables are migrated while the hot one serves, the new
-/// release stands by and is handed the node, and the former one is changed last. Flows of the former release go on.
+/// Follows the documented procedure: upgrade the standby, migrate the database while the active
+/// instance runs, hand over to the new release, then upgrade the old instance. Flows started by the
+/// old release continue.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_changes_its_release_and_its_tables_while_peers_pay() {
+async fn rolling_upgrade_with_migration_during_payments() {
     let exclusion = "enterpriseConfiguration { mutualExclusionConfiguration { on = true, machineName = one, \
                      updateInterval = 20000, waitInterval = 40000 } }";
-    let shared = plan("PartyB").on_postgres().with(exclusion);
-    let world = World::new(vec![
-        plan("PartyA"),
+    let shared = node_spec("PartyB").on_postgres().with(exclusion);
+    let world = TestNetwork::new(vec![
+        node_spec("PartyA"),
         shared,
-        plan("PartyC"),
-        plan("Notary").notary(),
+        node_spec("PartyC"),
+        node_spec("Notary").notary(),
     ])
     .await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
@@ -100,16 +103,17 @@ async fn a_node_changes_its_release_and_its_tables_while_peers_pay() {
     pay(&payer, "10.00", "PartyB").await.unwrap();
     // A flow that outlives its release: PartyC starts only after the handover.
     let client_id = ClientId::new("question").unwrap();
-    let question = json!({ "peer": name("PartyC"), "millis": 1 });
-    let asking = owner.start_flow_with_client_id(client_id.clone(), "test.Ask", question);
-    asking.await.unwrap();
+    let request = json!({ "peer": name("PartyC"), "millis": 1 });
+    let request_flow = owner.start_flow_with_client_id(client_id.clone(), "test.Ask", request);
+    request_flow.await.unwrap();
     // The next release must also wake a flow that is asleep.
     let nap_id = ClientId::new("nap").unwrap();
     let nap = json!({ "millis": 5_000 });
     let nap = owner.start_flow_with_client_id(nap_id.clone(), "test.Nap", nap);
     nap.await.unwrap();
 
-    // The other machine gets the next release, which does not start before the tables are as it needs them.
+    // The second instance gets the new release, which does not start until the database is
+    // migrated.
     let cold = world.copy("PartyB", "PartyB-two", |text| {
         let text = text.replace("machineName = one", "machineName = two");
         assert!(text.contains("runMigration"), "{text}");
@@ -121,23 +125,23 @@ async fn a_node_changes_its_release_and_its_tables_while_peers_pay() {
         apps[0] = Arc::new(NextCash);
         apps
     };
-    let refused = world.launch("PartyB", &cold, next()).await;
-    let refused = refused.err().expect("the tables are not current");
-    let why = quorate_runtime::tasks::chain(&refused);
-    assert!(why.contains("execute-migration"), "{why}");
+    let rejected = world.launch("PartyB", &cold, next()).await;
+    let rejected = rejected.err().expect("the tables are not current");
+    let reason = quorate_runtime::tasks::error_chain(&rejected);
+    assert!(reason.contains("execute-migration"), "{reason}");
 
-    // Migrated while the former release serves; that one goes on.
+    // The old release keeps running during and after the migration.
     let schemas = next().iter().flat_map(|app| app.schemas()).collect();
     let configuration = NodeConfiguration::load(&cold, None, &LoadOptions::default()).unwrap();
     let store = Store::connect(configuration.database.store_options(), schemas);
     let store = store.await.unwrap();
     assert_eq!(migrate::execute(&store).await.unwrap().len(), 2);
     pay(&payer, "20.00", "PartyB").await.unwrap();
-    has(&owner, 3_000).await;
-    assert!(without_notary(&store).await > 0);
+    wait_for_balance(&owner, 3_000).await;
+    assert!(count_without_notary(&store).await > 0);
 
     let standby = world.launch("PartyB", &cold, next()).await.unwrap();
-    eventually("the next release stands by", async || {
+    eventually("the new release is on standby", async || {
         standby.role().await == "standby"
     })
     .await;
@@ -145,41 +149,44 @@ async fn a_node_changes_its_release_and_its_tables_while_peers_pay() {
         let payer = payer.clone();
         tokio::spawn(async move { pay(&payer, "30.00", "PartyB").await.unwrap() })
     };
-    let answer = b.control.answer(Question::HandOver, &Clock::system()).await;
-    assert!(answer.ok, "{}", answer.message);
-    let b = (b, standby.serving().await.unwrap());
+    let response = b
+        .control
+        .handle(ControlRequest::HandOver, &Clock::system())
+        .await;
+    assert!(response.ok, "{}", response.message);
+    let b = (b, standby.wait_until_active().await.unwrap());
     paying.await.unwrap();
     let owner = b.1.client().await;
-    assert_eq!(without_notary(&store).await, 0);
+    assert_eq!(count_without_notary(&store).await, 0);
     eventually("the payment has come", async || {
         balance(&owner).await == 6_000
     })
     .await;
     let c = world.start("PartyC").await;
-    let asking = owner.reattach_flow_with_client_id(client_id).await.unwrap();
-    assert_eq!(asking.result(PATIENCE).await.unwrap(), json!(2));
+    let request_flow = owner.reattach_flow_with_client_id(client_id).await.unwrap();
+    assert_eq!(request_flow.result(TIMEOUT).await.unwrap(), json!(2));
     let nap = owner.reattach_flow_with_client_id(nap_id).await.unwrap();
-    assert_eq!(nap.result(PATIENCE).await.unwrap(), json!(5_000));
+    assert_eq!(nap.result(TIMEOUT).await.unwrap(), json!(5_000));
     pay(&owner, "15.00", "PartyA").await.unwrap();
-    has(&owner, 4_500).await;
+    wait_for_balance(&owner, 4_500).await;
 
-    // The former release does not come back to tables that it does not know.
+    // The old release cannot restart on the newer schema.
     b.0.stop().await;
     let directory = world.directory("PartyB");
-    let refused = world.launch("PartyB", &directory, world.apps("PartyB"));
-    let refused = refused.await.err().expect("the tables are newer");
-    let why = quorate_runtime::tasks::chain(&refused);
-    assert!(why.contains("newer"), "{why}");
+    let rejected = world.launch("PartyB", &directory, world.apps("PartyB"));
+    let rejected = rejected.await.err().expect("the tables are newer");
+    let reason = quorate_runtime::tasks::error_chain(&rejected);
+    assert!(reason.contains("newer"), "{reason}");
     let upgraded = world.launch("PartyB", &directory, next()).await.unwrap();
-    eventually("the first machine stands by", async || {
+    eventually("the first instance is on standby", async || {
         upgraded.role().await == "standby"
     })
     .await;
     b.1.stop().await;
-    let b = upgraded.serving().await.unwrap();
+    let b = upgraded.wait_until_active().await.unwrap();
     pay(&payer, "5.00", "PartyB").await.unwrap();
     let owner = b.client().await;
-    has(&owner, 5_000).await;
+    wait_for_balance(&owner, 5_000).await;
     store.close().await;
     for node in [a, b, c, notary] {
         node.stop().await;

@@ -1,4 +1,4 @@
-//! One payment is one trace through all nodes, as a collector of OpenTelemetry sees it.
+//! Tests that an OpenTelemetry collector sees a payment as one trace across nodes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::world::*;
 
-// OTLP as its specification numbers the fields, for an independent reading of what was sent.
+// OTLP messages with the field numbers of the specification, defined independently of the exporter.
 
 #[derive(Clone, PartialEq, Message)]
 struct Request {
@@ -86,26 +86,26 @@ const PRODUCER: i32 = 4;
 const CONSUMER: i32 = 5;
 
 /// Spans with the node that sent them.
-type Seen = Arc<Mutex<Vec<(String, Span)>>>;
+type CollectedSpans = Arc<Mutex<Vec<(String, Span)>>>;
 
-/// A collector: where it listens, and what it has got.
-async fn collector() -> (u16, Seen) {
+/// Starts a collector. Returns its port and the spans that it receives.
+async fn collector() -> (u16, CollectedSpans) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let seen = Seen::default();
+    let seen = CollectedSpans::default();
     let spans = Arc::clone(&seen);
     tokio::spawn(async move {
-        // The first request fails: a collector that restarts loses nothing but time.
+        // Fail the first request, to check that a collector restart loses no spans.
         let mut first = true;
         while let Ok((stream, _)) = listener.accept().await {
-            let refuse = std::mem::replace(&mut first, false);
-            answer(stream, refuse, &spans).await;
+            let reject = std::mem::replace(&mut first, false);
+            handle_export(stream, reject, &spans).await;
         }
     });
     (port, seen)
 }
 
-async fn answer(mut stream: TcpStream, refuse: bool, seen: &Seen) {
+async fn handle_export(mut stream: TcpStream, reject: bool, seen: &CollectedSpans) {
     let mut bytes = Vec::new();
     let (head, length) = loop {
         if stream.read_buf(&mut bytes).await.unwrap() == 0 {
@@ -129,12 +129,12 @@ async fn answer(mut stream: TcpStream, refuse: bool, seen: &Seen) {
     while bytes.len() < length {
         stream.read_buf(&mut bytes).await.unwrap();
     }
-    let status = if refuse {
+    let status = if reject {
         "503 Service Unavailable"
     } else {
         "200 OK"
     };
-    if !refuse {
+    if !reject {
         let request = Request::decode(&bytes[bytes.len() - (length - head.len() - 4)..]).unwrap();
         for resource in request.resource_spans {
             let attributes = resource.resource.unwrap_or_default().attributes;
@@ -147,8 +147,8 @@ async fn answer(mut stream: TcpStream, refuse: bool, seen: &Seen) {
             seen.lock().unwrap().extend(spans);
         }
     }
-    let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
-    let _ = stream.write_all(answer.as_bytes()).await;
+    let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+    let _ = stream.write_all(response.as_bytes()).await;
 }
 
 fn value(attributes: &[KeyValue], key: &str) -> Option<String> {
@@ -165,12 +165,12 @@ async fn a_payment_is_one_trace_through_all_nodes() {
         )
     };
     let plans = vec![
-        plan("PartyA").with(&traced()),
-        plan("PartyB").with(&traced()),
-        // Whoever draws no traces passes them on and answers nevertheless.
-        plan("Notary").notary(),
+        node_spec("PartyA").with(&traced()),
+        node_spec("PartyB").with(&traced()),
+        // A node with tracing disabled still propagates the trace context and responds.
+        node_spec("Notary").notary(),
     ];
-    let world = World::new(plans).await;
+    let world = TestNetwork::new(plans).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     issue(&client_a, "10").await;
@@ -185,42 +185,43 @@ async fn a_payment_is_one_trace_through_all_nodes() {
     .await;
 
     let (party_a, party_b) = (name("PartyA").to_string(), name("PartyB").to_string());
-    let of_trace = |seen: &Seen| -> Vec<(String, Span)> {
+    let trace_spans = |seen: &CollectedSpans| -> Vec<(String, Span)> {
         let spans = seen.lock().unwrap();
-        let wanted = hex::decode(caller.0).unwrap();
-        let ours = spans.iter().filter(|(_, span)| span.trace_id == wanted);
+        let trace_id = hex::decode(caller.0).unwrap();
+        let ours = spans.iter().filter(|(_, span)| span.trace_id == trace_id);
         ours.cloned().collect()
     };
-    let find = |spans: &[(String, Span)], node: &str, what: &str, kind: i32| -> Option<Span> {
+    let find = |spans: &[(String, Span)], node: &str, span_name: &str, kind: i32| -> Option<Span> {
         let mut spans = spans.iter();
-        let found = spans.find(|(by, span)| by == node && span.name == what && span.kind == kind);
+        let found =
+            spans.find(|(by, span)| by == node && span.name == span_name && span.kind == kind);
         found.map(|(_, span)| span.clone())
     };
     eventually("all spans have come", || async {
-        let spans = of_trace(&seen);
+        let spans = trace_spans(&seen);
         let flow = find(&spans, &party_a, "cash.Payment", 1);
-        let answering = find(&spans, &party_b, "cash.Payment", SERVER);
+        let responder = find(&spans, &party_b, "cash.Payment", SERVER);
         let received = find(&spans, &party_b, "receive cash.Payment", CONSUMER);
         let sent = find(&spans, &party_a, "send cash.Payment", PRODUCER);
-        let asked = find(&spans, &party_a, "send quorate.Notarise", PRODUCER);
+        let notarisation = find(&spans, &party_a, "send quorate.Notarise", PRODUCER);
         let call = find(&spans, &party_a, "startFlow", SERVER);
         call.is_some()
             && flow.is_some()
-            && answering.is_some()
+            && responder.is_some()
             && received.is_some()
             && sent.is_some()
-            && asked.is_some()
+            && notarisation.is_some()
     })
     .await;
-    let spans = of_trace(&seen);
+    let spans = trace_spans(&seen);
     let call = find(&spans, &party_a, "startFlow", SERVER).unwrap();
     let flow = find(&spans, &party_a, "cash.Payment", 1).unwrap();
-    let answering = find(&spans, &party_b, "cash.Payment", SERVER).unwrap();
+    let responder = find(&spans, &party_b, "cash.Payment", SERVER).unwrap();
     let sent = find(&spans, &party_a, "send cash.Payment", PRODUCER).unwrap();
     let received = find(&spans, &party_b, "receive cash.Payment", CONSUMER).unwrap();
     assert_eq!(hex::encode(&call.parent_span_id), caller.1);
     assert_eq!(flow.parent_span_id, call.span_id);
-    assert_eq!(answering.parent_span_id, flow.span_id);
+    assert_eq!(responder.parent_span_id, flow.span_id);
     assert_eq!(sent.parent_span_id, flow.span_id);
     assert_eq!(received.parent_span_id, flow.span_id);
     assert_eq!(
@@ -240,7 +241,7 @@ async fn a_payment_is_one_trace_through_all_nodes() {
             .any(|(node, _)| *node == name("Notary").to_string())
     );
 
-    // What fails says so.
+    // A failed flow has an error status.
     let error = pay(&client_a, "1000", "PartyB").await.unwrap_err();
     eventually("the failure has come", || async {
         let spans = seen.lock().unwrap();
@@ -256,8 +257,8 @@ async fn a_payment_is_one_trace_through_all_nodes() {
     }
 }
 
-/// Starts a flow in the trace of somebody else.
-async fn start_over_http(node: &Running, traceparent: &str, body: &str) -> (u16, String) {
+/// Starts a flow over HTTP within the trace given by `traceparent`.
+async fn start_over_http(node: &ActiveNode, traceparent: &str, body: &str) -> (u16, String) {
     use base64::Engine;
     let web = node.addresses.web.unwrap();
     let credentials = base64::engine::general_purpose::STANDARD.encode("admin:secret");
@@ -269,7 +270,10 @@ async fn start_over_http(node: &Running, traceparent: &str, body: &str) -> (u16,
     );
     let mut stream = TcpStream::connect(web).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    (answer.split(' ').nth(1).unwrap().parse().unwrap(), answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    (
+        response.split(' ').nth(1).unwrap().parse().unwrap(),
+        response,
+    )
 }

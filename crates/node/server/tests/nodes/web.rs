@@ -1,12 +1,12 @@
-//! The pages for people, probes, and clients in other languages.
+//! Tests a running node's status page, JSON API, health probes and metrics endpoint.
 
 use serde_json::{Value, json};
 
 use crate::world::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_web_api_and_the_operations_endpoint() {
-    let world = World::new(vec![plan("PartyA"), plan("Notary").notary()]).await;
+async fn web_api_and_operations_endpoint_respond() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
     let web = a.addresses.web.unwrap();
     let (status, page) = http(web, "GET", "/", None, "").await;

@@ -1,4 +1,4 @@
-//! Networks of nodes in a temporary directory.
+//! A test harness for networks of nodes in a temporary directory.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,46 +15,46 @@ use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_ledger::{Timestamp, TxId};
 use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
 use quorate_node::config::{LoadOptions, NodeConfiguration};
-use quorate_node::control::{Answer, Control, Question};
-use quorate_node::{Addresses, Milestone, Node, NodeError, NodeOptions};
+use quorate_node::control::{ControlRequest, ControlResponse, NodeControl};
+use quorate_node::{LifecycleEvent, ListenAddresses, Node, NodeError, NodeOptions};
 use quorate_rpc::{Client, ClientError, Options, Password};
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::telemetry::LogControl;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::{self, Postgres, PostgresError};
-use quorate_testkit::{folder, logs};
+use quorate_testkit::{directory, logs};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::app::{Outside, TestApp};
+use crate::app::{ExternalSystem, TestApp};
 
-/// How long anything may take.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout of every wait in these tests.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Pause between two looks at a condition that nobody announces.
-const POLL: Duration = Duration::from_millis(20);
+/// The poll interval of [`eventually`].
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One node of a network.
-pub(crate) struct Plan {
+/// The configuration of one node in a test network.
+pub(crate) struct NodeSpec {
     organisation: &'static str,
-    /// Further lines of its configuration.
+    /// Additional lines for `node.conf`.
     extra: String,
     postgres: bool,
 }
 
-pub(crate) fn plan(organisation: &'static str) -> Plan {
-    Plan {
+pub(crate) fn node_spec(organisation: &'static str) -> NodeSpec {
+    NodeSpec {
         organisation,
         extra: String::new(),
         postgres: false,
     }
 }
 
-impl Plan {
+impl NodeSpec {
     pub(crate) fn with(mut self, line: &str) -> Self {
         self.extra.push_str(line);
         self.extra.push('\n');
@@ -72,35 +72,45 @@ impl Plan {
 }
 
 /// PartyA, PartyB and a notary.
-pub(crate) fn three() -> Vec<Plan> {
-    vec![plan("PartyA"), plan("PartyB"), plan("Notary").notary()]
+pub(crate) fn two_parties_and_notary() -> Vec<NodeSpec> {
+    vec![
+        node_spec("PartyA"),
+        node_spec("PartyB"),
+        node_spec("Notary").notary(),
+    ]
 }
 
 pub(crate) fn name(organisation: &str) -> X500Name {
     format!("O={organisation}, L=Osaka, C=JP").parse().unwrap()
 }
 
-/// Directories of nodes, running or not.
-pub(crate) struct World {
-    folder: tempfile::TempDir,
-    /// What happens outside of the ledger, by node.
-    outside: BTreeMap<&'static str, Arc<Outside>>,
+/// A bootstrapped network with one directory per node.
+pub(crate) struct TestNetwork {
+    dir: tempfile::TempDir,
+    /// Each node's simulated external system.
+    external: BTreeMap<&'static str, Arc<ExternalSystem>>,
     postgres: Option<Arc<Postgres>>,
     /// Distinguishes the databases of tests that share a server.
     number: u64,
 }
 
-fn database_name(world: u64, organisation: &str) -> String {
-    format!("world_{world}_{}", organisation.to_ascii_lowercase())
+fn database_name(network_number: u64, organisation: &str) -> String {
+    format!(
+        "world_{network_number}_{}",
+        organisation.to_ascii_lowercase()
+    )
 }
 
-async fn make_network(options: BootstrapOptions) {
-    let make = move || bootstrap(&options, &Clock::system(), &Entropy::system()).map(drop);
-    tokio::task::spawn_blocking(make).await.unwrap().unwrap();
+async fn bootstrap_network(options: BootstrapOptions) {
+    let run_bootstrap = move || bootstrap(&options, &Clock::system(), &Entropy::system()).map(drop);
+    tokio::task::spawn_blocking(run_bootstrap)
+        .await
+        .unwrap()
+        .unwrap();
 }
 
-impl World {
-    /// Does what only a person at the prompt of a node's PostgreSQL database can do.
+impl TestNetwork {
+    /// Runs `sql` directly on a node's PostgreSQL database.
     pub(crate) async fn sql(&self, organisation: &str, sql: &str) {
         self.spawn_sql(organisation, sql).await.unwrap().unwrap();
     }
@@ -116,21 +126,21 @@ impl World {
         tokio::task::spawn_blocking(move || server.psql(&database, &sql))
     }
 
-    pub(crate) async fn new(plans: Vec<Plan>) -> Self {
-        static WORLDS: AtomicU64 = AtomicU64::new(0);
-        let number = WORLDS.fetch_add(1, Ordering::Relaxed);
+    pub(crate) async fn new(specs: Vec<NodeSpec>) -> Self {
+        static NETWORKS: AtomicU64 = AtomicU64::new(0);
+        let number = NETWORKS.fetch_add(1, Ordering::Relaxed);
         logs::init();
-        let folder = tempfile::tempdir().unwrap();
-        let postgres = if plans.iter().any(|plan| plan.postgres) {
+        let dir = tempfile::tempdir().unwrap();
+        let postgres = if specs.iter().any(|spec| spec.postgres) {
             let shared = tokio::task::spawn_blocking(|| Postgres::shared().expect("PostgreSQL"));
             Some(shared.await.unwrap())
         } else {
             None
         };
-        let mut outside = BTreeMap::new();
-        for plan in plans {
-            let organisation = plan.organisation;
-            outside.insert(organisation, Arc::new(Outside::default()));
+        let mut external = BTreeMap::new();
+        for spec in specs {
+            let organisation = spec.organisation;
+            external.insert(organisation, Arc::new(ExternalSystem::default()));
             let ports: [u16; 3] = std::array::from_fn(|_| free_port());
             let mut text = format!(
                 r#"myLegalName = "{}"
@@ -150,11 +160,11 @@ database {{ runMigration = true }}
                 ports[1],
                 ports[2],
             );
-            if let Some(server) = postgres.as_ref().filter(|_| plan.postgres) {
+            if let Some(server) = postgres.as_ref().filter(|_| spec.postgres) {
                 let database = database_name(number, organisation);
-                let (server, made) = (Arc::clone(server), database.clone());
-                let made = tokio::task::spawn_blocking(move || server.create_database(&made));
-                made.await.unwrap().unwrap();
+                let (server, created) = (Arc::clone(server), database.clone());
+                let created = tokio::task::spawn_blocking(move || server.create_database(&created));
+                created.await.unwrap().unwrap();
                 let port = postgres.as_ref().unwrap().port();
                 write!(
                     text,
@@ -167,39 +177,40 @@ database {{ runMigration = true }}
                 )
                 .unwrap();
             }
-            text.push_str(&plan.extra);
-            let file = folder.path().join(format!("{organisation}_node.conf"));
+            text.push_str(&spec.extra);
+            let file = dir.path().join(format!("{organisation}_node.conf"));
             std::fs::write(file, text).unwrap();
         }
         let options = BootstrapOptions {
-            directory: folder.path().to_owned(),
+            directory: dir.path().to_owned(),
             ..BootstrapOptions::default()
         };
-        make_network(options).await;
+        bootstrap_network(options).await;
         Self {
-            folder,
-            outside,
+            dir,
+            external,
             postgres,
             number,
         }
     }
 
-    /// Takes a node out of the network, whose parameters are others at once if it was a notary.
-    pub(crate) async fn expel(&self, organisation: &str) {
+    /// Removes a node from the network. Removing a notary updates the network parameters
+    /// immediately.
+    pub(crate) async fn remove_node(&self, organisation: &str) {
         std::fs::remove_dir_all(self.directory(organisation)).unwrap();
         let options = BootstrapOptions {
-            directory: self.folder.path().to_owned(),
+            directory: self.dir.path().to_owned(),
             ..BootstrapOptions::default()
         };
-        make_network(options).await;
+        bootstrap_network(options).await;
     }
 
-    /// Proposes to all nodes that transactions are tiny.
+    /// Proposes network parameters with a very small `maxTransactionSize` to all nodes.
     pub(crate) async fn propose_parameters(&self, time_left: Duration) {
         let now = Clock::system().now_micros();
         let time_left = i64::try_from(time_left.as_micros()).unwrap();
         let options = BootstrapOptions {
-            directory: self.folder.path().to_owned(),
+            directory: self.dir.path().to_owned(),
             max_transaction_size: Some(100),
             proposal: Some(ProposalOptions {
                 description: "Brevity".to_owned(),
@@ -207,56 +218,60 @@ database {{ runMigration = true }}
             }),
             ..BootstrapOptions::default()
         };
-        make_network(options).await;
+        bootstrap_network(options).await;
     }
 
-    /// Messages are no larger than this from each node's next start on.
+    /// Sets the network's maximum message size, effective at each node's next start.
     pub(crate) async fn limit_messages(&self, bytes: u64) {
         let options = BootstrapOptions {
-            directory: self.folder.path().to_owned(),
+            directory: self.dir.path().to_owned(),
             max_message_size: Some(bytes),
             ..BootstrapOptions::default()
         };
-        make_network(options).await;
+        bootstrap_network(options).await;
     }
 
     pub(crate) fn directory(&self, organisation: &str) -> PathBuf {
-        self.folder.path().join(organisation)
+        self.dir.path().join(organisation)
     }
 
-    pub(crate) fn outside(&self, organisation: &str) -> &Arc<Outside> {
-        &self.outside[organisation]
+    pub(crate) fn external(&self, organisation: &str) -> &Arc<ExternalSystem> {
+        &self.external[organisation]
     }
 
-    /// Starts a node and returns when it serves.
-    pub(crate) async fn start(&self, organisation: &'static str) -> Running {
+    /// Starts a node and waits until it is active.
+    pub(crate) async fn start(&self, organisation: &'static str) -> ActiveNode {
         let started = self.try_start(organisation).await;
         started.unwrap_or_else(|error| panic!("{organisation} did not start: {error:?}"))
     }
 
-    /// Starts a node and returns when it serves, or cannot.
-    pub(crate) async fn try_start(&self, organisation: &'static str) -> Result<Running, NodeError> {
+    /// Starts a node and waits until it is active or has failed.
+    pub(crate) async fn try_start(
+        &self,
+        organisation: &'static str,
+    ) -> Result<ActiveNode, NodeError> {
         let apps = self.apps(organisation);
         let directory = self.directory(organisation);
         let started = self.launch(organisation, &directory, apps).await?;
-        started.serving().await
+        started.wait_until_active().await
     }
 
-    /// The applications of a node, as they are now.
+    /// Returns the current release of a node's applications.
     pub(crate) fn apps(&self, organisation: &str) -> Vec<Arc<dyn App>> {
-        let test = TestApp(Arc::clone(self.outside(organisation)));
+        let test = TestApp(Arc::clone(self.external(organisation)));
         vec![Arc::new(CashApp), Arc::new(test)]
     }
 
-    /// Another machine of a node: a copy of its directory, in which `change` has edited the configuration.
+    /// Creates another instance of a node by copying its directory and applying `change` to the
+    /// configuration.
     pub(crate) fn copy(
         &self,
         organisation: &str,
         label: &str,
         change: impl Fn(String) -> String,
     ) -> PathBuf {
-        let (from, to) = (self.directory(organisation), self.folder.path().join(label));
-        folder::copy(&from, &to).unwrap();
+        let (from, to) = (self.directory(organisation), self.dir.path().join(label));
+        directory::copy(&from, &to).unwrap();
         let file = to.join("node.conf");
         let text = change(std::fs::read_to_string(&file).unwrap());
         std::fs::write(file, text).unwrap();
@@ -269,7 +284,7 @@ database {{ runMigration = true }}
         organisation: &'static str,
         directory: &Path,
         apps: Vec<Arc<dyn App>>,
-    ) -> Result<Started, NodeError> {
+    ) -> Result<StartedNode, NodeError> {
         let tasks = Tasks::new("");
         let (metrics, health, readiness) = (Metrics::new(), Health::new(), Readiness::new());
         let endpoint = Operations {
@@ -300,13 +315,13 @@ database {{ runMigration = true }}
         })
         .await?;
         let control = node.control();
-        let (active, serving) = oneshot::channel();
+        let (active, wait_until_active) = oneshot::channel();
         let run = {
             let tasks = tasks.clone();
             tokio::spawn(async move {
                 let mut active = Some(active);
                 node.run(&tasks, move |milestone| {
-                    if let Milestone::Active { addresses, .. } = milestone
+                    if let LifecycleEvent::Active { addresses, .. } = milestone
                         && let Some(active) = active.take()
                     {
                         let _ = active.send(addresses);
@@ -315,9 +330,9 @@ database {{ runMigration = true }}
                 .await
             })
         };
-        Ok(Started {
+        Ok(StartedNode {
             organisation,
-            serving,
+            wait_until_active,
             operations,
             control,
             tasks,
@@ -329,35 +344,36 @@ database {{ runMigration = true }}
     pub(crate) async fn start_all<const N: usize>(
         &self,
         organisations: [&'static str; N],
-    ) -> [Running; N] {
+    ) -> [ActiveNode; N] {
         let starting = organisations.map(|organisation| self.start(organisation));
         let running = futures::future::join_all(starting).await;
         running.try_into().ok().unwrap()
     }
 }
 
-/// An instance that serves, or waits for the lease.
-pub(crate) struct Started {
+/// A started instance that is active or waiting for the lease.
+pub(crate) struct StartedNode {
     organisation: &'static str,
-    serving: oneshot::Receiver<Addresses>,
+    wait_until_active: oneshot::Receiver<ListenAddresses>,
     pub(crate) operations: SocketAddr,
-    control: Control,
+    control: NodeControl,
     tasks: Tasks,
     run: JoinHandle<Result<(), NodeError>>,
 }
 
-impl Started {
-    /// Waits until it serves, or cannot.
-    pub(crate) async fn serving(self) -> Result<Running, NodeError> {
+impl StartedNode {
+    /// Waits until the instance is active or has failed.
+    pub(crate) async fn wait_until_active(self) -> Result<ActiveNode, NodeError> {
         let organisation = self.organisation;
-        let serving = tokio::time::timeout(PATIENCE, self.serving).await;
-        let Ok(addresses) = serving.unwrap_or_else(|_| panic!("{organisation} hangs")) else {
+        let wait_until_active = tokio::time::timeout(TIMEOUT, self.wait_until_active).await;
+        let Ok(addresses) = wait_until_active.unwrap_or_else(|_| panic!("{organisation} hangs"))
+        else {
             let result = self.run.await.unwrap();
             let report = self.tasks.stop(Duration::from_secs(5)).await;
             assert!(report.is_clean(), "{organisation}: {report}");
-            return Err(result.expect_err("it has not been asked to stop"));
+            return Err(result.expect_err("the node exited without a shutdown request"));
         };
-        Ok(Running {
+        Ok(ActiveNode {
             organisation,
             addresses,
             operations: self.operations,
@@ -367,58 +383,60 @@ impl Started {
         })
     }
 
-    /// Waits for its own end.
-    pub(crate) async fn ended(self, patience: Duration) {
-        let ended = tokio::time::timeout(patience, self.run).await;
-        ended.expect("it ends").unwrap().unwrap();
+    /// Waits for the instance to exit by itself.
+    pub(crate) async fn wait_for_exit(self, timeout: Duration) {
+        let wait_for_exit = tokio::time::timeout(timeout, self.run).await;
+        wait_for_exit
+            .expect("the instance exits in time")
+            .unwrap()
+            .unwrap();
         let report = self.tasks.stop(Duration::from_secs(5)).await;
         assert!(report.is_clean(), "{}: {report}", self.organisation);
     }
 
-    /// What it answers to an operator on its machine.
-    pub(crate) async fn answer(&self, question: Question) -> Answer {
-        self.control.answer(question, &Clock::system()).await
+    /// Sends a local control request to the instance and returns the response.
+    pub(crate) async fn send_control(&self, request: ControlRequest) -> ControlResponse {
+        self.control.handle(request, &Clock::system()).await
     }
 
-    /// Its role.
     pub(crate) async fn role(&self) -> String {
-        self.answer(Question::Status).await.role
+        self.send_control(ControlRequest::Status).await.role
     }
 }
 
-/// A node that serves.
-pub(crate) struct Running {
+/// An active instance of a node.
+pub(crate) struct ActiveNode {
     organisation: &'static str,
-    pub(crate) addresses: Addresses,
+    pub(crate) addresses: ListenAddresses,
     pub(crate) operations: SocketAddr,
-    pub(crate) control: Control,
+    pub(crate) control: NodeControl,
     tasks: Tasks,
     run: JoinHandle<Result<(), NodeError>>,
 }
 
-impl Running {
-    /// Stops the node as a signal does.
+impl ActiveNode {
+    /// Stops the node as a termination signal would.
     pub(crate) async fn stop(self) {
-        self.tasks.shutdown().request("the test is over");
+        self.tasks.shutdown().request("the test has finished");
         self.stopped().await;
     }
 
-    /// Waits for the node's own end; what has ended it, if that was a failure.
+    /// Waits for the node to exit. Returns the failure that stopped it, if any.
     pub(crate) async fn stopped(self) -> Option<Arc<NodeError>> {
         let organisation = self.organisation;
-        let ended = tokio::time::timeout(PATIENCE, self.run).await;
-        let ended = ended.unwrap_or_else(|_| panic!("{organisation} did not stop in time"));
-        ended.unwrap().unwrap();
+        let result = tokio::time::timeout(TIMEOUT, self.run).await;
+        let result = result.unwrap_or_else(|_| panic!("{organisation} did not stop in time"));
+        result.unwrap().unwrap();
         let report = self.tasks.stop(Duration::from_secs(5)).await;
         assert!(report.is_clean(), "{organisation}: {report}");
         self.tasks.shutdown().failure()
     }
 
     pub(crate) async fn client(&self) -> Client {
-        self.client_of("admin", "secret").await.unwrap()
+        self.client_as("admin", "secret").await.unwrap()
     }
 
-    pub(crate) async fn client_of(
+    pub(crate) async fn client_as(
         &self,
         user: &str,
         password: &str,
@@ -429,21 +447,24 @@ impl Running {
             Password::new(password),
         );
         options.backoff_max = Duration::from_millis(100);
-        // A busy machine must not break the connection.
-        options.keep_alive_timeout = PATIENCE;
+        // A heavily loaded host must not break the connection.
+        options.keep_alive_timeout = TIMEOUT;
         Client::connect(options).await
     }
 }
 
 /// Waits until `condition` holds.
-pub(crate) async fn eventually<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> F) {
+pub(crate) async fn eventually<F: Future<Output = bool>>(
+    description: &str,
+    condition: impl Fn() -> F,
+) {
     let waiting = async {
         while !condition().await {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    if tokio::time::timeout(PATIENCE, waiting).await.is_err() {
-        panic!("in vain: {what}");
+    if tokio::time::timeout(TIMEOUT, waiting).await.is_err() {
+        panic!("timed out waiting until: {description}");
     }
 }
 
@@ -460,7 +481,7 @@ pub(crate) async fn wait_until_queued(client: &Client, peer: &str, count: u64) {
     .await;
 }
 
-/// Runs a flow to its end.
+/// Runs a flow and returns its result.
 pub(crate) async fn run(
     client: &Client,
     flow: &str,
@@ -469,7 +490,7 @@ pub(crate) async fn run(
     client
         .start_flow(flow, arguments)
         .await?
-        .result(PATIENCE)
+        .result(TIMEOUT)
         .await
 }
 
@@ -496,7 +517,7 @@ pub(crate) async fn pay(
     Ok(paid["tx"].as_str().unwrap().parse().unwrap())
 }
 
-/// All unconsumed cash of a node, in minor units.
+/// Returns the node's total unconsumed cash, in minor units.
 pub(crate) async fn balance(client: &Client) -> i64 {
     let mut sum = 0;
     let mut number = 1;
@@ -518,7 +539,7 @@ pub(crate) async fn balance(client: &Client) -> i64 {
     }
 }
 
-/// Status and body of one HTTP request, by hand: an independent reading of what was sent.
+/// Sends a raw HTTP request, independently of any HTTP library, and returns the status and body.
 pub(crate) async fn http(
     address: SocketAddr,
     method: &str,
@@ -539,26 +560,27 @@ pub(crate) async fn http(
     }
     let request = format!("{head}\r\n{body}");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.unwrap();
-    let answer = String::from_utf8(answer).unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.unwrap();
+    let response = String::from_utf8(response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     (status, body.to_owned())
 }
 
-/// Takes a node's entry out of the folder where another one looks for it; returns where to put it back.
+/// Moves `organisation`'s node info out of another node's directory into `aside`. Returns the
+/// `(from, to)` renames that restore it.
 pub(crate) fn take_node_info(
-    folder: &Path,
+    dir: &Path,
     organisation: &str,
     aside: &Path,
 ) -> Vec<(PathBuf, PathBuf)> {
-    let own = std::fs::read_dir(folder.parent().unwrap().join(organisation)).unwrap();
+    let own = std::fs::read_dir(dir.parent().unwrap().join(organisation)).unwrap();
     let names = own.map(|entry| entry.unwrap().file_name());
     let names = names.filter(|name| name.to_string_lossy().starts_with("nodeInfo-"));
     let mut moved = Vec::new();
     for name in names {
-        let from = folder.join("additional-node-infos").join(&name);
+        let from = dir.join("additional-node-infos").join(&name);
         let to = aside.join(&name);
         std::fs::rename(&from, &to).unwrap();
         moved.push((to, from));

@@ -1,4 +1,4 @@
-//! What a client sees when instances die, stop, fall silent and take over.
+//! Tests the RPC client when instances crash, stop, become unresponsive or take over.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,15 +15,15 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::client_id;
-use super::fake::{Instance, PATIENCE, Shared, entry, options};
+use super::fake::{FakeDatabase, Instance, TIMEOUT, entry, options};
 
 async fn event(events: &mut Events) -> Event {
-    timeout(PATIENCE, events.next()).await.unwrap().unwrap()
+    timeout(TIMEOUT, events.next()).await.unwrap().unwrap()
 }
 
 #[tokio::test]
-async fn a_flow_that_ended_while_the_client_was_away_gives_its_result() {
-    let shared = Shared::new();
+async fn flow_result_survives_failover() {
+    let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
     second.node.serving.store(false, Ordering::SeqCst);
     let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
@@ -37,7 +37,7 @@ async fn a_flow_that_ended_while_the_client_was_away_gives_its_result() {
 
     let waiting = tokio::spawn({
         let flow = flow.clone();
-        async move { flow.result(PATIENCE).await }
+        async move { flow.result(TIMEOUT).await }
     });
     let first_address = first.kill();
     assert!(
@@ -45,7 +45,8 @@ async fn a_flow_that_ended_while_the_client_was_away_gives_its_result() {
         if address == first_address.to_string())
     );
     shared.finish(flow.id(), Ok(json!({ "tx": "A" })));
-    // The second refuses as long as it stands by; the client goes around until it serves.
+    // The second instance rejects connections while on standby. The client cycles through the
+    // addresses until one is active.
     second.node.serving.store(true, Ordering::SeqCst);
     assert!(
         matches!(event(&mut events).await, Event::Connected { address, .. }
@@ -70,8 +71,8 @@ async fn a_flow_that_ended_while_the_client_was_away_gives_its_result() {
 }
 
 #[tokio::test]
-async fn tracking_misses_nothing_and_repeats_nothing_over_kills_and_stops() {
-    let shared = Shared::new();
+async fn vault_tracking_is_exactly_once_across_restarts() {
+    let shared = FakeDatabase::new();
     let mut instances = vec![Instance::start(&shared), Instance::start(&shared)];
     let addresses: Vec<SocketAddr> = instances.iter().map(|instance| instance.rpc).collect();
     let client = Client::connect(options(&addresses, "viewer"))
@@ -97,7 +98,7 @@ async fn tracking_misses_nothing_and_repeats_nothing_over_kills_and_stops() {
         if round % 3 == 0 {
             assert!(
                 instances[turn].stop().await,
-                "an orderly stop ends the streams"
+                "a graceful shutdown closes the streams"
             );
         }
         let replaced = instances.remove(turn);
@@ -105,7 +106,7 @@ async fn tracking_misses_nothing_and_repeats_nothing_over_kills_and_stops() {
         instances.insert(turn, Instance::start_at(&shared, &address, None));
         for _ in 0..100 {
             seen.push(
-                timeout(PATIENCE, tracker.next())
+                timeout(TIMEOUT, tracker.next())
                     .await
                     .unwrap()
                     .unwrap()
@@ -116,7 +117,7 @@ async fn tracking_misses_nothing_and_repeats_nothing_over_kills_and_stops() {
     }
     while seen.len() < recorded {
         seen.push(
-            timeout(PATIENCE, tracker.next())
+            timeout(TIMEOUT, tracker.next())
                 .await
                 .unwrap()
                 .unwrap()
@@ -125,9 +126,9 @@ async fn tracking_misses_nothing_and_repeats_nothing_over_kills_and_stops() {
         );
     }
     assert_eq!(seen, (1..=recorded as u64).collect::<Vec<_>>());
-    let first = timeout(PATIENCE, from_now.next()).await.unwrap().unwrap();
+    let first = timeout(TIMEOUT, from_now.next()).await.unwrap().unwrap();
     assert_eq!(first.cursor, Cursor(3));
-    // An application that was itself restarted continues from what it had kept.
+    // A restarted application resumes from its saved cursor.
     let mut resumed = client
         .vault_track(TrackFrom::Cursor(Cursor(500)))
         .await
@@ -141,13 +142,13 @@ async fn tracking_misses_nothing_and_repeats_nothing_over_kills_and_stops() {
 }
 
 async fn next(watcher: &mut FlowWatcher) -> (FlowId, FlowState) {
-    let flow = timeout(PATIENCE, watcher.next()).await.unwrap().unwrap();
+    let flow = timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap();
     (flow.flow_id, flow.state)
 }
 
 #[tokio::test]
-async fn who_watches_flows_hears_on_the_other_instance_which_have_ended_meanwhile() {
-    let shared = Shared::new();
+async fn watcher_reports_flows_finished_during_failover() {
+    let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
     let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
         .await
@@ -166,7 +167,7 @@ async fn who_watches_flows_hears_on_the_other_instance_which_have_ended_meanwhil
     assert!(matches!(lost, Event::Disconnected { .. }), "{lost:?}");
     shared.finish(&flows[0], Ok(json!(null)));
     shared.finish(&flows[1], Ok(json!(null)));
-    shared.forget(&flows[1]);
+    shared.remove_flow(&flows[1]);
     for (flow, state) in [
         (2, FlowState::Running),
         (0, FlowState::Completed),
@@ -180,11 +181,12 @@ async fn who_watches_flows_hears_on_the_other_instance_which_have_ended_meanwhil
     assert_eq!(next(&mut watcher).await, expected);
 }
 
-/// Each question takes its time, and after a takeover there may be thousands.
+/// After a failover, thousands of flows may need a status query, so sequential queries would be too
+/// slow.
 #[tokio::test]
-async fn who_watches_flows_asks_for_many_that_have_ended_meanwhile_at_once() {
+async fn watcher_queries_finished_flows_concurrently() {
     const FLOWS: usize = 70;
-    let shared = Shared::new();
+    let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
     second.node.serving.store(false, Ordering::SeqCst);
     let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
@@ -205,8 +207,8 @@ async fn who_watches_flows_asks_for_many_that_have_ended_meanwhile_at_once() {
     for flow in &flows {
         shared.finish(flow, Ok(json!(null)));
     }
-    // Whoever asked one question after the other would get no answer.
-    shared.questions_wanted.store(FLOWS / 2, Ordering::SeqCst);
+    // The node responds only once many queries are pending, so a sequential client would hang.
+    shared.min_status_queries.store(FLOWS / 2, Ordering::SeqCst);
     second.node.serving.store(true, Ordering::SeqCst);
     while !flows.is_empty() {
         let (flow, state) = next(&mut watcher).await;
@@ -216,8 +218,8 @@ async fn who_watches_flows_asks_for_many_that_have_ended_meanwhile_at_once() {
 }
 
 #[tokio::test]
-async fn who_watches_flows_is_not_stopped_by_an_end_that_no_message_carries() {
-    let shared = Shared::new();
+async fn watcher_survives_oversized_results() {
+    let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
     second.node.serving.store(false, Ordering::SeqCst);
     let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
@@ -240,7 +242,7 @@ async fn who_watches_flows_is_not_stopped_by_an_end_that_no_message_carries() {
     let expected = (flows[1].clone(), FlowState::Failed);
     assert_eq!(next(&mut watcher).await, expected);
 
-    // The same of those that end while nobody watches.
+    // Repeat with flows that finish while the watcher is disconnected.
     first.kill();
     let lost = event(&mut events).await;
     assert!(matches!(lost, Event::Disconnected { .. }), "{lost:?}");
@@ -253,23 +255,24 @@ async fn who_watches_flows_is_not_stopped_by_an_end_that_no_message_carries() {
         let expected = (flows[flow].clone(), state);
         assert_eq!(next(&mut watcher).await, expected);
     }
-    // A message would carry this one, but not so many of them as are asked for at once.
-    let end = timeout(PATIENCE, watcher.next()).await.unwrap().unwrap();
+    // This result fits in one message, but a batch of concurrently requested results of this size
+    // would not.
+    let end = timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap();
     assert_eq!((&end.flow_id, end.state), (&flows[4], FlowState::Completed));
     assert!(end.result.is_none());
     let key = FlowKey::Flow(flows[4].clone());
-    assert!(client.flow_result(key, PATIENCE).await.unwrap() == fitting);
-    // Whoever wants the result itself is told that he cannot have it.
+    assert!(client.flow_result(key, TIMEOUT).await.unwrap() == fitting);
+    // Requesting an oversized result directly returns an error.
     let key = FlowKey::Flow(flows[2].clone());
-    let refused = client.flow_result(key, PATIENCE).await.unwrap_err();
-    assert_eq!(refused.code(), Some(ErrorCode::TooLarge));
+    let rejected = client.flow_result(key, TIMEOUT).await.unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::TooLarge));
 }
 
 #[tokio::test]
-async fn who_watches_flows_misses_nothing_when_only_the_connection_is_lost() {
-    let shared = Shared::new();
+async fn watcher_misses_nothing_after_reconnect() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
-    let (front, silence) = silenceable(instance.rpc).await;
+    let (front, silence) = blackhole_proxy(instance.rpc).await;
     let client = client_with_short_keep_alive(&[front, instance.rpc]).await;
     let mut events = client.events();
     let mut watcher = client.watch_flows().await.unwrap();
@@ -279,27 +282,27 @@ async fn who_watches_flows_misses_nothing_when_only_the_connection_is_lost() {
     silence.send(true).unwrap();
     let lost = event(&mut events).await;
     assert!(matches!(lost, Event::Disconnected { .. }), "{lost:?}");
-    // Nothing is left of it but what the instance has noted.
+    // The flow now exists only in the instance's change log.
     shared.finish(&id, Ok(json!(null)));
-    shared.forget(&id);
+    shared.remove_flow(&id);
     assert_eq!(next(&mut watcher).await, (id, FlowState::Completed));
 }
 
 #[tokio::test]
-async fn watching_the_network_map_goes_on_with_what_is_different_on_the_other_instance() {
-    let shared = Shared::new();
+async fn network_map_watcher_reports_diff_after_failover() {
+    let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
-    shared.know(vec![entry("PartyB", 1), entry("PartyC", 1)]);
+    shared.set_other_nodes(vec![entry("PartyB", 1), entry("PartyC", 1)]);
     let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
         .await
         .unwrap();
     let mut watcher = client.watch_network_map().await.unwrap();
     for node in [entry("PartyA", 42), entry("PartyB", 1), entry("PartyC", 1)] {
-        let change = timeout(PATIENCE, watcher.next()).await.unwrap().unwrap();
+        let change = timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap();
         assert_eq!(change, NetworkMapChange::Added { node });
     }
     first.kill();
-    shared.know(vec![entry("PartyB", 2), entry("PartyD", 1)]);
+    shared.set_other_nodes(vec![entry("PartyB", 2), entry("PartyD", 1)]);
     for expected in [
         NetworkMapChange::Modified {
             node: entry("PartyB", 2),
@@ -312,7 +315,7 @@ async fn watching_the_network_map_goes_on_with_what_is_different_on_the_other_in
             node: entry("PartyC", 1),
         },
     ] {
-        let change = timeout(PATIENCE, watcher.next()).await.unwrap().unwrap();
+        let change = timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap();
         assert_eq!(change, expected);
     }
 }
@@ -324,9 +327,9 @@ async fn client_with_short_keep_alive(addresses: &[SocketAddr]) -> Client {
     Client::connect(options).await.unwrap()
 }
 
-/// Forwards connections to an instance until it falls silent: nothing passes any more, and no
-/// connection is closed, as when a machine loses its network.
-async fn silenceable(target: SocketAddr) -> (SocketAddr, watch::Sender<bool>) {
+/// Forwards connections to `target` until `true` is sent on the returned channel. After that, the
+/// proxy forwards nothing and closes nothing, like a network partition.
+async fn blackhole_proxy(target: SocketAddr) -> (SocketAddr, watch::Sender<bool>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (silence, silent) = watch::channel(false);
@@ -352,20 +355,22 @@ async fn silenceable(target: SocketAddr) -> (SocketAddr, watch::Sender<bool>) {
 }
 
 #[tokio::test]
-async fn a_silent_server_is_noticed_and_left() {
-    let shared = Shared::new();
+async fn client_fails_over_from_unresponsive_server() {
+    let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
-    let (front, silence) = silenceable(first.rpc).await;
+    let (front, silence) = blackhole_proxy(first.rpc).await;
     let client = client_with_short_keep_alive(&[front, second.rpc]).await;
     let mut events = client.events();
     assert_eq!(client.connected_to().unwrap().0, front.to_string());
     silence.send(true).unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     client.node_info().await.unwrap();
-    let elapsed = begun.elapsed();
+    let elapsed = started.elapsed();
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     match event(&mut events).await {
-        Event::Disconnected { reason, .. } => assert_eq!(reason, "the node is silent"),
+        Event::Disconnected { reason, .. } => {
+            assert_eq!(reason, "the node did not respond to a keep-alive ping")
+        }
         other => panic!("{other:?}"),
     }
     assert!(
@@ -375,8 +380,8 @@ async fn a_silent_server_is_noticed_and_left() {
 }
 
 #[tokio::test]
-async fn what_may_not_be_repeated_is_not_repeated() {
-    let shared = Shared::new();
+async fn non_idempotent_call_is_not_retried() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let client = Client::connect(options(&[instance.rpc], "ops"))
         .await
@@ -385,29 +390,25 @@ async fn what_may_not_be_repeated_is_not_repeated() {
         let client = client.clone();
         async move { client.start_flow("test.Stuck", json!({})).await }
     });
-    // The call is under way when another one after it on the same connection is answered.
+    // A response to a later call on the same connection proves that the first call is in flight.
     tokio::task::yield_now().await;
     client.node_info().await.unwrap();
     let address = instance.kill();
-    let outcome = timeout(PATIENCE, stuck)
-        .await
-        .unwrap()
-        .unwrap()
-        .unwrap_err();
+    let outcome = timeout(TIMEOUT, stuck).await.unwrap().unwrap().unwrap_err();
     assert!(
         matches!(outcome, ClientError::OutcomeUnknown { .. }),
         "{outcome}"
     );
     assert!(outcome.to_string().contains("client id"), "{outcome}");
 
-    let mut impatient = options(&[address], "ops");
-    impatient.call_timeout = Duration::from_millis(300);
-    let unreachable = Client::new(impatient)
+    let mut short_timeout = options(&[address], "ops");
+    short_timeout.call_timeout = Duration::from_millis(300);
+    let unreachable = Client::new(short_timeout)
         .unwrap()
         .node_info()
         .await
         .unwrap_err();
-    assert!(unreachable.retryable());
+    assert!(unreachable.is_retryable());
     assert!(
         unreachable.to_string().contains(&address.to_string()),
         "{unreachable}"
@@ -415,8 +416,8 @@ async fn what_may_not_be_repeated_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn an_instance_that_ceases_to_serve_sends_its_clients_away() {
-    let shared = Shared::new();
+async fn client_leaves_inactive_instance() {
+    let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
     let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
         .await

@@ -1,4 +1,4 @@
-//! A node in memory: what the two instances of a node share, and an instance with real ports.
+//! An in-memory fake node: a shared fake database, and instances that listen on real ports.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use quorate_ledger::{
     AttachmentId, ContractRef, StateAndRef, StateRef, Timestamp, TransactionState, TxId,
 };
 use quorate_node::rpc::{
-    self, Answer, Caller, ListenOptions, NodeOperations, RpcOptions, RpcServer, RpcUser, Users,
+    self, Caller, ListenOptions, NodeOperations, RpcFuture, RpcOptions, RpcServer, RpcUser, Users,
     WebServer,
 };
 use quorate_rpc::api::*;
@@ -24,10 +24,10 @@ use quorate_testkit::ports::free_port;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn party(organisation: &str) -> Party {
-    let seed = SecureHash::of(organisation.as_bytes());
+    let seed = SecureHash::sha256(organisation.as_bytes());
     Party {
         name: format!("O={organisation}, L=Osaka, C=JP").parse().unwrap(),
         owning_key: KeyPair::ed25519_from_seed(seed.as_bytes()).public().clone(),
@@ -38,14 +38,14 @@ pub(crate) fn state(n: u64, data: Vec<u8>) -> State {
     let state = TransactionState {
         contract: ContractRef {
             name: "test.Thing".into(),
-            code: SecureHash::of(b"code"),
+            code: SecureHash::sha256(b"code"),
         },
         state_type: "test.Thing.State".into(),
         data,
         participants: vec![party("PartyA").owning_key],
         notary: party("Notary"),
     };
-    let reference = StateRef::new(TxId::new(SecureHash::of(&n.to_be_bytes())), 0);
+    let reference = StateRef::new(TxId::new(SecureHash::sha256(&n.to_be_bytes())), 0);
     State::new(StateAndRef::new(state, reference), Some(json!({ "n": n })))
 }
 
@@ -65,11 +65,11 @@ pub(crate) fn entry(organisation: &str, serial: u64) -> NodeInfo {
 #[derive(Default)]
 struct Tables {
     flows: BTreeMap<FlowId, FlowStatus>,
-    /// Whose they are, and which flows they have led to.
+    /// The owning user and the flow of each client id.
     by_client_id: BTreeMap<ClientId, (String, FlowId)>,
     updates: Vec<VaultUpdate>,
     attachments: BTreeMap<AttachmentId, Vec<u8>>,
-    /// Flows as they were after each change.
+    /// A snapshot of the flow after each change.
     changes: Vec<FlowStatus>,
     draining: bool,
     accepted: Option<SecureHash>,
@@ -77,16 +77,19 @@ struct Tables {
 }
 
 impl Tables {
-    /// The flow of a client id, if it is this user's or nobody asks whose it is.
-    fn of_client(&self, user: Option<&str>, id: &ClientId) -> Option<&FlowStatus> {
+    /// Returns the flow with the client id. If `user` is given, the id must belong to that user.
+    fn flow_by_client_id(&self, user: Option<&str>, id: &ClientId) -> Option<&FlowStatus> {
         let (owner, flow) = self.by_client_id.get(id)?;
-        let is_meant = user.is_none_or(|user| user == owner);
-        self.flows.get(flow).filter(|_| is_meant)
+        let is_visible = user.is_none_or(|user| user == owner);
+        self.flows.get(flow).filter(|_| is_visible)
     }
 
     fn running(&self) -> Vec<FlowStatus> {
         let flows = self.flows.values();
-        flows.filter(|flow| !flow.state.ended()).cloned().collect()
+        flows
+            .filter(|flow| !flow.state.is_finished())
+            .cloned()
+            .collect()
     }
 
     fn network(&self) -> Vec<NodeInfo> {
@@ -96,27 +99,27 @@ impl Tables {
     }
 }
 
-/// What is in the database.
-pub(crate) struct Shared {
+/// The state shared by all instances of the fake node.
+pub(crate) struct FakeDatabase {
     tables: Mutex<Tables>,
     changed: watch::Sender<u64>,
     pub(crate) started: AtomicUsize,
-    pub(crate) stops_asked: AtomicUsize,
-    /// Questions about single flows so far.
-    questions: watch::Sender<usize>,
-    /// How many of them there have to be before any is answered.
-    pub(crate) questions_wanted: AtomicUsize,
+    pub(crate) shutdown_requests: AtomicUsize,
+    /// The number of flow status queries received so far.
+    status_queries: watch::Sender<usize>,
+    /// The number of flow status queries that must arrive before any of them gets a response.
+    pub(crate) min_status_queries: AtomicUsize,
 }
 
-impl Shared {
+impl FakeDatabase {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             tables: Mutex::default(),
             changed: watch::channel(0).0,
             started: AtomicUsize::new(0),
-            stops_asked: AtomicUsize::new(0),
-            questions: watch::channel(0).0,
-            questions_wanted: AtomicUsize::new(0),
+            shutdown_requests: AtomicUsize::new(0),
+            status_queries: watch::channel(0).0,
+            min_status_queries: AtomicUsize::new(0),
         })
     }
 
@@ -126,7 +129,7 @@ impl Shared {
         outcome
     }
 
-    /// Ends a flow, as its work would.
+    /// Finishes a flow with the given outcome.
     pub(crate) fn finish(&self, id: &FlowId, outcome: Result<Value, String>) {
         self.change(|tables| {
             let flow = tables.flows.get_mut(id).unwrap();
@@ -146,18 +149,18 @@ impl Shared {
         });
     }
 
-    /// Forgets a flow that has ended, as the database does if no client has named it.
-    pub(crate) fn forget(&self, id: &FlowId) {
+    /// Removes a finished flow, as the real database does for flows without a client id.
+    pub(crate) fn remove_flow(&self, id: &FlowId) {
         self.change(|tables| tables.flows.remove(id));
     }
 
     /// Records a transaction that produces one state.
     pub(crate) fn record(&self) {
-        self.record_of("test.Thing.State");
+        self.record_with_type("test.Thing.State");
     }
 
-    /// The same with a state of this type.
-    pub(crate) fn record_of(&self, state_type: &str) {
+    /// Records a transaction that produces one state of the given type.
+    pub(crate) fn record_with_type(&self, state_type: &str) {
         self.change(|tables| {
             let n = tables.updates.len() as u64 + 1;
             let mut produced = state(n, vec![1, 2, 3]);
@@ -172,8 +175,8 @@ impl Shared {
         });
     }
 
-    /// Makes these the other nodes of the network.
-    pub(crate) fn know(&self, others: Vec<NodeInfo>) {
+    /// Replaces the other nodes in the network map.
+    pub(crate) fn set_other_nodes(&self, others: Vec<NodeInfo>) {
         self.change(|tables| tables.others = others);
     }
 
@@ -185,13 +188,13 @@ impl Shared {
     async fn wait<T>(
         &self,
         wait: Duration,
-        mut look: impl FnMut(&Tables) -> Option<T>,
+        mut check: impl FnMut(&Tables) -> Option<T>,
     ) -> Option<T> {
         let mut changed = self.changed.subscribe();
         let search = async {
             loop {
                 changed.borrow_and_update();
-                if let Some(found) = look(&self.tables.lock().unwrap()) {
+                if let Some(found) = check(&self.tables.lock().unwrap()) {
                     return found;
                 }
                 changed.changed().await.unwrap();
@@ -202,18 +205,18 @@ impl Shared {
 }
 
 /// One instance of the node.
-pub(crate) struct Node {
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct FakeNode {
+    pub(crate) shared: Arc<FakeDatabase>,
     pub(crate) serving: AtomicBool,
-    /// Where this instance's cursors of flows begin.
+    /// The first flow update cursor of this instance.
     first_cursor: u64,
 }
 
-fn answer<'a, T: Send + 'a>(value: Result<T, RpcError>) -> Answer<'a, T> {
+fn respond<'a, T: Send + 'a>(value: Result<T, RpcError>) -> RpcFuture<'a, T> {
     Box::pin(async move { value })
 }
 
-impl NodeOperations for Node {
+impl NodeOperations for FakeNode {
     fn ready(&self) -> Result<(), RpcError> {
         if self.serving.load(Ordering::SeqCst) {
             return Ok(());
@@ -224,7 +227,11 @@ impl NodeOperations for Node {
         ))
     }
 
-    fn start_flow<'a>(&'a self, caller: &'a Caller, request: StartFlow) -> Answer<'a, FlowHandle> {
+    fn start_flow<'a>(
+        &'a self,
+        caller: &'a Caller,
+        request: StartFlow,
+    ) -> RpcFuture<'a, FlowHandle> {
         Box::pin(async move {
             if request.flow == "test.Stuck" {
                 std::future::pending::<()>().await;
@@ -238,15 +245,15 @@ impl NodeOperations for Node {
             assert!(!caller.user.is_empty());
             self.shared.change(|tables| {
                 if let Some(id) = &request.client_id
-                    && let Some(flow) = tables.of_client(None, id)
+                    && let Some(flow) = tables.flow_by_client_id(None, id)
                 {
-                    let refused = |code| Err(RpcError::new(code, "the client id is taken"));
-                    if tables.of_client(Some(&caller.user), id).is_none() {
-                        return refused(ErrorCode::PermissionDenied);
+                    let reject = |code| Err(RpcError::new(code, "the client id is taken"));
+                    if tables.flow_by_client_id(Some(&caller.user), id).is_none() {
+                        return reject(ErrorCode::PermissionDenied);
                     }
-                    let asked = Some(request.arguments.to_string());
-                    if (&flow.class, &flow.progress) != (&request.flow, &asked) {
-                        return refused(ErrorCode::Conflict);
+                    let requested = Some(request.arguments.to_string());
+                    if (&flow.class, &flow.progress) != (&request.flow, &requested) {
+                        return reject(ErrorCode::Conflict);
                     }
                     return Ok(FlowHandle {
                         flow_id: flow.flow_id.clone(),
@@ -291,50 +298,54 @@ impl NodeOperations for Node {
         user: &'a str,
         key: FlowKey,
         wait: Duration,
-    ) -> Answer<'a, FlowStatus> {
+    ) -> RpcFuture<'a, FlowStatus> {
         Box::pin(async move {
-            self.shared.questions.send_modify(|asked| *asked += 1);
-            let wanted = self.shared.questions_wanted.load(Ordering::SeqCst);
-            let mut questions = self.shared.questions.subscribe();
-            let _ = questions.wait_for(|asked| *asked >= wanted).await;
+            self.shared
+                .status_queries
+                .send_modify(|requested| *requested += 1);
+            let minimum = self.shared.min_status_queries.load(Ordering::SeqCst);
+            let mut status_queries = self.shared.status_queries.subscribe();
+            let _ = status_queries
+                .wait_for(|requested| *requested >= minimum)
+                .await;
             let find = |tables: &Tables| {
                 let found = match &key {
                     FlowKey::Flow(id) => tables.flows.get(id),
-                    FlowKey::Client(id) => tables.of_client(Some(user), id),
+                    FlowKey::Client(id) => tables.flow_by_client_id(Some(user), id),
                 };
                 found.cloned()
             };
             let now = find(&self.shared.tables.lock().unwrap());
             let now = now.ok_or_else(|| RpcError::not_found(format!("{key} is not known")))?;
-            let ended = |tables: &Tables| find(tables).filter(|flow| flow.state.ended());
+            let ended = |tables: &Tables| find(tables).filter(|flow| flow.state.is_finished());
             Ok(self.shared.wait(wait, ended).await.unwrap_or(now))
         })
     }
 
-    fn remove_client_id<'a>(&'a self, user: Option<&'a str>, id: ClientId) -> Answer<'a, bool> {
-        answer(self.shared.change(|tables| {
-            match tables.of_client(user, &id) {
+    fn remove_client_id<'a>(&'a self, user: Option<&'a str>, id: ClientId) -> RpcFuture<'a, bool> {
+        respond(self.shared.change(|tables| {
+            match tables.flow_by_client_id(user, &id) {
                 None => return Ok(false),
-                Some(flow) if !flow.state.ended() => {
+                Some(flow) if !flow.state.is_finished() => {
                     return Err(RpcError::new(ErrorCode::Conflict, "the flow runs"));
                 }
                 Some(_) => {}
             }
-            let forgotten = tables.by_client_id.remove(&id);
-            Ok(forgotten.is_some_and(|(_, flow)| tables.flows.remove(&flow).is_some()))
+            let removed = tables.by_client_id.remove(&id);
+            Ok(removed.is_some_and(|(_, flow)| tables.flows.remove(&flow).is_some()))
         }))
     }
 
-    /// One at a time: whoever wants all has to ask again.
+    /// Returns one flow per page, to exercise pagination.
     fn finished_flows_with_client_ids<'a>(
         &'a self,
         user: Option<&'a str>,
         after: Option<ClientId>,
-    ) -> Answer<'a, Vec<FinishedFlow>> {
+    ) -> RpcFuture<'a, Vec<FinishedFlow>> {
         let tables = self.shared.tables.lock().unwrap();
         let finished = tables.by_client_id.keys().filter_map(|client_id| {
-            let flow = tables.of_client(user, client_id)?;
-            flow.state.ended().then(|| FinishedFlow {
+            let flow = tables.flow_by_client_id(user, client_id)?;
+            flow.state.is_finished().then(|| FinishedFlow {
                 client_id: client_id.clone(),
                 flow_id: flow.flow_id.clone(),
                 class: flow.class.clone(),
@@ -343,26 +354,29 @@ impl NodeOperations for Node {
             })
         });
         let mut later = finished.filter(|flow| Some(&flow.client_id) > after.as_ref());
-        answer(Ok(later.next().into_iter().collect()))
+        respond(Ok(later.next().into_iter().collect()))
     }
 
-    fn flows(&self) -> Answer<'_, Vec<FlowStatus>> {
-        answer(Ok(self.shared.tables.lock().unwrap().running()))
+    fn flows(&self) -> RpcFuture<'_, Vec<FlowStatus>> {
+        respond(Ok(self.shared.tables.lock().unwrap().running()))
     }
 
-    fn flow_updates(&self, after: u64, wait: Duration) -> Answer<'_, FlowUpdates> {
+    fn flow_updates(&self, after: u64, wait: Duration) -> RpcFuture<'_, FlowUpdates> {
         Box::pin(async move {
             let updates = |cursor, all, flows| FlowUpdates { cursor, all, flows };
             let found = self.shared.wait(wait, |tables| {
                 let cursor = self.first_cursor + tables.changes.len() as u64;
                 let known = after.checked_sub(self.first_cursor);
-                let news = known.and_then(|known| tables.changes.get(known as usize..));
-                let Some(news) = news else {
+                let updates_since = known.and_then(|known| tables.changes.get(known as usize..));
+                let Some(updates_since) = updates_since else {
                     return Some(updates(cursor, true, tables.running()));
                 };
-                // Each once, as it is now.
-                let news: BTreeMap<_, _> = news.iter().map(|flow| (&flow.flow_id, flow)).collect();
-                let flows: Vec<_> = news.into_values().cloned().collect();
+                // Report each flow once, in its latest state.
+                let updates_since: BTreeMap<_, _> = updates_since
+                    .iter()
+                    .map(|flow| (&flow.flow_id, flow))
+                    .collect();
+                let flows: Vec<_> = updates_since.into_values().cloned().collect();
                 (!flows.is_empty()).then(|| updates(cursor, false, flows))
             });
             let nothing = updates(after, false, Vec::new());
@@ -370,10 +384,10 @@ impl NodeOperations for Node {
         })
     }
 
-    fn kill_flow(&self, flow: FlowId) -> Answer<'_, bool> {
-        answer(Ok(self.shared.change(|tables| {
+    fn kill_flow(&self, flow: FlowId) -> RpcFuture<'_, bool> {
+        respond(Ok(self.shared.change(|tables| {
             match tables.flows.get_mut(&flow) {
-                Some(flow) if !flow.state.ended() => {
+                Some(flow) if !flow.state.is_finished() => {
                     flow.state = FlowState::Killed;
                     let flow = flow.clone();
                     tables.changes.push(flow);
@@ -384,20 +398,20 @@ impl NodeOperations for Node {
         })))
     }
 
-    fn pause_flow(&self, _: FlowId) -> Answer<'_, bool> {
-        answer(Ok(false))
+    fn pause_flow(&self, _: FlowId) -> RpcFuture<'_, bool> {
+        respond(Ok(false))
     }
 
-    fn retry_flow(&self, _: FlowId) -> Answer<'_, bool> {
-        answer(Ok(false))
+    fn retry_flow(&self, _: FlowId) -> RpcFuture<'_, bool> {
+        respond(Ok(false))
     }
 
-    fn control_flows(&self, action: FlowControl) -> Answer<'_, u64> {
-        answer(Ok(action as u64))
+    fn control_flows(&self, action: FlowControl) -> RpcFuture<'_, u64> {
+        respond(Ok(action as u64))
     }
 
-    /// One that is always there, and then all that were started.
-    fn hospital(&self) -> Answer<'_, Vec<HospitalRecord>> {
+    /// Returns one fixed record, followed by one record per started flow.
+    fn hospital(&self) -> RpcFuture<'_, Vec<HospitalRecord>> {
         let record = |flow_id, error| HospitalRecord {
             flow_id,
             class: "test.Ill".into(),
@@ -411,11 +425,11 @@ impl NodeOperations for Node {
         let tables = self.shared.tables.lock().unwrap();
         let started = tables.flows.values().cloned();
         let started = started.map(|flow| record(flow.flow_id, flow.progress.unwrap_or_default()));
-        answer(Ok(std::iter::once(first).chain(started).collect()))
+        respond(Ok(std::iter::once(first).chain(started).collect()))
     }
 
-    /// One that is always there, and then all that were started.
-    fn dump_checkpoints(&self) -> Answer<'_, Vec<Checkpoint>> {
+    /// Returns one fixed checkpoint, followed by one checkpoint per started flow.
+    fn dump_checkpoints(&self) -> RpcFuture<'_, Vec<Checkpoint>> {
         let checkpoint = |flow_id, content| Checkpoint {
             flow_id,
             class: "test.Ill".into(),
@@ -425,34 +439,34 @@ impl NodeOperations for Node {
         let tables = self.shared.tables.lock().unwrap();
         let started = tables.flows.values().cloned();
         let started = started.map(|flow| checkpoint(flow.flow_id, json!(flow.progress)));
-        answer(Ok(std::iter::once(first).chain(started).collect()))
+        respond(Ok(std::iter::once(first).chain(started).collect()))
     }
 
-    fn registered_flows(&self) -> Answer<'_, Vec<RegisteredFlow>> {
+    fn registered_flows(&self) -> RpcFuture<'_, Vec<RegisteredFlow>> {
         let flow = |name: &str| RegisteredFlow {
             name: name.into(),
             app: "test".into(),
             parties: vec!["to".into()],
         };
-        answer(Ok(vec![flow("test.Hold"), flow("test.HoldAll")]))
+        respond(Ok(vec![flow("test.Hold"), flow("test.HoldAll")]))
     }
 
-    fn vault_query(&self, query: VaultQuery) -> Answer<'_, VaultPage> {
-        // The page's size says how large the state is, in 12 KiB.
+    fn vault_query(&self, query: VaultQuery) -> RpcFuture<'_, VaultPage> {
+        // The page size sets the size of the state, in units of 12 KiB.
         let data = vec![7; 12_288 * query.page.size as usize];
         let mut states = vec![VaultState {
             state: state(1, data),
             status: StateStatus::Consumed,
             recorded_at: Timestamp::from_micros(1),
             consumed_at: Some(Timestamp::from_micros(2)),
-            consumed_by: Some(TxId::new(SecureHash::of(b"later"))),
+            consumed_by: Some(TxId::new(SecureHash::sha256(b"later"))),
             locked_by: Some(FlowId::from_bytes([3; 16])),
         }];
-        let asked = format!("{:?}", query.criteria);
-        if asked.contains("StateTypes") && !asked.contains("test.Thing.State") {
+        let requested = format!("{:?}", query.criteria);
+        if requested.contains("StateTypes") && !requested.contains("test.Thing.State") {
             states.clear();
         }
-        answer(Ok(VaultPage {
+        respond(Ok(VaultPage {
             total: states.len() as u64,
             states,
             number: query.page.number,
@@ -460,9 +474,9 @@ impl NodeOperations for Node {
         }))
     }
 
-    fn vault_cursor(&self) -> Answer<'_, Cursor> {
+    fn vault_cursor(&self) -> RpcFuture<'_, Cursor> {
         let tables = self.shared.tables.lock().unwrap();
-        answer(Ok(Cursor(tables.updates.len() as u64)))
+        respond(Ok(Cursor(tables.updates.len() as u64)))
     }
 
     fn vault_updates(
@@ -470,11 +484,11 @@ impl NodeOperations for Node {
         after: Cursor,
         limit: usize,
         wait: Duration,
-    ) -> Answer<'_, VaultUpdates> {
+    ) -> RpcFuture<'_, VaultUpdates> {
         Box::pin(async move {
             let found = self.shared.wait(wait, |tables| {
-                let news = tables.updates.get(after.0 as usize..).unwrap_or_default();
-                let batch: Vec<_> = news.iter().take(limit).cloned().collect();
+                let updates_since = tables.updates.get(after.0 as usize..).unwrap_or_default();
+                let batch: Vec<_> = updates_since.iter().take(limit).cloned().collect();
                 batch
                     .last()
                     .map(|last| last.cursor)
@@ -491,60 +505,64 @@ impl NodeOperations for Node {
         })
     }
 
-    fn transaction(&self, id: TxId) -> Answer<'_, Transaction> {
-        answer(Err(RpcError::not_found(format!(
+    fn transaction(&self, id: TxId) -> RpcFuture<'_, Transaction> {
+        respond(Err(RpcError::not_found(format!(
             "transaction {id} is not here"
         ))))
     }
 
-    fn upload_attachment<'a>(&'a self, _: &'a Caller, bytes: Vec<u8>) -> Answer<'a, AttachmentId> {
+    fn upload_attachment<'a>(
+        &'a self,
+        _: &'a Caller,
+        bytes: Vec<u8>,
+    ) -> RpcFuture<'a, AttachmentId> {
         let id = attachment_id(&bytes);
         self.shared
             .change(|tables| tables.attachments.insert(id, bytes));
-        answer(Ok(id))
+        respond(Ok(id))
     }
 
-    fn attachment_exists(&self, id: AttachmentId) -> Answer<'_, bool> {
+    fn attachment_exists(&self, id: AttachmentId) -> RpcFuture<'_, bool> {
         let tables = self.shared.tables.lock().unwrap();
-        answer(Ok(tables.attachments.contains_key(&id)))
+        respond(Ok(tables.attachments.contains_key(&id)))
     }
 
-    /// As if one user had stored all of them in the same moment.
-    fn query_attachments(&self, query: AttachmentQuery) -> Answer<'_, Vec<AttachmentInfo>> {
+    /// Reports all attachments as uploaded by one user at the same time.
+    fn query_attachments(&self, query: AttachmentQuery) -> RpcFuture<'_, Vec<AttachmentInfo>> {
         let stored_at = Timestamp::from_micros(1_000_000);
-        let meant = query.uploader.is_none_or(|it| it == "user ops")
+        let is_match = query.uploader.is_none_or(|it| it == "user ops")
             && query.from.is_none_or(|from| from <= stored_at)
-            && query.until.is_none_or(|until| stored_at < until);
+            && query.until.is_none_or(|wait_until| stored_at < wait_until);
         let tables = self.shared.tables.lock().unwrap();
-        let found = tables.attachments.iter().filter(|_| meant);
+        let found = tables.attachments.iter().filter(|_| is_match);
         let infos = found.map(|(id, bytes)| AttachmentInfo {
             id: *id,
             size: bytes.len() as u64,
             uploader: "user ops".into(),
             stored_at,
         });
-        answer(Ok(infos.collect()))
+        respond(Ok(infos.collect()))
     }
 
-    fn open_attachment(&self, id: AttachmentId) -> Answer<'_, Vec<u8>> {
+    fn open_attachment(&self, id: AttachmentId) -> RpcFuture<'_, Vec<u8>> {
         let tables = self.shared.tables.lock().unwrap();
         let bytes = tables.attachments.get(&id).cloned();
-        answer(bytes.ok_or_else(|| RpcError::not_found(format!("attachment {id} is not here"))))
+        respond(bytes.ok_or_else(|| RpcError::not_found(format!("attachment {id} is not here"))))
     }
 
-    fn node_info(&self) -> Answer<'_, NodeInfo> {
-        answer(Ok(entry("PartyA", 42)))
+    fn node_info(&self) -> RpcFuture<'_, NodeInfo> {
+        respond(Ok(entry("PartyA", 42)))
     }
 
-    fn network_map_snapshot(&self) -> Answer<'_, Vec<NodeInfo>> {
-        answer(Ok(self.shared.tables.lock().unwrap().network()))
+    fn network_map_snapshot(&self) -> RpcFuture<'_, Vec<NodeInfo>> {
+        respond(Ok(self.shared.tables.lock().unwrap().network()))
     }
 
     fn network_map_updates(
         &self,
         known: Option<SecureHash>,
         wait: Duration,
-    ) -> Answer<'_, NetworkMap> {
+    ) -> RpcFuture<'_, NetworkMap> {
         Box::pin(async move {
             let other = self.shared.wait(wait, |tables| {
                 let map = NetworkMap::new(tables.network());
@@ -556,16 +574,16 @@ impl NodeOperations for Node {
         })
     }
 
-    fn notary_identities(&self) -> Answer<'_, Vec<Party>> {
-        answer(Ok(vec![party("Notary")]))
+    fn notary_identities(&self) -> RpcFuture<'_, Vec<Party>> {
+        respond(Ok(vec![party("Notary")]))
     }
 
-    fn network_parameters(&self) -> Answer<'_, NetworkParameters> {
+    fn network_parameters(&self) -> RpcFuture<'_, NetworkParameters> {
         let parameters = |epoch| {
-            let first = network::NetworkParameters::first(Vec::new(), Timestamp::from_micros(7));
+            let first = network::NetworkParameters::initial(Vec::new(), Timestamp::from_micros(7));
             network::NetworkParameters { epoch, ..first }
         };
-        answer(Ok(NetworkParameters {
+        respond(Ok(NetworkParameters {
             hash: parameters(1).hash(),
             parameters: parameters(1),
             update: Some(ParametersUpdate {
@@ -578,21 +596,21 @@ impl NodeOperations for Node {
         }))
     }
 
-    fn accept_new_network_parameters(&self, hash: SecureHash) -> Answer<'_, ()> {
+    fn accept_new_network_parameters(&self, hash: SecureHash) -> RpcFuture<'_, ()> {
         self.shared.change(|tables| tables.accepted = Some(hash));
-        answer(Ok(()))
+        respond(Ok(()))
     }
 
-    fn party_from_name(&self, name: X500Name) -> Answer<'_, Option<Party>> {
-        answer(Ok(Some(party("PartyA")).filter(|party| party.name == name)))
+    fn party_from_name(&self, name: X500Name) -> RpcFuture<'_, Option<Party>> {
+        respond(Ok(Some(party("PartyA")).filter(|party| party.name == name)))
     }
 
-    fn current_node_time(&self) -> Answer<'_, Timestamp> {
-        answer(Ok(Timestamp::from_micros(1_234_567)))
+    fn current_node_time(&self) -> RpcFuture<'_, Timestamp> {
+        respond(Ok(Timestamp::from_micros(1_234_567)))
     }
 
-    fn diagnostics(&self) -> Answer<'_, Diagnostics> {
-        answer(Ok(Diagnostics {
+    fn diagnostics(&self) -> RpcFuture<'_, Diagnostics> {
+        respond(Ok(Diagnostics {
             version: "0.1.0".into(),
             revision: "abc".into(),
             platform_version: 1,
@@ -626,22 +644,22 @@ impl NodeOperations for Node {
         }))
     }
 
-    fn set_flows_draining_mode(&self, enabled: bool) -> Answer<'_, ()> {
+    fn set_flows_draining_mode(&self, enabled: bool) -> RpcFuture<'_, ()> {
         self.shared.change(|tables| tables.draining = enabled);
-        answer(Ok(()))
+        respond(Ok(()))
     }
 
-    fn is_flows_draining_mode(&self) -> Answer<'_, bool> {
-        answer(Ok(self.shared.tables.lock().unwrap().draining))
+    fn is_flows_draining_mode(&self) -> RpcFuture<'_, bool> {
+        respond(Ok(self.shared.tables.lock().unwrap().draining))
     }
 
-    fn graceful_shutdown(&self, _: bool) -> Answer<'_, ()> {
-        self.shared.stops_asked.fetch_add(1, Ordering::SeqCst);
-        answer(Ok(()))
+    fn graceful_shutdown(&self, _: bool) -> RpcFuture<'_, ()> {
+        self.shared.shutdown_requests.fetch_add(1, Ordering::SeqCst);
+        respond(Ok(()))
     }
 }
 
-/// The users that every instance knows.
+/// Returns the RPC users of every instance.
 fn users() -> Users {
     let user = |name: &str, permissions: &[&str]| RpcUser {
         username: name.into(),
@@ -669,64 +687,64 @@ fn users() -> Users {
     .unwrap()
 }
 
-/// An instance in a runtime of its own, so that it can be killed with all its connections.
+/// An instance with its own runtime, so that it can be killed together with its connections.
 pub(crate) struct Instance {
     runtime: Option<tokio::runtime::Runtime>,
     tasks: Tasks,
-    pub(crate) node: Arc<Node>,
+    pub(crate) node: Arc<FakeNode>,
     pub(crate) rpc: SocketAddr,
     pub(crate) web: SocketAddr,
 }
 
 impl Instance {
     /// Listens on a reserved port, so that no other test takes the port while the instance is down.
-    pub(crate) fn start(shared: &Arc<Shared>) -> Self {
+    pub(crate) fn start(shared: &Arc<FakeDatabase>) -> Self {
         Self::start_at(shared, &format!("127.0.0.1:{}", free_port()), None)
     }
 
     pub(crate) fn start_at(
-        shared: &Arc<Shared>,
+        shared: &Arc<FakeDatabase>,
         address: &str,
         tls: Option<Arc<rustls::ServerConfig>>,
     ) -> Self {
-        Self::listening(shared, ListenOptions::new(address, tls))
+        Self::with_listen_options(shared, ListenOptions::new(address, tls))
     }
 
-    /// With its web door on the same terms.
-    pub(crate) fn listening(shared: &Arc<Shared>, listen: ListenOptions) -> Self {
-        static BEGUN: AtomicU64 = AtomicU64::new(1);
+    /// Starts an instance whose RPC and web listeners use the same options.
+    pub(crate) fn with_listen_options(shared: &Arc<FakeDatabase>, listen: ListenOptions) -> Self {
+        static INSTANCE_COUNT: AtomicU64 = AtomicU64::new(1);
         logs::init();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .unwrap();
-        let node = Arc::new(Node {
+        let node = Arc::new(FakeNode {
             shared: shared.clone(),
             serving: AtomicBool::new(true),
-            first_cursor: BEGUN.fetch_add(1, Ordering::SeqCst) * 1_000_000,
+            first_cursor: INSTANCE_COUNT.fetch_add(1, Ordering::SeqCst) * 1_000_000,
         });
         let options = RpcOptions {
             users: users(),
             legal_name: party("PartyA").name,
             release: "0.1.0".into(),
-            traces: Traces::off(),
+            traces: Traces::disabled(),
             entropy: Entropy::system(),
             clock: Clock::system(),
         };
-        let desk = rpc::desk(node.clone(), options);
+        let dispatcher = rpc::new_dispatcher(node.clone(), options);
         let tasks = Tasks::new("test");
         let owner = tasks.clone();
         let web = ListenOptions {
             address: "127.0.0.1:0".into(),
             ..listen.clone()
         };
-        // The test's own runtime must not be blocked inside of, so another thread opens the ports.
+        // `block_on` cannot run inside the test's runtime, so another thread opens the ports.
         let handle = runtime.handle().clone();
         let (rpc, web) = std::thread::spawn(move || {
             handle.block_on(async {
-                // A killed instance may need a moment to let go of its port.
-                let rpc = tokio::time::timeout(PATIENCE, async {
+                // A killed instance may take a moment to release its port.
+                let rpc = tokio::time::timeout(TIMEOUT, async {
                     loop {
                         match RpcServer::bind(&listen).await {
                             Ok(rpc) => return rpc,
@@ -738,8 +756,8 @@ impl Instance {
                 .unwrap();
                 let web = WebServer::bind(&web).await.unwrap();
                 let addresses = (rpc.address(), web.address());
-                rpc.serve(&owner, desk.clone());
-                web.serve(&owner, desk);
+                rpc.serve(&owner, dispatcher.clone());
+                web.serve(&owner, dispatcher);
                 addresses
             })
         })
@@ -754,13 +772,13 @@ impl Instance {
         }
     }
 
-    /// Ends it at once: connections break, nobody says good-bye.
+    /// Kills the instance without closing its connections gracefully.
     pub(crate) fn kill(mut self) -> SocketAddr {
         self.runtime.take().unwrap().shutdown_background();
         self.rpc
     }
 
-    /// Connections to both doors.
+    /// Returns the number of open RPC and web connections.
     pub(crate) fn connections(&self) -> usize {
         let running = self.tasks.running();
         let connections = running
@@ -769,7 +787,7 @@ impl Instance {
         connections.count()
     }
 
-    /// Ends it in an orderly way; answers whether everything had ended in time.
+    /// Shuts the instance down gracefully. Returns whether all tasks finished in time.
     pub(crate) async fn stop(&self) -> bool {
         let report = self.tasks.stop(Duration::from_secs(5)).await;
         report.is_clean()
@@ -784,29 +802,30 @@ impl Drop for Instance {
     }
 }
 
-/// Options of a client that reconnects quickly, and keeps its connection when the machine is busy.
+/// Returns options for a client that reconnects quickly and keeps its connection on a heavily
+/// loaded host.
 pub(crate) fn options(addresses: &[SocketAddr], user: &str) -> Options {
     let mut options = Options::new(
         addresses.iter().map(ToString::to_string),
         user,
         Password::from("secret"),
     );
-    options.call_timeout = PATIENCE;
+    options.call_timeout = TIMEOUT;
     options.backoff_min = Duration::from_millis(20);
     options.backoff_max = Duration::from_millis(200);
-    options.connect_timeout = PATIENCE;
-    options.keep_alive_timeout = PATIENCE;
+    options.connect_timeout = TIMEOUT;
+    options.keep_alive_timeout = TIMEOUT;
     options
 }
 
 /// Waits until `condition` holds.
-pub(crate) async fn until(condition: impl Fn() -> bool) {
+pub(crate) async fn wait_until(condition: impl Fn() -> bool) {
     let waiting = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let waited = tokio::time::timeout(PATIENCE, waiting).await;
+    let waited = tokio::time::timeout(TIMEOUT, waiting).await;
     waited.expect("the condition holds in time");
 }
 
@@ -815,6 +834,6 @@ pub(crate) async fn client_with_short_timeout(instance: &Instance) -> Client {
     let mut options = options(&[instance.rpc], "ops");
     options.call_timeout = Duration::from_secs(1);
     let client = Client::new(options).unwrap();
-    until(|| client.connected_to().is_some()).await;
+    wait_until(|| client.connected_to().is_some()).await;
     client
 }

@@ -1,4 +1,4 @@
-//! The node's doors and the client, over real sockets, in front of a node in memory.
+//! Tests the RPC and web servers and the RPC client over real sockets, backed by an in-memory node.
 
 // clippy.toml allows these in test functions; here the helpers are tests too.
 #![allow(clippy::unwrap_used, clippy::panic)]
@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fake::{Instance, PATIENCE, Shared, client_with_short_timeout, options, party, until};
+use fake::{
+    FakeDatabase, Instance, TIMEOUT, client_with_short_timeout, options, party, wait_until,
+};
 use quorate_ledger::vault::{PageRequest, VaultQuery};
 use quorate_node::rpc::ListenOptions;
 use quorate_rpc::api::{AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, FlowState, Role};
@@ -32,13 +34,13 @@ fn client_id(text: &str) -> ClientId {
 
 fn has_failed_to_connect(client: &Client) -> bool {
     client
-        .obstacle()
-        .is_some_and(|why| why != "not connected yet")
+        .connect_error()
+        .is_some_and(|reason| reason != "not connected yet")
 }
 
 #[tokio::test]
-async fn every_operation_answers_what_the_node_says() {
-    let instance = Instance::start(&Shared::new());
+async fn every_operation_round_trips() {
+    let instance = Instance::start(&FakeDatabase::new());
     let client = Client::connect(options(&[instance.rpc], "ops"))
         .await
         .unwrap();
@@ -117,12 +119,19 @@ async fn every_operation_answers_what_the_node_says() {
     assert!(client.query_attachments(query).await.unwrap().is_empty());
 
     client.graceful_shutdown(true).await.unwrap();
-    assert_eq!(instance.node.shared.stops_asked.load(Ordering::SeqCst), 1);
+    assert_eq!(
+        instance
+            .node
+            .shared
+            .shutdown_requests
+            .load(Ordering::SeqCst),
+        1
+    );
 }
 
 #[tokio::test]
-async fn a_flow_is_started_once_under_its_client_id_and_its_outcome_is_kept() {
-    let shared = Shared::new();
+async fn client_id_deduplicates_starts_and_keeps_outcome() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let client = Client::connect(options(&[instance.rpc], "ops"))
         .await
@@ -134,13 +143,13 @@ async fn a_flow_is_started_once_under_its_client_id_and_its_outcome_is_kept() {
     assert!(!first.handle().reattached && again.handle().reattached);
     assert_eq!(first.id(), again.id());
     assert_eq!(first.status().await.unwrap().state, FlowState::Running);
-    let impatient = first.result(Duration::ZERO).await.unwrap_err();
+    let timed_out = first.result(Duration::ZERO).await.unwrap_err();
     assert!(
-        matches!(impatient, ClientError::TimedOut { .. }),
-        "{impatient}"
+        matches!(timed_out, ClientError::TimedOut { .. }),
+        "{timed_out}"
     );
 
-    let (result, ()) = tokio::join!(first.result(PATIENCE), async {
+    let (result, ()) = tokio::join!(first.result(TIMEOUT), async {
         shared.finish(first.id(), Ok(json!("done")));
     });
     assert_eq!(result.unwrap(), "done");
@@ -150,17 +159,17 @@ async fn a_flow_is_started_once_under_its_client_id_and_its_outcome_is_kept() {
         .reattach_flow_with_client_id(client_id("pay-1"))
         .await
         .unwrap();
-    assert_eq!(attached.result(PATIENCE).await.unwrap(), "done");
-    assert!(attached.forget().await.unwrap());
+    assert_eq!(attached.result(TIMEOUT).await.unwrap(), "done");
+    assert!(attached.remove_client_id().await.unwrap());
     assert!(!client.remove_client_id(client_id("pay-1")).await.unwrap());
     assert_eq!(shared.started.load(Ordering::SeqCst), 1);
 
     let failing = client.start_flow("test.Hold", json!({})).await.unwrap();
     shared.finish(failing.id(), Err("no coins".into()));
-    let failed = failing.result(PATIENCE).await.unwrap_err();
+    let failed = failing.result(TIMEOUT).await.unwrap_err();
     assert!(matches!(
         &failed,
-        ClientError::FlowEnded {
+        ClientError::FlowFailed {
             state: FlowState::Failed,
             ..
         }
@@ -169,8 +178,8 @@ async fn a_flow_is_started_once_under_its_client_id_and_its_outcome_is_kept() {
 }
 
 #[tokio::test]
-async fn a_client_id_is_the_users_who_came_first_and_an_administrators() {
-    let shared = Shared::new();
+async fn client_id_is_visible_to_owner_and_admin() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let connect = |user: &str| Client::connect(options(&[instance.rpc], user));
     let (ops, app) = (connect("ops").await.unwrap(), connect("app").await.unwrap());
@@ -182,8 +191,8 @@ async fn a_client_id_is_the_users_who_came_first_and_an_administrators() {
     let started = start(&app).await.unwrap();
     shared.finish(started.id(), Ok(json!("done")));
 
-    let refused = start(&ops).await.unwrap_err();
-    assert_eq!(refused.code(), Some(ErrorCode::PermissionDenied));
+    let rejected = start(&ops).await.unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::PermissionDenied));
     let unknown = ops.reattach_flow_with_client_id(id()).await.unwrap_err();
     assert_eq!(unknown.code(), Some(ErrorCode::NotFound));
     assert!(!ops.remove_client_id(id()).await.unwrap());
@@ -191,7 +200,7 @@ async fn a_client_id_is_the_users_who_came_first_and_an_administrators() {
     assert_eq!(finished, []);
     assert!(start(&app).await.unwrap().handle().reattached);
 
-    // Whoever may start a flow may remove what is his, and no more.
+    // Permission to start a flow allows removing only the user's own client ids.
     let lacks = |error: ClientError, permission: &str| {
         assert_eq!(error.code(), Some(ErrorCode::PermissionDenied));
         assert!(error.to_string().contains(permission), "{error}");
@@ -208,8 +217,8 @@ async fn a_client_id_is_the_users_who_came_first_and_an_administrators() {
 }
 
 #[tokio::test]
-async fn all_finished_flows_are_told_however_many_answers_it_takes() {
-    let shared = Shared::new();
+async fn finished_flows_are_fetched_across_pages() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let client = Client::connect(options(&[instance.rpc], "ops"))
         .await
@@ -220,13 +229,13 @@ async fn all_finished_flows_are_told_however_many_answers_it_takes() {
         shared.finish(start.await.unwrap().id(), Ok(json!("done")));
     }
     let finished = client.finished_flows_with_client_ids().await.unwrap();
-    let told: Vec<_> = finished.into_iter().map(|flow| flow.client_id).collect();
-    assert_eq!(told, ids);
+    let listed: Vec<_> = finished.into_iter().map(|flow| flow.client_id).collect();
+    assert_eq!(listed, ids);
 }
 
 #[tokio::test]
-async fn each_user_does_what_is_permitted_and_learns_what_is_missing() {
-    let shared = Shared::new();
+async fn denied_call_names_missing_permission() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let connect = |user: &str| Client::connect(options(&[instance.rpc], user));
     let (ops, app, nobody) = (
@@ -234,40 +243,40 @@ async fn each_user_does_what_is_permitted_and_learns_what_is_missing() {
         connect("app").await.unwrap(),
         connect("nobody").await.unwrap(),
     );
-    let refusal = |error: ClientError| match error {
-        ClientError::Refused { error, .. } => {
+    let denial_message = |error: ClientError| match error {
+        ClientError::Rejected { error, .. } => {
             assert_eq!(error.code, ErrorCode::PermissionDenied, "{error}");
             error.message
         }
         other => panic!("{other}"),
     };
-    let missing = refusal(nobody.node_info().await.unwrap_err());
+    let missing = denial_message(nobody.node_info().await.unwrap_err());
     assert!(missing.contains("InvokeRpc.nodeInfo"), "{missing}");
-    let missing = refusal(app.start_flow("test.Other", json!({})).await.unwrap_err());
+    let missing = denial_message(app.start_flow("test.Other", json!({})).await.unwrap_err());
     assert!(missing.contains("StartFlow.test.Other"), "{missing}");
-    let missing = refusal(app.graceful_shutdown(false).await.unwrap_err());
+    let missing = denial_message(app.graceful_shutdown(false).await.unwrap_err());
     assert!(missing.contains("InvokeRpc.terminate"), "{missing}");
-    assert_eq!(shared.stops_asked.load(Ordering::SeqCst), 0);
-    let missing = refusal(app.upload_attachment(b"x").await.unwrap_err());
+    assert_eq!(shared.shutdown_requests.load(Ordering::SeqCst), 0);
+    let missing = denial_message(app.upload_attachment(b"x").await.unwrap_err());
     assert!(missing.contains("InvokeRpc.uploadAttachment"), "{missing}");
     let tracking = app.vault_track(quorate_rpc::TrackFrom::Now).await;
-    assert!(refusal(tracking.unwrap_err()).contains("InvokeRpc.vaultTrack"));
+    assert!(denial_message(tracking.unwrap_err()).contains("InvokeRpc.vaultTrack"));
 
-    // Who may start a flow may ask how it went, and nobody else.
+    // A user may query a flow's status only with permission to start that flow class.
     let own = app.start_flow("test.Hold", json!({})).await.unwrap();
     let other = ops.start_flow("test.Other", json!({})).await.unwrap();
     shared.finish(own.id(), Ok(json!(1)));
-    assert_eq!(own.result(PATIENCE).await.unwrap(), 1);
+    assert_eq!(own.result(TIMEOUT).await.unwrap(), 1);
     let key = |flow: &quorate_rpc::RunningFlow| FlowKey::Flow(flow.id().clone());
-    let missing = refusal(app.flow_status(key(&other), PATIENCE).await.unwrap_err());
+    let missing = denial_message(app.flow_status(key(&other), TIMEOUT).await.unwrap_err());
     assert!(missing.contains("InvokeRpc.flowStatus"), "{missing}");
-    refusal(nobody.flow_result(key(&own), PATIENCE).await.unwrap_err());
+    denial_message(nobody.flow_result(key(&own), TIMEOUT).await.unwrap_err());
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_final_and_guessing_becomes_slow() {
-    let instance = Instance::start(&Shared::new());
-    let settled = Client::connect(options(&[instance.rpc], "ops"))
+async fn wrong_password_is_fatal_and_throttled() {
+    let instance = Instance::start(&FakeDatabase::new());
+    let logged_in = Client::connect(options(&[instance.rpc], "ops"))
         .await
         .unwrap();
     for attempt in 0..5 {
@@ -276,7 +285,7 @@ async fn a_wrong_password_is_final_and_guessing_becomes_slow() {
         // A throttled client retries until its call times out.
         wrong.call_timeout = Duration::from_millis(100);
         let client = Client::new(wrong).unwrap();
-        until(|| has_failed_to_connect(&client)).await;
+        wait_until(|| has_failed_to_connect(&client)).await;
         let error = client.connected().await.unwrap_err();
         match attempt {
             0..3 => assert_eq!(error.code(), Some(ErrorCode::Unauthenticated), "{error}"),
@@ -287,8 +296,9 @@ async fn a_wrong_password_is_final_and_guessing_becomes_slow() {
         }
         assert!(!format!("{error:?}").contains("guess"));
     }
-    // The connection that has logged in is not disturbed, and its user may come again from the same address.
-    settled.node_info().await.unwrap();
+    // Throttling affects neither the authenticated connection nor new logins of its user from the
+    // same address.
+    logged_in.node_info().await.unwrap();
     let again = Client::connect(options(&[instance.rpc], "ops"));
     again.await.unwrap().node_info().await.unwrap();
 }
@@ -299,12 +309,12 @@ async fn channel(instance: &Instance) -> Channel {
     endpoint.connect().await.unwrap()
 }
 
-/// The generated client, for what ours would never send.
-async fn raw(instance: &Instance) -> NodeRpcClient<Channel> {
+/// Returns the generated gRPC client, for sending requests that `Client` cannot produce.
+async fn raw_client(instance: &Instance) -> NodeRpcClient<Channel> {
     NodeRpcClient::new(channel(instance).await).max_encoding_message_size(64 * 1024 * 1024)
 }
 
-fn signed<T>(message: T) -> tonic::Request<T> {
+fn authenticated<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     let value = "Basic b3BzOnNlY3JldA==".parse().unwrap();
     request.metadata_mut().insert("authorization", value);
@@ -312,20 +322,20 @@ fn signed<T>(message: T) -> tonic::Request<T> {
 }
 
 #[tokio::test]
-async fn nonsense_is_refused_by_name_and_the_node_lives() {
-    let shared = Shared::new();
+async fn invalid_requests_are_rejected_with_field_name() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
-    let mut stub = raw(&instance).await;
+    let mut stub = raw_client(&instance).await;
 
     let unsigned = stub.node_info(proto::Empty {}).await.unwrap_err();
     assert_eq!(unsigned.code(), tonic::Code::Unauthenticated);
 
-    let refused = |status: tonic::Status, expected: &str| {
+    let rejected = |status: tonic::Status, expected: &str| {
         assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}");
         assert!(status.message().contains(expected), "{status}");
     };
     let start = |flow: &str, arguments: &str, client_id: Option<&str>| {
-        signed(proto::StartFlowRequest {
+        authenticated(proto::StartFlowRequest {
             client_id: client_id.map(Into::into),
             flow: flow.into(),
             arguments_json: arguments.into(),
@@ -334,8 +344,8 @@ async fn nonsense_is_refused_by_name_and_the_node_lives() {
     let long = "x".repeat(129);
     for (flow, arguments, id, expected) in [
         ("test.Hold", "{\"a\":", None, "arguments_json: EOF"),
-        ("test.Hold", "[1]", None, "not a list"),
-        ("test.Hold", "\"{}\"", None, "not a text"),
+        ("test.Hold", "[1]", None, "not an array"),
+        ("test.Hold", "\"{}\"", None, "not a string"),
         ("", "{}", None, "flow class"),
         ("a\nb", "{}", None, "flow class"),
         ("test.Hold", "{}", Some(""), "client_id"),
@@ -345,10 +355,10 @@ async fn nonsense_is_refused_by_name_and_the_node_lives() {
             .start_flow(start(flow, arguments, id))
             .await
             .unwrap_err();
-        refused(status, expected);
+        rejected(status, expected);
     }
     let deep = "[".repeat(100_000);
-    refused(
+    rejected(
         stub.start_flow(start("test.Hold", &deep, None))
             .await
             .unwrap_err(),
@@ -360,56 +370,63 @@ async fn nonsense_is_refused_by_name_and_the_node_lives() {
         .unwrap_err();
     assert_eq!(unknown.code(), tonic::Code::NotFound);
 
-    let flow = |id: &str| signed(proto::FlowIdRequest { flow_id: id.into() });
-    refused(stub.kill_flow(flow("x")).await.unwrap_err(), "flow_id: 'x'");
+    let flow = |id: &str| authenticated(proto::FlowIdRequest { flow_id: id.into() });
+    rejected(stub.kill_flow(flow("x")).await.unwrap_err(), "flow_id: 'x'");
     let no_key = proto::FlowStatusRequest::default();
-    refused(stub.flow_status(signed(no_key)).await.unwrap_err(), "key");
+    rejected(
+        stub.flow_status(authenticated(no_key)).await.unwrap_err(),
+        "key",
+    );
     let control = proto::ControlFlowsRequest { action: 99 };
-    refused(
-        stub.control_flows(signed(control)).await.unwrap_err(),
+    rejected(
+        stub.control_flows(authenticated(control))
+            .await
+            .unwrap_err(),
         "action",
     );
     let query = |json: &str| {
-        signed(proto::VaultQueryRequest {
+        authenticated(proto::VaultQueryRequest {
             query_json: json.into(),
         })
     };
-    refused(
+    rejected(
         stub.vault_query(query("{\"criterai\":1}"))
             .await
             .unwrap_err(),
         "criterai",
     );
-    refused(
+    rejected(
         stub.vault_query(query("{\"page\":{\"number\":0}}"))
             .await
             .unwrap_err(),
-        "from 1",
+        "start at 1",
     );
     let name = proto::PartyFromNameRequest {
         name: "PartyA".into(),
     };
-    refused(
-        stub.party_from_name(signed(name)).await.unwrap_err(),
+    rejected(
+        stub.party_from_name(authenticated(name)).await.unwrap_err(),
         "name",
     );
     let tx = proto::TransactionRequest { tx: "12".into() };
-    refused(stub.transaction(signed(tx)).await.unwrap_err(), "tx");
+    rejected(stub.transaction(authenticated(tx)).await.unwrap_err(), "tx");
     let track = proto::VaultTrackRequest {
         cursor: 5,
         from_now: false,
     };
-    refused(
-        stub.vault_track(signed(track)).await.unwrap_err(),
+    rejected(
+        stub.vault_track(authenticated(track)).await.unwrap_err(),
         "cursor 5",
     );
     let nothing = tokio_stream::iter([proto::AttachmentChunk { data: vec![] }]);
-    refused(
-        stub.upload_attachment(signed(nothing)).await.unwrap_err(),
+    rejected(
+        stub.upload_attachment(authenticated(nothing))
+            .await
+            .unwrap_err(),
         "empty",
     );
 
-    // Bytes that are not the protocol at all, and a probe that says nothing.
+    // Send bytes that are not valid HTTP/2, and open a connection that sends nothing.
     for bytes in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\xff\xff",
@@ -422,13 +439,15 @@ async fn nonsense_is_refused_by_name_and_the_node_lives() {
         let _ = stream.read_to_end(&mut Vec::new()).await;
     }
     assert_eq!(shared.started.load(Ordering::SeqCst), 0);
-    stub.node_info(signed(proto::Empty {})).await.unwrap();
+    stub.node_info(authenticated(proto::Empty {}))
+        .await
+        .unwrap();
 }
 
-/// Thousands of large messages would have to be put together otherwise, from anybody.
+/// Otherwise, unauthenticated clients could make the node buffer thousands of large messages.
 #[tokio::test]
-async fn a_stranger_is_refused_before_his_message_is_read() {
-    let instance = Instance::start(&Shared::new());
+async fn authentication_precedes_reading_the_body() {
+    let instance = Instance::start(&FakeDatabase::new());
     let mut channel = channel(&instance).await;
     let endless = futures::stream::pending::<Result<Vec<u8>, std::io::Error>>();
     let body = tonic::body::Body::new(axum::body::Body::from_stream(endless));
@@ -439,16 +458,16 @@ async fn a_stranger_is_refused_before_his_message_is_read() {
     poll_fn(|context| channel.poll_ready(context))
         .await
         .unwrap();
-    let answer = timeout(PATIENCE, channel.call(request)).await.unwrap();
-    assert_eq!(answer.unwrap().headers()["grpc-status"], "16");
+    let response = timeout(TIMEOUT, channel.call(request)).await.unwrap();
+    assert_eq!(response.unwrap().headers()["grpc-status"], "16");
 }
 
 #[tokio::test]
-async fn messages_are_bounded_in_both_directions() {
-    let instance = Instance::start(&Shared::new());
-    let mut stub = raw(&instance).await;
+async fn message_size_is_limited_in_both_directions() {
+    let instance = Instance::start(&FakeDatabase::new());
+    let mut stub = raw_client(&instance).await;
     let request = |bytes: usize| {
-        signed(proto::StartFlowRequest {
+        authenticated(proto::StartFlowRequest {
             client_id: None,
             flow: "test.Hold".into(),
             arguments_json: format!("{{\"a\":\"{}\"}}", "x".repeat(bytes)),
@@ -466,15 +485,15 @@ async fn messages_are_bounded_in_both_directions() {
     let client = Client::connect(options(&[instance.rpc], "ops"))
         .await
         .unwrap();
-    let ask = |size| {
+    let page_query = |size| {
         let page = PageRequest { number: 1, size };
         VaultQuery {
             page,
             ..VaultQuery::default()
         }
     };
-    client.vault_query(&ask(800)).await.unwrap();
-    let error = client.vault_query(&ask(900)).await.unwrap_err();
+    client.vault_query(&page_query(800)).await.unwrap();
+    let error = client.vault_query(&page_query(900)).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::TooLarge), "{error}");
     assert!(error.to_string().contains("smaller page"), "{error}");
     let too_large = vec![0; quorate_rpc::api::MAX_ATTACHMENT_BYTES + 1];
@@ -483,12 +502,12 @@ async fn messages_are_bounded_in_both_directions() {
 }
 
 #[tokio::test]
-async fn all_flows_are_shown_though_no_message_carries_them_together() {
-    let instance = Instance::start(&Shared::new());
+async fn flow_lists_may_exceed_message_limit() {
+    let instance = Instance::start(&FakeDatabase::new());
     let client = Client::connect(options(&[instance.rpc], "ops"))
         .await
         .unwrap();
-    // The node in memory shows them as progress.
+    // The fake node reports the arguments as the flow's progress.
     let arguments = json!({ "a": "x".repeat(quorate_rpc::MAX_MESSAGE_BYTES / 3) });
     let mut started = Vec::new();
     for _ in 0..4 {
@@ -498,23 +517,29 @@ async fn all_flows_are_shown_though_no_message_carries_them_together() {
     let listed = client.flows().await.unwrap();
     let listed: Vec<_> = listed.into_iter().map(|flow| flow.flow_id).collect();
     assert_eq!(listed, started);
-    let ill = client.hospital().await.unwrap();
-    let ill: Vec<_> = ill.into_iter().map(|record| record.flow_id).collect();
-    assert_eq!(ill[1..], started);
+    let hospitalised = client.hospital().await.unwrap();
+    let hospitalised: Vec<_> = hospitalised
+        .into_iter()
+        .map(|record| record.flow_id)
+        .collect();
+    assert_eq!(hospitalised[1..], started);
     let dumped = client.dump_checkpoints().await.unwrap();
-    let dumped: Vec<_> = dumped.into_iter().map(|one| one.flow_id).collect();
+    let dumped: Vec<_> = dumped
+        .into_iter()
+        .map(|checkpoint| checkpoint.flow_id)
+        .collect();
     assert_eq!(dumped[1..], started);
 
     let mut watcher = client.watch_flows().await.unwrap();
     for flow in &started {
-        let next = timeout(PATIENCE, watcher.next()).await.unwrap();
+        let next = timeout(TIMEOUT, watcher.next()).await.unwrap();
         assert_eq!(next.unwrap().flow_id, *flow);
     }
 }
 
 #[tokio::test]
-async fn a_call_ends_when_its_time_is_up() {
-    let instance = Instance::start(&Shared::new());
+async fn call_times_out() {
+    let instance = Instance::start(&FakeDatabase::new());
     let client = client_with_short_timeout(&instance).await;
     let repeatable = client.start_flow_with_client_id(client_id("stuck"), "test.Stuck", json!({}));
     let once = client.start_flow("test.Stuck", json!({}));
@@ -522,34 +547,35 @@ async fn a_call_ends_when_its_time_is_up() {
     let (repeatable, once) = timeout(Duration::from_secs(10), both).await.unwrap();
     assert!(matches!(repeatable, Err(ClientError::TimedOut { .. })));
     assert!(matches!(once, Err(ClientError::OutcomeUnknown { .. })));
-    // The client is still usable, although a busy machine can exceed its short timeout.
-    let answered = async { while client.node_info().await.is_err() {} };
-    timeout(PATIENCE, answered).await.unwrap();
+    // The client is still usable, although a heavily loaded host can exceed its short timeout.
+    let call_succeeds = async { while client.node_info().await.is_err() {} };
+    timeout(TIMEOUT, call_succeeds).await.unwrap();
 }
 
-/// Whoever can reach the port could keep everybody else out otherwise. Who has logged in may be as quiet as he likes.
+/// Otherwise, any client that can reach the port could use up all connection slots. Authenticated
+/// connections may stay idle indefinitely.
 #[tokio::test]
-async fn connections_on_which_nobody_has_logged_in_give_way_to_new_ones() {
+async fn unauthenticated_connections_are_evicted() {
     let mut listen = ListenOptions::new("127.0.0.1:0", None);
     listen.max_connections = 3;
-    let instance = Instance::listening(&Shared::new(), listen);
+    let instance = Instance::with_listen_options(&FakeDatabase::new(), listen);
     let connect = || Client::connect(options(&[instance.rpc], "ops"));
-    let settled = connect().await.unwrap();
-    let mut events = settled.events();
-    let mut strangers = Vec::new();
+    let logged_in = connect().await.unwrap();
+    let mut events = logged_in.events();
+    let mut unauthenticated = Vec::new();
     for _ in 0..20 {
-        strangers.push(TcpStream::connect(instance.rpc).await.unwrap());
+        unauthenticated.push(TcpStream::connect(instance.rpc).await.unwrap());
     }
     let others = [connect().await.unwrap(), connect().await.unwrap()];
-    // All places belong to users now.
-    strangers.push(TcpStream::connect(instance.rpc).await.unwrap());
-    for mut stranger in strangers {
-        // It may have been greeted before.
-        let _ = timeout(PATIENCE, stranger.read_to_end(&mut Vec::new()))
+    // Authenticated clients now hold all slots.
+    unauthenticated.push(TcpStream::connect(instance.rpc).await.unwrap());
+    for mut connection in unauthenticated {
+        // The server may have sent data before closing the connection.
+        let _ = timeout(TIMEOUT, connection.read_to_end(&mut Vec::new()))
             .await
             .unwrap();
     }
-    for client in others.iter().chain([&settled]) {
+    for client in others.iter().chain([&logged_in]) {
         client.node_info().await.unwrap();
     }
     let disturbed = timeout(Duration::ZERO, events.next()).await;
@@ -557,10 +583,10 @@ async fn connections_on_which_nobody_has_logged_in_give_way_to_new_ones() {
 }
 
 #[tokio::test]
-async fn who_reads_nothing_of_what_he_is_sent_is_disconnected() {
+async fn client_that_stops_reading_is_disconnected() {
     let mut listen = ListenOptions::new("127.0.0.1:0", None);
-    listen.unread_patience = Duration::from_secs(1);
-    let instance = Instance::listening(&Shared::new(), listen);
+    listen.unread_timeout = Duration::from_secs(1);
+    let instance = Instance::with_listen_options(&FakeDatabase::new(), listen);
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(4096).unwrap();
     let mut client = socket.connect(instance.web).await.unwrap();
@@ -568,22 +594,22 @@ async fn who_reads_nothing_of_what_he_is_sent_is_disconnected() {
         "GET /api/v1/node HTTP/1.1\r\nHost: node\r\nAuthorization: Basic b3BzOnNlY3JldA==\r\n\r\n";
     client.write_all(login.as_bytes()).await.unwrap();
     assert!(client.read(&mut [0; 64]).await.unwrap() > 0);
-    // More than the system takes for the server.
+    // Request more data than the socket buffers can hold.
     let large = b"GET /openapi.json HTTP/1.1\r\nHost: node\r\n\r\n".repeat(1_000);
     client.write_all(&large).await.unwrap();
-    until(|| instance.connections() == 0).await;
+    wait_until(|| instance.connections() == 0).await;
 }
 
 #[tokio::test]
-async fn whoever_takes_another_port_for_that_of_rpc_is_told() {
-    let instance = Instance::start(&Shared::new());
+async fn wrong_port_is_reported() {
+    let instance = Instance::start(&FakeDatabase::new());
     let client = Client::new(options(&[instance.web], "ops")).unwrap();
-    let is_told = |why: String| why.contains("this is not an RPC port");
-    until(|| client.obstacle().is_some_and(is_told)).await;
+    let is_wrong_port = |reason: String| reason.contains("this is not an RPC port");
+    wait_until(|| client.connect_error().is_some_and(is_wrong_port)).await;
 }
 
 #[tokio::test]
-async fn tls_protects_both_doors() {
+async fn tls_handshake_verifies_server() {
     let certificate = rcgen::generate_simple_self_signed(vec!["node.example".into()]).unwrap();
     let key = certificate.signing_key.serialize_der().try_into().unwrap();
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -593,7 +619,7 @@ async fn tls_protects_both_doors() {
         .with_no_client_auth()
         .with_single_cert(vec![certificate.cert.der().clone()], key)
         .unwrap();
-    let instance = Instance::start_at(&Shared::new(), "127.0.0.1:0", Some(Arc::new(server)));
+    let instance = Instance::start_at(&FakeDatabase::new(), "127.0.0.1:0", Some(Arc::new(server)));
 
     let trusting = |roots: rustls::RootCertStore, name: &str| {
         let config = rustls::ClientConfig::builder_with_provider(provider.clone())
@@ -610,7 +636,7 @@ async fn tls_protects_both_doors() {
         options.call_timeout = Duration::from_secs(9);
         options
     };
-    // Those who connect and say nothing keep nobody from a handshake.
+    // Idle connections do not block other clients' handshakes.
     let mut silent = Vec::new();
     for _ in 0..100 {
         silent.push(TcpStream::connect(instance.rpc).await.unwrap());
@@ -627,13 +653,13 @@ async fn tls_protects_both_doors() {
         trusting(rustls::RootCertStore::empty(), "node.example"),
         options(&[instance.rpc], "ops"),
     ] {
-        let impatient = quorate_rpc::Options {
+        let timed_out = quorate_rpc::Options {
             call_timeout: Duration::from_millis(100),
             ..wrong
         };
-        let refused = Client::new(impatient).unwrap();
-        until(|| has_failed_to_connect(&refused)).await;
-        let error = refused.connected().await.unwrap_err();
+        let rejected = Client::new(timed_out).unwrap();
+        wait_until(|| has_failed_to_connect(&rejected)).await;
+        let error = rejected.connected().await.unwrap_err();
         assert!(matches!(error, ClientError::Unreachable { .. }), "{error}");
     }
     client.node_info().await.unwrap();

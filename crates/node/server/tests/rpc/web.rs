@@ -1,11 +1,11 @@
-//! The web door, by requests as bytes.
+//! Tests the web server with raw HTTP requests.
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::fake::{Instance, PATIENCE, Shared, entry};
+use super::fake::{FakeDatabase, Instance, TIMEOUT, entry};
 
 /// `ops:secret`, `app:secret`.
 const OPS: &str = "Authorization: Basic b3BzOnNlY3JldA==\r\n";
@@ -19,28 +19,28 @@ async fn open(instance: &Instance, head: &str, body: &[u8]) -> TcpStream {
         body.len()
     );
     stream.write_all(head.as_bytes()).await.unwrap();
-    // A server that has refused by the head need not read the rest.
+    // The server may reject the request from its headers and not read the body.
     let _ = stream.write_all(body).await;
     stream
 }
 
 async fn exchange(instance: &Instance, head: &str, body: &[u8]) -> (u16, String, Vec<u8>) {
     let mut stream = open(instance, head, body).await;
-    let mut answer = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut answer))
+    let mut response = Vec::new();
+    timeout(TIMEOUT, stream.read_to_end(&mut response))
         .await
         .unwrap()
         .unwrap();
-    let end = answer
+    let end = response
         .windows(4)
         .position(|four| four == b"\r\n\r\n")
         .unwrap()
         + 4;
-    let head = String::from_utf8(answer[..end].to_vec())
+    let head = String::from_utf8(response[..end].to_vec())
         .unwrap()
         .to_lowercase();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-    let mut body = answer[end..].to_vec();
+    let mut body = response[end..].to_vec();
     if head.contains("transfer-encoding: chunked") {
         body = dechunked(&body);
     }
@@ -60,7 +60,7 @@ fn dechunked(mut bytes: &[u8]) -> Vec<u8> {
     }
 }
 
-async fn ask(instance: &Instance, line: &str, headers: &str, body: &str) -> (u16, Value) {
+async fn request_json(instance: &Instance, line: &str, headers: &str, body: &str) -> (u16, Value) {
     let head = format!("{line} HTTP/1.1\r\n{headers}");
     let (status, _, body) = exchange(instance, &head, body.as_bytes()).await;
     let value = if body.is_empty() {
@@ -72,8 +72,8 @@ async fn ask(instance: &Instance, line: &str, headers: &str, body: &str) -> (u16
 }
 
 #[tokio::test]
-async fn the_page_tells_people_and_probes_how_it_is() {
-    let instance = Instance::start(&Shared::new());
+async fn status_page_reports_role() {
+    let instance = Instance::start(&FakeDatabase::new());
     let (status, head, body) = exchange(&instance, "GET / HTTP/1.1\r\n", b"").await;
     let page = String::from_utf8(body).unwrap();
     assert_eq!(status, 200);
@@ -89,33 +89,33 @@ async fn the_page_tells_people_and_probes_how_it_is() {
     let (status, _, body) = exchange(&instance, "GET / HTTP/1.1\r\n", b"").await;
     assert_eq!(status, 503);
     assert!(String::from_utf8(body).unwrap().contains("standby"));
-    // Diagnostics answer even so: that is when one needs them.
-    let (status, diagnostics) = ask(&instance, "GET /api/v1/diagnostics", OPS, "").await;
+    // Diagnostics remain available on a standby.
+    let (status, diagnostics) = request_json(&instance, "GET /api/v1/diagnostics", OPS, "").await;
     assert_eq!((status, &diagnostics["role"]), (200, &json!("standby")));
-    let (status, refusal) = ask(&instance, "GET /api/v1/node", OPS, "").await;
+    let (status, rejection) = request_json(&instance, "GET /api/v1/node", OPS, "").await;
     assert_eq!(
-        (status, &refusal["error"]["code"]),
+        (status, &rejection["error"]["code"]),
         (503, &json!("NOT_READY"))
     );
 }
 
 #[tokio::test]
-async fn the_same_api_as_json_with_the_same_permissions() {
-    let shared = Shared::new();
+async fn json_api_enforces_rpc_permissions() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let (status, head, body) = exchange(&instance, "GET /api/v1/node HTTP/1.1\r\n", b"").await;
     assert_eq!(status, 401);
     assert!(head.contains("www-authenticate: basic"), "{head}");
     assert!(String::from_utf8(body).unwrap().contains("UNAUTHENTICATED"));
-    let (status, info) = ask(&instance, "GET /api/v1/node", APP, "").await;
+    let (status, info) = request_json(&instance, "GET /api/v1/node", APP, "").await;
     assert_eq!((status, &info["serial"]), (200, &json!(42)));
-    let (status, refusal) = ask(&instance, "GET /api/v1/flows", APP, "").await;
+    let (status, rejection) = request_json(&instance, "GET /api/v1/flows", APP, "").await;
     assert_eq!(
-        (status, &refusal["error"]["code"]),
+        (status, &rejection["error"]["code"]),
         (403, &json!("PERMISSION_DENIED"))
     );
     assert!(
-        refusal["error"]["message"]
+        rejection["error"]["message"]
             .as_str()
             .unwrap()
             .contains("InvokeRpc.stateMachinesSnapshot")
@@ -124,7 +124,7 @@ async fn the_same_api_as_json_with_the_same_permissions() {
     let headers = format!("{APP}{JSON}");
     let start =
         json!({ "clientId": "pay-1", "flow": "test.Hold", "arguments": { "a": 1 } }).to_string();
-    let (status, handle) = ask(&instance, "POST /api/v1/flows", &headers, &start).await;
+    let (status, handle) = request_json(&instance, "POST /api/v1/flows", &headers, &start).await;
     assert_eq!(
         (status, &handle["reattached"]),
         (200, &json!(false)),
@@ -132,7 +132,7 @@ async fn the_same_api_as_json_with_the_same_permissions() {
     );
     let flow = handle["flowId"].as_str().unwrap();
     shared.finish(&flow.parse().unwrap(), Ok(json!([1, 2])));
-    let (_, flow_by_id) = ask(
+    let (_, flow_by_id) = request_json(
         &instance,
         &format!("GET /api/v1/flows/{flow}?waitMillis=5000"),
         APP,
@@ -140,31 +140,45 @@ async fn the_same_api_as_json_with_the_same_permissions() {
     )
     .await;
     assert_eq!(flow_by_id["result"], json!([1, 2]), "{flow_by_id}");
-    let (_, by_client) = ask(&instance, "GET /api/v1/client-ids/pay-1", APP, "").await;
+    let (_, by_client) = request_json(&instance, "GET /api/v1/client-ids/pay-1", APP, "").await;
     assert_eq!(by_client, flow_by_id);
-    // It is nobody else's, but an administrator's.
+    // Only the owner and the admin endpoints can access the client id.
     let path = "/api/v1/client-ids/pay-1";
-    assert_eq!(ask(&instance, &format!("GET {path}"), OPS, "").await.0, 404);
+    assert_eq!(
+        request_json(&instance, &format!("GET {path}"), OPS, "")
+            .await
+            .0,
+        404
+    );
     let delete = format!("DELETE {path}");
-    assert_eq!(ask(&instance, &delete, OPS, "").await.1, json!(false));
+    assert_eq!(
+        request_json(&instance, &delete, OPS, "").await.1,
+        json!(false)
+    );
     let all = "GET /api/v1/admin/client-ids";
-    assert_eq!(ask(&instance, all, APP, "").await.0, 403);
-    let (_, finished) = ask(&instance, all, OPS, "").await;
+    assert_eq!(request_json(&instance, all, APP, "").await.0, 403);
+    let (_, finished) = request_json(&instance, all, OPS, "").await;
     assert_eq!(finished[0]["clientId"], json!("pay-1"), "{finished}");
     let as_admin = "DELETE /api/v1/admin/client-ids/pay-1";
-    assert_eq!(ask(&instance, as_admin, APP, "").await.0, 403);
-    assert_eq!(ask(&instance, &delete, APP, "").await.1, json!(true));
-    assert_eq!(ask(&instance, as_admin, OPS, "").await.1, json!(false));
+    assert_eq!(request_json(&instance, as_admin, APP, "").await.0, 403);
+    assert_eq!(
+        request_json(&instance, &delete, APP, "").await.1,
+        json!(true)
+    );
+    assert_eq!(
+        request_json(&instance, as_admin, OPS, "").await.1,
+        json!(false)
+    );
 
     let headers = format!("{OPS}{JSON}");
     let query = r#"{"criteria":{"stateTypes":["test.Thing.State"]},"page":{"size":1}}"#;
-    let (status, page) = ask(&instance, "POST /api/v1/vault/query", &headers, query).await;
+    let (status, page) = request_json(&instance, "POST /api/v1/vault/query", &headers, query).await;
     assert_eq!(
         (status, &page["states"][0]["content"]["n"]),
         (200, &json!(1)),
         "{page}"
     );
-    let (status, _) = ask(
+    let (status, _) = request_json(
         &instance,
         "PUT /api/v1/draining",
         &headers,
@@ -172,9 +186,9 @@ async fn the_same_api_as_json_with_the_same_permissions() {
     )
     .await;
     assert_eq!(status, 204);
-    let (_, draining) = ask(&instance, "GET /api/v1/draining", OPS, "").await;
+    let (_, draining) = request_json(&instance, "GET /api/v1/draining", OPS, "").await;
     assert_eq!(draining, json!(true));
-    let (_, party) = ask(
+    let (_, party) = request_json(
         &instance,
         "GET /api/v1/parties?name=O=PartyA,%20L=Osaka,C=JP",
         OPS,
@@ -193,18 +207,18 @@ async fn the_same_api_as_json_with_the_same_permissions() {
     let head = format!("GET /api/v1/attachments/{id} HTTP/1.1\r\n{OPS}");
     assert_eq!(exchange(&instance, &head, b"").await.2, b"some bytes");
     let line = "GET /api/v1/attachments?uploader=user%20ops&from=1970-01-01T00:00:01Z";
-    let (_, found) = ask(&instance, line, OPS, "").await;
+    let (_, found) = request_json(&instance, line, OPS, "").await;
     assert_eq!(
         (&found[0]["id"], &found[0]["size"]),
         (&json!(id), &json!(10))
     );
     let line = format!("{line}&until=1970-01-01T00:00:01Z");
-    assert_eq!(ask(&instance, &line, OPS, "").await.1, json!([]));
+    assert_eq!(request_json(&instance, &line, OPS, "").await.1, json!([]));
 }
 
 #[tokio::test]
-async fn nonsense_gets_an_answer_that_says_what_to_do() {
-    let instance = Instance::start(&Shared::new());
+async fn invalid_requests_get_helpful_errors() {
+    let instance = Instance::start(&FakeDatabase::new());
     let json_ops = format!("{OPS}{JSON}");
     for (line, headers, body, status, expected) in [
         ("POST /api/v1/flows", &*json_ops, "{\"flow\":", 400, "EOF"),
@@ -239,13 +253,13 @@ async fn nonsense_gets_an_answer_that_says_what_to_do() {
             OPS,
             "",
             400,
-            "not a time",
+            "invalid time",
         ),
         ("GET /api/v1/nothing", OPS, "", 404, "openapi.json"),
         ("DELETE /api/v1/flows", OPS, "", 405, "openapi.json"),
     ] {
-        let (answered, value) = ask(&instance, line, headers, body).await;
-        assert_eq!(answered, status, "{line}: {value}");
+        let (actual_status, value) = request_json(&instance, line, headers, body).await;
+        assert_eq!(actual_status, status, "{line}: {value}");
         assert!(value.to_string().contains(expected), "{line}: {value}");
     }
     let large = "x".repeat(12 * 1024 * 1024);
@@ -259,7 +273,7 @@ async fn nonsense_gets_an_answer_that_says_what_to_do() {
     if stream.read_exact(&mut start).await.is_ok() {
         assert_eq!(&start[9..], b"413");
     }
-    // Another site's page does not get to use the password that a browser remembers.
+    // CSRF protection: cross-origin requests cannot use the browser's cached credentials.
     let head = format!(
         "POST /api/v1/flow-control/pauseAll HTTP/1.1\r\n{OPS}Origin: http://evil.example\r\n"
     );
@@ -270,20 +284,20 @@ async fn nonsense_gets_an_answer_that_says_what_to_do() {
 }
 
 #[tokio::test]
-async fn updates_come_by_polling_and_as_events_from_a_cursor_on() {
-    let shared = Shared::new();
+async fn vault_updates_support_polling_and_sse() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     for _ in 0..5 {
         shared.record();
     }
     let line = "GET /api/v1/vault/updates?cursor=2&limit=2";
-    let (_, batch) = ask(&instance, line, OPS, "").await;
+    let (_, batch) = request_json(&instance, line, OPS, "").await;
     assert_eq!(
         (&batch["cursor"], &batch["updates"][0]["cursor"]),
         (&json!(4), &json!(3))
     );
     let waiting = async {
-        ask(
+        request_json(
             &instance,
             "GET /api/v1/vault/updates?cursor=5&waitMillis=10000",
             OPS,
@@ -292,7 +306,7 @@ async fn updates_come_by_polling_and_as_events_from_a_cursor_on() {
         .await
     };
     let recording = async {
-        super::fake::until(|| shared.has_waiter()).await;
+        super::fake::wait_until(|| shared.has_waiter()).await;
         shared.record();
     };
     let ((_, batch), ()) = tokio::join!(waiting, recording);
@@ -304,7 +318,7 @@ async fn updates_come_by_polling_and_as_events_from_a_cursor_on() {
     let mut lines = BufReader::new(open(&instance, &head, b"").await).lines();
     let mut ids = Vec::new();
     while ids.len() < 3 {
-        let line = timeout(PATIENCE, lines.next_line())
+        let line = timeout(TIMEOUT, lines.next_line())
             .await
             .unwrap()
             .unwrap()
@@ -317,19 +331,19 @@ async fn updates_come_by_polling_and_as_events_from_a_cursor_on() {
         }
     }
     assert_eq!(ids, ["5", "6", "7"]);
-    // The stream does not hold up an orderly stop.
+    // An open stream does not block a graceful shutdown.
     assert!(instance.stop().await);
 }
 
 #[tokio::test]
-async fn flows_are_followed_from_a_cursor_on_unless_it_is_of_another_instance() {
-    let shared = Shared::new();
+async fn flow_updates_reset_on_foreign_cursor() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let headers = format!("{OPS}{JSON}");
     let start = r#"{"flow":"test.Hold"}"#;
-    let (_, handle) = ask(&instance, "POST /api/v1/flows", &headers, start).await;
+    let (_, handle) = request_json(&instance, "POST /api/v1/flows", &headers, start).await;
     let path = "GET /api/v1/flow-updates";
-    let (_, first) = ask(&instance, path, OPS, "").await;
+    let (_, first) = request_json(&instance, path, OPS, "").await;
     assert_eq!(
         (&first["all"], &first["flows"][0]["flowId"]),
         (&json!(true), &handle["flowId"]),
@@ -337,32 +351,32 @@ async fn flows_are_followed_from_a_cursor_on_unless_it_is_of_another_instance() 
     );
     let id = handle["flowId"].as_str().unwrap().parse().unwrap();
     shared.finish(&id, Ok(json!(null)));
-    shared.forget(&id);
+    shared.remove_flow(&id);
     let line = format!("{path}?cursor={}", first["cursor"]);
-    let (_, second) = ask(&instance, &line, OPS, "").await;
+    let (_, second) = request_json(&instance, &line, OPS, "").await;
     assert_eq!(
         (&second["all"], &second["flows"][0]["state"]),
         (&json!(false), &json!("completed")),
         "{second}"
     );
-    let (_, other) = ask(&instance, &format!("{path}?cursor=7"), OPS, "").await;
+    let (_, other) = request_json(&instance, &format!("{path}?cursor=7"), OPS, "").await;
     assert_eq!((&other["all"], &other["flows"]), (&json!(true), &json!([])));
 }
 
 #[tokio::test]
-async fn another_network_map_is_told_to_whoever_has_the_former_one() {
-    let shared = Shared::new();
+async fn network_map_updates_return_changed_map() {
+    let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let path = "GET /api/v1/network-map-updates";
-    let (_, former) = ask(&instance, path, OPS, "").await;
-    assert_eq!(former["nodes"].as_array().unwrap().len(), 1, "{former}");
-    let hash = former["hash"].as_str().unwrap();
+    let (_, previous) = request_json(&instance, path, OPS, "").await;
+    assert_eq!(previous["nodes"].as_array().unwrap().len(), 1, "{previous}");
+    let hash = previous["hash"].as_str().unwrap();
     let line = format!("{path}?hash={hash}");
-    assert_eq!(ask(&instance, &line, OPS, "").await.1, former);
+    assert_eq!(request_json(&instance, &line, OPS, "").await.1, previous);
 
     let line = format!("{line}&waitMillis=20000");
-    let ((_, map), ()) = tokio::join!(ask(&instance, &line, OPS, ""), async {
-        shared.know(vec![entry("PartyB", 1)]);
+    let ((_, map), ()) = tokio::join!(request_json(&instance, &line, OPS, ""), async {
+        shared.set_other_nodes(vec![entry("PartyB", 1)]);
     });
     assert_eq!(map["nodes"][1]["serial"], json!(1), "{map}");
 
@@ -370,7 +384,7 @@ async fn another_network_map_is_told_to_whoever_has_the_former_one() {
         format!("{path} HTTP/1.1\r\n{OPS}Accept: text/event-stream\r\nLast-Event-ID: {hash}\r\n");
     let mut lines = BufReader::new(open(&instance, &head, b"").await).lines();
     let id = loop {
-        let line = timeout(PATIENCE, lines.next_line()).await.unwrap();
+        let line = timeout(TIMEOUT, lines.next_line()).await.unwrap();
         if let Some(id) = line.unwrap().unwrap().strip_prefix("id: ") {
             break id.to_owned();
         }
@@ -379,9 +393,9 @@ async fn another_network_map_is_told_to_whoever_has_the_former_one() {
 }
 
 #[tokio::test]
-async fn the_description_describes_what_is_served() {
-    let instance = Instance::start(&Shared::new());
-    let (status, description) = ask(&instance, "GET /openapi.json", "", "").await;
+async fn openapi_paths_are_served() {
+    let instance = Instance::start(&FakeDatabase::new());
+    let (status, description) = request_json(&instance, "GET /openapi.json", "", "").await;
     assert_eq!(status, 200);
     let paths = description["paths"].as_object().unwrap();
     let mut operations = 0;
@@ -393,8 +407,8 @@ async fn the_description_describes_what_is_served() {
                 .replace("{id}", &"0".repeat(64))
                 .replace("{clientId}", "none");
             let line = format!("{} {path}", verb.to_uppercase());
-            // Without credentials: it is there, and it is guarded.
-            let (status, _) = ask(&instance, &line, "", "").await;
+            // A 401 shows that the route exists and requires authentication.
+            let (status, _) = request_json(&instance, &line, "", "").await;
             assert_eq!(status, 401, "{line}");
         }
     }

@@ -1,9 +1,10 @@
-//! What a node reads before it runs: networks, maps, keys. (Running nodes are targets of their own.)
+//! Tests bootstrapping, the network map and node keys. Running nodes are tested in separate
+//! targets.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "all of this is tests, their helpers included"
+    reason = "this crate contains only tests and their helpers"
 )]
 
 mod bootstrap;

@@ -1,6 +1,6 @@
-//! The network map: what a node learns from files, while it starts and while it runs, and what it refuses.
+//! Tests how the network map loads and rejects node infos and network parameters, at startup and at
+//! runtime.
 
-// clippy.toml allows this in test functions; here the helpers are tests too.
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use quorate_ledger::network::{
     SignedNetworkParameters, SignedNodeInfo,
 };
 use quorate_node::network_map::{
-    NetworkMap, NetworkMapError, NetworkSnapshot, OwnInfo, node_info_file,
+    LocalNodeInfo, NetworkMap, NetworkMapError, NetworkSnapshot, node_info_file,
 };
 use quorate_runtime::{Clock, ManualClock, Tasks};
-use quorate_testkit::ear::Ear;
+use quorate_testkit::log_capture::LogCapture;
 use rcgen::{CertificateParams, CustomExtension, DistinguishedName, DnType, KeyUsagePurpose};
 
 const SECONDS: i64 = 1_800_000_000;
@@ -30,7 +30,7 @@ fn name(organisation: &str) -> X500Name {
     X500Name::new(organisation, "London", "GB").unwrap()
 }
 
-fn authority(organisation: &str) -> CertificateAuthority {
+fn generate_ca(organisation: &str) -> CertificateAuthority {
     CertificateAuthority::generate(&name(organisation), SignatureScheme::Ed25519, NOW).unwrap()
 }
 
@@ -38,43 +38,42 @@ fn address(port: u16) -> NetworkHostAndPort {
     NetworkHostAndPort::new("localhost", port).unwrap()
 }
 
-/// A node called PartyA and its surroundings.
-struct World {
+/// The directory, keys, CA and clock of a node called PartyA.
+struct Fixture {
     directory: tempfile::TempDir,
-    authority: CertificateAuthority,
+    ca: CertificateAuthority,
     keys: NodeKeys,
     addresses: Vec<NetworkHostAndPort>,
     clock: Clock,
-    hand: ManualClock,
+    manual_clock: ManualClock,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
-        let authority = authority("Some Network");
-        let (clock, hand) = Clock::manual(SECONDS * 1_000_000);
-        let world = Self {
+        let ca = generate_ca("Some Network");
+        let (clock, manual_clock) = Clock::manual(SECONDS * 1_000_000);
+        let fixture = Self {
             directory: tempfile::tempdir().unwrap(),
-            keys: NodeKeys::generate(&authority, &name("PartyA"), SignatureScheme::Ed25519, NOW)
-                .unwrap(),
-            authority,
+            keys: NodeKeys::generate(&ca, &name("PartyA"), SignatureScheme::Ed25519, NOW).unwrap(),
+            ca,
             addresses: vec![address(10002)],
             clock,
-            hand,
+            manual_clock,
         };
-        world.put_parameters(&world.parameters(Vec::new()));
-        world
+        fixture.put_parameters(&fixture.parameters(Vec::new()));
+        fixture
     }
 
     fn path(&self) -> &Path {
         self.directory.path()
     }
 
-    fn folder(&self) -> PathBuf {
+    fn node_info_dir(&self) -> PathBuf {
         self.path().join("additional-node-infos")
     }
 
     fn load(&self) -> Result<NetworkMap, NetworkMapError> {
-        let own = OwnInfo {
+        let own = LocalNodeInfo {
             keys: &self.keys,
             addresses: &self.addresses,
             provides_notary_service: true,
@@ -83,12 +82,11 @@ impl World {
     }
 
     fn parameters(&self, notaries: Vec<NotaryInfo>) -> NetworkParameters {
-        NetworkParameters::first(notaries, Timestamp::from_seconds(SECONDS))
+        NetworkParameters::initial(notaries, Timestamp::from_seconds(SECONDS))
     }
 
     fn put_parameters(&self, parameters: &NetworkParameters) {
-        let signed =
-            SignedNetworkParameters::sign(parameters, self.authority.network_map()).unwrap();
+        let signed = SignedNetworkParameters::sign(parameters, self.ca.network_map()).unwrap();
         self.put_parameter_bytes(&signed.encode());
     }
 
@@ -97,8 +95,8 @@ impl World {
     }
 
     fn put(&self, file: &str, bytes: &[u8]) -> PathBuf {
-        std::fs::create_dir_all(self.folder()).unwrap();
-        let path = self.folder().join(file);
+        std::fs::create_dir_all(self.node_info_dir()).unwrap();
+        let path = self.node_info_dir().join(file);
         replace(&path, bytes);
         path
     }
@@ -108,18 +106,18 @@ impl World {
     }
 
     fn node(&self, organisation: &str, port: u16) -> Node {
-        Node::new(&self.authority, organisation, port)
+        Node::new(&self.ca, organisation, port)
     }
 
-    /// A node that `organisation` has certified by itself, as one of its units.
+    /// Returns a node that `organisation`'s own node CA has certified as an organisational unit.
     fn unit(&self, organisation: &str, unit: &str) -> Node {
         let key = || rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         let (member, own) = (key(), key());
         let [member_key, own_key] =
             [&member, &own].map(|key| KeyPair::from_pkcs8(key.serialized_der()).unwrap());
         let (role, member_name) = (CertRole::NodeCa, name(organisation));
-        let above = self
-            .authority
+        let issuer_path = self
+            .ca
             .certify(role, &member_name, member_key.public(), NOW)
             .unwrap();
         let mut params = CertificateParams::default();
@@ -137,10 +135,10 @@ impl World {
             &[1, 3, 6, 1, 4, 1, 50530, 1, 1],
             vec![2, 1, CertRole::LegalIdentity.number()],
         )];
-        let issuer = rcgen::Issuer::from_ca_cert_der(above.leaf().der(), member).unwrap();
+        let issuer = rcgen::Issuer::from_ca_cert_der(issuer_path.leaf().der(), member).unwrap();
         let certificate = params.signed_by(&own, &issuer).unwrap();
         let mut path = vec![Certificate::from_der(certificate.der()).unwrap()];
-        path.extend_from_slice(above.certificates());
+        path.extend_from_slice(issuer_path.certificates());
         let identity = Identity::new(own_key, CertificatePath::new(path).unwrap()).unwrap();
         Node {
             name: identity.name().clone(),
@@ -151,13 +149,13 @@ impl World {
     }
 
     fn service(&self, organisation: &str) -> Identity {
-        self.authority
+        self.ca
             .service_identity(&name(organisation), SignatureScheme::Ed25519, NOW)
             .unwrap()
     }
 }
 
-/// As a copying operator does it, but at once.
+/// Replaces a file atomically.
 fn replace(path: &Path, bytes: &[u8]) {
     let temporary = path.with_extension("part");
     std::fs::write(&temporary, bytes).unwrap();
@@ -172,9 +170,9 @@ struct Node {
 }
 
 impl Node {
-    fn new(authority: &CertificateAuthority, organisation: &str, port: u16) -> Self {
+    fn new(ca: &CertificateAuthority, organisation: &str, port: u16) -> Self {
         let name = name(organisation);
-        let keys = NodeKeys::generate(authority, &name, SignatureScheme::Ed25519, NOW).unwrap();
+        let keys = NodeKeys::generate(ca, &name, SignatureScheme::Ed25519, NOW).unwrap();
         Self {
             name,
             identities: vec![keys.legal_identity().clone()],
@@ -215,34 +213,34 @@ fn names(snapshot: &NetworkSnapshot) -> Vec<String> {
         .collect()
 }
 
-fn told(error: &NetworkMapError) -> String {
-    quorate_runtime::tasks::chain(error)
+fn error_text(error: &NetworkMapError) -> String {
+    quorate_runtime::tasks::error_chain(error)
 }
 
-/// What the work gives, and how many warnings it logs.
-fn warned<T>(work: impl FnOnce() -> T) -> (T, usize) {
-    let ear = Ear::open(|of| *of.level() <= tracing::Level::WARN);
-    (work(), ear.take().len())
+/// Runs `work` and returns its result and the number of warnings that it logged.
+fn count_warnings<T>(work: impl FnOnce() -> T) -> (T, usize) {
+    let capture = LogCapture::start(|metadata| *metadata.level() <= tracing::Level::WARN);
+    (work(), capture.take().len())
 }
 
 #[test]
 fn parties_services_and_addresses_are_learnt_from_files() {
-    let world = World::new();
-    let service = world.service("Notary Service");
-    let party_b = world.node("PartyB", 10012);
-    let mut worker_1 = world.node("Worker1", 10022).with_service(&service);
+    let fixture = Fixture::new();
+    let service = fixture.service("Notary Service");
+    let party_b = fixture.node("PartyB", 10012);
+    let mut worker_1 = fixture.node("Worker1", 10022).with_service(&service);
     worker_1.addresses.push(address(10023));
-    let worker_2 = world.node("Worker2", 10032).with_service(&service);
+    let worker_2 = fixture.node("Worker2", 10032).with_service(&service);
     let notary = NotaryInfo {
         identity: service.party(),
         validating: true,
     };
-    world.put_parameters(&world.parameters(vec![notary.clone()]));
+    fixture.put_parameters(&fixture.parameters(vec![notary.clone()]));
     for node in [&party_b, &worker_1, &worker_2] {
-        world.put_node(node, 1);
+        fixture.put_node(node, 1);
     }
-    world.put("readme.txt", b"not a node info");
-    let (map, warnings) = warned(|| world.load().unwrap());
+    fixture.put("readme.txt", b"not a node info");
+    let (map, warnings) = count_warnings(|| fixture.load().unwrap());
     assert_eq!(warnings, 0);
     let network = map.snapshot();
 
@@ -262,85 +260,91 @@ fn parties_services_and_addresses_are_learnt_from_files() {
     };
     assert_eq!(ports(&party_b.name), [10012]);
     assert_eq!(ports(&name("Nobody")), [0_u16; 0]);
-    let mut of_service = ports(service.name());
-    assert_eq!(of_service.pop(), Some(10023), "second addresses come last");
-    of_service.sort_unstable();
-    assert_eq!(of_service, [10022, 10032]);
+    let mut service_ports = ports(service.name());
+    assert_eq!(
+        service_ports.pop(),
+        Some(10023),
+        "second addresses come last"
+    );
+    service_ports.sort_unstable();
+    assert_eq!(service_ports, [10022, 10032]);
 
     let workers = [worker_1.name.clone(), worker_2.name.clone()];
-    assert_eq!(network.answering(service.name()), workers);
+    assert_eq!(network.serving_nodes(service.name()), workers);
     assert_eq!(
-        network.answering(&party_b.name),
+        network.serving_nodes(&party_b.name),
         std::slice::from_ref(&party_b.name)
     );
-    assert!(network.serves(&worker_1.name, service.name()));
-    assert!(network.serves(&party_b.name, &party_b.name));
-    assert!(!network.serves(&party_b.name, service.name()));
-    assert!(!network.serves(&party_b.name, &worker_1.name));
-    assert!(!network.serves(service.name(), service.name()));
+    assert!(network.can_act_for(&worker_1.name, service.name()));
+    assert!(network.can_act_for(&party_b.name, &party_b.name));
+    assert!(!network.can_act_for(&party_b.name, service.name()));
+    assert!(!network.can_act_for(&party_b.name, &worker_1.name));
+    assert!(!network.can_act_for(service.name(), service.name()));
 
     let codes = BTreeMap::from([("cash.Cash".to_owned(), SecureHash::ZERO)]);
-    let surroundings = network.surroundings(codes.clone(), FlowTimeout::default());
-    assert_eq!(surroundings.me, world.keys.party());
-    assert_eq!(surroundings.notaries, [notary]);
-    assert_eq!(surroundings.parameters, Some(network.parameters().hash()));
-    assert_eq!(surroundings.contracts, codes);
-    assert!(surroundings.parties.contains_key(service.name()));
+    let view = network.network_view(codes.clone(), FlowTimeout::default());
+    assert_eq!(view.me, fixture.keys.party());
+    assert_eq!(view.notaries, [notary]);
+    assert_eq!(view.parameters, Some(network.parameters().hash()));
+    assert_eq!(view.contracts, codes);
+    assert!(view.parties.contains_key(service.name()));
 }
 
 #[test]
-fn our_own_info_is_written_when_it_says_something_new() {
-    let mut world = World::new();
-    let file = world.path().join(node_info_file(&name("PartyA")));
-    let first = world.load().unwrap().own().clone();
+fn own_node_info_is_written_only_when_changed() {
+    let mut fixture = Fixture::new();
+    let file = fixture.path().join(node_info_file(&name("PartyA")));
+    let first = fixture.load().unwrap().own().clone();
     assert!(first.written);
     assert_eq!(first.path, file);
     let bytes = std::fs::read(&file).unwrap();
     let info = SignedNodeInfo::decode(&bytes)
         .unwrap()
-        .verify(world.authority.root(), NOW)
+        .verify(fixture.ca.root(), NOW)
         .unwrap();
     assert_eq!(info, first.info);
 
-    world.hand.advance(Duration::from_secs(60));
-    let again = world.load().unwrap().own().clone();
+    fixture.manual_clock.advance(Duration::from_secs(60));
+    let again = fixture.load().unwrap().own().clone();
     assert!(!again.written);
     assert_eq!(std::fs::read(&file).unwrap(), bytes);
 
-    world.addresses.push(address(20002));
-    let moved = world.load().unwrap().own().clone();
+    fixture.addresses.push(address(20002));
+    let moved = fixture.load().unwrap().own().clone();
     assert!(moved.written && moved.info.serial > first.info.serial);
 
     // The serial grows even if the clock has gone back.
-    world.addresses.pop();
-    world.hand.set_wall_micros((SECONDS - 3_600) * 1_000_000);
-    let back = world.load().unwrap().own().clone();
+    fixture.addresses.pop();
+    fixture
+        .manual_clock
+        .set_wall_micros((SECONDS - 3_600) * 1_000_000);
+    let back = fixture.load().unwrap().own().clone();
     assert!(back.written && back.info.serial > moved.info.serial);
 
-    // An info that this node's other machine has made, and that says what we want to say, is taken over.
+    // An equivalent node info written by another instance of this node is reused.
     std::fs::remove_file(&file).unwrap();
-    world.put(&node_info_file(&name("PartyA")), &back.signed.encode());
-    let taken = world.load().unwrap().own().clone();
+    fixture.put(&node_info_file(&name("PartyA")), &back.signed.encode());
+    let taken = fixture.load().unwrap().own().clone();
     assert!(taken.written);
     assert_eq!(taken.info, back.info);
 
-    // A damaged one is made anew.
+    // A corrupt node info is regenerated.
     std::fs::write(&file, b"damaged").unwrap();
-    std::fs::remove_dir_all(world.folder()).unwrap();
-    assert!(world.load().unwrap().own().written);
+    std::fs::remove_dir_all(fixture.node_info_dir()).unwrap();
+    assert!(fixture.load().unwrap().own().written);
 
-    // With a service, the service signs too.
-    world.keys = world
+    // A notary service identity also signs the node info.
+    fixture.keys = fixture
         .keys
         .clone()
-        .with_notary_service(world.service("Notary Service"));
-    let notary = world.load().unwrap();
+        .with_notary_service(fixture.service("Notary Service"));
+    let notary = fixture.load().unwrap();
     assert_eq!(notary.own().info.identities.len(), 2);
     let network = notary.snapshot();
-    assert!(network.serves(&name("PartyA"), &name("Notary Service")));
+    assert!(network.can_act_for(&name("PartyA"), &name("Notary Service")));
     assert_eq!(
         network
-            .surroundings(BTreeMap::new(), FlowTimeout::default())
+            .network_view(BTreeMap::new(), FlowTimeout::default())
             .services
             .len(),
         1
@@ -348,323 +352,329 @@ fn our_own_info_is_written_when_it_says_something_new() {
 }
 
 #[test]
-fn what_cannot_be_believed_is_reported_once_and_harms_nothing_else() {
-    let world = World::new();
-    let good = world.node("PartyB", 10012);
-    world.put_node(&good, 1);
+fn invalid_files_are_reported_once_and_ignored() {
+    let fixture = Fixture::new();
+    let good = fixture.node("PartyB", 10012);
+    fixture.put_node(&good, 1);
 
-    let bytes = world.node("PartyC", 10022).signed(1).encode();
+    let bytes = fixture.node("PartyC", 10022).signed(1).encode();
     let mut tampered = bytes.clone();
     let middle = tampered.len() / 2;
     tampered[middle] ^= 1;
-    world.put("nodeInfo-tampered", &tampered);
-    world.put("nodeInfo-cut-off", &bytes[..bytes.len() - 1]);
-    world.put("nodeInfo-longer", &[&bytes[..], b"x"].concat());
-    world.put("nodeInfo-empty", b"");
-    world.put("nodeInfo-garbage", &[0xff; 1_000]);
-    world.put("nodeInfo-lying-length", &[0, 0xff, 0xff, 0xff, 0xff]);
-    let foreign = Node::new(&authority("Other Network"), "PartyD", 10032);
-    world.put("nodeInfo-foreign", &foreign.signed(1).encode());
-    let huge = std::fs::File::create(world.folder().join("nodeInfo-huge")).unwrap();
+    fixture.put("nodeInfo-tampered", &tampered);
+    fixture.put("nodeInfo-cut-off", &bytes[..bytes.len() - 1]);
+    fixture.put("nodeInfo-longer", &[&bytes[..], b"x"].concat());
+    fixture.put("nodeInfo-empty", b"");
+    fixture.put("nodeInfo-garbage", &[0xff; 1_000]);
+    fixture.put("nodeInfo-lying-length", &[0, 0xff, 0xff, 0xff, 0xff]);
+    let foreign = Node::new(&generate_ca("Other Network"), "PartyD", 10032);
+    fixture.put("nodeInfo-foreign", &foreign.signed(1).encode());
+    let huge = std::fs::File::create(fixture.node_info_dir().join("nodeInfo-huge")).unwrap();
     huge.set_len(1 << 32).unwrap();
-    std::fs::create_dir(world.folder().join("nodeInfo-directory")).unwrap();
-    std::os::unix::fs::symlink("/nowhere", world.folder().join("nodeInfo-dangling")).unwrap();
-    // A TLS key does not speak for a node.
-    let tls = NodeKeys::generate(
-        &world.authority,
-        &name("PartyE"),
-        SignatureScheme::Ed25519,
-        NOW,
-    );
+    std::fs::create_dir(fixture.node_info_dir().join("nodeInfo-directory")).unwrap();
+    std::os::unix::fs::symlink(
+        "/nowhere",
+        fixture.node_info_dir().join("nodeInfo-dangling"),
+    )
+    .unwrap();
+    // A TLS key cannot sign a node info.
+    let tls = NodeKeys::generate(&fixture.ca, &name("PartyE"), SignatureScheme::Ed25519, NOW);
     let impostor = Node {
         identities: vec![tls.unwrap().tls().clone()],
-        ..world.node("PartyE", 10042)
+        ..fixture.node("PartyE", 10042)
     };
-    world.put("nodeInfo-tls", &impostor.signed(1).encode());
-    // An old program.
+    fixture.put("nodeInfo-tls", &impostor.signed(1).encode());
+    // An outdated platform version.
     let old = Node {
         platform_version: 0,
-        ..world.node("PartyF", 10052)
+        ..fixture.node("PartyF", 10052)
     };
-    world.put("nodeInfo-old", &old.signed(1).encode());
+    fixture.put("nodeInfo-old", &old.signed(1).encode());
 
-    let bad = std::fs::read_dir(world.folder()).unwrap().count() - 1;
-    let (mut map, warnings) = warned(|| world.load().unwrap());
+    let bad = std::fs::read_dir(fixture.node_info_dir()).unwrap().count() - 1;
+    let (mut map, warnings) = count_warnings(|| fixture.load().unwrap());
     assert_eq!(warnings, bad);
     assert_eq!(names(&map.snapshot()), ["PartyA", "PartyB"]);
 
-    // Not again, though the files are still there and are judged again from time to time.
-    world.hand.advance(Duration::from_secs(3_600));
-    let (changed, warnings) = warned(|| map.look());
+    // The files are validated again periodically, but the warnings are not repeated.
+    fixture.manual_clock.advance(Duration::from_secs(3_600));
+    let (changed, warnings) = count_warnings(|| map.poll());
     assert_eq!((changed, warnings), (false, 0));
 
-    // A bad file that takes the place of a good one: reported at the second look, for it may be in the middle of being
-    // copied.
-    world.put(&node_info_file(&good.name), &bytes[..100]);
-    let (_, warnings) = warned(|| map.look());
+    // An invalid file that replaces a valid one is reported only at the second poll, because it may
+    // still be being copied.
+    fixture.put(&node_info_file(&good.name), &bytes[..100]);
+    let (_, warnings) = count_warnings(|| map.poll());
     assert_eq!(warnings, 0);
-    let (_, warnings) = warned(|| map.look());
+    let (_, warnings) = count_warnings(|| map.poll());
     assert_eq!(warnings, 1);
     assert_eq!(names(&map.snapshot()), ["PartyA"]);
-    world.put_node(&good, 2);
-    assert!(map.look());
+    fixture.put_node(&good, 2);
+    assert!(map.poll());
     assert_eq!(names(&map.snapshot()), ["PartyA", "PartyB"]);
 }
 
 #[test]
-fn certificates_count_while_they_are_valid() {
-    let world = World::new();
-    let node = world.node("PartyB", 10012);
-    world.put_node(&node, 1);
-    let later = node.identities[0].path().expires().plus_seconds(1);
-    world.put_parameters(&world.parameters(Vec::new()));
-    world
-        .hand
+fn certificate_validity_is_enforced() {
+    let fixture = Fixture::new();
+    let node = fixture.node("PartyB", 10012);
+    fixture.put_node(&node, 1);
+    let later = node.identities[0].path().expires_at().plus_seconds(1);
+    fixture.put_parameters(&fixture.parameters(Vec::new()));
+    fixture
+        .manual_clock
         .set_wall_micros(NOW.plus_days(-100).0 * 1_000_000);
-    let error = world.load().map(drop).unwrap_err();
-    assert!(told(&error).contains("is valid from"), "{}", told(&error));
+    let error = fixture.load().map(drop).unwrap_err();
+    assert!(
+        error_text(&error).contains("is not valid before"),
+        "{}",
+        error_text(&error)
+    );
 
-    world.hand.set_wall_micros(SECONDS * 1_000_000);
-    let mut map = world.load().unwrap();
+    fixture.manual_clock.set_wall_micros(SECONDS * 1_000_000);
+    let mut map = fixture.load().unwrap();
     assert_eq!(names(&map.snapshot()), ["PartyA", "PartyB"]);
-    world.hand.set_wall_micros(later.0 * 1_000_000);
-    world.put_node(&node, 2);
-    assert!(map.look());
+    fixture.manual_clock.set_wall_micros(later.0 * 1_000_000);
+    fixture.put_node(&node, 2);
+    assert!(map.poll());
     assert_eq!(names(&map.snapshot()), ["PartyA"]);
-    // When the clock is right again, it is found without the file being touched.
-    world.hand.set_wall_micros(SECONDS * 1_000_000);
-    world.hand.advance(Duration::from_secs(120));
-    assert!(map.look());
+    // Once the clock is corrected, the unchanged file is accepted.
+    fixture.manual_clock.set_wall_micros(SECONDS * 1_000_000);
+    fixture.manual_clock.advance(Duration::from_secs(120));
+    assert!(map.poll());
     assert_eq!(names(&map.snapshot()), ["PartyA", "PartyB"]);
 }
 
 #[test]
-fn the_newest_info_counts_and_an_older_one_brings_no_key_back() {
-    let world = World::new();
-    let old = world.node("PartyB", 10012);
-    let new = world.node("PartyB", 10022);
-    world.put("nodeInfo-1", &old.signed(5).encode());
-    let mut map = world.load().unwrap();
+fn highest_serial_wins_and_keys_do_not_roll_back() {
+    let fixture = Fixture::new();
+    let old = fixture.node("PartyB", 10012);
+    let new = fixture.node("PartyB", 10022);
+    fixture.put("nodeInfo-1", &old.signed(5).encode());
+    let mut map = fixture.load().unwrap();
     let party = |map: &NetworkMap| map.snapshot().party(&old.name).cloned();
     assert_eq!(party(&map), Some(old.party()));
 
-    // Same serial, other key; then an older one.
+    // A different key with the same serial, then with a lower one.
     for serial in [5, 4] {
-        world.put("nodeInfo-2", &new.signed(serial).encode());
-        let (_, warnings) = warned(|| map.look());
+        fixture.put("nodeInfo-2", &new.signed(serial).encode());
+        let (_, warnings) = count_warnings(|| map.poll());
         assert_eq!(warnings, 1, "serial {serial}");
         assert_eq!(party(&map), Some(old.party()));
     }
-    // Even if it is the only one left.
-    std::fs::remove_file(world.folder().join("nodeInfo-1")).unwrap();
-    assert!(map.look());
+    // The outdated node info is ignored even if it is the only one left.
+    std::fs::remove_file(fixture.node_info_dir().join("nodeInfo-1")).unwrap();
+    assert!(map.poll());
     assert_eq!(party(&map), None);
 
-    world.put("nodeInfo-2", &new.signed(6).encode());
-    let (changed, warnings) = warned(|| map.look());
+    fixture.put("nodeInfo-2", &new.signed(6).encode());
+    let (changed, warnings) = count_warnings(|| map.poll());
     assert_eq!(
         (changed, warnings),
         (true, 1),
-        "a change of key is worth a line"
+        "a key change must be logged"
     );
     assert_eq!(party(&map), Some(new.party()));
 
-    // The same key: the newest, whatever the files are called.
+    // For the same key, the highest serial wins regardless of file names.
     let mut moved = new;
     moved.addresses = vec![address(10099)];
-    world.put("nodeInfo-0", &moved.signed(7).encode());
-    assert!(map.look());
+    fixture.put("nodeInfo-0", &moved.signed(7).encode());
+    assert!(map.poll());
     assert_eq!(map.snapshot().addresses(&moved.name)[0].port, 10099);
 
-    // Somebody with our own name.
-    let twin = world.node("PartyA", 10032);
-    world.put("nodeInfo-3", &twin.signed(u64::MAX).encode());
-    let (_, warnings) = warned(|| map.look());
+    // Another node that claims this node's name.
+    let twin = fixture.node("PartyA", 10032);
+    fixture.put("nodeInfo-3", &twin.signed(u64::MAX).encode());
+    let (_, warnings) = count_warnings(|| map.poll());
     assert_eq!(warnings, 1);
     assert_eq!(
         map.snapshot().own().identities[0].party(),
-        world.keys.party()
+        fixture.keys.party()
     );
 }
 
 #[test]
-fn what_another_node_passes_on_counts_where_there_is_no_file() {
-    let world = World::new();
-    let known = world.node("PartyB", 10012);
-    world.put_node(&known, 5);
-    let mut map = world.load().unwrap();
+fn introduction_applies_only_without_file() {
+    let fixture = Fixture::new();
+    let known = fixture.node("PartyB", 10012);
+    fixture.put_node(&known, 5);
+    let mut map = fixture.load().unwrap();
     let introduce = |map: &mut NetworkMap, node: &Node, serial: u64| {
-        let introduced = map.introduce(&[node.signed(serial)]).remove(0);
-        introduced.map_err(|error| quorate_runtime::tasks::chain(&error))
+        let introduced = map.import(&[node.signed(serial)]).remove(0);
+        introduced.map_err(|error| quorate_runtime::tasks::error_chain(&error))
     };
 
-    let mut unknown = world.node("PartyC", 10022);
-    let counts = Ok(Some(unknown.name.clone()));
+    let mut unknown = fixture.node("PartyC", 10022);
+    let accepted = Ok(Some(unknown.name.clone()));
     for _ in 0..2 {
-        assert_eq!(introduce(&mut map, &unknown, 2), counts);
+        assert_eq!(introduce(&mut map, &unknown, 2), accepted);
         assert_eq!(names(&map.snapshot()), ["PartyA", "PartyB", "PartyC"]);
     }
-    // The newest counts.
+    // The highest serial wins.
     let port = |map: &NetworkMap| map.snapshot().addresses(&name("PartyC"))[0].port;
     unknown.addresses = vec![address(10099)];
     assert_eq!(introduce(&mut map, &unknown, 1), Ok(None));
     assert_eq!(port(&map), 10022);
-    assert_eq!(introduce(&mut map, &unknown, 3), counts);
+    assert_eq!(introduce(&mut map, &unknown, 3), accepted);
     assert_eq!(port(&map), 10099);
 
-    // True, but for an operator to say: another key, other addresses than in the file, another node of our name.
+    // Valid changes that only an operator may make: addresses that differ from the file, a new key,
+    // and another node with this node's name.
     let moved = Node {
         name: known.name.clone(),
         identities: known.identities.clone(),
         addresses: vec![address(10032)],
         platform_version: 1,
     };
-    let thief = world.node("PartyC", 10042);
-    let twin = world.node("PartyA", 10052);
+    let thief = fixture.node("PartyC", 10042);
+    let twin = fixture.node("PartyA", 10052);
     for node in [&moved, &thief, &twin] {
         assert_eq!(introduce(&mut map, node, u64::MAX), Ok(None));
     }
     assert_eq!(map.snapshot().addresses(&known.name)[0].port, 10012);
     assert_eq!(port(&map), 10099);
 
-    // Not of this network.
-    let foreign = Node::new(&authority("Other Network"), "PartyD", 10062);
-    let refused = introduce(&mut map, &foreign, 1).unwrap_err();
+    // A node from another network.
+    let foreign = Node::new(&generate_ca("Other Network"), "PartyD", 10062);
+    let rejected = introduce(&mut map, &foreign, 1).unwrap_err();
     assert!(
-        refused.contains("PartyD") && refused.contains("not accepted"),
-        "{refused}"
+        rejected.contains("PartyD")
+            && rejected.contains("the certificate path of")
+            && rejected.contains("is not valid"),
+        "{rejected}"
     );
 
-    // An empty file is a word, too, for as long as it is there.
-    let empty = world.put(&node_info_file(&unknown.name), b"");
-    assert!(map.look());
+    // An empty file blocks the node for as long as the file exists.
+    let empty = fixture.put(&node_info_file(&unknown.name), b"");
+    assert!(map.poll());
     assert_eq!(names(&map.snapshot()), ["PartyA", "PartyB"]);
     assert_eq!(introduce(&mut map, &unknown, 4), Ok(None));
     std::fs::remove_file(empty).unwrap();
-    assert!(map.look());
+    assert!(map.poll());
     assert_eq!(names(&map.snapshot()), ["PartyA", "PartyB", "PartyC"]);
 }
 
 #[test]
-fn a_file_counts_whatever_another_node_has_passed_on() {
-    let world = World::new();
-    let mut map = world.load().unwrap();
-    // Whoever has stolen a key can sign infos as new as he likes.
-    let stolen = world.node("PartyB", 10012);
-    let introduced = map.introduce(&[stolen.signed(u64::MAX)]).remove(0);
+fn file_overrides_introduction() {
+    let fixture = Fixture::new();
+    let mut map = fixture.load().unwrap();
+    // An attacker with a stolen key can sign a node info with any serial.
+    let stolen = fixture.node("PartyB", 10012);
+    let introduced = map.import(&[stolen.signed(u64::MAX)]).remove(0);
     assert_eq!(introduced.unwrap(), Some(stolen.name));
-    let renewed = world.node("PartyB", 10022);
-    world.put_node(&renewed, 1);
-    assert!(map.look());
+    let renewed = fixture.node("PartyB", 10022);
+    fixture.put_node(&renewed, 1);
+    assert!(map.poll());
     let network = map.snapshot();
     assert_eq!(network.party(&renewed.name), Some(&renewed.party()));
 }
 
 #[test]
-fn another_node_cannot_pass_on_a_new_key_of_a_service() {
-    let world = World::new();
-    let service = world.service("Some Service");
-    let provider = world.node("Worker1", 10012).with_service(&service);
-    world.put_node(&provider, 1);
-    let mut map = world.load().unwrap();
-    let other_key = world.service("Some Service");
-    let thief = world.node("Worker2", 10022).with_service(&other_key);
-    let introduced = map.introduce(&[thief.signed(u64::MAX)]).remove(0);
+fn introduction_cannot_change_service_key() {
+    let fixture = Fixture::new();
+    let service = fixture.service("Some Service");
+    let provider = fixture.node("Worker1", 10012).with_service(&service);
+    fixture.put_node(&provider, 1);
+    let mut map = fixture.load().unwrap();
+    let other_key = fixture.service("Some Service");
+    let thief = fixture.node("Worker2", 10022).with_service(&other_key);
+    let introduced = map.import(&[thief.signed(u64::MAX)]).remove(0);
     assert_eq!(introduced.unwrap(), None);
     let network = map.snapshot();
     assert_eq!(network.party(service.name()), Some(&service.party()));
 }
 
 #[test]
-fn a_member_cannot_have_nodes_of_its_own_making_passed_on() {
-    let world = World::new();
-    let mut map = world.load().unwrap();
-    let unit = world.unit("PartyB", "Desk 1");
-    let introduced = map.introduce(&[unit.signed(1)]).remove(0);
+fn member_certified_nodes_cannot_be_introduced() {
+    let fixture = Fixture::new();
+    let mut map = fixture.load().unwrap();
+    let unit = fixture.unit("PartyB", "Unit 1");
+    let introduced = map.import(&[unit.signed(1)]).remove(0);
     assert_eq!(introduced.unwrap(), None);
     assert_eq!(names(&map.snapshot()), ["PartyA"]);
-    // The operator may want them.
-    world.put_node(&unit, 1);
-    assert!(map.look());
+    // The operator can still add such a node with a file.
+    fixture.put_node(&unit, 1);
+    assert!(map.poll());
     assert_eq!(names(&map.snapshot()), ["PartyA", "PartyB"]);
 }
 
 #[test]
 fn only_holders_of_the_right_key_provide_a_service() {
-    let world = World::new();
-    let service = world.service("Notary Service");
-    let other_key = world.service("Notary Service");
-    let right = world.node("Worker1", 10012).with_service(&service);
-    // Newer, but the network parameters know the notary.
-    let wrong = world.node("Worker2", 10022).with_service(&other_key);
-    let named_like_a_node = world
+    let fixture = Fixture::new();
+    let service = fixture.service("Notary Service");
+    let other_key = fixture.service("Notary Service");
+    let right = fixture.node("Worker1", 10012).with_service(&service);
+    // This node info is newer, but the network parameters fix the notary's key.
+    let wrong = fixture.node("Worker2", 10022).with_service(&other_key);
+    let named_like_a_node = fixture
         .node("Worker3", 10032)
-        .with_service(&world.service("Worker1"));
+        .with_service(&fixture.service("Worker1"));
     let notary = NotaryInfo {
         identity: service.party(),
         validating: false,
     };
-    world.put_parameters(&world.parameters(vec![notary]));
-    world.put_node(&right, 1);
-    world.put_node(&wrong, 2);
-    world.put_node(&named_like_a_node, 3);
-    let (map, warnings) = warned(|| world.load().unwrap());
+    fixture.put_parameters(&fixture.parameters(vec![notary]));
+    fixture.put_node(&right, 1);
+    fixture.put_node(&wrong, 2);
+    fixture.put_node(&named_like_a_node, 3);
+    let (map, warnings) = count_warnings(|| fixture.load().unwrap());
     assert_eq!(warnings, 2);
     let network = map.snapshot();
     assert_eq!(network.party(service.name()), Some(&service.party()));
     assert_eq!(
-        network.answering(service.name()),
+        network.serving_nodes(service.name()),
         std::slice::from_ref(&right.name)
     );
-    assert!(!network.serves(&wrong.name, service.name()));
-    assert!(!network.serves(&named_like_a_node.name, &right.name));
+    assert!(!network.can_act_for(&wrong.name, service.name()));
+    assert!(!network.can_act_for(&named_like_a_node.name, &right.name));
     assert_eq!(network.party(&right.name), Some(&right.party()));
 }
 
 #[test]
 fn network_parameters_are_verified_and_only_newer_ones_replace_them() {
-    let world = World::new();
-    let mut parameters = world.parameters(Vec::new());
-    let good = SignedNetworkParameters::sign(&parameters, world.authority.network_map())
+    let fixture = Fixture::new();
+    let mut parameters = fixture.parameters(Vec::new());
+    let good = SignedNetworkParameters::sign(&parameters, fixture.ca.network_map())
         .unwrap()
         .encode();
-    let refused = |bytes: Option<&[u8]>, words: &str| {
-        let path = world.path().join("network-parameters");
+    let rejected = |bytes: Option<&[u8]>, expected: &str| {
+        let path = fixture.path().join("network-parameters");
         match bytes {
             Some(bytes) => replace(&path, bytes),
             None => std::fs::remove_file(&path).unwrap(),
         }
-        let error = told(&world.load().map(drop).unwrap_err());
+        let error = error_text(&fixture.load().map(drop).unwrap_err());
         assert!(
-            error.contains("network-parameters") && error.contains(words),
+            error.contains("network-parameters") && error.contains(expected),
             "{error}"
         );
     };
-    refused(None, "is missing");
-    refused(Some(b"garbage"), "holds no signed network parameters");
-    refused(
+    rejected(None, "is missing");
+    rejected(Some(b"garbage"), "contains no signed network parameters");
+    rejected(
         Some(&good[..good.len() - 1]),
-        "holds no signed network parameters",
+        "contains no signed network parameters",
     );
     let mut tampered = good.clone();
     tampered[30] ^= 1;
-    refused(Some(&tampered), "signature");
+    rejected(Some(&tampered), "signature");
     let foreign =
-        SignedNetworkParameters::sign(&parameters, authority("Other Network").network_map());
-    refused(Some(&foreign.unwrap().encode()), "root");
-    // A member of the network is not its authority.
-    let member = SignedNetworkParameters::sign(&parameters, world.keys.legal_identity());
-    refused(Some(&member.unwrap().encode()), "role");
-    refused(Some(&vec![0; 3 << 20]), "at most");
+        SignedNetworkParameters::sign(&parameters, generate_ca("Other Network").network_map());
+    rejected(Some(&foreign.unwrap().encode()), "root");
+    // An ordinary member cannot sign network parameters.
+    let member = SignedNetworkParameters::sign(&parameters, fixture.keys.legal_identity());
+    rejected(Some(&member.unwrap().encode()), "role");
+    rejected(Some(&vec![0; 3 << 20]), "exceeds the limit");
     parameters.minimum_platform_version = 1_000;
-    let future = SignedNetworkParameters::sign(&parameters, world.authority.network_map());
-    refused(Some(&future.unwrap().encode()), "upgrade this node");
+    let future = SignedNetworkParameters::sign(&parameters, fixture.ca.network_map());
+    rejected(Some(&future.unwrap().encode()), "upgrade this node");
 
-    // While running.
+    // Changes at runtime.
     parameters.minimum_platform_version = 1;
     parameters.epoch = 2;
-    world.put_parameters(&parameters);
-    let mut map = world.load().unwrap();
+    fixture.put_parameters(&parameters);
+    let mut map = fixture.load().unwrap();
     let hash = map.snapshot().parameters_hash();
     for epoch in [1, 2] {
         let other = NetworkParameters {
@@ -672,48 +682,38 @@ fn network_parameters_are_verified_and_only_newer_ones_replace_them() {
             event_horizon_days: 99,
             ..parameters.clone()
         };
-        world.put_parameters(&other);
-        let (changed, warnings) = warned(|| map.look());
+        fixture.put_parameters(&other);
+        let (changed, warnings) = count_warnings(|| map.poll());
         assert_eq!((changed, warnings), (false, 1));
     }
-    world.put_parameter_bytes(&tampered);
-    let (_, warnings) = warned(|| (0..5).any(|_| map.look()));
+    fixture.put_parameter_bytes(&tampered);
+    let (_, warnings) = count_warnings(|| (0..5).any(|_| map.poll()));
     assert_eq!(warnings, 1);
-    std::fs::remove_file(world.path().join("network-parameters")).unwrap();
-    let (_, warnings) = warned(|| (0..5).any(|_| map.look()));
+    std::fs::remove_file(fixture.path().join("network-parameters")).unwrap();
+    let (_, warnings) = count_warnings(|| (0..5).any(|_| map.poll()));
     assert_eq!(warnings, 1);
     assert_eq!(map.snapshot().parameters_hash(), hash);
 
     parameters.epoch = 3;
-    world.put_parameters(&parameters);
-    assert!(map.look());
+    fixture.put_parameters(&parameters);
+    assert!(map.poll());
     assert_eq!(map.snapshot().parameters(), &parameters);
     assert_eq!(map.snapshot().parameters_hash(), parameters.hash());
 }
 
 #[tokio::test]
 async fn files_are_picked_up_while_the_node_runs() {
-    let mut world = World::new();
-    world.clock = Clock::system();
-    // The system's clock is not this test's; certificates are made to fit.
-    let now = UnixTime(world.clock.now_seconds());
-    world.authority =
+    let mut fixture = Fixture::new();
+    fixture.clock = Clock::system();
+    // This test uses the system clock, so it needs certificates that are valid now.
+    let now = UnixTime(fixture.clock.now_seconds());
+    fixture.ca =
         CertificateAuthority::generate(&name("Some Network"), SignatureScheme::Ed25519, now)
             .unwrap();
-    world.keys = NodeKeys::generate(
-        &world.authority,
-        &name("PartyA"),
-        SignatureScheme::Ed25519,
-        now,
-    )
-    .unwrap();
-    world.put_parameters(&world.parameters(Vec::new()));
-    let keys = NodeKeys::generate(
-        &world.authority,
-        &name("PartyB"),
-        SignatureScheme::Ed25519,
-        now,
-    );
+    fixture.keys =
+        NodeKeys::generate(&fixture.ca, &name("PartyA"), SignatureScheme::Ed25519, now).unwrap();
+    fixture.put_parameters(&fixture.parameters(Vec::new()));
+    let keys = NodeKeys::generate(&fixture.ca, &name("PartyB"), SignatureScheme::Ed25519, now);
     let node = Node {
         name: name("PartyB"),
         identities: vec![keys.unwrap().legal_identity().clone()],
@@ -721,17 +721,17 @@ async fn files_are_picked_up_while_the_node_runs() {
         platform_version: 1,
     };
 
-    // In two pieces, as a slow copy writes it. Loading the map reads the first piece.
+    // Write the file in two pieces, like a slow copy. Loading the map reads the first piece.
     let bytes = node.signed(1).encode();
-    let path = world.put(&node_info_file(&node.name), &bytes[..bytes.len() / 2]);
-    let map = world
+    let path = fixture.put(&node_info_file(&node.name), &bytes[..bytes.len() / 2]);
+    let map = fixture
         .load()
         .unwrap()
-        .polling_every(Duration::from_millis(10));
+        .with_poll_interval(Duration::from_millis(10));
     let mut network = map.subscribe();
     let tasks = Tasks::new("test");
-    map.watch(&tasks);
-    let patience = Duration::from_secs(20);
+    map.spawn_watcher(&tasks);
+    let timeout = Duration::from_secs(20);
     let knows = |known: bool| {
         let name = node.name.clone();
         move |network: &Arc<NetworkSnapshot>| network.party(&name).is_some() == known
@@ -739,12 +739,12 @@ async fn files_are_picked_up_while_the_node_runs() {
 
     assert!(network.borrow().party(&node.name).is_none());
     std::fs::write(&path, &bytes).unwrap();
-    tokio::time::timeout(patience, network.wait_for(knows(true)))
+    tokio::time::timeout(timeout, network.wait_for(knows(true)))
         .await
         .unwrap()
         .unwrap();
 
-    world.put_node(
+    fixture.put_node(
         &Node {
             addresses: vec![address(10099)],
             ..node
@@ -757,19 +757,19 @@ async fn files_are_picked_up_while_the_node_runs() {
             .iter()
             .any(|address| address.port == 10099)
     };
-    tokio::time::timeout(patience, network.wait_for(moved))
+    tokio::time::timeout(timeout, network.wait_for(moved))
         .await
         .unwrap()
         .unwrap();
 
     std::fs::remove_file(&path).unwrap();
     let gone = |network: &Arc<NetworkSnapshot>| network.party(&name("PartyB")).is_none();
-    tokio::time::timeout(patience, network.wait_for(gone))
+    tokio::time::timeout(timeout, network.wait_for(gone))
         .await
         .unwrap()
         .unwrap();
-    let report = tasks.stop(patience).await;
+    let report = tasks.stop(timeout).await;
     assert!(report.is_clean(), "{report}");
-    // What was last known stays readable.
+    // The last snapshot remains readable after shutdown.
     assert_eq!(names(&network.borrow()), ["PartyA"]);
 }

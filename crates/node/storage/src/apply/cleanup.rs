@@ -1,10 +1,10 @@
-//! Removing what is outdated, and putting in its place what there is, by key, so that it costs as little in a full database
-//! as in an empty one.
+//! Deletes or replaces outdated rows. Rows are addressed by key, so the cost does not depend on the
+//! size of the database.
 
 use std::sync::Arc;
 
-use super::{Batch, Failure};
-use crate::prepare::Prepared;
+use super::{Batch, BatchError};
+use crate::prepare::PreparedUnit;
 use crate::sql::{Value, batch, values};
 use crate::unit::{Committed, Epoch, Outdated};
 
@@ -16,8 +16,9 @@ batch!(DATE_EPOCHS, 1, [peer: Text, epoch: Bytes],
     "UPDATE inbound_marks SET begun_at = $1 WHERE begun_at IS NULL AND (peer, epoch) IN
         (SELECT m.peer, m.epoch FROM {rows} JOIN inbound_marks m ON m.peer = d.peer AND m.epoch = d.epoch)");
 batch!(DELETE_EPOCHS, 1, [peer: Text, epoch: Bytes],
-    // A later epoch that begins where this one ends: so nothing has come in this one since, and the highest number given
-    // for a peer is always in a row that stays.
+    // An epoch is deleted only if a later epoch starts where it ends. This proves that the old
+    // epoch has received nothing since, and that the row with the peer's highest inbox sequence
+    // number remains.
     "DELETE FROM inbound_marks WHERE (peer, epoch) IN
         (SELECT m.peer, m.epoch FROM {rows}
          JOIN inbound_marks m ON m.peer = d.peer AND m.epoch = d.epoch
@@ -25,33 +26,34 @@ batch!(DELETE_EPOCHS, 1, [peer: Text, epoch: Bytes],
 
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
-    units: &[Arc<Prepared>],
+    units: &[Arc<PreparedUnit>],
     committed: &mut [Committed],
-) -> Result<(), Failure> {
-    // Rare: one after the other, so that each is told what it has removed.
+) -> Result<(), BatchError> {
+    // Cleanups are rare, so they run one at a time and each unit gets its own count of deleted
+    // rows.
     for (unit, committed) in units.iter().zip(committed) {
         let removed = match unit.cleanup.as_ref().map(|cleanup| &cleanup.0) {
             None => continue,
             Some(Outdated::RpcAudit(outdated)) => {
-                let doing = "removing outdated records of RPC calls";
+                let operation = "deleting expired RPC audit records";
                 let rows = outdated
                     .iter()
                     .flat_map(|(at, id)| values![at.as_micros(), id])
                     .collect();
-                batch.write(doing, &DELETE_RPC_AUDIT, &[], rows).await?
+                batch.write(operation, &DELETE_RPC_AUDIT, &[], rows).await?
             }
             Some(Outdated::Epochs {
-                left,
+                superseded,
                 before,
                 undated,
             }) => {
-                let doing = "removing what is left of the former queues of peers";
+                let operation = "deleting superseded epochs of peers' queues";
                 batch
-                    .write(doing, &DATE_EPOCHS, &[batch.now()], rows(undated))
+                    .write(operation, &DATE_EPOCHS, &[batch.now()], epoch_rows(undated))
                     .await?;
                 let before = before.as_micros().into();
                 batch
-                    .write(doing, &DELETE_EPOCHS, &[before], rows(left))
+                    .write(operation, &DELETE_EPOCHS, &[before], epoch_rows(superseded))
                     .await?
             }
             Some(Outdated::Mapped(page)) => page.write(batch.schemas, batch.connection).await?,
@@ -61,15 +63,15 @@ pub(super) async fn apply(
     Ok(())
 }
 
-fn rows(epochs: &[(String, Epoch)]) -> Vec<Value> {
+fn epoch_rows(epochs: &[(String, Epoch)]) -> Vec<Value> {
     epochs
         .iter()
         .flat_map(|(peer, epoch)| values![peer.as_str(), epoch])
         .collect()
 }
 
-/// Every statement of this chapter, for the test that looks at how the engine finds their rows.
+/// Returns this module's batch statements, for the query plan tests.
 #[cfg(test)]
-pub(super) fn statements() -> Vec<&'static crate::sql::Batch> {
+pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![&*DELETE_RPC_AUDIT, &*DATE_EPOCHS, &*DELETE_EPOCHS]
 }

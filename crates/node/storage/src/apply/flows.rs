@@ -1,15 +1,15 @@
-//! Flows: their rows, their journals, their ends.
+//! Writes flow steps: the flow's row, its journal entries and its outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus};
 
-use super::{Batch, Failure, Ticket, flow_id};
-use crate::error::{Doing, Error};
-use crate::prepare::Prepared;
+use super::{Batch, BatchError, WriteHandle, flow_id};
+use crate::error::{Error, ErrorContext};
+use crate::prepare::PreparedUnit;
 use crate::sql::{Value, batch, int, values};
-use crate::unit::{Committed, Refusal};
+use crate::unit::{Committed, RejectionError};
 
 batch!(INSERT_FLOWS, 2, [
         flow: Bytes, class: Text, arguments: Text, client: Text, origin: Text, status: Text, checkpoint: Bytes,
@@ -24,7 +24,8 @@ batch!(UPDATE_FLOWS, 2, [flow: Bytes, state: Text, header: Bytes, step: Text],
                       owner = $1, generation = $2
      FROM {rows} WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0");
 batch!(FORGET_FLOWS, 0, [flow: Bytes],
-    // Not `client_id IS NULL`, for which SQLite would take the index of client ids, and read every flow that has none.
+    // The condition is not `client_id IS NULL`, because SQLite would then use the client id index
+    // and read every flow that has no client id.
     "DELETE FROM flows WHERE COALESCE(client_id, '') = '' AND flow_id IN (SELECT d.flow FROM {rows})");
 batch!(FINISH_FLOWS, 3, [flow: Bytes, state: Text, result: Text, step: Text],
     "UPDATE flows SET status = d.state, outcome = d.result, progress = COALESCE(d.step, progress), finished_at = $1,
@@ -39,8 +40,8 @@ batch!(DELETE_LOCKS, 0, [flow: Bytes],
 batch!(FORGET_RESULTS, 0, [flow: Bytes],
     "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id IN (SELECT d.flow FROM {rows}) RETURNING flow_id");
 
-/// What a batch does to one flow, all its steps together.
-struct Change<'a> {
+/// The combined effect of all steps of one flow within a batch.
+struct FlowChange<'a> {
     start: Option<&'a FlowStart>,
     status: FlowStatus,
     checkpoint: &'a [u8],
@@ -48,9 +49,10 @@ struct Change<'a> {
     outcome: Option<&'a FlowOutcome>,
 }
 
-impl Change<'_> {
-    /// Whether the flow ends and may have left something in the database before.
-    fn leaves_things(&self) -> bool {
+impl FlowChange<'_> {
+    /// Returns whether the flow finishes in this batch but started in an earlier one, so that it
+    /// may have journal rows or soft locks to delete.
+    fn needs_cleanup(&self) -> bool {
         self.outcome.is_some() && self.start.is_none()
     }
 
@@ -62,7 +64,8 @@ impl Change<'_> {
         }
     }
 
-    /// The end decides the status, so that the two cannot contradict each other.
+    /// Returns the status to store. The outcome of a finished flow determines its status, so that
+    /// the two cannot disagree.
     fn status(&self) -> &'static str {
         match self.outcome {
             None => self.status.name(),
@@ -75,12 +78,12 @@ impl Change<'_> {
 
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
-    units: &[Arc<Prepared>],
-) -> Result<Steps, Failure> {
-    let mut changes: BTreeMap<FlowId, Change<'_>> = BTreeMap::new();
+    units: &[Arc<PreparedUnit>],
+) -> Result<PendingSteps, BatchError> {
+    let mut changes: BTreeMap<FlowId, FlowChange<'_>> = BTreeMap::new();
     for (index, unit) in units.iter().enumerate() {
         for step in &unit.steps {
-            let change = changes.entry(step.flow).or_insert(Change {
+            let change = changes.entry(step.flow).or_insert(FlowChange {
                 start: None,
                 status: step.status,
                 checkpoint: &step.checkpoint,
@@ -88,7 +91,10 @@ pub(super) async fn apply(
                 outcome: None,
             });
             if change.outcome.is_some() {
-                return Err(Failure::Unit(index, Refusal::NoSuchFlow(step.flow)));
+                return Err(BatchError::Unit(
+                    index,
+                    RejectionError::NoSuchFlow(step.flow),
+                ));
             }
             change.start = change.start.or(step.start.as_ref());
             change.status = step.status;
@@ -101,7 +107,7 @@ pub(super) async fn apply(
     write_journals(batch, units, &changes);
     let ended = changes
         .iter()
-        .filter(|(_, change)| change.leaves_things())
+        .filter(|(_, change)| change.needs_cleanup())
         .map(|(flow, _)| flow);
     let mut released: BTreeSet<&FlowId> = units.iter().flat_map(|unit| &unit.unlocked).collect();
     released.extend(ended);
@@ -109,39 +115,42 @@ pub(super) async fn apply(
         .into_iter()
         .flat_map(|flow| values![flow.as_bytes()])
         .collect();
-    batch.write_later(&DELETE_LOCKS, &[], rows);
+    batch.defer_write(&DELETE_LOCKS, &[], rows);
     Ok(steps)
 }
 
-/// Steps of flows that were begun before this batch.
-pub(super) struct Steps {
-    updates: u64,
-    updated: Ticket,
-    ends: u64,
-    forgotten: Ticket,
-    /// The ends, for those whose clients may ask for them.
+/// Deferred writes for the flows that started before this batch.
+pub(super) struct PendingSteps {
+    update_count: u64,
+    updated: WriteHandle,
+    finish_count: u64,
+    deleted: WriteHandle,
+    /// Parameter rows for the flows that finish in this batch. They are written only for flows with
+    /// a client id.
     finished: Vec<Value>,
-    one_of_them: Option<FlowId>,
+    first_flow: Option<FlowId>,
 }
 
-impl Steps {
-    /// Keeps the results that somebody may ask for, and sees that every flow was there.
-    pub(super) async fn conclude(self, batch: &mut Batch<'_>) -> Result<(), Failure> {
-        let forgotten = batch.changed(self.forgotten);
-        let mut changed = batch.changed(self.updated) + forgotten;
-        if forgotten < self.ends {
-            let (doing, fence) = ("finishing flows", batch.fence);
+impl PendingSteps {
+    /// Stores the outcomes of finished flows that have a client id, and checks that every updated
+    /// flow existed.
+    pub(super) async fn finish(self, batch: &mut Batch<'_>) -> Result<(), BatchError> {
+        let deleted = batch.affected_rows(self.deleted);
+        let mut changed = batch.affected_rows(self.updated) + deleted;
+        if deleted < self.finish_count {
+            let (operation, fence) = ("finishing flows", batch.fence);
             let generation = int(fence.generation())?.into();
             let scalars = [batch.now(), fence.instance().into(), generation];
             changed += batch
-                .write(doing, &FINISH_FLOWS, &scalars, self.finished)
+                .write(operation, &FINISH_FLOWS, &scalars, self.finished)
                 .await?;
         }
-        if changed < self.updates + self.ends {
-            // One of them; a unit alone has it named.
-            return Err(Failure::Some(match self.one_of_them {
-                Some(flow) => Refusal::NoSuchFlow(flow),
-                None => Refusal::AlreadyConsumed { count: 0 },
+        if changed < self.update_count + self.finish_count {
+            // The missing flow is unknown. The id is accurate once bisection has reduced the batch
+            // to one unit.
+            return Err(BatchError::UnidentifiedUnit(match self.first_flow {
+                Some(flow) => RejectionError::NoSuchFlow(flow),
+                None => RejectionError::AlreadyConsumed { count: 0 },
             }));
         }
         Ok(())
@@ -150,15 +159,16 @@ impl Steps {
 
 async fn write_flows(
     batch: &mut Batch<'_>,
-    changes: &BTreeMap<FlowId, Change<'_>>,
-) -> Result<Steps, Failure> {
+    changes: &BTreeMap<FlowId, FlowChange<'_>>,
+) -> Result<PendingSteps, BatchError> {
     let (mut inserted, mut updated, mut ended, mut finished) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let (mut updates, mut ends) = (0, 0);
+    let (mut update_count, mut finish_count) = (0, 0);
     for (flow, change) in changes {
         let progress = change.progress.map(str::to_owned);
         match (change.start, change.outcome) {
-            // Nobody will ask for it again.
+            // The flow starts and finishes in this batch and has no client id, so its result can
+            // never be requested.
             (
                 Some(FlowStart {
                     client_id: None, ..
@@ -190,7 +200,7 @@ async fn write_flows(
                 ]);
             }
             (None, None) => {
-                updates += 1;
+                update_count += 1;
                 updated.extend(values![
                     flow.as_bytes(),
                     change.status(),
@@ -199,7 +209,7 @@ async fn write_flows(
                 ]);
             }
             (None, Some(_)) => {
-                ends += 1;
+                finish_count += 1;
                 ended.extend(values![flow.as_bytes()]);
                 finished.extend(values![
                     flow.as_bytes(),
@@ -218,31 +228,36 @@ async fn write_flows(
         .connection
         .execute_batch(&INSERT_FLOWS, &scalars, inserted)
         .await
-        .map_err(|source| client_id(source, changes))?;
-    let mut strangers = changes.iter().filter(|(_, change)| change.start.is_none());
-    Ok(Steps {
-        updates,
-        updated: batch.write_later(&UPDATE_FLOWS, &scalars, updated),
-        ends,
-        forgotten: batch.write_later(&FORGET_FLOWS, &[], ended),
+        .map_err(|source| classify_insert_error(source, changes))?;
+    let mut existing = changes.iter().filter(|(_, change)| change.start.is_none());
+    Ok(PendingSteps {
+        update_count,
+        updated: batch.defer_write(&UPDATE_FLOWS, &scalars, updated),
+        finish_count,
+        deleted: batch.defer_write(&FORGET_FLOWS, &[], ended),
         finished,
-        one_of_them: strangers.next().map(|(flow, _)| *flow),
+        first_flow: existing.next().map(|(flow, _)| *flow),
     })
 }
 
-/// Recognises a client id that is in use.
-fn client_id(source: sqlx::Error, changes: &BTreeMap<FlowId, Change<'_>>) -> Failure {
-    let taken = source.as_database_error().is_some_and(|refusal| {
-        refusal.constraint() == Some("flows_client_id")
-            || refusal.message().ends_with("flows.client_id")
+/// Converts an error from inserting flows into a failure, recognising a duplicate client id.
+fn classify_insert_error(
+    source: sqlx::Error,
+    changes: &BTreeMap<FlowId, FlowChange<'_>>,
+) -> BatchError {
+    let is_duplicate = source.as_database_error().is_some_and(|error| {
+        error.constraint() == Some("flows_client_id")
+            || error.message().ends_with("flows.client_id")
     });
     let id: Option<&ClientId> = changes
         .values()
         .find_map(|change| change.start?.client_id.as_ref());
     match id {
-        Some(id) if taken => Failure::Some(Refusal::ClientIdTaken(id.clone())),
+        Some(id) if is_duplicate => {
+            BatchError::UnidentifiedUnit(RejectionError::ClientIdTaken(id.clone()))
+        }
         _ => Error::Database {
-            doing: "starting flows",
+            operation: "starting flows",
             source: source.into(),
         }
         .into(),
@@ -251,10 +266,10 @@ fn client_id(source: sqlx::Error, changes: &BTreeMap<FlowId, Change<'_>>) -> Fai
 
 fn write_journals(
     batch: &mut Batch<'_>,
-    units: &[Arc<Prepared>],
-    changes: &BTreeMap<FlowId, Change<'_>>,
+    units: &[Arc<PreparedUnit>],
+    changes: &BTreeMap<FlowId, FlowChange<'_>>,
 ) {
-    let ends = |flow: &FlowId| {
+    let is_finishing = |flow: &FlowId| {
         changes
             .get(flow)
             .is_some_and(|change| change.outcome.is_some())
@@ -263,25 +278,26 @@ fn write_journals(
     for step in units
         .iter()
         .flat_map(|unit| &unit.steps)
-        .filter(|step| !ends(&step.flow))
+        .filter(|step| !is_finishing(&step.flow))
     {
-        // One row for a step. Each begins where the journal ended, so the key refuses a step that is there already.
-        let without_gaps = step
+        // Each step writes one row, keyed by its first entry number. The primary key therefore
+        // rejects a step that is already stored.
+        let runs = step
             .entries
-            .chunk_by(|one, next| one.0.checked_add(1) == Some(next.0));
-        for entries in without_gaps {
+            .chunk_by(|previous, next| previous.0.checked_add(1) == Some(next.0));
+        for entries in runs {
             rows.extend(values![step.flow.as_bytes(), entries[0].0, pack(entries)]);
         }
     }
-    batch.write_later(&INSERT_JOURNAL, &[], rows);
-    let ended = changes.iter().filter(|(_, change)| change.leaves_things());
+    batch.defer_write(&INSERT_JOURNAL, &[], rows);
+    let ended = changes.iter().filter(|(_, change)| change.needs_cleanup());
     let rows = ended
         .flat_map(|(flow, _)| values![flow.as_bytes()])
         .collect();
-    batch.write_later(&DELETE_JOURNAL, &[], rows);
+    batch.defer_write(&DELETE_JOURNAL, &[], rows);
 }
 
-/// Entries as one value of the journal.
+/// Encodes journal entries as one column value, each prefixed by its length.
 fn pack(entries: &[(u32, Vec<u8>)]) -> Vec<u8> {
     let mut packed = Vec::new();
     for (_, entry) in entries {
@@ -291,7 +307,8 @@ fn pack(entries: &[(u32, Vec<u8>)]) -> Vec<u8> {
     packed
 }
 
-/// The entries in a value of the journal, of which there is always one; `None` if it is damaged.
+/// Decodes the entries in a journal column value, which holds at least one. Returns `None` if the
+/// value is corrupt.
 pub(crate) fn unpack(mut packed: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut entries = Vec::new();
     loop {
@@ -306,32 +323,32 @@ pub(crate) fn unpack(mut packed: &[u8]) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-/// Removes results that nobody wants any more.
-pub(super) async fn forget(
+/// Deletes the stored results of the finished flows that the units ask to remove.
+pub(super) async fn delete_results(
     batch: &mut Batch<'_>,
-    units: &[Arc<Prepared>],
+    units: &[Arc<PreparedUnit>],
     committed: &mut [Committed],
-) -> Result<(), Failure> {
-    let doing = "removing results of flows";
-    let unwanted: BTreeSet<&FlowId> = units.iter().flat_map(|unit| &unit.forgotten).collect();
-    let rows = unwanted
+) -> Result<(), BatchError> {
+    let operation = "deleting flow results";
+    let flows: BTreeSet<&FlowId> = units.iter().flat_map(|unit| &unit.forgotten).collect();
+    let rows = flows
         .into_iter()
         .flat_map(|flow| values![flow.as_bytes()])
         .collect();
     let mut removed = BTreeSet::new();
-    for row in batch.read(doing, &FORGET_RESULTS, &[], rows).await? {
-        removed.insert(flow_id(row.bytes(0).doing(doing)?)?);
+    for row in batch.read(operation, &FORGET_RESULTS, &[], rows).await? {
+        removed.insert(flow_id(row.bytes(0).context(operation)?)?);
     }
     for (unit, committed) in units.iter().zip(committed) {
-        let gone = unit.forgotten.iter().filter(|flow| removed.contains(*flow));
-        committed.forgotten = gone.copied().collect();
+        let deleted = unit.forgotten.iter().filter(|flow| removed.contains(*flow));
+        committed.forgotten = deleted.copied().collect();
     }
     Ok(())
 }
 
-/// Every statement of this chapter, for the test that looks at how the engine finds their rows.
+/// Returns this module's batch statements, for the query plan tests.
 #[cfg(test)]
-pub(super) fn statements() -> Vec<&'static crate::sql::Batch> {
+pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
         &*INSERT_FLOWS,
         &*UPDATE_FLOWS,
@@ -349,14 +366,14 @@ mod tests {
     use super::{pack, unpack};
 
     #[test]
-    fn a_value_of_the_journal_gives_its_entries_back_unless_it_is_damaged() {
+    fn unpack_round_trips_and_rejects_truncation() {
         let entries = [Vec::new(), b"one".to_vec(), vec![7; 300]];
         let packed = pack(&(4..).zip(entries.clone()).collect::<Vec<_>>());
         assert_eq!(unpack(&packed).as_deref(), Some(&entries[..]));
         for end in 0..packed.len() {
-            // After the first entry, and after the second.
-            let whole = [8, 8 + 8 + 3].contains(&end);
-            assert_eq!(unpack(&packed[..end]).is_some(), whole, "{end}");
+            // Truncating right after the first or the second entry leaves a valid value.
+            let is_complete = [8, 8 + 8 + 3].contains(&end);
+            assert_eq!(unpack(&packed[..end]).is_some(), is_complete, "{end}");
         }
         assert_eq!(unpack(&[0xff; 20]), None);
     }

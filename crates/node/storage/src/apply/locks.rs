@@ -1,7 +1,9 @@
-//! Soft locks: many flows ask for coins at the same time, and each coin goes to one of them.
+//! Grants soft locks on vault states to concurrent flows, so that each state goes to at most one
+//! flow.
 //!
-//! Requests with the same condition share one read of what is available; coins are handed out in memory in the order of
-//! the requests, and one statement writes all the locks. The oldest states go first, so that no dust gathers.
+//! Requests with the same condition share one read of the available states. States are assigned in
+//! memory in request order, and one statement writes all the locks. The oldest states are chosen
+//! first, so that small leftover amounts do not accumulate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,21 +12,23 @@ use quorate_flow::{FlowId, LockTarget};
 use quorate_ledger::{StateAndRef, StateRef};
 
 use super::notary::state_ref;
-use super::{Batch, Failure};
-use crate::error::{Doing, Error};
+use super::{Batch, BatchError};
+use crate::error::{Error, ErrorContext};
 use crate::prepare::PreparedLock;
 use crate::query::decode_state;
-use crate::sql::{Row, batch, exact, int, values};
+use crate::sql::{Row, batch, fixed_bytes, int, values};
 use crate::unit::LockError;
 
-/// States of the right type that are walked past for one condition in one batch.
+/// Maximum number of unconsumed states that the index walk examines for one condition in one batch,
+/// before falling back to a search.
 const MAX_WALKED: usize = 4_096;
 
-/// States that fit one condition and are looked at in one batch.
+/// Maximum number of matching states that are considered for one condition in one batch.
 const MAX_SCANNED: usize = 20_000;
 
-/// States that one read returns: some for each request, within these bounds.
-const PAGE: std::ops::RangeInclusive<usize> = 32..=1_024;
+/// Lower and upper limit of the number of states per read. Within these limits, the page size grows
+/// with the number of requests.
+const PAGE_SIZE_RANGE: std::ops::RangeInclusive<usize> = 32..=1_024;
 const PAGE_PER_REQUEST: usize = 4;
 
 batch!(READ_FLOWS, 0, [flow: Bytes],
@@ -42,79 +46,78 @@ batch!(READ_NAMED, 0, [tx: Bytes, number: Int],
      JOIN vault_states v ON v.tx_id = d.tx AND v.idx = d.number AND v.status < 1
      LEFT JOIN vault_locks l ON l.tx_id = v.tx_id AND l.idx = v.idx");
 
-/// A state that may be locked, in the order in which states are given out.
+/// A vault state that is a candidate for a soft lock, with its position in the selection order.
 #[derive(Clone)]
-struct Coin {
+struct LockableState {
     order: (i64, u32),
     amount: i64,
     reference: StateRef,
-    /// Decoded only if it is chosen: that parses keys, which costs more than reading the row.
+    /// The encoded state. It is decoded only if selected, because parsing its keys costs more than
+    /// reading the row.
     state: Vec<u8>,
-    /// The asking flow has it already.
-    own: bool,
+    /// Whether the requesting flow already holds the soft lock.
+    is_held: bool,
 }
 
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
     requests: &[Arc<PreparedLock>],
-) -> Result<Vec<Result<Vec<StateAndRef>, LockError>>, Failure> {
+) -> Result<Vec<Result<Vec<StateAndRef>, LockError>>, BatchError> {
     if requests.is_empty() {
         return Ok(Vec::new());
     }
-    let alive = living_flows(batch, requests).await?;
-    let given_before = locks_of(batch, requests).await?;
-    let named = named(batch, requests).await?;
-    let mut answers: Vec<Option<Result<Vec<Coin>, LockError>>> = requests
+    let unfinished = unfinished_flows(batch, requests).await?;
+    let existing = existing_locks(batch, requests).await?;
+    let referenced = read_referenced(batch, requests).await?;
+    let mut results: Vec<Option<Result<Vec<LockableState>, LockError>>> = requests
         .iter()
         .map(|request| {
-            if !alive.contains(&request.flow) {
+            if !unfinished.contains(&request.flow) {
                 return Some(Err(LockError::FlowEnded(request.flow)));
             }
-            given_before
-                .get(&(request.flow, request.seq))
-                .cloned()
-                .map(Ok)
+            existing.get(&(request.flow, request.seq)).cloned().map(Ok)
         })
         .collect();
     let mut taken: BTreeSet<StateRef> = BTreeSet::new();
     let mut rows = Vec::new();
     for index in 0..requests.len() {
-        if answers[index].is_some() {
+        if results[index].is_some() {
             continue;
         }
         let first = &requests[index];
-        // The same request twice in one batch is answered once; all others with the same condition are served together.
-        let alike = |other: &PreparedLock| {
+        // All requests with the same condition are served together. A duplicate request in the
+        // batch gets the result of the first.
+        let has_same_condition = |other: &PreparedLock| {
             other.filter == first.filter && other.amount == first.amount && !is_by_reference(other)
         };
         let mut group: Vec<usize> = vec![index];
         if !is_by_reference(first) {
             group.extend(
                 (index + 1..requests.len())
-                    .filter(|i| answers[*i].is_none() && alike(&requests[*i])),
+                    .filter(|i| results[*i].is_none() && has_same_condition(&requests[*i])),
             );
         }
-        let mut shelf = if first.only_named {
-            Shelf::of_named(first, &named)
+        let mut pool = if first.by_reference_only {
+            StatePool::from_refs(first, &referenced)
         } else {
-            Shelf::new(first, group.len())
+            StatePool::new(first, group.len())
         };
         for index in group {
             let request = &requests[index];
-            let twin = (0..index).find(|i| {
+            let duplicate = (0..index).find(|i| {
                 (requests[*i].flow, requests[*i].seq) == (request.flow, request.seq)
-                    && answers[*i].is_some()
+                    && results[*i].is_some()
             });
-            let answer = match twin {
-                Some(twin) => answers[twin].clone().unwrap_or_else(|| Ok(Vec::new())),
+            let result = match duplicate {
+                Some(duplicate) => results[duplicate].clone().unwrap_or_else(|| Ok(Vec::new())),
                 None => {
-                    let answer = shelf.serve(batch, request, &taken).await?;
-                    for coin in answer.iter().flatten() {
-                        taken.insert(coin.reference);
-                        if coin.own {
+                    let result = pool.select(batch, request, &taken).await?;
+                    for candidate in result.iter().flatten() {
+                        taken.insert(candidate.reference);
+                        if candidate.is_held {
                             continue;
                         }
-                        let StateRef { tx, index } = coin.reference;
+                        let StateRef { tx, index } = candidate.reference;
                         rows.extend(values![
                             tx.as_bytes(),
                             index,
@@ -122,26 +125,26 @@ pub(super) async fn apply(
                             request.seq
                         ]);
                     }
-                    answer
+                    result
                 }
             };
-            answers[index] = Some(answer);
+            results[index] = Some(result);
         }
     }
     batch
-        .write("locking states", &WRITE_LOCKS, &[batch.now()], rows)
+        .write("writing soft locks", &WRITE_LOCKS, &[batch.now()], rows)
         .await?;
-    answers
+    results
         .into_iter()
-        .map(|answer| {
-            let coins = match answer {
-                Some(Ok(coins)) => coins,
+        .map(|result| {
+            let candidates = match result {
+                Some(Ok(candidates)) => candidates,
                 Some(Err(error)) => return Ok(Err(error)),
                 None => Vec::new(),
             };
-            let states = coins
+            let states = candidates
                 .iter()
-                .map(|coin| decode_state(coin.reference, &coin.state));
+                .map(|candidate| decode_state(candidate.reference, &candidate.state));
             Ok(Ok(states.collect::<Result<_, Error>>()?))
         })
         .collect()
@@ -151,291 +154,325 @@ fn is_by_reference(request: &PreparedLock) -> bool {
     matches!(request.target, LockTarget::References(_))
 }
 
-async fn living_flows(
+async fn unfinished_flows(
     batch: &mut Batch<'_>,
     requests: &[Arc<PreparedLock>],
-) -> Result<BTreeSet<FlowId>, Failure> {
-    let doing = "looking for the flows that lock";
+) -> Result<BTreeSet<FlowId>, BatchError> {
+    let operation = "reading the flows that request soft locks";
     let flows: BTreeSet<FlowId> = requests.iter().map(|request| request.flow).collect();
     let rows = flows
         .iter()
         .flat_map(|flow| values![flow.as_bytes()])
         .collect();
-    let mut alive = BTreeSet::new();
-    for row in batch.read(doing, &READ_FLOWS, &[], rows).await? {
-        alive.insert(flow_id(row.bytes(0).doing(doing)?)?);
+    let mut unfinished = BTreeSet::new();
+    for row in batch.read(operation, &READ_FLOWS, &[], rows).await? {
+        unfinished.insert(flow_id(row.bytes(0).context(operation)?)?);
     }
-    Ok(alive)
+    Ok(unfinished)
 }
 
 pub(crate) fn flow_id(bytes: Vec<u8>) -> Result<FlowId, Error> {
-    exact("flow id", bytes).map(FlowId::from_bytes)
+    fixed_bytes("flow id", bytes).map(FlowId::from_bytes)
 }
 
-/// What was given to the same requests before: a flow that runs again after a crash asks again. Requests for certain
-/// states are not looked up, for they name them anyway.
-async fn locks_of(
+/// Returns the states already locked by the same requests, because a flow repeats its request when
+/// it is replayed after a crash. Requests by state reference are skipped, since they identify their
+/// states anyway.
+async fn existing_locks(
     batch: &mut Batch<'_>,
     requests: &[Arc<PreparedLock>],
-) -> Result<BTreeMap<(FlowId, u32), Vec<Coin>>, Failure> {
-    let doing = "looking for earlier locks";
+) -> Result<BTreeMap<(FlowId, u32), Vec<LockableState>>, BatchError> {
+    let operation = "reading existing soft locks";
     let requests = requests.iter().filter(|request| !is_by_reference(request));
-    let asked: BTreeSet<_> = requests
+    let keys: BTreeSet<_> = requests
         .map(|request| (request.flow, request.seq))
         .collect();
-    let rows = asked
+    let rows = keys
         .iter()
         .flat_map(|(flow, seq)| values![flow.as_bytes(), *seq])
         .collect();
-    let mut found: BTreeMap<(FlowId, u32), Vec<Coin>> = BTreeMap::new();
-    for row in batch.read(doing, &READ_LOCKS, &[], rows).await? {
-        let flow = flow_id(row.bytes(0).doing(doing)?)?;
-        let seq = row.count(1).doing(doing)?.try_into().unwrap_or(u32::MAX);
-        let reference = state_ref(row.bytes(3).doing(doing)?, row.count(4).doing(doing)?)?;
-        let order = (row.int(2).doing(doing)?, reference.index);
-        let state = row.bytes(5).doing(doing)?;
-        found.entry((flow, seq)).or_default().push(Coin {
+    let mut found: BTreeMap<(FlowId, u32), Vec<LockableState>> = BTreeMap::new();
+    for row in batch.read(operation, &READ_LOCKS, &[], rows).await? {
+        let flow = flow_id(row.bytes(0).context(operation)?)?;
+        let seq = row
+            .count(1)
+            .context(operation)?
+            .try_into()
+            .unwrap_or(u32::MAX);
+        let reference = state_ref(
+            row.bytes(3).context(operation)?,
+            row.count(4).context(operation)?,
+        )?;
+        let order = (row.int(2).context(operation)?, reference.index);
+        let state = row.bytes(5).context(operation)?;
+        found.entry((flow, seq)).or_default().push(LockableState {
             order,
             amount: 0,
             reference,
             state,
-            own: true,
+            is_held: true,
         });
     }
-    for coins in found.values_mut() {
-        coins.sort_by_key(|coin| coin.order);
+    for candidates in found.values_mut() {
+        candidates.sort_by_key(|candidate| candidate.order);
     }
     Ok(found)
 }
 
-/// The unconsumed ones of the states that are asked for by name and by nothing else, and who has locked them.
-async fn named(
+/// Reads the unconsumed states that are requested by reference with no further criteria, each with
+/// the flow that has locked it, if any.
+async fn read_referenced(
     batch: &mut Batch<'_>,
     requests: &[Arc<PreparedLock>],
-) -> Result<BTreeMap<StateRef, (Coin, Option<FlowId>)>, Failure> {
-    let doing = "looking for named states to lock";
-    let mut wanted: BTreeSet<&StateRef> = BTreeSet::new();
-    for request in requests.iter().filter(|request| request.only_named) {
+) -> Result<BTreeMap<StateRef, (LockableState, Option<FlowId>)>, BatchError> {
+    let operation = "reading referenced states to lock";
+    let mut references: BTreeSet<&StateRef> = BTreeSet::new();
+    for request in requests.iter().filter(|request| request.by_reference_only) {
         if let LockTarget::References(refs) = &request.target {
-            wanted.extend(refs);
+            references.extend(refs);
         }
     }
-    let rows = wanted
+    let rows = references
         .into_iter()
         .flat_map(|state| values![state.tx.as_bytes(), state.index])
         .collect();
     let mut found = BTreeMap::new();
-    for row in batch.read(doing, &READ_NAMED, &[], rows).await? {
-        let reference = state_ref(row.bytes(0).doing(doing)?, row.count(1).doing(doing)?)?;
-        let holder = row.opt_bytes(4).doing(doing)?.map(flow_id).transpose()?;
-        let coin = Coin {
-            order: (row.int(3).doing(doing)?, reference.index),
+    for row in batch.read(operation, &READ_NAMED, &[], rows).await? {
+        let reference = state_ref(
+            row.bytes(0).context(operation)?,
+            row.count(1).context(operation)?,
+        )?;
+        let holder = row
+            .opt_bytes(4)
+            .context(operation)?
+            .map(flow_id)
+            .transpose()?;
+        let candidate = LockableState {
+            order: (row.int(3).context(operation)?, reference.index),
             amount: 1,
             reference,
-            state: row.bytes(2).doing(doing)?,
-            own: holder.is_some(),
+            state: row.bytes(2).context(operation)?,
+            is_held: holder.is_some(),
         };
-        found.insert(reference, (coin, holder));
+        found.insert(reference, (candidate, holder));
     }
     Ok(found)
 }
 
-/// The states that meet one condition, read as far as needed.
+/// The lockable states that match one condition, read lazily in pages.
 ///
-/// First the unconsumed states of the right types are walked in the order of their production, which finds coins at
-/// once wherever a fair part of them fit. Only after a long walk in vain the engine is asked to find the rest by
-/// whatever index it has.
-struct Shelf<'a> {
-    like: &'a PreparedLock,
-    page: usize,
-    coins: Vec<Coin>,
-    known: BTreeSet<StateRef>,
+/// The pool first walks the unconsumed states of the matching types in production order, which is
+/// fast when a reasonable share of them match. After `MAX_WALKED` states it falls back to a search
+/// in which the database chooses the index.
+struct StatePool<'a> {
+    template: &'a PreparedLock,
+    page_size: usize,
+    candidates: Vec<LockableState>,
+    seen: BTreeSet<StateRef>,
     walked: usize,
-    /// The types still to be walked, the present one last.
+    /// The state types that remain to be walked, with the current type last.
     types: Vec<&'a str>,
     after: (i64, i64),
-    all_read: bool,
+    is_exhausted: bool,
 }
 
-impl<'a> Shelf<'a> {
-    fn new(like: &'a PreparedLock, requests: usize) -> Self {
-        let page = (requests * PAGE_PER_REQUEST).clamp(*PAGE.start(), *PAGE.end());
-        let walks = if is_by_reference(like) {
+impl<'a> StatePool<'a> {
+    fn new(template: &'a PreparedLock, requests: usize) -> Self {
+        let page_size =
+            (requests * PAGE_PER_REQUEST).clamp(*PAGE_SIZE_RANGE.start(), *PAGE_SIZE_RANGE.end());
+        let types_to_walk = if is_by_reference(template) {
             &[][..]
         } else {
-            &like.types
+            &template.types
         };
-        let types = walks.iter().rev().map(String::as_str).collect();
-        let (coins, known) = (Vec::new(), BTreeSet::new());
+        let types = types_to_walk.iter().rev().map(String::as_str).collect();
+        let (candidates, seen) = (Vec::new(), BTreeSet::new());
         Self {
-            like,
-            page,
-            coins,
-            known,
+            template,
+            page_size,
+            candidates,
+            seen,
             walked: 0,
             types,
             after: (0, -1),
-            all_read: false,
+            is_exhausted: false,
         }
     }
 
-    /// Those of the states that the request names and its flow may have.
-    fn of_named(
+    /// Creates a pool of the states that the request references and that no other flow has locked.
+    fn from_refs(
         request: &'a PreparedLock,
-        named: &BTreeMap<StateRef, (Coin, Option<FlowId>)>,
+        referenced: &BTreeMap<StateRef, (LockableState, Option<FlowId>)>,
     ) -> Self {
-        let mut shelf = Self::new(request, 1);
-        shelf.all_read = true;
+        let mut pool = Self::new(request, 1);
+        pool.is_exhausted = true;
         if let LockTarget::References(refs) = &request.target {
             let refs: BTreeSet<&StateRef> = refs.iter().collect();
-            let found = refs.into_iter().filter_map(|state| named.get(state));
+            let found = refs.into_iter().filter_map(|state| referenced.get(state));
             let free = found.filter(|(_, holder)| holder.is_none_or(|flow| flow == request.flow));
-            shelf.coins.extend(free.map(|(coin, _)| coin.clone()));
+            pool.candidates
+                .extend(free.map(|(candidate, _)| candidate.clone()));
         }
-        shelf
+        pool
     }
 
-    /// Reads the next page.
-    async fn read(&mut self, batch: &mut Batch<'_>) -> Result<(), Failure> {
+    /// Reads the next page of candidate states.
+    async fn read_page(&mut self, batch: &mut Batch<'_>) -> Result<(), BatchError> {
         match self.types.last() {
             Some(state_type) if self.walked < MAX_WALKED => self.walk(batch, state_type).await,
             _ => self.search(batch).await,
         }
     }
 
-    async fn walk(&mut self, batch: &mut Batch<'_>, state_type: &str) -> Result<(), Failure> {
-        let doing = "looking for states to lock";
-        let amount = self.like.amount.as_deref().unwrap_or("1");
-        let limit = int(self.page as u64)?;
+    async fn walk(&mut self, batch: &mut Batch<'_>, state_type: &str) -> Result<(), BatchError> {
+        let operation = "scanning for states to lock";
+        let amount = self.template.amount.as_deref().unwrap_or("1");
+        let limit = int(self.page_size as u64)?;
         let (sql, values) =
-            self.like
+            self.template
                 .filter
                 .clone()
                 .walk(batch.schemas, state_type, self.after, limit, amount);
         let rows = batch
             .connection
-            .fetch_text(sql, values)
+            .fetch_dynamic(sql, values)
             .await
-            .doing(doing)?;
+            .context(operation)?;
         for row in &rows {
-            self.after = (row.int(3).doing(doing)?, row.int(1).doing(doing)?);
-            if row.int(6).doing(doing)? == 1 {
-                self.keep(row)?;
+            self.after = (
+                row.int(3).context(operation)?,
+                row.int(1).context(operation)?,
+            );
+            if row.int(6).context(operation)? == 1 {
+                self.add_row(row)?;
             }
         }
         self.walked += rows.len();
-        if rows.len() < self.page {
+        if rows.len() < self.page_size {
             self.types.pop();
             self.after = (0, -1);
-            // Whatever could fit has been seen.
-            self.all_read = self.types.is_empty();
+            // After the last type, every state that could match has been seen.
+            self.is_exhausted = self.types.is_empty();
         } else if self.walked >= MAX_WALKED {
             self.after = (0, -1);
         }
         Ok(())
     }
 
-    async fn search(&mut self, batch: &mut Batch<'_>) -> Result<(), Failure> {
-        let doing = "searching for states to lock";
-        let mut filter = self.like.filter.clone();
-        let (place, number) = (filter.bind(self.after.0), filter.bind(self.after.1));
-        let limit = filter.bind(int(self.page as u64)?);
-        let unlocked = if is_by_reference(self.like) {
-            let own = filter.bind(self.like.flow.as_bytes());
-            format!("(l.flow_id IS NULL OR l.flow_id = {own})")
+    async fn search(&mut self, batch: &mut Batch<'_>) -> Result<(), BatchError> {
+        let operation = "searching for states to lock";
+        let mut filter = self.template.filter.clone();
+        let (after_seq, after_index) = (filter.bind(self.after.0), filter.bind(self.after.1));
+        let limit = filter.bind(int(self.page_size as u64)?);
+        let unlocked = if is_by_reference(self.template) {
+            let own_flow = filter.bind(self.template.flow.as_bytes());
+            format!("(l.flow_id IS NULL OR l.flow_id = {own_flow})")
         } else {
             "l.flow_id IS NULL".to_owned()
         };
         let rest = format!(
-            "AND v.status = 0 AND {unlocked} AND (v.produced_seq, v.idx) > ({place}, {number})
+            "AND v.status = 0 AND {unlocked} AND (v.produced_seq, v.idx) > ({after_seq}, {after_index})
              ORDER BY v.produced_seq, v.idx LIMIT {limit}"
         );
-        let amount = self.like.amount.as_deref().unwrap_or("1");
+        let amount = self.template.amount.as_deref().unwrap_or("1");
         let columns =
             format!("v.tx_id, v.idx, v.state, v.produced_seq, l.flow_id, CAST({amount} AS BIGINT)");
         let (sql, values) = filter.select(batch.schemas, &columns, &rest);
         let rows = batch
             .connection
-            .fetch_text(sql, values)
+            .fetch_dynamic(sql, values)
             .await
-            .doing(doing)?;
+            .context(operation)?;
         for row in &rows {
-            self.after = (row.int(3).doing(doing)?, row.int(1).doing(doing)?);
-            self.keep(row)?;
+            self.after = (
+                row.int(3).context(operation)?,
+                row.int(1).context(operation)?,
+            );
+            self.add_row(row)?;
         }
-        self.all_read = rows.len() < self.page || self.known.len() >= MAX_SCANNED;
+        self.is_exhausted = rows.len() < self.page_size || self.seen.len() >= MAX_SCANNED;
         Ok(())
     }
 
-    fn keep(&mut self, row: &Row) -> Result<(), Failure> {
-        let doing = "reading a state to lock";
-        let reference = state_ref(row.bytes(0).doing(doing)?, row.count(1).doing(doing)?)?;
-        if self.known.insert(reference) {
-            self.coins.push(Coin {
-                order: (row.int(3).doing(doing)?, reference.index),
-                amount: row.opt_int(5).doing(doing)?.unwrap_or(0),
-                own: row.opt_bytes(4).doing(doing)?.is_some(),
-                state: row.bytes(2).doing(doing)?,
+    fn add_row(&mut self, row: &Row) -> Result<(), BatchError> {
+        let operation = "reading a state to lock";
+        let reference = state_ref(
+            row.bytes(0).context(operation)?,
+            row.count(1).context(operation)?,
+        )?;
+        if self.seen.insert(reference) {
+            self.candidates.push(LockableState {
+                order: (row.int(3).context(operation)?, reference.index),
+                amount: row.opt_int(5).context(operation)?.unwrap_or(0),
+                is_held: row.opt_bytes(4).context(operation)?.is_some(),
+                state: row.bytes(2).context(operation)?,
                 reference,
             });
         }
         Ok(())
     }
 
-    async fn serve(
+    async fn select(
         &mut self,
         batch: &mut Batch<'_>,
         request: &PreparedLock,
         taken: &BTreeSet<StateRef>,
-    ) -> Result<Result<Vec<Coin>, LockError>, Failure> {
-        self.coins.retain(|coin| !taken.contains(&coin.reference));
-        let (wanted, most) = match &request.target {
+    ) -> Result<Result<Vec<LockableState>, LockError>, BatchError> {
+        self.candidates
+            .retain(|candidate| !taken.contains(&candidate.reference));
+        let (requested, max_states) = match &request.target {
             LockTarget::Sum { at_least, .. } => (*at_least, request.max_states),
             LockTarget::Count(count) => (i64::from(*count), request.max_states),
             LockTarget::References(refs) => {
-                let wanted = refs.iter().collect::<BTreeSet<_>>().len();
-                // All or nothing, however many the request allows otherwise.
-                (int(wanted as u64)?, wanted)
+                let requested = refs.iter().collect::<BTreeSet<_>>().len();
+                // A request by reference locks all of its states or none, regardless of
+                // `max_states`.
+                (int(requested as u64)?, requested)
             }
         };
-        let mut chosen: Vec<Coin> = Vec::new();
+        let mut chosen: Vec<LockableState> = Vec::new();
         let (mut sum, mut available) = (0i64, 0i64);
         let mut next = 0;
-        while sum < wanted {
-            if next == self.coins.len() {
-                if self.all_read {
-                    return Ok(Err(LockError::Insufficient { available, wanted }));
+        while sum < requested {
+            if next == self.candidates.len() {
+                if self.is_exhausted {
+                    return Ok(Err(LockError::Insufficient {
+                        available,
+                        requested,
+                    }));
                 }
-                self.read(batch).await?;
-                self.coins.retain(|coin| !taken.contains(&coin.reference));
+                self.read_page(batch).await?;
+                self.candidates
+                    .retain(|candidate| !taken.contains(&candidate.reference));
                 continue;
             }
-            let coin = &self.coins[next];
+            let candidate = &self.candidates[next];
             next += 1;
-            if coin.amount <= 0 {
+            if candidate.amount <= 0 {
                 continue;
             }
-            available = available.saturating_add(coin.amount);
-            if chosen.len() < most {
-                sum = sum.saturating_add(coin.amount);
-                chosen.push(coin.clone());
+            available = available.saturating_add(candidate.amount);
+            if chosen.len() < max_states {
+                sum = sum.saturating_add(candidate.amount);
+                chosen.push(candidate.clone());
             } else if let Some(smallest) = (0..chosen.len()).min_by_key(|i| chosen[*i].amount)
-                && chosen[smallest].amount < coin.amount
+                && chosen[smallest].amount < candidate.amount
             {
-                // No room for more states: the larger ones replace the smaller ones.
+                // The limit on the number of states is reached, so a larger amount replaces the
+                // smallest selected one.
                 sum = sum
                     .saturating_sub(chosen[smallest].amount)
-                    .saturating_add(coin.amount);
-                chosen[smallest] = coin.clone();
+                    .saturating_add(candidate.amount);
+                chosen[smallest] = candidate.clone();
             }
         }
-        chosen.sort_by_key(|coin| coin.order);
+        chosen.sort_by_key(|candidate| candidate.order);
         Ok(Ok(chosen))
     }
 }
 
-/// Every statement of this chapter, for the test that looks at how the engine finds their rows.
+/// Returns this module's batch statements, for the query plan tests.
 #[cfg(test)]
-pub(super) fn statements() -> Vec<&'static crate::sql::Batch> {
+pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![&*READ_FLOWS, &*READ_LOCKS, &*WRITE_LOCKS, &*READ_NAMED]
 }

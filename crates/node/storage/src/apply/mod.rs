@@ -1,11 +1,13 @@
-//! Writing many prepared units within one database transaction, a few statements for all of them together.
+//! Applies a batch of prepared units of work in one database transaction, using a few statements
+//! for all units together.
 //!
-//! The order of the chapters matters: a notary's results make messages, recorded transactions must be there before locks
-//! look for states, and what a unit receives must be in the inbox before a step consumes it. Within one database
-//! transaction units are independent of each other: any order among them would be right. So most writes are collected, and
-//! go to the database together ([`Batch::write_later`]).
+//! The order of the phases matters. Notary results produce outgoing messages, transactions must be
+//! recorded before soft lock requests select states, and a received message must be in the inbox
+//! before a step consumes it. The units in one database transaction are independent of each other,
+//! so any order among them is correct. Most writes are therefore collected and sent to the database
+//! together ([`Batch::defer_write`]).
 //!
-//! The fence and the database transaction itself belong to [`crate::writer`].
+//! The writer is responsible for the database transaction itself and for the fence check.
 
 mod cleanup;
 mod flows;
@@ -24,48 +26,51 @@ use std::sync::Arc;
 use quorate_flow::FlowStatus;
 use quorate_ledger::{StateAndRef, Timestamp};
 
-use crate::error::{Doing, Error};
+use crate::error::{Error, ErrorContext};
 use crate::lease::Fence;
-use crate::prepare::{Outgoing, Prepared, PreparedLock};
+use crate::prepare::{Outgoing, PreparedLock, PreparedUnit};
 use crate::query::Schemas;
 use crate::sql::{Connection, Row, Value, Write, batch, int, values};
-use crate::unit::{Committed, LockError, Refusal};
+use crate::unit::{Committed, LockError, RejectionError};
 
-/// Why nothing of a set of units was written.
+/// The reason why a batch of units of work was not written.
 #[derive(Debug)]
-pub(crate) enum Failure {
-    /// This unit is wrong; the others may be good.
-    Unit(usize, Refusal),
-    /// One of them is wrong, unknown which.
-    Some(Refusal),
-    /// The database failed.
+pub(crate) enum BatchError {
+    /// The unit at this index was rejected. The other units may be valid.
+    Unit(usize, RejectionError),
+    /// A unit was rejected, but it is not known which one.
+    UnidentifiedUnit(RejectionError),
+    /// The database failed for a reason unrelated to the content of the units.
     Database(Error),
 }
 
-impl From<Error> for Failure {
+impl From<Error> for BatchError {
     fn from(error: Error) -> Self {
-        match error.blame() {
-            crate::error::Blame::Operation => Self::Some(Refusal::Database(error)),
+        match error.class() {
+            crate::error::ErrorClass::Operation => {
+                Self::UnidentifiedUnit(RejectionError::Database(error))
+            }
             _ => Self::Database(error),
         }
     }
 }
 
-/// What all chapters know about the database transaction they write in.
+/// The open database transaction and the state that all phases of a batch share.
 pub(crate) struct Batch<'a> {
     pub(crate) connection: &'a mut Connection,
     pub(crate) schemas: &'a Schemas,
     pub(crate) fence: &'a Fence,
-    /// The database's time.
+    /// The time of this transaction, by the database's clock.
     pub(crate) now: Timestamp,
-    later: Vec<Write>,
-    /// How many rows the writes have changed that were left for later, in the order in which they were.
-    changed: Vec<u64>,
+    deferred: Vec<Write>,
+    /// The number of rows affected by each deferred write that has run, in the order in which the
+    /// writes were deferred.
+    affected_rows: Vec<u64>,
 }
 
-/// A write that was left for later.
+/// Identifies a deferred write, so that its number of affected rows can be read after it has run.
 #[derive(Clone, Copy)]
-struct Ticket(Option<usize>);
+struct WriteHandle(Option<usize>);
 
 impl<'a> Batch<'a> {
     pub(crate) fn new(
@@ -79,8 +84,8 @@ impl<'a> Batch<'a> {
             schemas,
             fence,
             now,
-            later: Vec::new(),
-            changed: Vec::new(),
+            deferred: Vec::new(),
+            affected_rows: Vec::new(),
         }
     }
 
@@ -88,63 +93,65 @@ impl<'a> Batch<'a> {
         self.now.as_micros().into()
     }
 
-    /// Runs a statement over `rows`; how many rows it has changed.
+    /// Runs a statement over `rows` and returns the number of affected rows.
     async fn write(
         &mut self,
-        doing: &'static str,
-        statement: &crate::sql::Batch,
+        operation: &'static str,
+        statement: &crate::sql::BatchStatement,
         scalars: &[Value],
         rows: Vec<Value>,
     ) -> Result<u64, Error> {
-        let changed = self.connection.execute_batch(statement, scalars, rows);
-        changed.await.doing(doing)
+        let affected_rows = self.connection.execute_batch(statement, scalars, rows);
+        affected_rows.await.context(operation)
     }
 
-    /// Leaves a statement over `rows` for [`write_all`](Self::write_all). Good for whatever nothing else in this database
-    /// transaction looks at before that: one question to the database is much cheaper than many.
-    fn write_later(
+    /// Queues a statement over `rows` until [`flush_deferred`](Self::flush_deferred), which saves
+    /// database round trips. Use it only if nothing in this database transaction reads the affected
+    /// rows before the flush.
+    fn defer_write(
         &mut self,
-        statement: &crate::sql::Batch,
+        statement: &crate::sql::BatchStatement,
         scalars: &[Value],
         rows: Vec<Value>,
-    ) -> Ticket {
+    ) -> WriteHandle {
         if rows.is_empty() {
-            return Ticket(None);
+            return WriteHandle(None);
         }
-        self.later.push(Write {
+        self.deferred.push(Write {
             statement: statement.clone(),
             scalars: scalars.to_vec(),
             rows,
         });
-        Ticket(Some(self.changed.len() + self.later.len() - 1))
+        WriteHandle(Some(self.affected_rows.len() + self.deferred.len() - 1))
     }
 
-    /// Writes what was left for later.
-    async fn write_all(&mut self) -> Result<(), Error> {
-        let writes = std::mem::take(&mut self.later);
+    /// Runs all deferred writes.
+    async fn flush_deferred(&mut self) -> Result<(), Error> {
+        let writes = std::mem::take(&mut self.deferred);
         if !writes.is_empty() {
-            let changed = self.connection.write_together(writes).await;
-            self.changed.extend(changed.doing("writing")?);
+            let affected_rows = self.connection.execute_combined(writes).await;
+            self.affected_rows
+                .extend(affected_rows.context("writing a batch")?);
         }
         Ok(())
     }
 
-    /// How many rows a write has changed that was left for later and is done.
-    fn changed(&self, write: Ticket) -> u64 {
-        let changed = write.0.and_then(|at| self.changed.get(at));
-        changed.copied().unwrap_or_default()
+    /// Returns the number of rows affected by a deferred write that has been flushed.
+    fn affected_rows(&self, write: WriteHandle) -> u64 {
+        let affected_rows = write.0.and_then(|index| self.affected_rows.get(index));
+        affected_rows.copied().unwrap_or_default()
     }
 
-    /// Runs a statement over `rows`; what it returns, in no particular order.
+    /// Runs a statement over `rows` and returns the result rows in no particular order.
     async fn read(
         &mut self,
-        doing: &'static str,
-        statement: &crate::sql::Batch,
+        operation: &'static str,
+        statement: &crate::sql::BatchStatement,
         scalars: &[Value],
         rows: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
         let found = self.connection.fetch_batch(statement, scalars, rows);
-        found.await.doing(doing)
+        found.await.context(operation)
     }
 }
 
@@ -156,41 +163,45 @@ batch!(RECORD_RPC, 1, [id: Bytes, username: Text, interface: Text, action: Text,
     "INSERT INTO rpc_audit (recorded_at, invocation_id, username, interface, action, parameters, allowed)
      SELECT $1, d.id, d.username, d.interface, d.action, d.parameters, d.allowed FROM {rows} WHERE true");
 
-/// What came of the units and of the lock requests, each in order.
-pub(crate) type Results = (Vec<Committed>, Vec<Result<Vec<StateAndRef>, LockError>>);
+/// The results of a batch's units of work and of its soft lock requests, each in input order.
+pub(crate) type BatchResults = (Vec<Committed>, Vec<Result<Vec<StateAndRef>, LockError>>);
 
-/// Writes `units` and then answers `requests`.
+/// Writes `units`, then serves the soft lock `requests`.
 pub(crate) async fn apply(
     batch: &mut Batch<'_>,
-    units: &[Arc<Prepared>],
+    units: &[Arc<PreparedUnit>],
     requests: &[Arc<PreparedLock>],
-) -> Result<Results, Failure> {
+) -> Result<BatchResults, BatchError> {
     let mut committed: Vec<Committed> = units.iter().map(|_| Committed::default()).collect();
-    let mut answers: Vec<Vec<Outgoing>> = units.iter().map(|_| Vec::new()).collect();
-    restored(batch, units).await?;
-    paused(batch, units).await?;
-    notary::apply(batch, units, &mut committed, &mut answers).await?;
+    let mut responses: Vec<Vec<Outgoing>> = units.iter().map(|_| Vec::new()).collect();
+    record_restore(batch, units).await?;
+    pause_flows(batch, units).await?;
+    notary::apply(batch, units, &mut committed, &mut responses).await?;
     queues::receive(batch, units, &mut committed).await?;
     let consumed = queues::consume(batch, units, &committed).await?;
     recordings::apply(batch, units, &mut committed).await?;
     let steps = flows::apply(batch, units).await?;
-    queues::send(batch, units, &answers, &mut committed).await?;
+    queues::send(batch, units, &responses, &mut committed).await?;
     queues::replace(batch, units).await?;
     queues::settle(batch, units);
-    attachments(batch, units);
-    settings(batch, units).await?;
-    rpc_audit(batch, units);
-    batch.write_all().await?;
+    write_attachments(batch, units);
+    write_settings(batch, units).await?;
+    write_rpc_audit(batch, units);
+    batch.flush_deferred().await?;
     consumed.check(batch)?;
-    steps.conclude(batch).await?;
-    flows::forget(batch, units, &mut committed).await?;
+    steps.finish(batch).await?;
+    flows::delete_results(batch, units, &mut committed).await?;
     cleanup::apply(batch, units, &mut committed).await?;
     let locked = locks::apply(batch, requests).await?;
     Ok((committed, locked))
 }
 
-/// Takes note that the database was restored from a backup.
-async fn restored(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) -> Result<(), Failure> {
+/// Resets the message queues and advances the lease generation if a unit reports that the database
+/// was restored from a backup.
+async fn record_restore(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+) -> Result<(), BatchError> {
     if !units.iter().any(|unit| unit.restored) {
         return Ok(());
     }
@@ -200,13 +211,15 @@ async fn restored(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) -> Result<(), 
              WHERE epoch IS NULL",
             values![],
         ),
-        // One number is left out, so that nobody takes the first message of the new life for the next one of the old.
+        // One sequence number is skipped, so that the first message of the new epoch is not
+        // mistaken for the next message of the old one.
         (
             "UPDATE outbox_peers SET epoch = {random16}, last_sequence = last_sequence + 1",
             values![],
         ),
         ("UPDATE inbound_marks SET resumes = 1", values![]),
-        // Somebody who had the lease after the backup may still run, and must not find that his generation is there.
+        // An instance that acquired the lease after the backup may still be running. Its lease
+        // generation must not be issued again.
         (
             "UPDATE lease_history SET generation = generation + {now} / 1000000
              WHERE resource = $1 AND generation = $2",
@@ -217,25 +230,25 @@ async fn restored(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) -> Result<(), 
             .connection
             .execute(sql, parameters)
             .await
-            .doing("taking note of the restoration")?;
+            .context("recording the restore from a backup")?;
     }
     Ok(())
 }
 
-/// Pauses all flows that have not ended.
-async fn paused(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) -> Result<(), Failure> {
+/// Pauses all unfinished flows if a unit requests it.
+async fn pause_flows(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), BatchError> {
     if units.iter().any(|unit| unit.paused) {
         let sql = "UPDATE flows SET status = $1 WHERE finished_at IS NULL";
         batch
             .connection
             .execute(sql, values![FlowStatus::Paused.name()])
             .await
-            .doing("pausing all flows")?;
+            .context("pausing all flows")?;
     }
     Ok(())
 }
 
-fn attachments(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) {
+fn write_attachments(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     let mut rows = Vec::new();
     for attachment in units.iter().flat_map(|unit| &unit.attachments) {
         rows.extend(values![
@@ -244,10 +257,10 @@ fn attachments(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) {
             attachment.uploader.as_str()
         ]);
     }
-    batch.write_later(&STORE_ATTACHMENTS, &[batch.now()], rows);
+    batch.defer_write(&STORE_ATTACHMENTS, &[batch.now()], rows);
 }
 
-fn rpc_audit(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) {
+fn write_rpc_audit(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     let mut rows = Vec::new();
     for invocation in units.iter().flat_map(|unit| &unit.rpc_audit) {
         rows.extend(values![
@@ -259,11 +272,14 @@ fn rpc_audit(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) {
             invocation.allowed
         ]);
     }
-    batch.write_later(&RECORD_RPC, &[batch.now()], rows);
+    batch.defer_write(&RECORD_RPC, &[batch.now()], rows);
 }
 
-async fn settings(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) -> Result<(), Failure> {
-    // Few and rare: in order, one by one.
+async fn write_settings(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+) -> Result<(), BatchError> {
+    // Settings change rarely, so they are written one at a time, in order.
     for (name, value) in units.iter().flat_map(|unit| &unit.settings) {
         let name = name.as_str();
         match value {
@@ -282,7 +298,7 @@ async fn settings(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) -> Result<(), 
                     .await
             }
         }
-        .doing("writing a setting")?;
+        .context("writing a setting")?;
     }
     Ok(())
 }
@@ -291,13 +307,13 @@ async fn settings(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) -> Result<(), 
 mod tests {
     use super::*;
     use crate::Options;
-    use crate::database::{Database, Purpose};
+    use crate::database::{ConnectionPurpose, Database};
     use quorate_testkit::postgres::Postgres;
     use sqlx::ConnectOptions;
 
-    fn statements() -> Vec<&'static crate::sql::Batch> {
+    fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         let mut statements = vec![&*STORE_ATTACHMENTS, &*RECORD_RPC];
-        for chapter in [
+        for module_statements in [
             cleanup::statements,
             flows::statements,
             locks::statements,
@@ -306,15 +322,15 @@ mod tests {
             recordings::statements,
             crate::reads::statements,
         ] {
-            statements.extend(chapter());
+            statements.extend(module_statements());
         }
         statements
     }
 
-    /// A database transaction must take as long in a full database as in an empty one. SQLite decides by guessing how
-    /// many rows there are, and guesses differently from release to release.
+    /// The duration of a database transaction must not depend on table sizes. SQLite plans from row
+    /// count estimates, which differ between releases.
     #[tokio::test]
-    async fn no_statement_reads_a_table_from_end_to_end() {
+    async fn sqlite_plans_avoid_full_scans() {
         let options = sqlx::sqlite::SqliteConnectOptions::new().in_memory(true);
         let mut connection = Connection::from(options.connect().await.unwrap());
         connection
@@ -323,19 +339,21 @@ mod tests {
             .unwrap();
         for statement in statements() {
             for rows in [1, 4, 16, 256] {
-                let explain = statement.explained_by_sqlite(rows);
-                for line in connection.fetch_text(explain, values![]).await.unwrap() {
+                let explain = statement.sqlite_explain(rows);
+                for line in connection.fetch_dynamic(explain, values![]).await.unwrap() {
                     let line = line.text(3).unwrap();
-                    let given = [
+                    let allowed_scans = [
                         "SCAN d",
                         "SCAN CONSTANT ROW",
                         "SCAN (subquery",
                         &format!("SCAN {rows}"),
                     ];
-                    let reads_all = line.starts_with("SCAN")
-                        && !given.iter().any(|given| line.starts_with(given));
+                    let is_full_scan = line.starts_with("SCAN")
+                        && !allowed_scans
+                            .iter()
+                            .any(|allowed_scans| line.starts_with(allowed_scans));
                     assert!(
-                        !reads_all && !line.contains("AUTOMATIC"),
+                        !is_full_scan && !line.contains("AUTOMATIC"),
                         "{line} with {rows} rows in {statement:?}"
                     );
                 }
@@ -343,36 +361,37 @@ mod tests {
         }
     }
 
-    /// PostgreSQL plans each statement once, perhaps while all tables are empty, and then keeps to it.
+    /// PostgreSQL plans each statement once, possibly while all tables are empty, and then reuses
+    /// that plan.
     #[tokio::test]
-    async fn postgres_finds_rows_by_their_keys_from_the_first_day_on() {
+    async fn postgres_plans_use_keys_on_empty_tables() {
         let server = Postgres::shared().unwrap();
         let url = server.create_database("plans").unwrap();
         let database = Database::open(Options::new(url.parse().unwrap()))
             .await
             .unwrap();
-        let mut connection = database.connect(Purpose::Write).await.unwrap();
+        let mut connection = database.connect(ConnectionPurpose::Write).await.unwrap();
         connection
             .script(&crate::migrate::core_sql())
             .await
             .unwrap();
         for (number, statement) in statements().into_iter().enumerate() {
-            let [prepare, explain] = statement.explained_by_postgres(&format!("s{number}"));
+            let [prepare, explain] = statement.postgres_explain(&format!("s{number}"));
             connection.script(&prepare).await.unwrap();
             let plan: Vec<String> = connection
-                .fetch_text(explain, values![])
+                .fetch_dynamic(explain, values![])
                 .await
                 .unwrap()
                 .iter()
                 .map(|line| line.text(0).unwrap().to_owned())
                 .collect();
-            for (at, line) in plan.iter().enumerate() {
-                let by_key = plan
-                    .get(at + 1)
+            for (index, line) in plan.iter().enumerate() {
+                let uses_index_condition = plan
+                    .get(index + 1)
                     .is_some_and(|next| next.contains("Index Cond"));
-                let reads_all = line.contains("Seq Scan")
-                    || line.contains("Index") && line.contains("Scan") && !by_key;
-                assert!(!reads_all, "{statement:?}:\n{}", plan.join("\n"));
+                let is_full_scan = line.contains("Seq Scan")
+                    || line.contains("Index") && line.contains("Scan") && !uses_index_condition;
+                assert!(!is_full_scan, "{statement:?}:\n{}", plan.join("\n"));
             }
         }
         connection.close().await;

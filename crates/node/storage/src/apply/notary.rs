@@ -1,11 +1,14 @@
-//! A notary's decisions: a state is consumed at most once, and the same request gets the same answer.
+//! Decides notarisation requests, so that a state is consumed at most once and a repeated request
+//! gets the same result.
 //!
-//! All entries of all units are decided in order against what is stored and what was decided before them in the same
-//! database transaction. A few statements serve any number of entries.
+//! The entries of all units are decided in order, against the stored data and the earlier decisions
+//! in the same database transaction. The number of statements does not depend on the number of
+//! entries.
 //!
-//! Several processes may decide in one database, each under a lease of its own: the workers of a notary. They take turns,
-//! because what one reads must still be true when it commits (also of states that are only read, on which no key
-//! collides). A turn is a locked row: it ends with the database transaction, whatever becomes of the process.
+//! Several notary workers may share one database, each under its own lease. Their transactions are
+//! serialised, because what a worker reads must still hold when it commits. Primary keys alone
+//! would not ensure this for reference states, which are only read. The lock is a row lock, so it
+//! is released with the database transaction even if the process dies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,11 +16,11 @@ use std::sync::Arc;
 use quorate_identity::SecureHash;
 use quorate_ledger::{ConsumingTx, StateRef, TxId};
 
-use super::{Batch, Failure};
-use crate::error::{Doing, Error};
-use crate::prepare::{Outgoing, Prepared};
-use crate::sql::{batch, exact, values};
-use crate::unit::{Committed, NotaryEntry, NotaryResult, Refusal};
+use super::{Batch, BatchError};
+use crate::error::{Error, ErrorContext};
+use crate::prepare::{Outgoing, PreparedUnit};
+use crate::sql::{batch, fixed_bytes, values};
+use crate::unit::{Committed, NotaryEntry, NotaryResult, RejectionError};
 
 batch!(READ_COMMITTED, 0, [tx: Bytes],
     "SELECT n.tx_id FROM {rows} JOIN notary_transactions n ON n.tx_id = d.tx");
@@ -29,30 +32,31 @@ batch!(INSERT_TRANSACTIONS, 1, [tx: Bytes, requester: Text, evidence: Bytes],
     "INSERT INTO notary_transactions (tx_id, requester, request_signature, committed_at)
      SELECT d.tx, d.requester, d.evidence, $1 FROM {rows} WHERE true");
 
-/// Locks the row against other workers until the end of the database transaction, and counts what they decide.
-const TAKE_TURN: &str = "INSERT INTO counters (name, value) VALUES ('notary', 1)
+/// Locks out other notary workers until the database transaction ends, and counts the notary
+/// batches.
+const ACQUIRE_NOTARY_LOCK: &str = "INSERT INTO counters (name, value) VALUES ('notary', 1)
      ON CONFLICT (name) DO UPDATE SET value = counters.value + 1";
 
 pub(crate) fn tx_id(bytes: Vec<u8>) -> Result<TxId, Error> {
-    let bytes = exact("transaction id", bytes)?;
+    let bytes = fixed_bytes("transaction id", bytes)?;
     Ok(TxId::new(SecureHash::from_bytes(bytes)))
 }
 
 pub(crate) fn state_ref(tx: Vec<u8>, index: u64) -> Result<StateRef, Error> {
     let index = u32::try_from(index).map_err(|_| Error::Corrupt {
         what: "state reference".into(),
-        reason: format!("{index} is no index of an output"),
+        reason: format!("{index} is not a valid output index"),
     })?;
     Ok(StateRef::new(tx_id(tx)?, index))
 }
 
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
-    units: &[Arc<Prepared>],
+    units: &[Arc<PreparedUnit>],
     committed: &mut [Committed],
-    answers: &mut [Vec<Outgoing>],
-) -> Result<(), Failure> {
-    let doing = "deciding a notary's requests";
+    responses: &mut [Vec<Outgoing>],
+) -> Result<(), BatchError> {
+    let operation = "deciding notarisation requests";
     let requests = || {
         units
             .iter()
@@ -64,17 +68,20 @@ pub(super) async fn apply(
     }
     batch
         .connection
-        .execute(TAKE_TURN, values![])
+        .execute(ACQUIRE_NOTARY_LOCK, values![])
         .await
-        .doing(doing)?;
-    let asked: BTreeSet<TxId> = requests().map(|entry| entry.tx).collect();
-    let rows = asked.iter().flat_map(|tx| values![tx.as_bytes()]).collect();
-    let mut done = BTreeSet::new();
-    for row in batch.read(doing, &READ_COMMITTED, &[], rows).await? {
-        done.insert(tx_id(row.bytes(0).doing(doing)?)?);
+        .context(operation)?;
+    let requested: BTreeSet<TxId> = requests().map(|entry| entry.tx).collect();
+    let rows = requested
+        .iter()
+        .flat_map(|tx| values![tx.as_bytes()])
+        .collect();
+    let mut notarised = BTreeSet::new();
+    for row in batch.read(operation, &READ_COMMITTED, &[], rows).await? {
+        notarised.insert(tx_id(row.bytes(0).context(operation)?)?);
     }
     let used: BTreeSet<&StateRef> = requests()
-        .filter(|entry| !done.contains(&entry.tx))
+        .filter(|entry| !notarised.contains(&entry.tx))
         .flat_map(|entry| entry.inputs.iter().chain(&entry.references))
         .collect();
     let rows = used
@@ -82,9 +89,12 @@ pub(super) async fn apply(
         .flat_map(|state| values![state.tx.as_bytes(), state.index])
         .collect();
     let mut spent: BTreeMap<StateRef, TxId> = BTreeMap::new();
-    for row in batch.read(doing, &READ_SPENT, &[], rows).await? {
-        let state = state_ref(row.bytes(0).doing(doing)?, row.count(1).doing(doing)?)?;
-        spent.insert(state, tx_id(row.bytes(2).doing(doing)?)?);
+    for row in batch.read(operation, &READ_SPENT, &[], rows).await? {
+        let state = state_ref(
+            row.bytes(0).context(operation)?,
+            row.count(1).context(operation)?,
+        )?;
+        spent.insert(state, tx_id(row.bytes(2).context(operation)?)?);
     }
     let (mut states, mut transactions) = (Vec::new(), Vec::new());
     for (index, unit) in units.iter().enumerate() {
@@ -93,10 +103,10 @@ pub(super) async fn apply(
             .entries
             .iter()
             .map(|entry| {
-                let result = decide(entry, &done, &spent);
-                if result == NotaryResult::Committed && done.insert(entry.tx) {
+                let result = decide(entry, &notarised, &spent);
+                if result == NotaryResult::Committed && notarised.insert(entry.tx) {
                     for input in &entry.inputs {
-                        // A request that names a state twice spends it once.
+                        // A state that a request lists twice is inserted only once.
                         if spent.insert(*input, entry.tx).is_none() {
                             states.extend(values![
                                 input.tx.as_bytes(),
@@ -105,31 +115,31 @@ pub(super) async fn apply(
                             ]);
                         }
                     }
-                    let (requester, evidence) =
+                    let (requester, signature) =
                         (entry.requester.as_str(), entry.request_signature.as_slice());
-                    transactions.extend(values![entry.tx.as_bytes(), requester, evidence]);
+                    transactions.extend(values![entry.tx.as_bytes(), requester, signature]);
                 }
                 result
             })
             .collect();
-        answers[index] = (notary.respond)(&results)
-            .map_err(|reason| Failure::Unit(index, Refusal::Unanswered(reason)))?
+        responses[index] = (notary.build_responses)(&results)
+            .map_err(|reason| BatchError::Unit(index, RejectionError::ResponseFailed(reason)))?
             .iter()
             .map(Outgoing::new)
             .collect();
         committed[index].notary = results;
     }
-    batch.write_later(&INSERT_STATES, &[], states);
-    batch.write_later(&INSERT_TRANSACTIONS, &[batch.now()], transactions);
+    batch.defer_write(&INSERT_STATES, &[], states);
+    batch.defer_write(&INSERT_TRANSACTIONS, &[batch.now()], transactions);
     Ok(())
 }
 
 fn decide(
     entry: &NotaryEntry,
-    done: &BTreeSet<TxId>,
+    notarised: &BTreeSet<TxId>,
     spent: &BTreeMap<StateRef, TxId>,
 ) -> NotaryResult {
-    if done.contains(&entry.tx) {
+    if notarised.contains(&entry.tx) {
         return NotaryResult::Committed;
     }
     let inputs = entry.inputs.iter().map(|state| (state, false));
@@ -155,9 +165,9 @@ fn decide(
     NotaryResult::Committed
 }
 
-/// Every statement of this chapter, for the test that looks at how the engine finds their rows.
+/// Returns this module's batch statements, for the query plan tests.
 #[cfg(test)]
-pub(super) fn statements() -> Vec<&'static crate::sql::Batch> {
+pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
         &*READ_COMMITTED,
         &*READ_SPENT,

@@ -1,4 +1,5 @@
-//! Inbox and outbox: numbers without gaps, each message once.
+//! Writes the inbox and the outbox. Assigns gapless sequence numbers to outgoing messages and
+//! deduplicates incoming ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,11 +7,11 @@ use std::sync::Arc;
 use quorate_flow::InboxId;
 use quorate_identity::X500Name;
 
-use super::{Batch, Failure, Ticket};
-use crate::error::{Doing, Error};
-use crate::prepare::{Outgoing, Prepared};
-use crate::sql::{batch, exact, int, values};
-use crate::unit::{Committed, Epoch, Queued, Reception, Refusal};
+use super::{Batch, BatchError, WriteHandle};
+use crate::error::{Error, ErrorContext};
+use crate::prepare::{Outgoing, PreparedUnit};
+use crate::sql::{batch, fixed_bytes, int, values};
+use crate::unit::{Committed, Epoch, Queued, ReceiveOutcome, RejectionError};
 
 batch!(READ_MARKS, 0, [peer: Text, epoch: Bytes],
     "SELECT d.peer, d.epoch, COALESCE(m.sequence, 0), m.resumes,
@@ -24,7 +25,7 @@ batch!(INSERT_INBOX, 1, [peer: Text, sequence: Int, envelope: Bytes],
     "INSERT INTO inbox (peer, sequence, envelope, received_at)
      SELECT d.peer, d.sequence, d.envelope, $1 FROM {rows} WHERE true");
 batch!(DELETE_INBOX, 0, [peer: Text, sequence: Int],
-    // Through the table itself once more: only then SQLite looks each message up by its whole key.
+    // The extra join with the table makes SQLite find each message by its full primary key.
     "DELETE FROM inbox WHERE (peer, sequence) IN
         (SELECT i.peer, i.sequence FROM {rows} JOIN inbox i ON i.peer = d.peer AND i.sequence = d.sequence)");
 batch!(NUMBER_OUTBOX, 0, [peer: Text, many: Int],
@@ -41,45 +42,50 @@ batch!(DELETE_OUTBOX, 0, [peer: Text, up_to: Int],
     "DELETE FROM outbox WHERE (peer, sequence) IN
         (SELECT o.peer, o.sequence FROM {rows} JOIN outbox o ON o.peer = d.peer AND o.sequence <= d.up_to)");
 
-/// How far a peer's queue has been received.
+/// The high-water mark of the messages received in one epoch of a peer's queue.
 #[derive(Default)]
-struct Mark {
-    /// The last number in this epoch; 0 before the first.
+struct ReceiveMark {
+    /// The last sequence number received in this epoch, or 0 before the first message.
     last: u64,
-    /// Added to a number, it gives the one in the inbox. Those ascend whichever epoch comes: a former one goes on when
-    /// the peer has worked on an old copy of its database by mistake.
+    /// The offset that converts the sender's sequence number into the inbox sequence number. Inbox
+    /// numbers increase across all epochs, even if an earlier epoch resumes because the peer ran on
+    /// an old copy of its database by mistake.
     base: u64,
-    /// Our database was restored from a backup since.
-    resumes: bool,
+    /// Whether the local database was restored from a backup since the last message, so that the
+    /// next message may skip sequence numbers.
+    allows_gap: bool,
     changed: bool,
 }
 
 pub(super) async fn receive(
     batch: &mut Batch<'_>,
-    units: &[Arc<Prepared>],
+    units: &[Arc<PreparedUnit>],
     committed: &mut [Committed],
-) -> Result<(), Failure> {
-    let doing = "receiving messages";
-    let mut marks: BTreeMap<(&X500Name, &Epoch), Mark> = BTreeMap::new();
+) -> Result<(), BatchError> {
+    let operation = "receiving messages";
+    let mut marks: BTreeMap<(&X500Name, &Epoch), ReceiveMark> = BTreeMap::new();
     for message in units.iter().flat_map(|unit| &unit.received) {
         marks.entry((&message.peer, &message.epoch)).or_default();
     }
     if marks.is_empty() {
         return Ok(());
     }
-    let asked = marks
+    let keys = marks
         .keys()
         .flat_map(|(peer, epoch)| values![peer.as_str(), *epoch])
         .collect();
-    for row in batch.read(doing, &READ_MARKS, &[], asked).await? {
-        let (peer, epoch) = (row.text(0).doing(doing)?, row.bytes(1).doing(doing)?);
+    for row in batch.read(operation, &READ_MARKS, &[], keys).await? {
+        let (peer, epoch) = (
+            row.text(0).context(operation)?,
+            row.bytes(1).context(operation)?,
+        );
         let found = marks
             .iter_mut()
             .find(|((p, e), _)| p.as_str() == peer && e[..] == epoch[..]);
         if let Some((_, mark)) = found {
-            mark.last = row.count(2).doing(doing)?;
-            mark.resumes = row.opt_int(3).doing(doing)?.is_some();
-            mark.base = row.count(4).doing(doing)?.saturating_sub(mark.last);
+            mark.last = row.count(2).context(operation)?;
+            mark.allows_gap = row.opt_int(3).context(operation)?.is_some();
+            mark.base = row.count(4).context(operation)?.saturating_sub(mark.last);
         }
     }
     let mut rows = Vec::new();
@@ -89,17 +95,18 @@ pub(super) async fn receive(
                 continue;
             };
             if message.sequence <= mark.last {
-                committed[index].received.push(Reception::Duplicate);
+                committed[index].received.push(ReceiveOutcome::Duplicate);
                 continue;
             }
-            // The first message ever seen of a queue may have any number: what came before was for a predecessor of
-            // this database. So was what came between a backup and its restoration.
-            let anywhere = mark.last == 0 || mark.resumes;
-            if !anywhere && message.sequence != mark.last + 1 {
+            // The first message seen in an epoch may have any sequence number, because earlier
+            // messages went to a predecessor of this database. The same applies to messages
+            // received between a backup and its restore.
+            let may_skip = mark.last == 0 || mark.allows_gap;
+            if !may_skip && message.sequence != mark.last + 1 {
                 let (peer, found) = (message.peer.clone(), message.sequence);
-                return Err(Failure::Unit(
+                return Err(BatchError::Unit(
                     index,
-                    Refusal::SequenceGap {
+                    RejectionError::SequenceGap {
                         peer,
                         last: mark.last,
                         found,
@@ -109,26 +116,27 @@ pub(super) async fn receive(
             if mark.last == 0 && mark.base > 0 {
                 tracing::warn!(
                     peer = %message.peer,
-                    "this party's messages are numbered anew: its database was restored from a backup, or made anew. \
-                     Flows that wait for what it has forgotten wait in vain; see `flow list`"
+                    "the peer's message queue has a new epoch because its database was \
+                     restored from a backup or recreated. Flows waiting for work that the \
+                     peer has lost will never resume; see `flow list`"
                 );
             }
             let number = mark.base.saturating_add(message.sequence);
-            let stored =
-                int(number).map_err(|error| Failure::Unit(index, Refusal::Database(error)))?;
+            let stored = int(number)
+                .map_err(|error| BatchError::Unit(index, RejectionError::Database(error)))?;
             mark.last = message.sequence;
-            (mark.resumes, mark.changed) = (false, true);
+            (mark.allows_gap, mark.changed) = (false, true);
             rows.extend(values![message.peer.as_str(), stored, &*message.envelope]);
             let id = InboxId {
                 peer: message.peer.clone(),
                 sequence: number,
             };
-            committed[index].received.push(Reception::Accepted(id));
+            committed[index].received.push(ReceiveOutcome::Accepted(id));
         }
     }
-    let mut written = Vec::new();
+    let mut mark_rows = Vec::new();
     for ((peer, epoch), mark) in marks.iter().filter(|(_, mark)| mark.changed) {
-        written.extend(values![
+        mark_rows.extend(values![
             peer.as_str(),
             *epoch,
             int(mark.last)?,
@@ -136,68 +144,76 @@ pub(super) async fn receive(
         ]);
     }
     let now = [batch.now()];
-    batch.write_later(&WRITE_MARKS, &now, written);
-    batch.write_later(&INSERT_INBOX, &now, rows);
+    batch.defer_write(&WRITE_MARKS, &now, mark_rows);
+    batch.defer_write(&INSERT_INBOX, &now, rows);
     Ok(())
 }
 
-/// Messages that leave the inbox.
-pub(super) struct Consumed {
-    wanted: u64,
-    deleted: Ticket,
+/// The deferred deletion of consumed messages from the inbox.
+pub(super) struct PendingDeletion {
+    expected: u64,
+    deleted: WriteHandle,
 }
 
-impl Consumed {
-    /// A message that is not there was dealt with before: doing it again must not become durable.
-    pub(super) fn check(&self, batch: &Batch<'_>) -> Result<(), Failure> {
-        match self.wanted.checked_sub(batch.changed(self.deleted)) {
+impl PendingDeletion {
+    /// Checks that every consumed message was still in the inbox. A missing message has already
+    /// been processed, and processing it again must not be committed.
+    pub(super) fn check(&self, batch: &Batch<'_>) -> Result<(), BatchError> {
+        match self.expected.checked_sub(batch.affected_rows(self.deleted)) {
             Some(0) | None => Ok(()),
-            Some(count) => Err(Failure::Some(Refusal::AlreadyConsumed { count })),
+            Some(count) => Err(BatchError::UnidentifiedUnit(
+                RejectionError::AlreadyConsumed { count },
+            )),
         }
     }
 }
 
 pub(super) async fn consume(
     batch: &mut Batch<'_>,
-    units: &[Arc<Prepared>],
+    units: &[Arc<PreparedUnit>],
     committed: &[Committed],
-) -> Result<Consumed, Failure> {
-    let mut wanted: BTreeSet<&InboxId> = BTreeSet::new();
+) -> Result<PendingDeletion, BatchError> {
+    let mut ids: BTreeSet<&InboxId> = BTreeSet::new();
     for (index, unit) in units.iter().enumerate() {
         for id in &unit.consumed {
-            if !wanted.insert(id) {
-                return Err(Failure::Unit(index, Refusal::AlreadyConsumed { count: 1 }));
+            if !ids.insert(id) {
+                return Err(BatchError::Unit(
+                    index,
+                    RejectionError::AlreadyConsumed { count: 1 },
+                ));
             }
         }
     }
     let mut rows = Vec::new();
-    for id in &wanted {
+    for id in &ids {
         rows.extend(values![id.peer.as_str(), int(id.sequence)?]);
     }
     let mut received = committed.iter().flat_map(|committed| &committed.received);
-    if received.any(|one| matches!(one, Reception::Accepted(id) if wanted.contains(id))) {
-        batch.write_all().await?;
+    if received
+        .any(|reception| matches!(reception, ReceiveOutcome::Accepted(id) if ids.contains(id)))
+    {
+        batch.flush_deferred().await?;
     }
-    Ok(Consumed {
-        wanted: wanted.len() as u64,
-        deleted: batch.write_later(&DELETE_INBOX, &[], rows),
+    Ok(PendingDeletion {
+        expected: ids.len() as u64,
+        deleted: batch.defer_write(&DELETE_INBOX, &[], rows),
     })
 }
 
 pub(super) async fn send(
     batch: &mut Batch<'_>,
-    units: &[Arc<Prepared>],
-    answers: &[Vec<Outgoing>],
+    units: &[Arc<PreparedUnit>],
+    responses: &[Vec<Outgoing>],
     committed: &mut [Committed],
-) -> Result<(), Failure> {
-    let doing = "queueing messages";
+) -> Result<(), BatchError> {
+    let operation = "queueing messages";
     let messages = || {
-        let both = units.iter().zip(answers).enumerate();
-        both.flat_map(|(index, (unit, answers))| {
+        let pairs = units.iter().zip(responses).enumerate();
+        pairs.flat_map(|(index, (unit, responses))| {
             unit.outgoing
                 .iter()
-                .chain(answers)
-                .map(move |out| (index, out))
+                .chain(responses)
+                .map(move |outgoing| (index, outgoing))
         })
     };
     let mut counts: BTreeMap<&X500Name, u64> = BTreeMap::new();
@@ -212,12 +228,15 @@ pub(super) async fn send(
         rows.extend(values![peer.as_str(), int(*count)?]);
     }
     let mut numbers: BTreeMap<String, (Epoch, u64)> = BTreeMap::new();
-    for row in batch.read(doing, &NUMBER_OUTBOX, &[], rows).await? {
-        let (peer, last) = (row.text(0).doing(doing)?, row.count(2).doing(doing)?);
-        let epoch = epoch(row.bytes(1).doing(doing)?)?;
+    for row in batch.read(operation, &NUMBER_OUTBOX, &[], rows).await? {
+        let (peer, last) = (
+            row.text(0).context(operation)?,
+            row.count(2).context(operation)?,
+        );
+        let epoch = epoch(row.bytes(1).context(operation)?)?;
         numbers.insert(peer, (epoch, last));
     }
-    // From the last number of each peer back to the first of this batch.
+    // Derive the first sequence number of this batch from each peer's new last sequence number.
     let mut next: BTreeMap<&X500Name, (Epoch, u64)> = BTreeMap::new();
     for (peer, count) in counts {
         let (epoch, last) = numbers
@@ -225,7 +244,7 @@ pub(super) async fn send(
             .copied()
             .ok_or_else(|| Error::Corrupt {
                 what: format!("outbox of {peer}"),
-                reason: "it gave no numbers".into(),
+                reason: "no sequence numbers were allocated".into(),
             })?;
         next.insert(peer, (epoch, last - count + 1));
     }
@@ -249,15 +268,18 @@ pub(super) async fn send(
             envelope,
         });
     }
-    batch.write_later(&INSERT_OUTBOX, &[batch.now()], rows);
+    batch.defer_write(&INSERT_OUTBOX, &[batch.now()], rows);
     Ok(())
 }
 
 pub(crate) fn epoch(bytes: Vec<u8>) -> Result<Epoch, Error> {
-    exact("epoch of a queue", bytes)
+    fixed_bytes("queue epoch", bytes)
 }
 
-pub(super) async fn replace(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) -> Result<(), Failure> {
+pub(super) async fn replace(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+) -> Result<(), BatchError> {
     let mut rows = Vec::new();
     for (number, message) in units.iter().flat_map(|unit| &unit.replaced) {
         rows.extend(values![
@@ -272,26 +294,26 @@ pub(super) async fn replace(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) -> R
     Ok(())
 }
 
-pub(super) fn settle(batch: &mut Batch<'_>, units: &[Arc<Prepared>]) {
-    let mut furthest: BTreeMap<&X500Name, u64> = BTreeMap::new();
+pub(super) fn settle(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
+    let mut highest: BTreeMap<&X500Name, u64> = BTreeMap::new();
     for (peer, up_to) in units.iter().flat_map(|unit| &unit.settled) {
-        let known = furthest.entry(peer).or_default();
-        *known = (*known).max(*up_to);
+        let current = highest.entry(peer).or_default();
+        *current = (*current).max(*up_to);
     }
     let mut rows = Vec::new();
-    for (peer, up_to) in furthest {
-        // More than any number that can have been given.
+    for (peer, up_to) in highest {
+        // `i64::MAX` covers every sequence number that can have been assigned.
         rows.extend(values![
             peer.as_str(),
             i64::try_from(up_to).unwrap_or(i64::MAX)
         ]);
     }
-    batch.write_later(&DELETE_OUTBOX, &[], rows);
+    batch.defer_write(&DELETE_OUTBOX, &[], rows);
 }
 
-/// Every statement of this chapter, for the test that looks at how the engine finds their rows.
+/// Returns this module's batch statements, for the query plan tests.
 #[cfg(test)]
-pub(super) fn statements() -> Vec<&'static crate::sql::Batch> {
+pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
         &*READ_MARKS,
         &*WRITE_MARKS,

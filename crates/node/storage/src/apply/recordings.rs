@@ -1,9 +1,11 @@
-//! Transactions and what they do to the vault, in whatever order they arrive.
+//! Records transactions and applies them to the vault, in any order of arrival.
 //!
-//! A transaction is stored once; in flight it touches nothing, and when it becomes final its outputs are produced and its
-//! inputs consumed. An input that the vault does not hold is remembered, because its producer may be recorded later and
-//! must then be found consumed. Every transaction that changes the vault gets one place in the stream of updates; a
-//! consumption that comes to light with its producer gets a place of its own after it.
+//! A transaction is stored once. While it is in flight, it does not affect the vault. When it
+//! becomes final, its outputs are produced and its inputs consumed. The consumption of an input
+//! that the vault does not hold is remembered, because the producing transaction may be recorded
+//! later and its output must then be marked as consumed. Each transaction that changes the vault
+//! gets one position in the stream of vault updates. A consumption that is applied late, when the
+//! producing transaction arrives, gets its own position after that transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,12 +15,12 @@ use quorate_ledger::vault::{Cursor, VaultUpdate};
 use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
 
 use super::notary::{state_ref, tx_id};
-use super::{Batch, Failure};
-use crate::error::{Doing, Error};
-use crate::prepare::{Prepared, PreparedOutput, PreparedRecording};
+use super::{Batch, BatchError};
+use crate::error::{Error, ErrorContext};
+use crate::prepare::{PreparedOutput, PreparedRecording, PreparedUnit};
 use crate::query::state_and_ref;
 use crate::sql::{Value, batch, int, values};
-use crate::unit::{Committed, Refusal};
+use crate::unit::{Committed, RejectionError};
 
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
     "SELECT t.tx_id, t.status, t.visibility, t.bytes FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
@@ -48,7 +50,7 @@ batch!(INSERT_STATES, 1, [
 batch!(FORGET_TRANSACTIONS, 0, [tx: Bytes],
     "DELETE FROM transactions WHERE status < 1 AND tx_id IN (SELECT d.tx FROM {rows})");
 
-/// Not in the database, or to leave it.
+/// The status of a transaction that is not stored or is about to be deleted.
 const ABSENT: i64 = -1;
 const IN_FLIGHT: i64 = 0;
 const FINAL: i64 = 1;
@@ -61,46 +63,46 @@ fn visibility(states: StatesToRecord) -> i64 {
     }
 }
 
-/// A transaction as the database will have it.
-struct Stored {
+/// A transaction's row as it will be stored after this batch.
+struct TransactionRow {
     status: i64,
     visibility: i64,
-    /// Decoded only if signatures must be merged.
+    /// The encoded transaction. It is decoded only if signatures must be merged.
     bytes: Vec<u8>,
     changed: bool,
 }
 
-/// What a transaction does to the vault.
-struct Effect<'a> {
+/// The states that a transaction consumes and produces in the vault.
+struct VaultEffect<'a> {
     unit: usize,
     tx: TxId,
     inputs: &'a [StateRef],
     outputs: Vec<&'a PreparedOutput>,
 }
 
-/// A state that this batch puts into the vault.
-struct New<'a> {
+/// A state that this batch inserts into the vault.
+struct NewState<'a> {
     output: &'a PreparedOutput,
-    place: i64,
-    /// Where and by whom it is consumed, if it is already.
+    position: i64,
+    /// The update position and the consuming transaction, if the state is already consumed.
     consumed: Option<(i64, TxId)>,
 }
 
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
-    units: &[Arc<Prepared>],
+    units: &[Arc<PreparedUnit>],
     committed: &mut [Committed],
-) -> Result<(), Failure> {
+) -> Result<(), BatchError> {
     if units
         .iter()
         .all(|unit| unit.recordings.is_empty() && unit.consumed_elsewhere.is_empty())
     {
         return Ok(());
     }
-    let mut effects = store(batch, units).await?;
+    let mut effects = store_transactions(batch, units).await?;
     for (unit, prepared) in units.iter().enumerate() {
         let consumed = prepared.consumed_elsewhere.iter();
-        effects.extend(consumed.map(|(state, tx)| Effect {
+        effects.extend(consumed.map(|(state, tx)| VaultEffect {
             unit,
             tx: *tx,
             inputs: std::slice::from_ref(state),
@@ -108,17 +110,17 @@ pub(super) async fn apply(
         }));
     }
     if !effects.is_empty() {
-        vault(batch, &effects, committed).await?;
+        update_vault(batch, &effects, committed).await?;
     }
     Ok(())
 }
 
-/// Stores the transactions and finds out which of them have an effect on the vault.
-async fn store<'a>(
+/// Stores the units' transactions and returns their effects on the vault.
+async fn store_transactions<'a>(
     batch: &mut Batch<'_>,
-    units: &'a [Arc<Prepared>],
-) -> Result<Vec<Effect<'a>>, Failure> {
-    let doing = "recording transactions";
+    units: &'a [Arc<PreparedUnit>],
+) -> Result<Vec<VaultEffect<'a>>, BatchError> {
+    let operation = "recording transactions";
     let recordings = || {
         let units = units.iter().enumerate();
         units.flat_map(|(index, unit)| {
@@ -129,16 +131,19 @@ async fn store<'a>(
     };
     let ids: BTreeSet<TxId> = recordings().map(|(_, recording)| recording.tx).collect();
     let rows = ids.iter().flat_map(|tx| values![tx.as_bytes()]).collect();
-    let mut stored: BTreeMap<TxId, Stored> = BTreeMap::new();
-    for row in batch.read(doing, &READ_TRANSACTIONS, &[], rows).await? {
-        let tx = tx_id(row.bytes(0).doing(doing)?)?;
-        let (status, visibility) = (row.int(1).doing(doing)?, row.int(2).doing(doing)?);
+    let mut stored: BTreeMap<TxId, TransactionRow> = BTreeMap::new();
+    for row in batch.read(operation, &READ_TRANSACTIONS, &[], rows).await? {
+        let tx = tx_id(row.bytes(0).context(operation)?)?;
+        let (status, visibility) = (
+            row.int(1).context(operation)?,
+            row.int(2).context(operation)?,
+        );
         stored.insert(
             tx,
-            Stored {
+            TransactionRow {
                 status,
                 visibility,
-                bytes: row.bytes(3).doing(doing)?,
+                bytes: row.bytes(3).context(operation)?,
                 changed: false,
             },
         );
@@ -146,13 +151,14 @@ async fn store<'a>(
     let mut effects = Vec::new();
     for (unit, recording) in recordings() {
         effects.extend(
-            merge(unit, recording, &mut stored).map_err(|refusal| Failure::Unit(unit, refusal))?,
+            merge(unit, recording, &mut stored)
+                .map_err(|rejection| BatchError::Unit(unit, rejection))?,
         );
     }
-    let (mut rows, mut void) = (Vec::new(), Vec::new());
+    let (mut rows, mut voided) = (Vec::new(), Vec::new());
     for (tx, stored) in stored.into_iter().filter(|(_, stored)| stored.changed) {
         if stored.status == ABSENT {
-            void.extend(values![tx.as_bytes()]);
+            voided.extend(values![tx.as_bytes()]);
             continue;
         }
         rows.extend(values![
@@ -163,60 +169,65 @@ async fn store<'a>(
         ]);
     }
     let scalars = [batch.now(), int(batch.fence.generation())?.into()];
-    batch.write_later(&WRITE_TRANSACTIONS, &scalars, rows);
-    batch.write(doing, &FORGET_TRANSACTIONS, &[], void).await?;
+    batch.defer_write(&WRITE_TRANSACTIONS, &scalars, rows);
+    batch
+        .write(operation, &FORGET_TRANSACTIONS, &[], voided)
+        .await?;
     Ok(effects)
 }
 
-/// Adds a recording to what is stored; tells what it changes in the vault.
+/// Merges a recording into the stored transactions and returns its effect on the vault, if any.
 fn merge<'a>(
     unit: usize,
     recording: &'a PreparedRecording,
-    stored: &mut BTreeMap<TxId, Stored>,
-) -> Result<Option<Effect<'a>>, Refusal> {
+    stored: &mut BTreeMap<TxId, TransactionRow>,
+) -> Result<Option<VaultEffect<'a>>, RejectionError> {
     if recording.finality == Finality::Void {
-        if let Some(known) = stored.get_mut(&recording.tx)
-            && known.status == IN_FLIGHT
+        if let Some(existing) = stored.get_mut(&recording.tx)
+            && existing.status == IN_FLIGHT
         {
-            (known.status, known.changed) = (ABSENT, true);
+            (existing.status, existing.changed) = (ABSENT, true);
         }
         return Ok(None);
     }
     let is_final = recording.finality == Finality::Final;
-    // States are recorded when a transaction is final; until then nothing is decided about them.
-    let wanted = if is_final {
+    // States are recorded only when the transaction is final, so an in-flight recording does not
+    // set their visibility.
+    let requested_visibility = if is_final {
         visibility(recording.states)
     } else {
         0
     };
     let status = if is_final { FINAL } else { IN_FLIGHT };
-    let known = stored.entry(recording.tx).or_insert_with(|| Stored {
-        status: ABSENT,
-        visibility: 0,
-        bytes: Vec::new(),
-        changed: true,
-    });
-    let before = (known.status, known.visibility);
-    let bytes = if known.status == ABSENT || known.bytes == recording.bytes {
+    let existing = stored
+        .entry(recording.tx)
+        .or_insert_with(|| TransactionRow {
+            status: ABSENT,
+            visibility: 0,
+            bytes: Vec::new(),
+            changed: true,
+        });
+    let before = (existing.status, existing.visibility);
+    let bytes = if existing.status == ABSENT || existing.bytes == recording.bytes {
         recording.bytes.clone()
     } else {
-        with_all_signatures(recording, &known.bytes)?
+        merge_signatures(recording, &existing.bytes)?
     };
-    let after = (before.0.max(status), before.1.max(wanted));
-    known.changed |= after != before || bytes != known.bytes;
-    (known.status, known.visibility) = after;
-    known.bytes = bytes;
+    let after = (before.0.max(status), before.1.max(requested_visibility));
+    existing.changed |= after != before || bytes != existing.bytes;
+    (existing.status, existing.visibility) = after;
+    existing.bytes = bytes;
     let becomes_final = is_final && before.0 != FINAL;
     if !becomes_final && after.1 == before.1 {
         return Ok(None);
     }
-    // What an earlier recording has produced already is left out.
+    // Skip the outputs that an earlier recording has already produced.
     let produced_before = |output: &PreparedOutput| match before.1 {
         0 => false,
         1 => output.relevant,
         _ => true,
     };
-    Ok(Some(Effect {
+    Ok(Some(VaultEffect {
         unit,
         tx: recording.tx,
         inputs: if becomes_final {
@@ -232,27 +243,31 @@ fn merge<'a>(
     }))
 }
 
-fn with_all_signatures(recording: &PreparedRecording, stored: &[u8]) -> Result<Vec<u8>, Refusal> {
-    let refused = |reason: String| Refusal::Transaction {
+fn merge_signatures(
+    recording: &PreparedRecording,
+    stored: &[u8],
+) -> Result<Vec<u8>, RejectionError> {
+    let rejected = |reason: String| RejectionError::Transaction {
         tx: recording.tx,
         reason,
     };
-    let known = SignedTransaction::decode(stored).map_err(|error| refused(error.to_string()))?;
+    let existing =
+        SignedTransaction::decode(stored).map_err(|error| rejected(error.to_string()))?;
     let merged = recording
         .transaction
-        .with_signatures(known.signatures().iter().cloned());
+        .with_signatures(existing.signatures().iter().cloned());
     merged
         .map(|merged| merged.encode())
-        .map_err(|error| refused(error.to_string()))
+        .map_err(|error| rejected(error.to_string()))
 }
 
-/// Produces and consumes states and reports the updates.
-async fn vault(
+/// Produces and consumes vault states, and adds the resulting vault updates to `committed`.
+async fn update_vault(
     batch: &mut Batch<'_>,
-    effects: &[Effect<'_>],
+    effects: &[VaultEffect<'_>],
     committed: &mut [Committed],
-) -> Result<(), Failure> {
-    let doing = "updating the vault";
+) -> Result<(), BatchError> {
+    let operation = "updating the vault";
     let produced: BTreeSet<StateRef> = effects
         .iter()
         .flat_map(|effect| &effect.outputs)
@@ -260,94 +275,96 @@ async fn vault(
         .collect();
     let mut consumed_before = read_consumptions(batch, &produced).await?;
 
-    // First a place for every transaction, after them one for every consumption that comes to light late.
-    let late_at_most = produced.len();
+    // Reserve one update position per transaction, followed by one for each possible late
+    // consumption.
+    let max_late = produced.len();
     let sql = "UPDATE counters SET value = value + $1 WHERE name = 'vault' RETURNING value";
-    let places = int((effects.len() + late_at_most) as u64)?;
+    let position_count = int((effects.len() + max_late) as u64)?;
     let row = batch
         .connection
-        .fetch_one(sql, values![places])
+        .fetch_one(sql, values![position_count])
         .await
-        .doing(doing)?;
+        .context(operation)?;
     let corrupt = || Error::Corrupt {
         what: "vault counter".into(),
-        reason: "it is gone".into(),
+        reason: "the row is missing".into(),
     };
-    let first = row.ok_or_else(corrupt)?.int(0).doing(doing)? - places + 1;
-    let mut late_place = first + effects.len() as i64;
+    let first = row.ok_or_else(corrupt)?.int(0).context(operation)? - position_count + 1;
+    let mut late_position = first + effects.len() as i64;
 
     let now = batch.now;
-    let update = |place: i64, tx: TxId| VaultUpdate {
-        cursor: Cursor(place.unsigned_abs()),
+    let update = |position: i64, tx: TxId| VaultUpdate {
+        cursor: Cursor(position.unsigned_abs()),
         tx,
         produced: Vec::new(),
         consumed: Vec::new(),
         recorded_at: now,
     };
-    let mut new: BTreeMap<StateRef, New<'_>> = BTreeMap::new();
+    let mut new: BTreeMap<StateRef, NewState<'_>> = BTreeMap::new();
     let mut updates: BTreeMap<i64, (usize, VaultUpdate)> = BTreeMap::new();
     let mut by_tx: BTreeMap<TxId, i64> = BTreeMap::new();
-    let (mut elsewhere, mut asked): (Vec<Value>, BTreeMap<StateRef, TxId>) =
+    let (mut consume_rows, mut unresolved_inputs): (Vec<Value>, BTreeMap<StateRef, TxId>) =
         (Vec::new(), BTreeMap::new());
-    for (effect, place) in effects.iter().zip(first..) {
-        let mut mine = update(place, effect.tx);
+    for (effect, position) in effects.iter().zip(first..) {
+        let mut own_update = update(position, effect.tx);
         for input in effect.inputs {
             if let Some(state) = new.get_mut(input) {
-                state.consumed = Some((place, effect.tx));
-                mine.consumed.push(state.output.state.clone());
+                state.consumed = Some((position, effect.tx));
+                own_update.consumed.push(state.output.state.clone());
             } else if produced.contains(input) {
-                // Produced further on in this batch: as if it had been consumed before.
+                // The input is produced later in this batch, so treat it as a consumption that was
+                // recorded earlier.
                 consumed_before.insert(*input, effect.tx);
             } else {
-                elsewhere.extend(values![
+                consume_rows.extend(values![
                     input.tx.as_bytes(),
                     input.index,
                     effect.tx.as_bytes(),
-                    place
+                    position
                 ]);
-                asked.insert(*input, effect.tx);
+                unresolved_inputs.insert(*input, effect.tx);
             }
         }
-        by_tx.entry(effect.tx).or_insert(place);
+        by_tx.entry(effect.tx).or_insert(position);
         for output in &effect.outputs {
-            mine.produced.push(output.state.clone());
+            own_update.produced.push(output.state.clone());
             let reference = output.state.reference;
-            let mut state = New {
+            let mut state = NewState {
                 output,
-                place,
+                position,
                 consumed: None,
             };
             if let Some(consumer) = consumed_before.get(&reference) {
-                state.consumed = Some((late_place, *consumer));
-                let mut late = update(late_place, *consumer);
+                state.consumed = Some((late_position, *consumer));
+                let mut late = update(late_position, *consumer);
                 late.consumed.push(output.state.clone());
-                updates.insert(late_place, (effect.unit, late));
-                late_place += 1;
+                updates.insert(late_position, (effect.unit, late));
+                late_position += 1;
             }
             new.insert(reference, state);
         }
-        updates.insert(place, (effect.unit, mine));
+        updates.insert(position, (effect.unit, own_update));
     }
 
-    for state in consume(batch, elsewhere).await? {
-        let consumer = asked.remove(&state.reference);
+    for state in consume(batch, consume_rows).await? {
+        let consumer = unresolved_inputs.remove(&state.reference);
         if let Some((_, update)) = consumer
             .and_then(|tx| by_tx.get(&tx))
-            .and_then(|place| updates.get_mut(place))
+            .and_then(|position| updates.get_mut(position))
         {
             update.consumed.push(state);
         }
     }
     let mut rows = Vec::new();
-    for (input, consumer) in asked {
+    for (input, consumer) in unresolved_inputs {
         rows.extend(values![
             input.tx.as_bytes(),
             input.index,
             consumer.as_bytes()
         ]);
     }
-    batch.write_later(&WRITE_CONSUMPTIONS, &[], rows);
-    insert(batch, new);
+    batch.defer_write(&WRITE_CONSUMPTIONS, &[], rows);
+    insert_states(batch, new);
 
     for (unit, update) in updates.into_values() {
         if !(update.produced.is_empty() && update.consumed.is_empty()) {
@@ -357,27 +374,31 @@ async fn vault(
     Ok(())
 }
 
-/// Those of `produced` that were consumed before they were known.
+/// Returns the consumptions that were recorded before the transactions that created `produced`,
+/// with the consuming transaction of each state.
 async fn read_consumptions(
     batch: &mut Batch<'_>,
     produced: &BTreeSet<StateRef>,
-) -> Result<BTreeMap<StateRef, TxId>, Failure> {
-    let doing = "updating the vault";
+) -> Result<BTreeMap<StateRef, TxId>, BatchError> {
+    let operation = "updating the vault";
     let producers: BTreeSet<TxId> = produced.iter().map(|state| state.tx).collect();
     let rows = producers
         .iter()
         .flat_map(|tx| values![tx.as_bytes()])
         .collect();
     let mut consumed = BTreeMap::new();
-    for row in batch.read(doing, &READ_CONSUMPTIONS, &[], rows).await? {
-        let state = state_ref(row.bytes(0).doing(doing)?, row.count(1).doing(doing)?)?;
-        consumed.insert(state, tx_id(row.bytes(2).doing(doing)?)?);
+    for row in batch.read(operation, &READ_CONSUMPTIONS, &[], rows).await? {
+        let state = state_ref(
+            row.bytes(0).context(operation)?,
+            row.count(1).context(operation)?,
+        )?;
+        consumed.insert(state, tx_id(row.bytes(2).context(operation)?)?);
     }
     Ok(consumed)
 }
 
-/// Marks states of the vault as consumed; returns those that were there and unconsumed.
-async fn consume(batch: &mut Batch<'_>, rows: Vec<Value>) -> Result<Vec<StateAndRef>, Failure> {
+/// Marks vault states as consumed and returns those that existed and were unconsumed.
+async fn consume(batch: &mut Batch<'_>, rows: Vec<Value>) -> Result<Vec<StateAndRef>, BatchError> {
     let rows = batch
         .read("consuming states", &CONSUME, &[batch.now()], rows)
         .await?;
@@ -389,14 +410,14 @@ async fn consume(batch: &mut Batch<'_>, rows: Vec<Value>) -> Result<Vec<StateAnd
     Ok(states)
 }
 
-fn insert(batch: &mut Batch<'_>, new: BTreeMap<StateRef, New<'_>>) {
+fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewState<'_>>) {
     let mut rows = Vec::new();
     let mut mapped: BTreeMap<usize, Vec<Value>> = BTreeMap::new();
     for (
         reference,
-        New {
+        NewState {
             output,
-            place,
+            position,
             consumed,
         },
     ) in new
@@ -411,8 +432,8 @@ fn insert(batch: &mut Batch<'_>, new: BTreeMap<StateRef, New<'_>>) {
             output.bytes.as_slice(),
             output.participants.as_slice(),
             consumed.is_some(),
-            place,
-            consumed.map(|(place, _)| place),
+            position,
+            consumed.map(|(position, _)| position),
             consumed.map(|_| batch.now.as_micros()),
             consumed.map(|(_, tx)| tx.as_bytes().to_vec()),
         ]);
@@ -422,16 +443,16 @@ fn insert(batch: &mut Batch<'_>, new: BTreeMap<StateRef, New<'_>>) {
             rows.extend(row.iter().cloned());
         }
     }
-    batch.write_later(&INSERT_STATES, &[batch.now()], rows);
+    batch.defer_write(&INSERT_STATES, &[batch.now()], rows);
     let schemas = batch.schemas;
     for (schema, rows) in mapped {
-        batch.write_later(&schemas.mapped[schema].insert, &[], rows);
+        batch.defer_write(&schemas.mapped[schema].insert, &[], rows);
     }
 }
 
-/// Every statement of this chapter, for the test that looks at how the engine finds their rows.
+/// Returns this module's batch statements, for the query plan tests.
 #[cfg(test)]
-pub(super) fn statements() -> Vec<&'static crate::sql::Batch> {
+pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
         &*READ_TRANSACTIONS,
         &*WRITE_TRANSACTIONS,

@@ -1,11 +1,11 @@
-//! The audit of RPC, and what is removed when its time is over.
+//! Tests the RPC audit log and the cleanup of expired rows.
 
 use std::time::Duration;
 
 use quorate_flow::InboxId;
 use quorate_ledger::Timestamp;
 use quorate_storage::{
-    CLEANUP_ROWS, Engine, Reception, RpcAuditFilter, RpcInvocation, UnitOfWork, migrate,
+    Engine, MAX_CLEANUP_ROWS, ReceiveOutcome, RpcAuditFilter, RpcInvocation, UnitOfWork, migrate,
 };
 use rstest::rstest;
 
@@ -31,20 +31,20 @@ fn inbox(sequence: u64) -> InboxId {
     }
 }
 
-/// Later than any row that is there now.
-async fn later(node: &Node) -> Timestamp {
+/// Returns a time later than that of any existing row.
+async fn future_time(node: &Node) -> Timestamp {
     node.store.now().await.unwrap() + Duration::from_secs(3600)
 }
 
 /// Receives these messages of the queue with this epoch.
-async fn receive(node: &Node, epoch: u8, numbers: &[u64]) -> Vec<Reception> {
+async fn receive(node: &Node, epoch: u8, numbers: &[u64]) -> Vec<ReceiveOutcome> {
     let messages = numbers.iter().map(|number| received(epoch, *number));
     node.commit(UnitOfWork::receive(messages.collect()))
         .await
         .received
 }
 
-/// Removes what was left before `before`, as often as there is something to do; returns how many rows went.
+/// Removes all queue epochs superseded before `before`. Returns the number of rows removed.
 async fn remove_epochs(node: &Node, before: Timestamp) -> u64 {
     let mut removed = 0;
     loop {
@@ -63,11 +63,11 @@ async fn remove_epochs(node: &Node, before: Timestamp) -> u64 {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_are_read_by_time_user_and_action_page_by_page(#[case] engine: Engine) {
+async fn audit_is_filtered_and_paginated(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
-    let began = node.store.now().await.unwrap();
-    // Many at once, as they come: each is there when its commit has been answered.
+    let started = node.store.now().await.unwrap();
+    // Record many calls concurrently. Each is visible once its commit returns.
     let mut calls = tokio::task::JoinSet::new();
     for number in 0..40 {
         let user = if number % 2 == 0 { "even" } else { "odd" };
@@ -87,7 +87,7 @@ async fn calls_are_read_by_time_user_and_action_page_by_page(#[case] engine: Eng
     let whole = node.store.rpc_audit(&all, None, 1_000).await.unwrap();
     assert_eq!(whole.len(), 40);
     assert!(whole.is_sorted_by_key(|record| (record.recorded_at, record.id)));
-    assert!(whole.iter().all(|record| record.recorded_at >= began));
+    assert!(whole.iter().all(|record| record.recorded_at >= started));
     assert_eq!(whole.iter().filter(|record| !record.allowed).count(), 14);
 
     let mut pages = Vec::new();
@@ -126,10 +126,10 @@ async fn calls_are_read_by_time_user_and_action_page_by_page(#[case] engine: Eng
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn outdated_calls_go_a_bounded_number_at_a_time_and_others_stay(#[case] engine: Engine) {
+async fn expired_audit_records_are_removed_in_batches(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
-    let many = u64::from(CLEANUP_ROWS) + 10;
+    let many = u64::from(MAX_CLEANUP_ROWS) + 10;
     node.commit(UnitOfWork {
         rpc_audit: (0..many).map(|n| invocation(n, "ops", "old")).collect(),
         ..UnitOfWork::default()
@@ -151,7 +151,7 @@ async fn outdated_calls_go_a_bounded_number_at_a_time_and_others_stay(#[case] en
         let committed = node.commit(UnitOfWork::cleanup(outdated)).await;
         removed.push(committed.removed_rows);
     }
-    assert_eq!(removed, [u64::from(CLEANUP_ROWS), 10]);
+    assert_eq!(removed, [u64::from(MAX_CLEANUP_ROWS), 10]);
     let left = node.store.rpc_audit(&all, None, 10_000).await.unwrap();
     assert_eq!(left.len(), 1);
     assert_eq!(left[0].action, "new");
@@ -161,9 +161,7 @@ async fn outdated_calls_go_a_bounded_number_at_a_time_and_others_stay(#[case] en
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_former_queue_goes_when_the_next_is_old_and_the_present_one_never(
-    #[case] engine: Engine,
-) {
+async fn only_superseded_epochs_expire(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     receive(&node, 1, &[1, 2, 3]).await;
@@ -172,24 +170,24 @@ async fn a_former_queue_goes_when_the_next_is_old_and_the_present_one_never(
     clock_tick(&node.store).await;
     assert_eq!(
         receive(&node, 2, &[1]).await,
-        [Reception::Accepted(inbox(4))]
+        [ReceiveOutcome::Accepted(inbox(4))]
     );
-    // The first queue is older than that, but it was left only afterwards.
+    // The first epoch started before this time, but was superseded after it.
     assert_eq!(remove_epochs(&node, left).await, 0);
-    assert_eq!(receive(&node, 1, &[3]).await, [Reception::Duplicate]);
+    assert_eq!(receive(&node, 1, &[3]).await, [ReceiveOutcome::Duplicate]);
 
-    let later = later(&node).await;
-    assert_eq!(remove_epochs(&node, later).await, 1);
-    assert_eq!(remove_epochs(&node, later).await, 0);
-    // The present queue goes on, its messages are recognised, and no number is given twice.
-    assert_eq!(receive(&node, 2, &[1]).await, [Reception::Duplicate]);
+    let future_time = future_time(&node).await;
+    assert_eq!(remove_epochs(&node, future_time).await, 1);
+    assert_eq!(remove_epochs(&node, future_time).await, 0);
+    // The current epoch continues: duplicates are detected and no inbox number is reused.
+    assert_eq!(receive(&node, 2, &[1]).await, [ReceiveOutcome::Duplicate]);
     assert_eq!(
         receive(&node, 2, &[2]).await,
-        [Reception::Accepted(inbox(5))]
+        [ReceiveOutcome::Accepted(inbox(5))]
     );
     assert_eq!(
         receive(&node, 3, &[1]).await,
-        [Reception::Accepted(inbox(6))]
+        [ReceiveOutcome::Accepted(inbox(6))]
     );
 }
 
@@ -197,60 +195,61 @@ async fn a_former_queue_goes_when_the_next_is_old_and_the_present_one_never(
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_former_queue_that_is_used_again_stays(#[case] engine: Engine) {
+async fn reused_epoch_is_kept(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     receive(&node, 1, &[1]).await;
     receive(&node, 2, &[1, 2]).await;
     let outdated = node
         .store
-        .outdated_epochs(later(&node).await)
+        .outdated_epochs(future_time(&node).await)
         .await
         .unwrap();
     assert!(!outdated.is_empty());
-    // Between the search and the removal the former queue comes back. Its numbers were given to the other one.
+    // The old epoch is used again between the search and the removal. Its next inbox numbers
+    // already belong to the other epoch.
     assert_eq!(
         receive(&node, 1, &[2]).await,
-        [Reception::Accepted(inbox(4))]
+        [ReceiveOutcome::Accepted(inbox(4))]
     );
     let committed = node.commit(UnitOfWork::cleanup(outdated)).await;
     assert_eq!(committed.removed_rows, 0);
-    assert_eq!(receive(&node, 1, &[2]).await, [Reception::Duplicate]);
-    assert_eq!(remove_epochs(&node, later(&node).await).await, 0);
+    assert_eq!(receive(&node, 1, &[2]).await, [ReceiveOutcome::Duplicate]);
+    assert_eq!(remove_epochs(&node, future_time(&node).await).await, 0);
 }
 
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn queues_of_an_unknown_age_are_dated_first(#[case] engine: Engine) {
+async fn undated_epochs_are_dated_before_removal(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     receive(&node, 1, &[1]).await;
     receive(&node, 2, &[1]).await;
-    // As a program of the former release writes them.
+    // Simulate rows written by the previous release.
     db.run_sql("UPDATE inbound_marks SET begun_at = NULL").await;
     let before = node.store.now().await.unwrap();
     clock_tick(&node.store).await;
     assert_eq!(remove_epochs(&node, before).await, 0);
-    assert_eq!(receive(&node, 1, &[1]).await, [Reception::Duplicate]);
-    assert_eq!(remove_epochs(&node, later(&node).await).await, 1);
-    assert_eq!(receive(&node, 2, &[1]).await, [Reception::Duplicate]);
+    assert_eq!(receive(&node, 1, &[1]).await, [ReceiveOutcome::Duplicate]);
+    assert_eq!(remove_epochs(&node, future_time(&node).await).await, 1);
+    assert_eq!(receive(&node, 2, &[1]).await, [ReceiveOutcome::Duplicate]);
 }
 
-/// A deletion is a write as any other: not without the fence.
+/// Deletions are fenced like any other write.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_lost_the_lease_records_and_removes_nothing(#[case] engine: Engine) {
+async fn fenced_writer_cannot_audit_or_clean_up(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     node.commit(UnitOfWork::rpc_invocation(invocation(1, "ops", "old")))
         .await;
-    let outdated = node.store.outdated_rpc_audit(later(&node).await);
+    let outdated = node.store.outdated_rpc_audit(future_time(&node).await);
     let outdated = outdated.await.unwrap();
-    take(&node.store, "b").await;
+    take_lease(&node.store, "b").await;
     let removing = node.writer.commit(UnitOfWork::cleanup(outdated));
     assert!(removing.await.is_err());
     let recording = invocation(2, "ops", "new");
@@ -262,12 +261,12 @@ async fn who_has_lost_the_lease_records_and_removes_nothing(#[case] engine: Engi
     assert_eq!(left[0].action, "old");
 }
 
-/// The first version of the tables, full of data, becomes the present one.
+/// A populated database is migrated from the first schema version to the current one.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_of_the_first_version_keeps_what_it_has(#[case] engine: Engine) {
+async fn migration_from_v1_keeps_data(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     node.issue("USD", &[1, 2]).await;
@@ -279,7 +278,7 @@ async fn a_database_of_the_first_version_keeps_what_it_has(#[case] engine: Engin
         (migrate::status(&node.store).await.unwrap(), vault.total)
     };
     assert_eq!(vault, 2);
-    // Back to the former release's tables.
+    // Revert to the first schema version.
     db.run_sql(
         "DROP TABLE rpc_audit; ALTER TABLE inbound_marks DROP COLUMN begun_at; DROP INDEX transactions_in_flight;
          ALTER TABLE outbox DROP COLUMN epoch; ALTER TABLE inbound_marks DROP COLUMN resumes;
@@ -306,11 +305,14 @@ async fn a_database_of_the_first_version_keeps_what_it_has(#[case] engine: Engin
     let again = migrate::status(&node.store).await.unwrap();
     assert_eq!(names(&again), names(&status));
 
-    // Everything is there and goes on where it stood.
-    assert_eq!(receive(&node, 1, &[2]).await, [Reception::Duplicate]);
+    // All data is intact and the queues continue.
+    assert_eq!(receive(&node, 1, &[2]).await, [ReceiveOutcome::Duplicate]);
     assert_eq!(
         receive(&node, 2, &[1, 2]).await,
-        [Reception::Duplicate, Reception::Accepted(inbox(4))]
+        [
+            ReceiveOutcome::Duplicate,
+            ReceiveOutcome::Accepted(inbox(4))
+        ]
     );
     assert_eq!(node.store.inbox(None, 10).await.unwrap().len(), 4);
     let query = quorate_ledger::vault::VaultQuery::default();
@@ -318,15 +320,15 @@ async fn a_database_of_the_first_version_keeps_what_it_has(#[case] engine: Engin
     node.issue("USD", &[3]).await;
     node.commit(UnitOfWork::rpc_invocation(invocation(1, "ops", "new")))
         .await;
-    assert_eq!(remove_epochs(&node, later(&node).await).await, 1);
+    assert_eq!(remove_epochs(&node, future_time(&node).await).await, 1);
 }
 
-/// The script that a person runs by hand on tables which only ever were of the first version.
+/// An operator runs the dry-run script by hand on a database created at the first schema version.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn the_dry_runs_script_upgrades_a_database_of_the_first_version(#[case] engine: Engine) {
+async fn dry_run_script_upgrades_v1(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.empty_store().await;
     let script = migrate::dry_run(&store).await.unwrap();

@@ -1,26 +1,28 @@
-//! Units of work: whole or not at all, and none harms another.
+//! Tests that units of work are atomic and isolated from each other.
 
 use quorate_flow::{
     ClientId, Finality, FlowOutcome, FlowStatus, Origin, StatesToRecord, StepCommit,
 };
 use quorate_identity::SecureHash;
 use quorate_ledger::{Attachment, AttachmentId};
-use quorate_storage::{AttachmentFilter, CommitError, Engine, NewAttachment, Refusal, UnitOfWork};
+use quorate_storage::{
+    AttachmentFilter, CommitError, Engine, NewAttachment, RejectionError, UnitOfWork,
+};
 use rstest::rstest;
 
 use crate::support::*;
 
-/// How many rows all journals have, as JSON.
+/// Returns the number of journal rows, as JSON.
 async fn journal_rows(node: &Node) -> String {
     let sql = "select count(*) as n from journal";
-    node.store.look(sql, 1).await.unwrap().concat()
+    node.store.ad_hoc_query(sql, 1).await.unwrap().concat()
 }
 
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flow_lives_from_its_first_step_to_its_result(#[case] engine: Engine) {
+async fn flow_is_stored_from_first_step_to_result(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let first = StepCommit {
@@ -52,7 +54,11 @@ async fn a_flow_lives_from_its_first_step_to_its_result(#[case] engine: Engine) 
         (2, b"third".to_vec()),
     ];
     assert_eq!(checkpoint.entries, entries);
-    assert_eq!(journal_rows(&node).await, r#"{"n":2}"#, "one for a step");
+    assert_eq!(
+        journal_rows(&node).await,
+        r#"{"n":2}"#,
+        "expected one row per step"
+    );
 
     node.commit(UnitOfWork::step(end(flow(1), "42"))).await;
     assert!(
@@ -79,25 +85,25 @@ async fn a_flow_lives_from_its_first_step_to_its_result(#[case] engine: Engine) 
     assert!(record.finished_at.is_some());
     let user = |name: &str| Origin::Rpc { user: name.into() };
     let (user1, user2) = (user("user1"), user("user2"));
-    for (whose, expected) in [
+    for (origin, expected) in [
         (None, Some(&record)),
         (Some(&user1), Some(&record)),
         (Some(&user2), None),
     ] {
-        let ended = node.store.finished_flows_with_client_ids(whose, None, 10);
+        let ended = node.store.finished_flows_with_client_ids(origin, None, 10);
         let ended = ended.await.unwrap();
         assert_eq!(ended.iter().collect::<Vec<_>>(), Vec::from_iter(expected));
     }
 
-    // One that runs is not forgotten.
+    // A running flow cannot be removed.
     node.commit(UnitOfWork::step(start(flow(2), Some("payment-2"))))
         .await;
-    let forget = || UnitOfWork {
+    let remove_flows = || UnitOfWork {
         forgotten: vec![flow(1), flow(2)],
         ..UnitOfWork::default()
     };
-    assert_eq!(node.commit(forget()).await.forgotten, [flow(1)]);
-    assert_eq!(node.commit(forget()).await.forgotten, []);
+    assert_eq!(node.commit(remove_flows()).await.forgotten, [flow(1)]);
+    assert_eq!(node.commit(remove_flows()).await.forgotten, []);
     assert_eq!(node.store.flow_by_client_id(&id).await.unwrap(), None);
     assert!(node.store.flow(flow(2)).await.unwrap().is_some());
 }
@@ -106,7 +112,7 @@ async fn a_flow_lives_from_its_first_step_to_its_result(#[case] engine: Engine) 
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flow_that_no_client_has_named_leaves_nothing(#[case] engine: Engine) {
+async fn finished_flow_without_client_id_is_deleted(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     node.start_flow(flow(1)).await;
@@ -123,18 +129,18 @@ async fn a_flow_that_no_client_has_named_leaves_nothing(#[case] engine: Engine) 
     node.commit(UnitOfWork::step(failed)).await;
     assert_eq!(node.store.flow(flow(1)).await.unwrap(), None);
     assert_eq!(journal_rows(&node).await, r#"{"n":0}"#);
-    // What has ended goes no further.
+    // A finished flow accepts no more steps.
     let error = node
         .writer
         .commit(UnitOfWork::step(step(flow(1))))
         .await
         .unwrap_err();
-    let CommitError::Refused(refusal) = error else {
+    let CommitError::Rejected(rejection) = error else {
         panic!("{error}")
     };
     assert!(
-        matches!(*refusal, Refusal::NoSuchFlow(id) if id == flow(1)),
-        "{refusal}"
+        matches!(*rejection, RejectionError::NoSuchFlow(id) if id == flow(1)),
+        "{rejection}"
     );
 }
 
@@ -145,36 +151,36 @@ async fn a_flow_that_no_client_has_named_leaves_nothing(#[case] engine: Engine) 
 async fn a_client_id_belongs_to_one_flow(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
-    let ask = |number| {
+    let start_flow = |number| {
         node.writer
             .commit(UnitOfWork::step(start(flow(number), Some("same"))))
     };
-    let (one, two) = tokio::join!(ask(1), ask(2));
+    let (one, two) = tokio::join!(start_flow(1), start_flow(2));
     let results = [one, two];
     assert_eq!(
         results.iter().filter(|result| result.is_ok()).count(),
         1,
         "{results:?}"
     );
-    let refused = results
+    let rejected = results
         .iter()
         .find_map(|result| result.as_ref().err())
         .unwrap();
-    let CommitError::Refused(refusal) = refused else {
-        panic!("{refused}")
+    let CommitError::Rejected(rejection) = rejected else {
+        panic!("{rejected}")
     };
     assert!(
-        matches!(&**refusal, Refusal::ClientIdTaken(id) if id.as_str() == "same"),
-        "{refusal}"
+        matches!(&**rejection, RejectionError::ClientIdTaken(id) if id.as_str() == "same"),
+        "{rejection}"
     );
 }
 
-/// Many units share a transaction; the bad ones among them are refused alone, and with all they hold.
+/// When many units share a transaction, only the invalid units are rejected, each as a whole.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn one_bad_unit_harms_only_itself(#[case] engine: Engine) {
+async fn invalid_unit_does_not_affect_its_batch(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     node.start_flow(flow(1_000)).await;
@@ -185,7 +191,7 @@ async fn one_bad_unit_harms_only_itself(#[case] engine: Engine) {
             let mut unit = UnitOfWork::step(start(flow(number), None));
             unit.outgoing.push(envelope(&them(), number));
             match number % 10 {
-                // A journal entry that is there already, and a flow that is not there.
+                // A duplicate journal entry, and a step of an unknown flow.
                 3 => unit.steps.push(StepCommit {
                     entries: vec![(0, b"again".to_vec())],
                     ..step(flow(1_000))
@@ -200,7 +206,7 @@ async fn one_bad_unit_harms_only_itself(#[case] engine: Engine) {
         let result = result.await.unwrap();
         match number % 10 {
             3 | 7 => assert!(
-                matches!(result, Err(CommitError::Refused(_))),
+                matches!(result, Err(CommitError::Rejected(_))),
                 "{number}: {result:?}"
             ),
             _ => assert_eq!(result.unwrap().outgoing.len(), 1, "{number}"),
@@ -218,7 +224,7 @@ async fn one_bad_unit_harms_only_itself(#[case] engine: Engine) {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn flows_are_read_in_pages_and_a_broken_one_is_put_aside(#[case] engine: Engine) {
+async fn corrupt_flow_does_not_break_pagination(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let steps = (0..7).map(|number| start(flow(number), None)).collect();
@@ -227,7 +233,7 @@ async fn flows_are_read_in_pages_and_a_broken_one_is_put_aside(#[case] engine: E
         ..UnitOfWork::default()
     })
     .await;
-    // What nobody should do.
+    // Corrupt one flow's row.
     let id = "00000000000000000000000000000004";
     let id = if engine == Engine::Postgres {
         format!("'\\x{id}'")
@@ -243,7 +249,7 @@ async fn flows_are_read_in_pages_and_a_broken_one_is_put_aside(#[case] engine: E
         let page = node.store.unfinished_flows(after, 3).await.unwrap();
         for checkpoint in page.flows {
             found.push(checkpoint.flow);
-            broken.extend(checkpoint.damage.map(|why| (checkpoint.flow, why)));
+            broken.extend(checkpoint.damage.map(|reason| (checkpoint.flow, reason)));
         }
         after = page.next;
         if after.is_none() {
@@ -251,13 +257,13 @@ async fn flows_are_read_in_pages_and_a_broken_one_is_put_aside(#[case] engine: E
         }
     }
     assert_eq!(found, [0, 1, 2, 3, 4, 5, 6].map(flow));
-    let [(which, why)] = broken.as_slice() else {
+    let [(which, reason)] = broken.as_slice() else {
         panic!("{broken:?}");
     };
     assert_eq!(*which, flow(4));
-    assert!(why.contains("MOLTEN"), "{why}");
+    assert!(reason.contains("MOLTEN"), "{reason}");
     let sql = "select status, count(*) as flows from flows group by status order by flows;";
-    let rows = node.store.look(sql, 10).await.unwrap();
+    let rows = node.store.ad_hoc_query(sql, 10).await.unwrap();
     let [molten, others] = rows.as_slice() else {
         panic!("{rows:?}");
     };
@@ -265,25 +271,28 @@ async fn flows_are_read_in_pages_and_a_broken_one_is_put_aside(#[case] engine: E
     assert!(others.ends_with(r#""flows":6}"#), "{others}");
     let bytes = node
         .store
-        .look("select flow_id from flows order by flow_id", 1);
+        .ad_hoc_query("select flow_id from flows order by flow_id", 1);
     let expected = format!(r#"{{"flow_id":"\\x{}"}}"#, "0".repeat(32));
     assert_eq!(bytes.await.unwrap(), [expected]);
-    for nonsense in [
+    for invalid_sql in [
         "delete from flows",
         "select 1; delete from flows",
         "select * from floes",
     ] {
-        assert!(node.store.look(nonsense, 10).await.is_err(), "{nonsense}");
+        assert!(
+            node.store.ad_hoc_query(invalid_sql, 10).await.is_err(),
+            "{invalid_sql}"
+        );
     }
     let alone = node.store.checkpoint(flow(4)).await.unwrap();
-    assert_eq!(alone.unwrap().damage.as_ref(), Some(why));
+    assert_eq!(alone.unwrap().damage.as_ref(), Some(reason));
 }
 
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_journal_is_told_of_its_flow_only(#[case] engine: Engine) {
+async fn corrupt_journal_affects_only_its_flow(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     node.start_flow(flow(1)).await;
@@ -294,14 +303,14 @@ async fn a_damaged_journal_is_told_of_its_flow_only(#[case] engine: Engine) {
     )
     .await;
     let unfinished = node.store.unfinished_flows(None, 10).await.unwrap();
-    let [sound, damaged] = &unfinished.flows[..] else {
+    let [intact, damaged] = &unfinished.flows[..] else {
         panic!("{unfinished:?}")
     };
-    assert_eq!(sound.damage, None);
-    assert_eq!(sound.entries, [(0, b"first".to_vec())]);
+    assert_eq!(intact.damage, None);
+    assert_eq!(intact.entries, [(0, b"first".to_vec())]);
     assert_eq!(damaged.flow, flow(2));
-    let why = damaged.damage.as_deref().unwrap();
-    assert!(why.starts_with("its journal: "), "{why}");
+    let reason = damaged.damage.as_deref().unwrap();
+    assert!(reason.starts_with("its journal: "), "{reason}");
 }
 
 #[rstest]
@@ -311,8 +320,8 @@ async fn a_damaged_journal_is_told_of_its_flow_only(#[case] engine: Engine) {
 async fn attachments_and_settings_are_kept(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
-    let id = AttachmentId::new(SecureHash::of(b"bytes"));
-    let other = AttachmentId::new(SecureHash::of(b"others"));
+    let id = AttachmentId::new(SecureHash::sha256(b"bytes"));
+    let other = AttachmentId::new(SecureHash::sha256(b"others"));
     let attachment = || NewAttachment {
         id,
         bytes: b"bytes".as_slice().into(),
@@ -371,9 +380,7 @@ async fn attachments_and_settings_are_kept(#[case] engine: Engine) {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn attachments_are_kept_with_the_transactions_of_a_step_or_not_at_all(
-    #[case] engine: Engine,
-) {
+async fn attachments_commit_atomically_with_step(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let attachment = Attachment::new(b"a file".to_vec()).unwrap();
@@ -385,14 +392,14 @@ async fn attachments_are_kept_with_the_transactions_of_a_step_or_not_at_all(
     };
     let (tx, file) = ([transaction.id()], [attachment.id()]);
     // There is no such flow.
-    let refused = node.writer.commit(UnitOfWork::step(recorded_by(1))).await;
+    let rejected = node.writer.commit(UnitOfWork::step(recorded_by(1))).await;
     assert!(
-        matches!(refused, Err(CommitError::Refused(_))),
-        "{refused:?}"
+        matches!(rejected, Err(CommitError::Rejected(_))),
+        "{rejected:?}"
     );
     assert!(node.store.transactions(&tx).await.unwrap().is_empty());
     assert_eq!(node.store.missing_attachments(&file).await.unwrap(), file);
-    // Two flows have got the same from different peers.
+    // Two flows received the same transaction from different peers.
     node.start_flow(flow(1)).await;
     node.start_flow(flow(2)).await;
     let both = UnitOfWork {
@@ -405,15 +412,16 @@ async fn attachments_are_kept_with_the_transactions_of_a_step_or_not_at_all(
     assert_eq!(stored.unwrap().bytes, b"a file");
 }
 
-/// The server goes down and comes back under load: every unit that was confirmed is there once, every one that was
-/// not is there once or not at all, and the numbers have no gap.
+/// PostgreSQL crashes and restarts under load. Every acknowledged unit is stored exactly once,
+/// every other unit at most once, and sequence numbers have no gaps.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crash_of_the_server_loses_and_doubles_nothing() {
+async fn server_crash_loses_and_duplicates_nothing() {
     use quorate_testkit::postgres::{Postgres, PostgresOptions};
     use quorate_testkit::{logs, tier};
     logs::init();
     let server = tokio::task::spawn_blocking(|| {
-        // The operating system's cache survives the crash of a process, and recovery with `fsync` takes seconds.
+        // The operating system's cache survives the crash of a process, and recovery with `fsync`
+        // takes seconds.
         let options = PostgresOptions {
             durable: tier::is_full(),
             settings: Vec::new(),
@@ -424,12 +432,12 @@ async fn a_crash_of_the_server_loses_and_doubles_nothing() {
     });
     let server = server.await.unwrap();
     let mut options: quorate_storage::Options = server.url("node").parse().unwrap();
-    options.group_commit.patience = std::time::Duration::from_secs(30);
+    options.group_commit.retry_timeout = std::time::Duration::from_secs(30);
     let store = quorate_storage::Store::connect(options, vec![coins()])
         .await
         .unwrap();
     quorate_storage::migrate::execute(&store).await.unwrap();
-    let fence = take(&store, "a").await;
+    let fence = take_lease(&store, "a").await;
     let node = with_fence(store, fence);
 
     // The clients count their attempts, and write until the receiver is dropped.
@@ -462,7 +470,7 @@ async fn a_crash_of_the_server_loses_and_doubles_nothing() {
     for _ in 0..tier::scale(2, 4) {
         wait_for_writes().await;
         let server = server.clone();
-        let restart = move || server.kill().and_then(|()| server.start_again());
+        let restart = move || server.kill().and_then(|()| server.ensure_running());
         tokio::task::spawn_blocking(restart).await.unwrap().unwrap();
     }
     wait_for_writes().await;
@@ -503,13 +511,13 @@ async fn a_crash_of_the_server_loses_and_doubles_nothing() {
             .iter()
             .map(|(sequence, _)| *sequence)
             .eq(1..=page.messages.len() as u64),
-        "a gap"
+        "the sequence numbers have a gap"
     );
     for (number, sequence) in &confirmed {
         assert_eq!(
             sent.get(number),
             Some(sequence),
-            "confirmed and not there: {number}"
+            "acknowledged unit {number} is missing"
         );
     }
     let explained = confirmed.len()

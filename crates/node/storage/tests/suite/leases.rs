@@ -1,13 +1,13 @@
-//! One writer, whoever is slow, stopped, dead or mistaken.
+//! Tests that the lease allows only one writer, even if holders are slow, suspended or killed.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_storage::lease::{self, Attempt, Candidate, Holder, Policy};
+use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{
-    Engine, Error, NotaryCommit, Options, Store, UnitOfWork, WriterEnd, migrate,
+    Engine, Error, NotaryCommit, Options, Store, UnitOfWork, WriterExit, migrate,
 };
 use quorate_testkit::tier;
 use rstest::rstest;
@@ -25,30 +25,37 @@ fn exclusive(wait_millis: u64) -> Policy {
     }
 }
 
-/// A holder on another host, of which nothing is known here.
-fn stranger(machine: &str) -> Holder {
+/// Returns a holder on another host, whose liveness cannot be checked locally.
+fn remote_holder(machine: &str) -> Holder {
     let mut holder = holder(machine);
     holder.process.host = "elsewhere".into();
     holder
 }
 
-/// Whoever meets a row that was edited is told how to go on, and that is true.
+/// The error for a corrupt lease row contains an SQL statement that repairs the row.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_that_was_edited_says_how_to_mend_it(#[case] engine: Engine) {
+async fn corrupt_lease_error_gives_working_remedy(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
-    let mut first = Candidate::new(&store, "node", stranger("a"), exclusive(60_000));
-    assert!(matches!(first.attempt().await, Ok(Attempt::Acquired(_))));
+    let mut first = Candidate::new(&store, "node", remote_holder("a"), exclusive(60_000));
+    assert!(matches!(
+        first.try_acquire().await,
+        Ok(AcquireOutcome::Acquired(_))
+    ));
     db.run_sql("UPDATE leases SET generation = -1").await;
-    let mut second = Candidate::new(&store, "node", stranger("b"), exclusive(60_000));
-    let refused = second.attempt().await.unwrap_err().to_string();
-    let (_, remedy) = refused.split_once(" run ").expect("it says what to run");
-    let (remedy, _) = remedy.split_once(", and").expect("a statement");
+    let mut second = Candidate::new(&store, "node", remote_holder("b"), exclusive(60_000));
+    let message = second.try_acquire().await.unwrap_err().to_string();
+    let (_, remedy) = message
+        .split_once(" run ")
+        .expect("the error contains a remedy");
+    let (remedy, _) = remedy
+        .split_once(", and")
+        .expect("the remedy is an SQL statement");
     db.run_sql(remedy).await;
-    let Attempt::Acquired(fence) = second.attempt().await.unwrap() else {
+    let AcquireOutcome::Acquired(fence) = second.try_acquire().await.unwrap() else {
         panic!("the lease is free")
     };
     assert_eq!(fence.generation(), 2);
@@ -58,22 +65,22 @@ async fn a_lease_that_was_edited_says_how_to_mend_it(#[case] engine: Engine) {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_is_held_until_it_lapses_or_is_released(#[case] engine: Engine) {
+async fn lease_is_held_until_expired_or_released(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     assert_eq!(lease::current(&store, "node").await.unwrap(), None);
-    let mut first = Candidate::new(&store, "node", stranger("a"), exclusive(60_000));
-    let Attempt::Acquired(fence) = first.attempt().await.unwrap() else {
+    let mut first = Candidate::new(&store, "node", remote_holder("a"), exclusive(60_000));
+    let AcquireOutcome::Acquired(fence) = first.try_acquire().await.unwrap() else {
         panic!("the lease is free")
     };
     assert_eq!((fence.generation(), fence.instance()), (1, "a:/opt/node"));
 
-    let mut second = Candidate::new(&store, "node", stranger("b"), exclusive(60_000));
-    let Attempt::Held { lease, lapses_in } = second.attempt().await.unwrap() else {
+    let mut second = Candidate::new(&store, "node", remote_holder("b"), exclusive(60_000));
+    let AcquireOutcome::Held { lease, expires_in } = second.try_acquire().await.unwrap() else {
         panic!("the lease is held")
     };
     assert_eq!((lease.holder.machine.as_str(), lease.generation), ("a", 1));
-    assert!(lapses_in > Duration::from_secs(50) && lease.age() < Duration::from_secs(10));
+    assert!(expires_in > Duration::from_secs(50) && lease.age() < Duration::from_secs(10));
     lease::renew(&store, &fence).await.unwrap();
     assert_eq!(lease::current(&store, "other").await.unwrap(), None);
 
@@ -82,7 +89,7 @@ async fn a_lease_is_held_until_it_lapses_or_is_released(#[case] engine: Engine) 
         lease::renew(&store, &fence).await,
         Err(Error::Fenced { .. })
     ));
-    let Attempt::Acquired(fence) = second.attempt().await.unwrap() else {
+    let AcquireOutcome::Acquired(fence) = second.try_acquire().await.unwrap() else {
         panic!("the lease was released")
     };
     assert_eq!(fence.generation(), 2);
@@ -98,28 +105,28 @@ async fn a_lease_is_held_until_it_lapses_or_is_released(#[case] engine: Engine) 
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_holder_is_succeeded_after_the_interval_and_a_live_one_is_not(
-    #[case] engine: Engine,
-) {
+async fn takeover_waits_for_lease_expiry(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
-    let Attempt::Acquired(fence) = Candidate::new(&store, "node", stranger("a"), exclusive(600))
-        .attempt()
-        .await
-        .unwrap()
+    let AcquireOutcome::Acquired(fence) =
+        Candidate::new(&store, "node", remote_holder("a"), exclusive(600))
+            .try_acquire()
+            .await
+            .unwrap()
     else {
         panic!("the lease is free")
     };
-    let mut second = Candidate::new(&store, "node", stranger("b"), exclusive(600));
+    let mut second = Candidate::new(&store, "node", remote_holder("b"), exclusive(600));
     let mut renewed = Instant::now();
-    // A stalled machine can let the lease expire between a renewal and the next attempt. So the test checks only that the
-    // takeover, whenever it happens, comes a full interval after the last renewal.
+    // A stalled host can let the lease expire between a renewal and the next attempt. So the test
+    // checks only that the takeover, whenever it happens, comes a full interval after the last
+    // renewal.
     let next = 'takeover: {
         for _ in 0..6 {
             tokio::time::sleep(Duration::from_millis(200)).await;
             renewed = Instant::now();
             lease::renew(&store, &fence).await.unwrap();
-            if let Attempt::Acquired(next) = second.attempt().await.unwrap() {
+            if let AcquireOutcome::Acquired(next) = second.try_acquire().await.unwrap() {
                 break 'takeover next;
             }
         }
@@ -140,7 +147,7 @@ async fn a_silent_holder_is_succeeded_after_the_interval_and_a_live_one_is_not(
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_that_is_known_to_be_dead_is_succeeded_at_once(#[case] engine: Engine) {
+async fn dead_local_holder_is_replaced_immediately(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     let mut dead = holder("a");
@@ -150,21 +157,21 @@ async fn a_holder_that_is_known_to_be_dead_is_succeeded_at_once(#[case] engine: 
     let policy = exclusive(3_600_000);
     assert!(matches!(
         Candidate::new(&store, "node", dead, policy)
-            .attempt()
+            .try_acquire()
             .await
             .unwrap(),
-        Attempt::Acquired(_)
+        AcquireOutcome::Acquired(_)
     ));
     let mut second = Candidate::new(&store, "node", holder("a"), policy);
     assert!(matches!(
-        second.attempt().await.unwrap(),
-        Attempt::Acquired(_)
+        second.try_acquire().await.unwrap(),
+        AcquireOutcome::Acquired(_)
     ));
-    // This process lives.
+    // The new holder is this process, which is alive.
     let mut third = Candidate::new(&store, "node", holder("b"), policy);
     assert!(matches!(
-        third.attempt().await.unwrap(),
-        Attempt::Held { .. }
+        third.try_acquire().await.unwrap(),
+        AcquireOutcome::Held { .. }
     ));
 }
 
@@ -172,7 +179,7 @@ async fn a_holder_that_is_known_to_be_dead_is_succeeded_at_once(#[case] engine: 
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn of_many_candidates_one_gets_the_lease(#[case] engine: Engine) {
+async fn only_one_candidate_acquires_lease(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     for round in 1..=3u64 {
@@ -180,10 +187,11 @@ async fn of_many_candidates_one_gets_the_lease(#[case] engine: Engine) {
         for number in 0..6 {
             let store = store.clone();
             candidates.push(tokio::spawn(async move {
-                let holder = stranger(&format!("machine {number}"));
+                let holder = remote_holder(&format!("machine {number}"));
                 let mut candidate = Candidate::new(&store, "node", holder, exclusive(60_000));
-                match candidate.attempt().await {
-                    // One that was in the middle of it for long, as on a busy machine.
+                match candidate.try_acquire().await {
+                    // On a heavily loaded host, another candidate can block the attempt for too
+                    // long.
                     Err(Error::TakeoverBlocked { .. }) => None,
                     outcome => Some(outcome.unwrap()),
                 }
@@ -191,7 +199,7 @@ async fn of_many_candidates_one_gets_the_lease(#[case] engine: Engine) {
         }
         let mut fences = Vec::new();
         for candidate in candidates {
-            if let Some(Attempt::Acquired(fence)) = candidate.await.unwrap() {
+            if let Some(AcquireOutcome::Acquired(fence)) = candidate.await.unwrap() {
                 fences.push(fence);
             }
         }
@@ -205,18 +213,18 @@ async fn of_many_candidates_one_gets_the_lease(#[case] engine: Engine) {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn an_old_generation_writes_nothing(#[case] engine: Engine) {
+async fn old_generation_is_fenced(#[case] engine: Engine) {
     let db = database(engine).await;
     let old = node(&db).await;
     old.start_flow(flow(1)).await;
-    let fence = take(&old.store, "b").await;
+    let fence = take_lease(&old.store, "b").await;
     let error = old
         .writer
         .commit(UnitOfWork::step(start(flow(2), None)))
         .await
         .unwrap_err();
     assert!(is_fenced(&error), "{error}");
-    let WriterEnd::Fenced(reason) = old.service.await.unwrap() else {
+    let WriterExit::Fenced(reason) = old.service.await.unwrap() else {
         panic!("the writer must stop")
     };
     assert!(
@@ -244,7 +252,7 @@ async fn an_old_generation_writes_nothing(#[case] engine: Engine) {
         (record.owner.as_str(), record.generation),
         ("b:/opt/node", 2)
     );
-    // Released is over as well, and by hand as by rule.
+    // Releasing the lease also fences the writer.
     lease::release(&new.store, new.writer.fence())
         .await
         .unwrap();
@@ -260,12 +268,12 @@ async fn an_old_generation_writes_nothing(#[case] engine: Engine) {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_generation_is_never_given_twice_even_if_the_row_is_deleted(#[case] engine: Engine) {
+async fn generation_is_not_reused_after_row_deletion(#[case] engine: Engine) {
     let db = database(engine).await;
     let old = node(&db).await;
     old.start_flow(flow(1)).await;
     db.run_sql("DELETE FROM leases").await;
-    let fence = take(&old.store, "b").await;
+    let fence = take_lease(&old.store, "b").await;
     assert_eq!(fence.generation(), 2);
     assert!(is_fenced(
         &old.writer
@@ -278,8 +286,8 @@ async fn a_generation_is_never_given_twice_even_if_the_row_is_deleted(#[case] en
 const CHILD_URL: &str = "TEST_CHILD_URL";
 const CHILD_MODE: &str = "TEST_CHILD_MODE";
 
-/// Not a test: another process, started by the tests below. It takes the lease, writes one unit, and then waits
-/// in the middle of a second one (or writes without end).
+/// The body of the child process that the tests below start. It acquires the lease and commits one
+/// unit. It then blocks inside a second commit or, in `flood` mode, commits forever.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "started by other tests"]
 async fn child_process() {
@@ -289,10 +297,11 @@ async fn child_process() {
     options.idle_transaction_timeout = Duration::from_secs(3_600);
     let store = Store::connect(options, vec![coins()]).await.unwrap();
     migrate::check_current(&store).await.unwrap();
-    let Attempt::Acquired(fence) = Candidate::new(&store, "node", holder("a"), exclusive(60_000))
-        .attempt()
-        .await
-        .unwrap()
+    let AcquireOutcome::Acquired(fence) =
+        Candidate::new(&store, "node", holder("a"), exclusive(60_000))
+            .try_acquire()
+            .await
+            .unwrap()
     else {
         panic!("the lease is free")
     };
@@ -311,13 +320,13 @@ async fn child_process() {
         println!("child: stopping");
         // The parent stops this process here, and closes the pipe after resuming it.
         std::io::stdin().read_line(&mut String::new()).unwrap();
-        // On again: from here on nothing of this transaction may become durable.
+        // After resuming, nothing in this transaction may become durable.
         Ok(Vec::new())
     };
     let mut unit = UnitOfWork::step(start(flow(2), None));
     unit.notary = Some(NotaryCommit {
         entries: Vec::new(),
-        respond: Arc::new(stop),
+        build_responses: Arc::new(stop),
     });
     match node.writer.commit(unit).await {
         Ok(_) => println!("child: committed"),
@@ -353,14 +362,14 @@ impl Process {
         Self { child, lines }
     }
 
-    /// The next thing that the child says.
-    fn says(&mut self) -> Option<String> {
+    /// Returns the child's next status line.
+    fn next_message(&mut self) -> Option<String> {
         let line = self.lines.find_map(|line| {
             line.ok()?
                 .split_once("child: ")
-                .map(|(_, said)| said.to_owned())
+                .map(|(_, message)| message.to_owned())
         });
-        line.map(|said| said.trim().to_owned())
+        line.map(|message| message.trim().to_owned())
     }
 
     fn wait_until_stopped(&self) {
@@ -383,30 +392,32 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended long ago.
+        // The child may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// A holder stopped inside its open transaction neither delays the takeover nor writes when it goes on.
+/// A holder suspended inside an open transaction neither delays the takeover nor commits after it
+/// resumes.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_stopped_in_the_middle_of_a_transaction_is_passed_by(#[case] engine: Engine) {
+async fn suspended_holder_does_not_block_takeover(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     let mut process = Process::start(&db, "stop");
-    assert_eq!(process.says().as_deref(), Some("stopping"));
+    assert_eq!(process.next_message().as_deref(), Some("stopping"));
     process.signal(rustix::process::Signal::STOP);
     process.wait_until_stopped();
 
-    // The lease has lapsed by the rule that is in force: nobody waits any more.
+    // With this policy, the candidate does not wait for the lease to expire.
     let mut candidate = Candidate::new(&store, "node", holder("b"), Policy::Always);
-    let attempt = timeout(TAKEOVER_TIMEOUT, candidate.attempt()).await;
-    let Attempt::Acquired(fence) = attempt.expect("the takeover is not blocked").unwrap() else {
-        panic!("the lease is to be had")
+    let attempt = timeout(TAKEOVER_TIMEOUT, candidate.try_acquire()).await;
+    let AcquireOutcome::Acquired(fence) = attempt.expect("the takeover is not blocked").unwrap()
+    else {
+        panic!("the lease is available")
     };
     assert_eq!(fence.generation(), 2);
     let node = with_fence(store, fence);
@@ -415,9 +426,12 @@ async fn a_holder_stopped_in_the_middle_of_a_transaction_is_passed_by(#[case] en
     if engine == Engine::Postgres {
         process.signal(rustix::process::Signal::CONT);
         drop(process.child.stdin.take());
-        assert_eq!(process.says().as_deref(), Some("refused, fenced true"));
+        assert_eq!(
+            process.next_message().as_deref(),
+            Some("refused, fenced true")
+        );
     } else {
-        // The file is shared on one host only, and its holder was ended.
+        // SQLite is shared only within one host, so the takeover kills the holder.
         let status = process.child.wait().unwrap();
         assert_eq!(
             std::os::unix::process::ExitStatusExt::signal(&status),
@@ -435,7 +449,8 @@ async fn a_holder_stopped_in_the_middle_of_a_transaction_is_passed_by(#[case] en
     node.start_flow(flow(4)).await;
 }
 
-/// A process that is killed while it writes leaves whole units, everything it had confirmed, and a free way.
+/// A process killed while writing leaves only complete units, including all acknowledged ones, and
+/// does not block the takeover.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
@@ -445,15 +460,15 @@ async fn a_killed_writer_leaves_whole_units(#[case] engine: Engine) {
         let db = database(engine).await;
         let store = db.store().await;
         let mut process = Process::start(&db, "flood");
-        assert_eq!(process.says().as_deref(), Some("writing"));
+        assert_eq!(process.next_message().as_deref(), Some("writing"));
         let mut confirmed = 0;
         for _ in 0..20 + 7 * round {
-            confirmed = process.says().unwrap().parse().unwrap();
+            confirmed = process.next_message().unwrap().parse().unwrap();
         }
         process.signal(rustix::process::Signal::KILL);
-        while let Some(said) = process.says() {
+        while let Some(message) = process.next_message() {
             // The last line may be cut off.
-            confirmed = said
+            confirmed = message
                 .parse()
                 .map_or(confirmed, |number: u64| number.max(confirmed));
         }
@@ -489,25 +504,28 @@ async fn a_killed_writer_leaves_whole_units(#[case] engine: Engine) {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn every_commit_is_a_sign_of_life(#[case] engine: Engine) {
+async fn every_commit_is_a_heartbeat(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
-    let signs = node.writer.signs_of_life();
-    assert_eq!(*signs.borrow(), None);
+    let heartbeats = node.writer.heartbeats();
+    assert_eq!(*heartbeats.borrow(), None);
     let before = lease::current(&node.store, "node").await.unwrap().unwrap();
     clock_tick(&node.store).await;
-    let asked = Instant::now();
+    let started = Instant::now();
     let unit = UnitOfWork::setting("name", Some("value".into()));
     node.writer.commit(unit).await.unwrap();
-    let sign = signs.borrow().expect("a sign");
-    assert!(asked <= sign && sign <= Instant::now());
+    let heartbeat = heartbeats
+        .borrow()
+        .expect("the commit counts as a heartbeat");
+    assert!(started <= heartbeat && heartbeat <= Instant::now());
     let after = lease::current(&node.store, "node").await.unwrap().unwrap();
     assert!(after.renewed_at > before.renewed_at);
 }
 
-/// An instance that takes over may have thousands of units to write, to a database that is slow with so much to do.
+/// After a takeover, an instance may have thousands of units to commit to a slow database. The
+/// backlog must not delay the lease renewal.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_renewal_waits_for_a_part_of_the_work_only() {
+async fn renewal_does_not_wait_for_whole_backlog() {
     const UNITS: usize = 300;
     let db = database(Engine::Postgres).await;
     let node = node(&db).await;
@@ -528,12 +546,12 @@ async fn a_renewal_waits_for_a_part_of_the_work_only() {
     while written() == 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    // The next transaction is under way, and all other units are there.
+    // The next transaction is in progress, and all remaining units are queued.
     lease::renew(&node.store, node.writer.fence())
         .await
         .unwrap();
     let before = written();
-    assert!(before < UNITS, "all of them were written before");
+    assert!(before < UNITS, "the renewal waited for all units");
     for unit in units {
         unit.await.unwrap().unwrap();
     }
@@ -543,22 +561,22 @@ async fn a_renewal_waits_for_a_part_of_the_work_only() {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_need_not_wait_for_its_own_former_term(#[case] engine: Engine) {
+async fn process_reacquires_own_lease_immediately(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     let take = async |machine: &str| {
         let mut candidate = Candidate::new(&store, "node", holder(machine), exclusive(60_000));
-        candidate.attempt().await.unwrap()
+        candidate.try_acquire().await.unwrap()
     };
-    let Attempt::Acquired(first) = take("a").await else {
-        panic!("nobody had it");
+    let AcquireOutcome::Acquired(first) = take("a").await else {
+        panic!("the lease is free");
     };
     assert!(
-        matches!(take("b").await, Attempt::Held { .. }),
+        matches!(take("b").await, AcquireOutcome::Held { .. }),
         "another instance of this process"
     );
-    let Attempt::Acquired(second) = take("a").await else {
-        panic!("it is our own");
+    let AcquireOutcome::Acquired(second) = take("a").await else {
+        panic!("a process can reacquire its own lease");
     };
     assert!(second.generation() > first.generation());
 }

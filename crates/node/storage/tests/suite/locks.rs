@@ -1,11 +1,11 @@
-//! Soft locks: a coin goes to one flow, and the same request gets the same coins.
+//! Tests that soft locks are exclusive and that lock requests are idempotent.
 
 use std::collections::BTreeSet;
 
 use quorate_flow::{LockTarget, StatesToRecord};
 use quorate_ledger::vault::{Criteria, SoftLockFilter, VaultQuery};
 use quorate_ledger::{StateAndRef, StateRef};
-use quorate_storage::{CommitError, Engine, LockError, LockRequest, Refusal, UnitOfWork};
+use quorate_storage::{CommitError, Engine, LockError, LockRequest, RejectionError, UnitOfWork};
 use rstest::rstest;
 
 use crate::support::*;
@@ -50,7 +50,8 @@ async fn coins_are_locked_until_their_flow_ends(#[case] engine: Engine) {
         .await
         .unwrap();
     assert_eq!(amounts(&first), [5, 3]);
-    // The same question, as after a crash: the same coins. Another one: other coins.
+    // A repeated request, as after a crash, gets the same coins. A different request cannot get
+    // them.
     assert_eq!(
         node.writer
             .lock_states(request(1, 0, sum(6)))
@@ -68,7 +69,7 @@ async fn coins_are_locked_until_their_flow_ends(#[case] engine: Engine) {
             error,
             LockError::Insufficient {
                 available: 4,
-                wanted: 6
+                requested: 6
             }
         ),
         "{error}"
@@ -130,31 +131,31 @@ async fn coins_are_locked_until_their_flow_ends(#[case] engine: Engine) {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn certain_states_are_locked_all_or_none(#[case] engine: Engine) {
+async fn specific_states_are_locked_atomically(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let issue = node.issue("USD", &[1, 2, 3]).await;
     node.start_flow(flow(1)).await;
     node.start_flow(flow(2)).await;
-    let these = |indexes: &[u32]| {
+    let references = |indexes: &[u32]| {
         LockTarget::References(indexes.iter().map(|i| output(&issue, *i)).collect())
     };
-    let wanted = node
+    let locked = node
         .writer
-        .lock_states(request(1, 0, these(&[2, 0])))
+        .lock_states(request(1, 0, references(&[2, 0])))
         .await
         .unwrap();
-    assert_eq!(amounts(&wanted), [1, 3]);
+    assert_eq!(amounts(&locked), [1, 3]);
     assert_eq!(
         node.writer
-            .lock_states(request(1, 0, these(&[2, 0])))
+            .lock_states(request(1, 0, references(&[2, 0])))
             .await
             .unwrap(),
-        wanted
+        locked
     );
     let error = node
         .writer
-        .lock_states(request(2, 0, these(&[1, 2])))
+        .lock_states(request(2, 0, references(&[1, 2])))
         .await
         .unwrap_err();
     assert!(
@@ -162,17 +163,17 @@ async fn certain_states_are_locked_all_or_none(#[case] engine: Engine) {
             error,
             LockError::Insufficient {
                 available: 1,
-                wanted: 2
+                requested: 2
             }
         ),
         "{error}"
     );
-    // A flow may name what it has already; what is consumed is gone for everybody.
+    // A flow may lock states that it already holds. No flow can lock a consumed state.
     assert_eq!(
         amounts(
             &node
                 .writer
-                .lock_states(request(1, 1, these(&[0, 1])))
+                .lock_states(request(1, 1, references(&[0, 1])))
                 .await
                 .unwrap()
         ),
@@ -185,7 +186,7 @@ async fn certain_states_are_locked_all_or_none(#[case] engine: Engine) {
     .await;
     let error = node
         .writer
-        .lock_states(request(1, 2, these(&[0])))
+        .lock_states(request(1, 2, references(&[0])))
         .await
         .unwrap_err();
     assert!(
@@ -193,7 +194,7 @@ async fn certain_states_are_locked_all_or_none(#[case] engine: Engine) {
             error,
             LockError::Insufficient {
                 available: 0,
-                wanted: 1
+                requested: 1
             }
         ),
         "{error}"
@@ -204,7 +205,7 @@ async fn certain_states_are_locked_all_or_none(#[case] engine: Engine) {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn few_large_coins_when_many_small_ones_are_too_many(#[case] engine: Engine) {
+async fn selection_falls_back_to_largest_coins(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let mut coins = vec![1; 60];
@@ -221,7 +222,7 @@ async fn few_large_coins_when_many_small_ones_are_too_many(#[case] engine: Engin
             error,
             LockError::Insufficient {
                 available: 152,
-                wanted: 93
+                requested: 93
             }
         ),
         "{error}"
@@ -240,17 +241,17 @@ async fn few_large_coins_when_many_small_ones_are_too_many(#[case] engine: Engin
         .lock_states(request(1, 1, text))
         .await
         .unwrap_err();
-    let LockError::Commit(CommitError::Refused(refusal)) = error else {
+    let LockError::Commit(CommitError::Rejected(rejection)) = error else {
         panic!("{error}")
     };
-    assert!(matches!(*refusal, Refusal::Query(_)));
+    assert!(matches!(*rejection, RejectionError::Query(_)));
 }
 
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn no_coin_goes_to_two_flows(#[case] engine: Engine) {
+async fn no_coin_is_locked_twice(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     for _ in 0..10 {
@@ -266,7 +267,7 @@ async fn no_coin_goes_to_two_flows(#[case] engine: Engine) {
     for number in 0..200u64 {
         let writer = node.writer.clone();
         waiting.push(tokio::spawn(async move {
-            // Some ask twice at the same time.
+            // Some flows send the same request twice concurrently.
             let again = number % 4 == 0;
             let twin = async {
                 if again {

@@ -1,11 +1,11 @@
-//! One suite for both engines: each test gets a database of its own, a SQLite file or a database of a real PostgreSQL
-//! server that this process starts.
+//! Storage tests for both engines. Each test gets its own SQLite file, or its own database on a
+//! PostgreSQL server that this process starts.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::print_stdout,
-    reason = "all of this is tests, their helpers included"
+    reason = "this crate contains only tests and their helpers"
 )]
 
 mod cleanup;

@@ -1,10 +1,10 @@
-//! From any schema to the one that is needed, or a refusal that says what to do.
+//! Tests schema migrations, backfills and their errors.
 
 use quorate_flow::StatesToRecord;
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_storage::migrate::{self, MigrationState};
-use quorate_storage::{Engine, Error, Filling, SchemaError, Store, lease};
+use quorate_storage::{Backfill, Engine, Error, SchemaError, Store, lease};
 use rstest::rstest;
 
 use crate::support::*;
@@ -20,7 +20,7 @@ fn schema_error(error: Error) -> SchemaError {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_database_is_made_current_once(#[case] engine: Engine) {
+async fn empty_database_is_migrated_once(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.empty_store().await;
     let error = migrate::check_current(&store).await.unwrap_err();
@@ -58,7 +58,8 @@ async fn an_empty_database_is_made_current_once(#[case] engine: Engine) {
             .all(|m| m.state == MigrationState::Pending)
     );
 
-    // Two at once: one of them does it, the other waits, is told of the lock, or finds nothing to do.
+    // Of two concurrent runs, one migrates. The other waits, reports the lock or finds nothing to
+    // do.
     let (one, two) = tokio::join!(migrate::execute(&store), migrate::execute(&store));
     let done: Vec<usize> = [one, two]
         .into_iter()
@@ -73,10 +74,10 @@ async fn an_empty_database_is_made_current_once(#[case] engine: Engine) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_migration_that_hangs_is_ended_by_an_operator() {
+async fn release_lock_terminates_hung_migration() {
     let db = database(Engine::Postgres).await;
     let store = db.empty_store().await;
-    // The lock of a migration in a schema without a name of its own.
+    // Hold the migration lock of the default schema.
     let hanging = db.session(
         "BEGIN; SELECT pg_advisory_xact_lock(1364545362, hashtext('')); SELECT pg_sleep(600)",
     );
@@ -99,7 +100,7 @@ async fn a_migration_that_hangs_is_ended_by_an_operator() {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn the_dry_runs_script_does_the_same(#[case] engine: Engine) {
+async fn dry_run_script_migrates_database(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.empty_store().await;
     let script = migrate::dry_run(&store).await.unwrap();
@@ -109,14 +110,14 @@ async fn the_dry_runs_script_does_the_same(#[case] engine: Engine) {
     node.issue("USD", &[1]).await;
 }
 
-/// Run by somebody whose `search_path` leads elsewhere.
+/// The script must work even if the session's `search_path` names another schema.
 #[rstest]
 #[case(Engine::Sqlite, true)]
 #[case(Engine::Sqlite, false)]
 #[case(Engine::Postgres, true)]
 #[case(Engine::Postgres, false)]
 #[tokio::test(flavor = "multi_thread")]
-async fn an_applications_own_script_runs_before_the_nodes_and_after_it(
+async fn application_script_runs_before_or_after_core_migrations(
     #[case] engine: Engine,
     #[case] before: bool,
 ) {
@@ -146,7 +147,7 @@ async fn an_applications_own_script_runs_before_the_nodes_and_after_it(
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn foreign_histories_are_refused(#[case] engine: Engine) {
+async fn incompatible_migration_history_is_rejected(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     let row = |component: &str, version: u32| {
@@ -154,7 +155,7 @@ async fn foreign_histories_are_refused(#[case] engine: Engine) {
             "INSERT INTO quorate_migrations VALUES ('{component}', {version}, 'x', 'from elsewhere', 1)"
         )
     };
-    // An application that is not installed any more disturbs nobody.
+    // Migrations of an uninstalled application are ignored.
     db.run_sql(&row("app:gone", 1)).await;
     migrate::check_current(&store).await.unwrap();
     db.run_sql(&row("app:coin", 3)).await;
@@ -191,15 +192,15 @@ async fn foreign_histories_are_refused(#[case] engine: Engine) {
     assert!(migrate::execute(&store).await.is_err());
 }
 
-/// A migration that breaks off has not happened.
+/// A failed migration is rolled back.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_migration_happens_whole_or_not_at_all(#[case] engine: Engine) {
+async fn migration_is_atomic(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.empty_store().await;
-    // The last table of the migration is in the way.
+    // The last table that the migration creates already exists.
     db.run_sql("CREATE TABLE settings (x BIGINT)").await;
     migrate::execute(&store).await.unwrap_err();
     assert!(
@@ -214,7 +215,7 @@ async fn a_migration_happens_whole_or_not_at_all(#[case] engine: Engine) {
     migrate::check_current(&store).await.unwrap();
 }
 
-/// The coins' application with one more column, and another application that maps the same states.
+/// Returns the coin schema with an added column, and a second schema that maps the same states.
 fn next_release() -> Vec<MappedSchema> {
     let mut grown = coins();
     grown
@@ -240,8 +241,8 @@ fn next_release() -> Vec<MappedSchema> {
     vec![grown, late]
 }
 
-/// How many states are found by what is new in the next release's tables.
-async fn found_by_what_is_new(store: &Store) -> [u64; 2] {
+/// Counts the states found through the next release's new column and new table.
+async fn count_backfilled(store: &Store) -> [u64; 2] {
     let mut found = [0; 2];
     let criteria = [
         Criteria::column("coin", "double", Cmp::Greater, 0i64),
@@ -258,7 +259,7 @@ async fn found_by_what_is_new(store: &Store) -> [u64; 2] {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn an_application_that_grows_finds_its_table_filled(#[case] engine: Engine) {
+async fn new_columns_are_backfilled(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     node.issue("USD", &[5, 6]).await;
@@ -273,59 +274,72 @@ async fn an_application_that_grows_finds_its_table_filled(#[case] engine: Engine
     let pending = ["app:coin 3", "app:late 1", "app:late 2"]
         .map(str::to_owned)
         .to_vec();
-    let place = String::new();
-    assert_eq!(error, SchemaError::NotCurrent { pending, place });
+    let command_args = String::new();
+    assert_eq!(
+        error,
+        SchemaError::NotCurrent {
+            pending,
+            command_args
+        }
+    );
     assert_eq!(migrate::execute(&store).await.unwrap().len(), 3);
-    // The former release serves on. What it records now would be missing if the tables counted as filled.
+    // The previous release is still active. If the backfill were marked complete now, its new
+    // states would be missing.
     node.issue("USD", &[8]).await;
     assert_eq!(migrate::execute(&store).await.unwrap(), []);
-    assert!(migrate::check_filled(&store).await.is_err());
+    assert!(migrate::check_backfilled(&store).await.is_err());
     lease::release(&store, node.writer.fence()).await.unwrap();
     assert_eq!(migrate::execute(&store).await.unwrap().len(), 2);
-    migrate::check_filled(&store).await.unwrap();
-    assert_eq!(found_by_what_is_new(&store).await, [4, 4]);
+    migrate::check_backfilled(&store).await.unwrap();
+    assert_eq!(count_backfilled(&store).await, [4, 4]);
 }
 
-/// The script of the dry run knows nothing of states: the next one to serve fills the tables, or the next migration.
+/// The dry-run script does not backfill. The next active instance or the next migration run does.
 #[rstest]
 #[case(Engine::Sqlite, true)]
 #[case(Engine::Sqlite, false)]
 #[case(Engine::Postgres, true)]
 #[case(Engine::Postgres, false)]
 #[tokio::test(flavor = "multi_thread")]
-async fn tables_that_grow_by_hand_are_filled_later(#[case] engine: Engine, #[case] serves: bool) {
+async fn manual_migration_defers_backfill(#[case] engine: Engine, #[case] serves: bool) {
     let db = database(engine).await;
-    let former = node(&db).await;
-    // More than are mapped at a time.
+    let previous = node(&db).await;
+    // More states than fit in one backfill batch.
     let amounts: Vec<i64> = (1..=600).collect();
-    former.issue("USD", &amounts).await;
+    previous.issue("USD", &amounts).await;
     let store = Store::connect(db.options.clone(), next_release())
         .await
         .unwrap();
     db.run_sql(&migrate::dry_run(&store).await.unwrap()).await;
-    // The former release serves on, and knows nothing of that.
-    former.issue("USD", &[601]).await;
+    // The previous release keeps running, unaware of the migration.
+    previous.issue("USD", &[601]).await;
     assert_eq!(migrate::dry_run(&store).await.unwrap(), "");
     migrate::check_current(&store).await.unwrap();
-    let unfilled = schema_error(migrate::check_filled(&store).await.unwrap_err());
+    let unfilled = schema_error(migrate::check_backfilled(&store).await.unwrap_err());
     let pending = ["app:coin 3", "app:late 1"]
-        .map(|change| format!("{change} (its table has yet to be filled)"))
+        .map(|change| format!("{change} (its table needs a backfill)"))
         .to_vec();
-    let place = String::new();
-    assert_eq!(unfilled, SchemaError::NotCurrent { pending, place });
-    assert_eq!(found_by_what_is_new(&store).await, [0, 0]);
+    let command_args = String::new();
+    assert_eq!(
+        unfilled,
+        SchemaError::NotCurrent {
+            pending,
+            command_args
+        }
+    );
+    assert_eq!(count_backfilled(&store).await, [0, 0]);
 
-    // Who takes over dies after the first step.
-    let next = with_fence(store.clone(), take(&store, "b").await);
-    let mut broken_off = Filling::new(&store).await.unwrap();
-    next.commit(broken_off.next_unit().await.unwrap().unwrap())
+    // The instance that takes over crashes after the first batch.
+    let next = with_fence(store.clone(), take_lease(&store, "b").await);
+    let mut interrupted = Backfill::new(&store).await.unwrap();
+    next.commit(interrupted.next_unit().await.unwrap().unwrap())
         .await;
-    assert!(migrate::check_filled(&store).await.is_err());
+    assert!(migrate::check_backfilled(&store).await.is_err());
 
     if serves {
-        let next = with_fence(store.clone(), take(&store, "c").await);
-        let mut filling = Filling::new(&store).await.unwrap();
-        while let Some(unit) = filling.next_unit().await.unwrap() {
+        let next = with_fence(store.clone(), take_lease(&store, "c").await);
+        let mut backfill = Backfill::new(&store).await.unwrap();
+        while let Some(unit) = backfill.next_unit().await.unwrap() {
             next.commit(unit).await;
         }
     } else {
@@ -335,20 +349,23 @@ async fn tables_that_grow_by_hand_are_filled_later(#[case] engine: Engine, #[cas
         assert!(
             matches!(
                 states[..],
-                [MigrationState::ToBeFilled(_), MigrationState::ToBeFilled(_)]
+                [
+                    MigrationState::BackfillPending(_),
+                    MigrationState::BackfillPending(_)
+                ]
             ),
             "{done:?}"
         );
     }
-    migrate::check_filled(&store).await.unwrap();
-    assert_eq!(found_by_what_is_new(&store).await, [601, 601]);
+    migrate::check_backfilled(&store).await.unwrap();
+    assert_eq!(count_backfilled(&store).await, [601, 601]);
     assert_eq!(migrate::execute(&store).await.unwrap(), []);
-    let mut filling = Filling::new(&store).await.unwrap();
-    assert!(filling.next_unit().await.unwrap().is_none());
+    let mut backfill = Backfill::new(&store).await.unwrap();
+    assert!(backfill.next_unit().await.unwrap().is_none());
 }
 
 #[tokio::test]
-async fn schemas_that_collide_are_refused() {
+async fn conflicting_schemas_are_rejected() {
     let options: quorate_storage::Options = "sqlite:/nonexistent/x.db".parse().unwrap();
     let node_table = MappedSchema {
         name: "vault",
@@ -362,7 +379,7 @@ async fn schemas_that_collide_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_schema_of_ones_own_and_a_restricted_user_suffice() {
+async fn custom_schema_works_with_restricted_user() {
     let mut db = database(Engine::Postgres).await;
     let role = format!("restricted_{}", db.name);
     db.run_sql(&format!(
@@ -390,16 +407,16 @@ async fn a_schema_of_ones_own_and_a_restricted_user_suffice() {
         .unwrap();
     assert_eq!(count, "2");
 
-    // Who may not migrate is told how it is done.
+    // A user without the rights to migrate gets a specific error.
     let role = format!("reader_{}", db.name);
     db.run_sql(&format!(
         "CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA party_b TO {role}"
     ))
     .await;
     db.options.user = Some(role);
-    let refused = migrate::execute(&db.empty_store().await).await.unwrap_err();
-    let SchemaError::NotAllowed { reason, .. } = schema_error(refused) else {
-        panic!("not a matter of rights");
+    let rejected = migrate::execute(&db.empty_store().await).await.unwrap_err();
+    let SchemaError::NotAllowed { reason, .. } = schema_error(rejected) else {
+        panic!("expected a permission error");
     };
     assert_eq!(reason, "permission denied for schema party_b");
 }

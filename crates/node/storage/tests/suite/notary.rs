@@ -1,4 +1,5 @@
-//! The notary's tables: never twice, and the same answer to the same question.
+//! Tests that the notary's tables prevent double spends and that repeated requests get the same
+//! result.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use rstest::rstest;
 use crate::support::*;
 
 fn tx(name: &str) -> TxId {
-    TxId::new(SecureHash::of(name.as_bytes()))
+    TxId::new(SecureHash::sha256(name.as_bytes()))
 }
 
 fn state(name: &str) -> StateRef {
@@ -29,7 +30,7 @@ fn entry(name: &str, inputs: &[&str], references: &[&str]) -> NotaryEntry {
 }
 
 fn request(entries: Vec<NotaryEntry>) -> UnitOfWork {
-    // One answer per result; its number tells which kind.
+    // Send one response per result. The response's sequence number encodes the kind of result.
     let respond = |results: &[NotaryResult]| {
         let number = |result: &NotaryResult| match result {
             NotaryResult::Committed => 1,
@@ -44,7 +45,7 @@ fn request(entries: Vec<NotaryEntry>) -> UnitOfWork {
     UnitOfWork {
         notary: Some(NotaryCommit {
             entries,
-            respond: Arc::new(respond),
+            build_responses: Arc::new(respond),
         }),
         ..UnitOfWork::default()
     }
@@ -67,14 +68,14 @@ fn conflict(with: &str, by: &str, as_reference: bool) -> NotaryResult {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn states_are_spent_once_and_answers_are_repeated(#[case] engine: Engine) {
+async fn states_are_spent_once_and_requests_are_idempotent(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let results = node
         .commit(request(vec![entry("a", &["1", "2"], &["r"])]))
         .await;
     assert_eq!(results.notary, [NotaryResult::Committed]);
-    // Within a batch the order decides, and what a refused one wanted stays free.
+    // Entries in a batch apply in order. The inputs of a rejected entry stay unspent.
     let late = NotaryEntry {
         within_time_window: false,
         ..entry("late", &["9"], &[])
@@ -90,7 +91,7 @@ async fn states_are_spent_once_and_answers_are_repeated(#[case] engine: Engine) 
         entry("twice", &["7", "7"], &[]),
     ];
     let committed = node.commit(request(batch)).await;
-    let wanted = [
+    let expected = [
         NotaryResult::Committed,
         conflict("3", "b", false),
         NotaryResult::Committed,
@@ -100,9 +101,9 @@ async fn states_are_spent_once_and_answers_are_repeated(#[case] engine: Engine) 
         NotaryResult::Committed,
         NotaryResult::Committed,
     ];
-    assert_eq!(committed.notary, wanted);
-    // The answers are queued by the same commit, in order.
-    let answers: Vec<u64> = committed
+    assert_eq!(committed.notary, expected);
+    // The same commit queues the responses, in order.
+    let responses: Vec<u64> = committed
         .outgoing
         .iter()
         .map(|queued| {
@@ -111,7 +112,7 @@ async fn states_are_spent_once_and_answers_are_repeated(#[case] engine: Engine) 
                 .sequence
         })
         .collect();
-    assert_eq!(answers, [1, 2, 1, 2, 3, 1, 1, 1]);
+    assert_eq!(responses, [1, 2, 1, 2, 3, 1, 1, 1]);
     assert_eq!(
         node.store
             .outbox(&them().name, 0, 100)
@@ -121,7 +122,8 @@ async fn states_are_spent_once_and_answers_are_repeated(#[case] engine: Engine) 
             .len(),
         9
     );
-    // The reference is spent meanwhile, the window is over: who was confirmed is confirmed again.
+    // A notarised transaction is confirmed again, even after its reference state is spent and its
+    // time window has passed.
     node.commit(request(vec![entry("g", &["r"], &[])])).await;
     let again = NotaryEntry {
         within_time_window: false,
@@ -143,7 +145,7 @@ async fn states_are_spent_once_and_answers_are_repeated(#[case] engine: Engine) 
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn of_many_who_want_the_same_state_one_gets_it(#[case] engine: Engine) {
+async fn only_one_concurrent_spend_succeeds(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let mut waiting = Vec::new();
@@ -170,33 +172,33 @@ async fn of_many_who_want_the_same_state_one_gets_it(#[case] engine: Engine) {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_spent_can_be_read_out(#[case] engine: Engine) {
+async fn spent_states_can_be_listed(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let entries = vec![entry("one", &["a", "b"], &["r"]), entry("two", &["c"], &[])];
     node.commit(request(entries)).await;
     let all = node.store.spent_states(None, 100).await.unwrap();
-    let mut wanted = vec![
+    let mut expected = vec![
         (state("a"), tx("one")),
         (state("b"), tx("one")),
         (state("c"), tx("two")),
     ];
-    wanted.sort();
+    expected.sort();
     let found: Vec<_> = all
         .iter()
         .map(|spent| (spent.state, spent.consumed_by))
         .collect();
-    assert_eq!(found, wanted, "what was only read is not spent");
+    assert_eq!(found, expected, "reference states must not be spent");
     assert!(
         all.iter()
             .all(|spent| spent.request.as_ref().unwrap().0 == them().name)
     );
-    // Page by page the same.
+    // Paginated reads return the same rows.
     let mut paged = Vec::new();
     let mut after = None;
-    while let [one] = &node.store.spent_states(after, 1).await.unwrap()[..] {
-        after = Some(one.state);
-        paged.push(one.clone());
+    while let [row] = &node.store.spent_states(after, 1).await.unwrap()[..] {
+        after = Some(row.state);
+        paged.push(row.clone());
     }
     assert_eq!(paged, all);
     assert_eq!(

@@ -1,4 +1,4 @@
-//! What is told while the database takes nothing.
+//! Tests reporting of and recovery from database outages.
 
 use std::time::{Duration, Instant};
 
@@ -9,40 +9,46 @@ use tokio::sync::watch;
 
 use crate::support::*;
 
-/// A server that takes no writes stands for a full disk.
+/// A read-only server simulates a full disk.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_keeps_the_database_from_writing_is_known_until_it_writes_again() {
+async fn write_outage_is_reported_until_recovery() {
     let mut db = database(Engine::Postgres).await;
-    db.options.group_commit.patience = Duration::from_millis(500);
+    db.options.group_commit.retry_timeout = Duration::from_millis(500);
     let node = node(&db).await;
     node.commit(UnitOfWork::setting("a", Some("1".into())))
         .await;
-    assert_eq!(node.writer.writes().trouble(), None);
+    assert_eq!(node.writer.health().outage(), None);
 
     let name = &db.name;
     let read_only = format!("ALTER DATABASE {name} SET default_transaction_read_only = on");
     db.run_sql(&read_only).await;
-    // Sessions keep the settings with which they began.
+    // Existing sessions keep their old settings.
     db.run_sql(
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
          WHERE datname = current_database() AND pid <> pg_backend_pid()",
     )
     .await;
-    let begun = Instant::now();
-    let trouble = loop {
+    let started = Instant::now();
+    let outage = loop {
         let unit = UnitOfWork::setting("a", Some("2".into()));
-        let refused = node.writer.commit(unit).await.unwrap_err();
-        assert!(matches!(refused, CommitError::Transient(_)), "{refused:?}");
-        if let Some(trouble) = node.writer.writes().trouble() {
-            break trouble;
+        let rejected = node.writer.commit(unit).await.unwrap_err();
+        assert!(
+            matches!(rejected, CommitError::Transient(_)),
+            "{rejected:?}"
+        );
+        if let Some(outage) = node.writer.health().outage() {
+            break outage;
         }
-        assert!(begun.elapsed() < Duration::from_secs(60), "nothing is told");
+        assert!(
+            started.elapsed() < Duration::from_secs(60),
+            "the outage was not reported"
+        );
     };
-    assert!(trouble.since >= begun);
+    assert!(outage.since >= started);
     assert!(
-        trouble.reason.ends_with("in a read-only transaction"),
-        "the server's words, and no line of its source: {}",
-        trouble.reason
+        outage.reason.ends_with("in a read-only transaction"),
+        "expected the server's message without a source location: {}",
+        outage.reason
     );
 
     db.run_sql(&format!(
@@ -51,15 +57,15 @@ async fn what_keeps_the_database_from_writing_is_known_until_it_writes_again() {
     .await;
     node.commit(UnitOfWork::setting("a", Some("3".into())))
         .await;
-    assert_eq!(node.writer.writes().trouble(), None);
+    assert_eq!(node.writer.health().outage(), None);
 }
 
-/// Connections that were made while nothing could be written stay read-only, on SQLite, too.
+/// Connections opened during a write outage stay read-only, also on SQLite, and must be replaced.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_is_renewed_once_the_database_can_be_written_again() {
+async fn lease_renewal_recovers_after_outage() {
     let db = database(Engine::Postgres).await;
     let store = db.store().await;
-    let fence = take(&store, "a").await;
+    let fence = take_lease(&store, "a").await;
     let name = &db.name;
     let read_only = format!("ALTER DATABASE {name} SET default_transaction_read_only = on");
     db.run_sql(&read_only).await;
@@ -68,13 +74,13 @@ async fn a_lease_is_renewed_once_the_database_can_be_written_again() {
          WHERE datname = current_database() AND pid <> pg_backend_pid()",
     )
     .await;
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let error = lease::renew(&store, &fence).await.unwrap_err();
         if format!("{error:?}").contains("in a read-only transaction") {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(60), "{error:?}");
+        assert!(started.elapsed() < Duration::from_secs(60), "{error:?}");
     }
     db.run_sql(&format!(
         "BEGIN READ WRITE; ALTER DATABASE {name} RESET default_transaction_read_only; COMMIT"
@@ -83,14 +89,14 @@ async fn a_lease_is_renewed_once_the_database_can_be_written_again() {
     lease::renew(&store, &fence).await.unwrap();
 }
 
-/// Connections that were made before the server vanished stay open, and nobody answers on them.
+/// Connections opened before the server disappeared stay open but never receive a response.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_vanishes_without_a_word_is_found_again() {
+async fn reads_recover_from_unresponsive_connections() {
     let mut db = database(Engine::Postgres).await;
-    // Migrated before, for whom time is short.
+    // Migrate first, before the timeouts are shortened.
     db.store().await.close().await;
     let DatabaseUrl::Postgres { host, port, .. } = &mut db.options.url else {
-        unreachable!("asked for above")
+        unreachable!("the test uses PostgreSQL")
     };
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = (
@@ -123,24 +129,24 @@ async fn a_server_that_vanishes_without_a_word_is_found_again() {
         .await
         .unwrap();
     for round in 1..=2 {
-        // So that every reader of the pool has a connection.
+        // Give every reader in the pool a connection.
         let read = || async { store.outbox_peers().await };
-        // On a busy machine, even a healthy server can exceed the short statement timeout.
-        let begun = Instant::now();
+        // On a heavily loaded host, even a healthy server can exceed the short statement timeout.
+        let started = Instant::now();
         while let (Err(error), _) | (_, Err(error)) = tokio::join!(read(), read()) {
-            assert!(begun.elapsed() < Duration::from_secs(60), "{error:?}");
+            assert!(started.elapsed() < Duration::from_secs(60), "{error:?}");
         }
         generation.send_replace(round);
-        // One waits for the answer, one gives up before.
-        let impatient = tokio::time::timeout(Duration::from_millis(50), read());
-        let patient = tokio::time::timeout(Duration::from_secs(60), read());
-        let (_, waited) = tokio::join!(impatient, patient);
-        assert!(waited.is_ok(), "it waits for ever");
-        let begun = Instant::now();
+        // One read waits for its response, and the other is cancelled early.
+        let cancelled_read = tokio::time::timeout(Duration::from_millis(50), read());
+        let awaited_read = tokio::time::timeout(Duration::from_secs(60), read());
+        let (_, waited) = tokio::join!(cancelled_read, awaited_read);
+        assert!(waited.is_ok(), "the read hangs");
+        let started = Instant::now();
         while let Err(error) = read().await {
             assert!(
-                begun.elapsed() < Duration::from_secs(60),
-                "nobody reads any more: {error:?}"
+                started.elapsed() < Duration::from_secs(60),
+                "reads did not recover: {error:?}"
             );
         }
     }

@@ -1,7 +1,7 @@
-//! Inbox and outbox: exactly once.
+//! Tests exactly-once delivery through the inbox and outbox.
 
 use quorate_flow::{FlowStatus, InboxId};
-use quorate_storage::{CommitError, Engine, Reception, Refusal, UnitOfWork};
+use quorate_storage::{CommitError, Engine, ReceiveOutcome, RejectionError, UnitOfWork};
 use rstest::rstest;
 
 use crate::support::*;
@@ -13,7 +13,7 @@ fn inbox(sequence: u64) -> InboxId {
     }
 }
 
-/// However many are asked for, so much is read at once that it does no harm in memory.
+/// Inbox pages are limited in bytes, regardless of the requested message count.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
@@ -38,9 +38,9 @@ async fn large_messages_are_read_in_small_pages(#[case] engine: Engine) {
     assert_eq!(node.store.inbox_message(&inbox(4)).await.unwrap(), None);
 }
 
-fn refusal(error: CommitError) -> std::sync::Arc<Refusal> {
+fn rejection(error: CommitError) -> std::sync::Arc<RejectionError> {
     match error {
-        CommitError::Refused(refusal) => refusal,
+        CommitError::Rejected(rejection) => rejection,
         other => panic!("{other}"),
     }
 }
@@ -58,17 +58,17 @@ async fn a_message_is_received_once_and_consumed_once(#[case] engine: Engine) {
     let accepted = |numbers: &[u64]| {
         numbers
             .iter()
-            .map(|n| Reception::Accepted(inbox(*n)))
+            .map(|n| ReceiveOutcome::Accepted(inbox(*n)))
             .collect::<Vec<_>>()
     };
     assert_eq!(
         node.commit(receive(&[1, 2])).await.received,
         accepted(&[1, 2])
     );
-    // The same again, as after a lost acknowledgement, with a new one behind.
-    let mut wanted = vec![Reception::Duplicate, Reception::Duplicate];
-    wanted.extend(accepted(&[3]));
-    assert_eq!(node.commit(receive(&[1, 2, 3])).await.received, wanted);
+    // Redeliver both messages, as after a lost acknowledgement, followed by a new one.
+    let mut expected = vec![ReceiveOutcome::Duplicate, ReceiveOutcome::Duplicate];
+    expected.extend(accepted(&[3]));
+    assert_eq!(node.commit(receive(&[1, 2, 3])).await.received, expected);
 
     let consume = |ids: &[u64]| UnitOfWork {
         consumed: ids.iter().map(|n| inbox(*n)).collect(),
@@ -88,13 +88,13 @@ async fn a_message_is_received_once_and_consumed_once(#[case] engine: Engine) {
         1
     );
 
-    // A step that has consumed a message cannot become durable twice, nor can two steps that consume the same.
+    // Only one committed step can consume a message.
     let mut again = UnitOfWork::step(start(flow(1), None));
     again.steps[0].consumed = vec![inbox(2)];
     let error = node.writer.commit(again).await.unwrap_err();
     assert!(matches!(
-        *refusal(error),
-        Refusal::AlreadyConsumed { count: 1 }
+        *rejection(error),
+        RejectionError::AlreadyConsumed { count: 1 }
     ));
     assert!(
         node.store
@@ -112,7 +112,7 @@ async fn a_message_is_received_once_and_consumed_once(#[case] engine: Engine) {
     // A consumed message that is delivered once more is still a duplicate.
     assert_eq!(
         node.commit(receive(&[2])).await.received,
-        [Reception::Duplicate]
+        [ReceiveOutcome::Duplicate]
     );
 }
 
@@ -120,10 +120,10 @@ async fn a_message_is_received_once_and_consumed_once(#[case] engine: Engine) {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_that_does_not_follow_is_refused(#[case] engine: Engine) {
+async fn sequence_gap_is_rejected(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
-    // A queue that is older than this database may begin anywhere.
+    // A peer's queue may predate this database, so its first sequence number is arbitrary.
     node.commit(UnitOfWork::receive(vec![received(1, 5)])).await;
     let error = node
         .writer
@@ -131,28 +131,28 @@ async fn a_message_that_does_not_follow_is_refused(#[case] engine: Engine) {
         .await
         .unwrap_err();
     assert!(matches!(
-        *refusal(error),
-        Refusal::SequenceGap {
+        *rejection(error),
+        RejectionError::SequenceGap {
             last: 6,
             found: 8,
             ..
         }
     ));
-    // Nothing of that unit is there.
+    // No part of the rejected unit was stored.
     assert_eq!(node.store.inbox(None, 10).await.unwrap().len(), 1);
     let absurd = node
         .writer
         .commit(UnitOfWork::receive(vec![received(2, u64::MAX)]))
         .await
         .unwrap_err();
-    assert!(matches!(*refusal(absurd), Refusal::Database(_)));
+    assert!(matches!(*rejection(absurd), RejectionError::Database(_)));
 }
 
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_life_of_a_queue_starts_anew_beside_what_is_left_of_the_old(#[case] engine: Engine) {
+async fn new_epoch_keeps_messages_of_old_epoch(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     node.commit(UnitOfWork::receive(
@@ -166,13 +166,13 @@ async fn a_new_life_of_a_queue_starts_anew_beside_what_is_left_of_the_old(#[case
         .await;
     assert_eq!(
         committed.received,
-        [4, 5].map(|n| Reception::Accepted(inbox(n)))
+        [4, 5].map(|n| ReceiveOutcome::Accepted(inbox(n)))
     );
     assert_eq!(
         node.commit(UnitOfWork::receive(vec![received(1, 3)]))
             .await
             .received,
-        [Reception::Duplicate]
+        [ReceiveOutcome::Duplicate]
     );
     let bodies: Vec<_> = node.store.inbox(None, 10).await.unwrap();
     let bodies: Vec<_> = bodies
@@ -186,7 +186,7 @@ async fn a_new_life_of_a_queue_starts_anew_beside_what_is_left_of_the_old(#[case
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn numbers_of_a_queue_have_no_gaps_whoever_sends(#[case] engine: Engine) {
+async fn concurrent_sends_leave_no_sequence_gaps(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     assert_eq!(
@@ -201,7 +201,7 @@ async fn numbers_of_a_queue_have_no_gaps_whoever_sends(#[case] engine: Engine) {
             unit.outgoing.push(envelope(&them(), number));
             unit.outgoing.push(envelope(&notary(), number));
             unit.outgoing.push(envelope(&them(), number));
-            // Every third unit is refused and must not use up numbers.
+            // Every third unit is rejected and must not use up sequence numbers.
             if number % 3 == 0 {
                 unit.steps.push(step(flow(9)));
             }
@@ -240,33 +240,33 @@ async fn numbers_of_a_queue_have_no_gaps_whoever_sends(#[case] engine: Engine) {
             .len(),
         1
     );
-    let line = async || {
+    let peer_queue = async || {
         let peers = node.store.outbox_peers().await.unwrap();
         let mut peers = peers.into_iter();
         peers.find(|peer| peer.peer == them().name).unwrap()
     };
-    let before = line().await;
+    let before = peer_queue().await;
     assert_eq!(
         (before.last_sequence, before.waiting, Some(before.epoch)),
         (80, 50, page.epoch)
     );
     assert!(before.oldest_at.is_some());
-    // All settled: the numbers go on.
+    // Numbering continues after all messages are acknowledged.
     node.commit(UnitOfWork::settle(them().name, u64::MAX)).await;
-    let after = line().await;
+    let after = peer_queue().await;
     assert_eq!((after.waiting, after.oldest_at), (0, None));
     let mut unit = UnitOfWork::default();
     unit.outgoing.push(envelope(&them(), 99));
     assert_eq!(node.commit(unit).await.outgoing[0].sequence, 81);
 }
 
-/// What a peer has had since the backup has numbers that must not be given again, and what it sends next follows on
-/// nothing.
+/// After a restore, sequence numbers sent since the backup must not be reused, and the peer's next
+/// message may follow a gap.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn queues_go_on_after_a_backup_was_restored(#[case] engine: Engine) {
+async fn queues_continue_after_restore(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let send = async |many: u64| {
@@ -279,10 +279,10 @@ async fn queues_go_on_after_a_backup_was_restored(#[case] engine: Engine) {
     let page = async |after: u64| {
         let page = node.store.outbox(&them().name, after, 10).await.unwrap();
         let numbers = page.messages.iter().map(|(number, _)| *number);
-        (numbers.collect::<Vec<_>>(), page.epoch, page.cut_short)
+        (numbers.collect::<Vec<_>>(), page.epoch, page.truncated)
     };
     node.start_flow(flow(1)).await;
-    let former = Some(send(3).await[0].epoch);
+    let previous = Some(send(3).await[0].epoch);
     node.commit(UnitOfWork::settle(them().name, 1)).await;
     node.commit(UnitOfWork::receive(vec![received(1, 1)])).await;
 
@@ -290,22 +290,24 @@ async fn queues_go_on_after_a_backup_was_restored(#[case] engine: Engine) {
     let flows = node.store.unfinished_flows(None, 10).await.unwrap().flows;
     assert_eq!(flows[0].status, FlowStatus::Paused);
     let new = send(1).await;
-    let present = Some(new[0].epoch);
-    assert_ne!(former, present);
-    // What waited leaves under its old numbers, and before anything else: the peer knows whether it has had it.
-    assert_eq!(page(0).await, (vec![2, 3], former, true));
-    assert_eq!(page(3).await, (vec![], former, true));
-    // Once more, before that was done.
+    let current = Some(new[0].epoch);
+    assert_ne!(previous, current);
+    // Queued messages are sent first, with their old numbers, so that the peer can detect
+    // duplicates.
+    assert_eq!(page(0).await, (vec![2, 3], previous, true));
+    assert_eq!(page(3).await, (vec![], previous, true));
+    // Restore again before those messages are acknowledged.
     node.commit(UnitOfWork::restored()).await;
     let last = send(1).await;
-    assert_eq!(page(0).await, (vec![2, 3], former, true));
+    assert_eq!(page(0).await, (vec![2, 3], previous, true));
     node.commit(UnitOfWork::settle(them().name, 3)).await;
-    assert_eq!(page(0).await, (vec![new[0].sequence], present, true));
+    assert_eq!(page(0).await, (vec![new[0].sequence], current, true));
     node.commit(UnitOfWork::settle(them().name, new[0].sequence))
         .await;
     let numbers = vec![last[0].sequence];
     assert_eq!(page(0).await, (numbers, Some(last[0].epoch), false));
-    // A number is left out between two lives, so that the first of the next is not taken for the next of the last.
+    // One number is skipped between epochs, so that a new epoch's first message cannot be mistaken
+    // for a continuation of the old one.
     assert_eq!((new[0].sequence, last[0].sequence), (5, 7));
 
     let receive = async |number| {
@@ -314,27 +316,28 @@ async fn queues_go_on_after_a_backup_was_restored(#[case] engine: Engine) {
     };
     assert_eq!(
         receive(1).await.unwrap().received,
-        [Reception::Duplicate],
-        "what came before the backup is known"
+        [ReceiveOutcome::Duplicate],
+        "messages received before the backup are duplicates"
     );
     assert_eq!(
         receive(9).await.unwrap().received,
-        [Reception::Accepted(inbox(9))]
+        [ReceiveOutcome::Accepted(inbox(9))]
     );
-    let gap = refusal(receive(11).await.unwrap_err());
-    assert!(matches!(*gap, Refusal::SequenceGap { last: 9, .. }));
+    let gap = rejection(receive(11).await.unwrap_err());
+    assert!(matches!(*gap, RejectionError::SequenceGap { last: 9, .. }));
 
-    // Whoever took over after the backup, and does not know of all this, has a generation that is not given again.
-    let next = take(&node.store, "b").await.generation();
+    // The lease generation jumps ahead, so that generations acquired after the backup are not
+    // reused.
+    let next = take_lease(&node.store, "b").await.generation();
     assert!(next > 1_000_000, "{next}");
 }
 
-/// Nothing is lost of a queue when one of its messages says something else.
+/// Replacing one message leaves the rest of the queue intact.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_is_replaced_in_its_place(#[case] engine: Engine) {
+async fn replaced_message_keeps_its_position(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let unit = UnitOfWork {

@@ -1,4 +1,5 @@
-//! How fast it goes. Measured, not asserted: `cargo test --release -p quorate-storage -- --ignored measure_rates --nocapture`.
+//! Throughput measurements without assertions. Run `cargo test --release -p quorate-storage --
+//! --ignored measure_rates --nocapture`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,9 +15,9 @@ use quorate_testkit::postgres::{Postgres, PostgresOptions};
 use crate::support::*;
 
 const CLIENTS: u64 = 64;
-const TIME: Duration = Duration::from_secs(4);
+const DURATION: Duration = Duration::from_secs(4);
 
-async fn measure<F>(what: &str, work: impl Fn(u64) -> F)
+async fn measure<F>(label: &str, work: impl Fn(u64) -> F)
 where
     F: Future<Output = u64> + Send + 'static,
 {
@@ -29,7 +30,7 @@ where
         done += task.await.unwrap();
     }
     println!(
-        "{what}: {:.0}/s",
+        "{label}: {:.0}/s",
         done as f64 / started.elapsed().as_secs_f64()
     );
 }
@@ -58,7 +59,7 @@ async fn rates(engine: Engine) {
     };
     let store = Store::connect(options, vec![coins()]).await.unwrap();
     migrate::execute(&store).await.unwrap();
-    let fence = take(&store, "a").await;
+    let fence = take_lease(&store, "a").await;
     let node = Arc::new(with_fence(store, fence));
     println!("{engine:?}, {CLIENTS} at once:");
 
@@ -70,7 +71,7 @@ async fn rates(engine: Engine) {
             async move {
                 let (started, id, mut done) = (Instant::now(), flow(client), 0);
                 node.start_flow(id).await;
-                while started.elapsed() < TIME {
+                while started.elapsed() < DURATION {
                     done += 1;
                     let mut unit = UnitOfWork::step(step(id));
                     unit.steps[0].entries = vec![(done as u32, vec![7; 300])];
@@ -90,7 +91,7 @@ async fn rates(engine: Engine) {
             let node = n.clone();
             async move {
                 let (started, mut done) = (Instant::now(), 0);
-                while started.elapsed() < TIME {
+                while started.elapsed() < DURATION {
                     done += 1;
                     node.record(
                         &transaction(&[], [coin(10, "USD", &us())]),
@@ -111,7 +112,7 @@ async fn rates(engine: Engine) {
             let node = n.clone();
             async move {
                 let (started, mut done) = (Instant::now(), 0);
-                while started.elapsed() < TIME {
+                while started.elapsed() < DURATION {
                     done += 1;
                     let id = flow(1_000_000 * (client + 1) + done);
                     node.start_flow(id).await;
@@ -153,10 +154,11 @@ async fn rates(engine: Engine) {
         let node = n.clone();
         async move {
             let (started, mut done) = (Instant::now(), 0);
-            while started.elapsed() < TIME {
+            while started.elapsed() < DURATION {
                 done += 1;
                 let id = transaction(&[], [coin(1, "USD", &us())]).id();
-                let before = quorate_identity::SecureHash::of(&(client << 32 | done).to_le_bytes());
+                let before =
+                    quorate_identity::SecureHash::sha256(&(client << 32 | done).to_le_bytes());
                 let before = quorate_ledger::TxId::new(before);
                 let entry = NotaryEntry {
                     tx: id,
@@ -171,7 +173,7 @@ async fn rates(engine: Engine) {
                 });
                 let notary = Some(NotaryCommit {
                     entries: vec![entry],
-                    respond,
+                    build_responses: respond,
                 });
                 node.commit(UnitOfWork {
                     notary,

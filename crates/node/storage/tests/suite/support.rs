@@ -1,4 +1,4 @@
-//! Databases, and a ledger small enough to think about: coins with an amount and a currency.
+//! Test databases and a minimal ledger of coins, each with an amount and a currency.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,15 +14,15 @@ use quorate_ledger::{
     Command, ContractRef, SignedTransaction, StateRef, Timestamp, TransactionBuilder,
     TransactionState,
 };
-use quorate_storage::lease::{Attempt, Candidate, Holder, Policy};
+use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{
     CommitError, Committed, DatabaseUrl, Engine, Fence, Options, Received, Relevance, Store,
-    UnitOfWork, Writer, WriterEnd, migrate,
+    UnitOfWork, Writer, WriterExit, migrate,
 };
 use quorate_testkit::postgres::Postgres;
 use tokio::task::JoinHandle;
 
-/// A database that is gone after the test.
+/// A temporary database for one test.
 pub(crate) struct Db {
     pub(crate) options: Options,
     _directory: tempfile::TempDir,
@@ -47,14 +47,14 @@ pub(crate) async fn database(engine: Engine) -> Db {
         ),
         Engine::Postgres => {
             let name = name.clone();
-            let made = tokio::task::spawn_blocking(move || {
+            let created = tokio::task::spawn_blocking(move || {
                 let server = Postgres::shared().expect("a PostgreSQL server for the tests");
                 (
                     server.create_database(&name).expect("a database"),
                     Some(server),
                 )
             });
-            made.await.unwrap()
+            created.await.unwrap()
         }
     };
     let mut options = Options::new(url.parse::<DatabaseUrl>().unwrap());
@@ -82,14 +82,14 @@ impl Db {
 }
 
 impl Db {
-    /// Does this in a session of somebody else, on PostgreSQL; whether it came to its end.
+    /// Runs `sql` in a separate PostgreSQL session. The task returns whether the SQL succeeded.
     pub(crate) fn session(&self, sql: &str) -> tokio::task::JoinHandle<bool> {
         let server = self.server.clone().expect("SQLite has no sessions");
         let (name, sql) = (self.name.clone(), sql.to_owned());
         tokio::task::spawn_blocking(move || server.psql(&name, &sql).is_ok())
     }
 
-    /// Does what only a person at the database's own prompt can do.
+    /// Runs `sql` directly on the database, bypassing the store.
     pub(crate) async fn run_sql(&self, sql: &str) {
         match (&self.server, &self.options.url) {
             (Some(server), _) => {
@@ -119,29 +119,29 @@ pub(crate) fn holder(machine: &str) -> Holder {
     Holder::this_process(machine, "/opt/node")
 }
 
-pub(crate) async fn take(store: &Store, machine: &str) -> Fence {
+pub(crate) async fn take_lease(store: &Store, machine: &str) -> Fence {
     let mut candidate = Candidate::new(store, "node", holder(machine), Policy::Always);
-    match candidate.attempt().await.unwrap() {
-        Attempt::Acquired(fence) => fence,
+    match candidate.try_acquire().await.unwrap() {
+        AcquireOutcome::Acquired(fence) => fence,
         other => panic!("{other:?}"),
     }
 }
 
-/// A store with a writer at work.
+/// A store with a running writer.
 pub(crate) struct Node {
     pub(crate) store: Store,
     pub(crate) writer: Writer,
-    pub(crate) service: JoinHandle<WriterEnd>,
+    pub(crate) service: JoinHandle<WriterExit>,
 }
 
 pub(crate) async fn node(db: &Db) -> Node {
     let store = db.store().await;
-    let fence = take(&store, "a").await;
+    let fence = take_lease(&store, "a").await;
     with_fence(store, fence)
 }
 
 pub(crate) fn with_fence(store: Store, fence: Fence) -> Node {
-    let (writer, service) = store.writer(fence, Relevance::of_keys([us().owning_key]));
+    let (writer, service) = store.writer(fence, Relevance::from_keys([us().owning_key]));
     let service = tokio::spawn(service.run());
     Node {
         store,
@@ -164,7 +164,7 @@ impl Node {
             .await
     }
 
-    /// Puts coins of these amounts into the vault, one transaction.
+    /// Issues coins of the given amounts into the vault, in one transaction.
     pub(crate) async fn issue(&self, currency: &str, amounts: &[i64]) -> SignedTransaction {
         let outputs = amounts.iter().map(|amount| coin(*amount, currency, &us()));
         let transaction = transaction(&[], outputs);
@@ -202,7 +202,7 @@ fn party(organisation: &'static str) -> Party {
     }
 }
 
-/// A key for a name, the same throughout a run.
+/// Returns the key for `name`, which is stable within a test run.
 pub(crate) fn key(name: &'static str) -> KeyPair {
     use std::collections::BTreeMap;
     use std::sync::{LazyLock, Mutex};
@@ -226,7 +226,7 @@ pub(crate) fn notary() -> Party {
     party("Notary")
 }
 
-/// The coins' application.
+/// Returns the mapped schema of the coin application.
 pub(crate) fn coins() -> MappedSchema {
     MappedSchema {
         name: "coin",
@@ -259,7 +259,7 @@ pub(crate) fn coin(amount: i64, currency: &str, owner: &Party) -> TransactionSta
     TransactionState {
         contract: ContractRef {
             name: "coin.Coins".into(),
-            code: SecureHash::of(b"coins"),
+            code: SecureHash::sha256(b"coins"),
         },
         state_type: "coin.Coin".into(),
         data: format!("{amount} {currency}").into_bytes(),
@@ -278,7 +278,7 @@ pub(crate) fn amount(state: &TransactionState) -> i64 {
         .unwrap()
 }
 
-/// A transaction that is like no other, unsigned.
+/// Builds an unsigned transaction with a unique id.
 pub(crate) fn transaction(
     inputs: &[StateRef],
     outputs: impl IntoIterator<Item = TransactionState>,

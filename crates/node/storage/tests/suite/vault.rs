@@ -1,4 +1,4 @@
-//! Transactions in whatever order, the vault they leave, the stream of its updates, and questions to it.
+//! Tests recording transactions in any order, the vault's update stream and vault queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,12 +33,13 @@ async fn unconsumed(node: &Node) -> BTreeSet<StateRef> {
         .collect()
 }
 
-/// A notary says so of a state that an old backup has brought back.
+/// After a restore from an old backup, the notary may report that a state was consumed by a
+/// transaction that the node lacks.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_state_is_consumed_by_a_transaction_that_nobody_shows_us(#[case] engine: Engine) {
+async fn state_is_consumed_by_unknown_transaction(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let issue = transaction(&[], [coin(5, "USD", &us()), coin(7, "USD", &us())]);
@@ -53,7 +54,7 @@ async fn a_state_is_consumed_by_a_transaction_that_nobody_shows_us(#[case] engin
     assert_eq!(updates[0].consumed[0].reference, output(&issue, 0));
     assert_eq!(unconsumed(&node).await, [output(&issue, 1)].into());
     assert_eq!(consumed().await.vault_updates, []);
-    // It comes after all.
+    // The consuming transaction arrives later.
     let updates = node.record(&spend, StatesToRecord::OnlyRelevant).await;
     assert_eq!(updates.vault_updates[0].consumed, []);
     let left = [output(&issue, 1), output(&spend, 0)];
@@ -64,7 +65,7 @@ async fn a_state_is_consumed_by_a_transaction_that_nobody_shows_us(#[case] engin
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_touches_the_vault_when_it_is_final(#[case] engine: Engine) {
+async fn only_final_transactions_update_vault(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let issue = transaction(&[], [coin(5, "USD", &us()), coin(7, "USD", &them())]);
@@ -95,7 +96,7 @@ async fn a_transaction_touches_the_vault_when_it_is_final(#[case] engine: Engine
     node.commit(void()).await;
     node.commit(in_flight()).await;
     assert_eq!(waiting().await, [spend.id()]);
-    // Called off, nothing of it is left, and it can be agreed on again.
+    // A voided transaction is deleted and can be recorded again.
     node.commit(void()).await;
     assert_eq!(waiting().await, []);
     assert!(
@@ -147,7 +148,7 @@ async fn a_transaction_touches_the_vault_when_it_is_final(#[case] engine: Engine
         1
     );
 
-    // Again, and once more as in flight: nothing changes.
+    // Recording the transaction again, as final or in flight, changes nothing.
     assert_eq!(
         node.record(&theirs, StatesToRecord::OnlyRelevant)
             .await
@@ -161,7 +162,7 @@ async fn a_transaction_touches_the_vault_when_it_is_final(#[case] engine: Engine
     ))
     .await;
     assert!(node.store.transactions(&[spend.id()]).await.unwrap()[&spend.id()].is_final);
-    // An observer wants the rest too, and gets what it has not.
+    // Recording with `AllVisible` adds only the missing states.
     let updates = node
         .record(&spend, StatesToRecord::AllVisible)
         .await
@@ -186,21 +187,23 @@ async fn a_transaction_touches_the_vault_when_it_is_final(#[case] engine: Engine
             .len(),
         3
     );
-    // What is final stays, whoever calls it off.
+    // A final transaction cannot be voided.
     node.commit(void()).await;
     assert!(node.store.transactions(&[spend.id()]).await.unwrap()[&spend.id()].is_final);
     assert_eq!(waiting().await, []);
 }
 
-/// What an application's mapping makes of a state is in the hands of whoever made the state.
+/// A state's creator controls the mapped column values, so unstorable values must not prevent
+/// recording.
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_state_that_does_not_fit_its_table_is_in_the_vault_all_the_same(#[case] engine: Engine) {
+async fn unmappable_state_is_still_stored(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
-    // An indexed text too long for an index of PostgreSQL, one too long for a column, one that no database can hold.
+    // The texts are too long for a PostgreSQL index, too long for a column, and invalid because of
+    // a NUL.
     let noise: String = (0..10_000u32)
         .map(|n| char::from_u32(0x4e00 + n.wrapping_mul(7_919) % 20_000).unwrap())
         .collect();
@@ -238,12 +241,13 @@ async fn a_state_that_does_not_fit_its_table_is_in_the_vault_all_the_same(#[case
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn history_becomes_visible_later_and_is_found_consumed(#[case] engine: Engine) {
+async fn backchain_state_recorded_later_is_consumed(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let issue = transaction(&[], [coin(5, "USD", &us())]);
     let spend = transaction(&[output(&issue, 0)], [coin(5, "USD", &us())]);
-    // As part of somebody's history, both without states; then each for its own sake.
+    // Record both transactions as backchain, without states, and then each with its relevant
+    // states.
     let unit = UnitOfWork {
         recordings: [&issue, &spend]
             .map(|t| Recording {
@@ -259,14 +263,14 @@ async fn history_becomes_visible_later_and_is_found_consumed(#[case] engine: Eng
         .record(&issue, StatesToRecord::OnlyRelevant)
         .await
         .vault_updates;
-    let wanted = [(issue.id(), 1, 0), (spend.id(), 0, 1)];
+    let expected = [(issue.id(), 1, 0), (spend.id(), 0, 1)];
     let summary = |updates: &[quorate_ledger::vault::VaultUpdate]| {
         updates
             .iter()
             .map(|u| (u.tx, u.produced.len(), u.consumed.len()))
             .collect::<Vec<_>>()
     };
-    assert_eq!(summary(&updates), wanted);
+    assert_eq!(summary(&updates), expected);
     assert_eq!(unconsumed(&node).await, BTreeSet::new());
     node.record(&spend, StatesToRecord::OnlyRelevant).await;
     assert_eq!(unconsumed(&node).await, [output(&spend, 0)].into());
@@ -275,12 +279,15 @@ async fn history_becomes_visible_later_and_is_found_consumed(#[case] engine: Eng
         .vault_updates_since(Cursor::START, 100)
         .await
         .unwrap();
-    assert_eq!(summary(&stream), [wanted[0], wanted[1], (spend.id(), 1, 0)]);
+    assert_eq!(
+        summary(&stream),
+        [expected[0], expected[1], (spend.id(), 1, 0)]
+    );
     assert_eq!(stream[..2], updates);
 }
 
-/// A web of transactions: each consumes one or two states of earlier ones.
-fn web(size: usize, seed: u64) -> Vec<SignedTransaction> {
+/// Generates a transaction graph in which each transaction consumes up to two earlier outputs.
+fn random_graph(size: usize, seed: u64) -> Vec<SignedTransaction> {
     let mut random = seed;
     let mut next = |bound: usize| {
         random = random
@@ -305,9 +312,9 @@ fn web(size: usize, seed: u64) -> Vec<SignedTransaction> {
             )
         });
         let outputs: Vec<_> = outputs.collect();
-        let made = transaction(&inputs, outputs.clone());
-        free.extend((0..outputs.len() as u32).map(|index| output(&made, index)));
-        all.push(made);
+        let created = transaction(&inputs, outputs.clone());
+        free.extend((0..outputs.len() as u32).map(|index| output(&created, index)));
+        all.push(created);
     }
     all
 }
@@ -316,34 +323,38 @@ fn web(size: usize, seed: u64) -> Vec<SignedTransaction> {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn any_order_of_recording_ends_in_the_same_vault(#[case] engine: Engine) {
+async fn vault_is_independent_of_recording_order(#[case] engine: Engine) {
     for seed in tier::seeds(2, 6) {
         let db = database(engine).await;
         let node = node(&db).await;
-        let web = web(40, seed);
-        let spent: BTreeSet<StateRef> = web
+        let random_graph = random_graph(40, seed);
+        let spent: BTreeSet<StateRef> = random_graph
             .iter()
             .flat_map(|t| t.wire().inputs().to_vec())
             .collect();
         let ours = |state: &TransactionState| state.participants == [public_key()];
-        let expected: BTreeSet<StateRef> = web
+        let expected: BTreeSet<StateRef> = random_graph
             .iter()
             .flat_map(|t| t.wire().outputs_with_refs())
             .filter(|state| ours(&state.state) && !spent.contains(&state.reference))
             .map(|state| state.reference)
             .collect();
-        // Shuffled by the ids, which are as good as random; recorded by many at once, some of them twice.
-        let mut order: Vec<&SignedTransaction> = web.iter().chain(web.iter().step_by(5)).collect();
+        // Sorting by id shuffles the transactions. They are recorded concurrently, some of them
+        // twice.
+        let mut order: Vec<&SignedTransaction> = random_graph
+            .iter()
+            .chain(random_graph.iter().step_by(5))
+            .collect();
         order.sort_by_key(|t| t.id());
         let mut waiting = Vec::new();
         for chunk in order.chunks(3) {
-            let make = |t: &&SignedTransaction| Recording {
+            let to_recording = |t: &&SignedTransaction| Recording {
                 transaction: (*t).clone(),
                 states: StatesToRecord::OnlyRelevant,
                 finality: Finality::Final,
             };
             let unit = UnitOfWork {
-                recordings: chunk.iter().map(make).collect(),
+                recordings: chunk.iter().map(to_recording).collect(),
                 ..UnitOfWork::default()
             };
             let writer = node.writer.clone();
@@ -351,13 +362,14 @@ async fn any_order_of_recording_ends_in_the_same_vault(#[case] engine: Engine) {
                 writer.commit(unit).await.unwrap().vault_updates
             }));
         }
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for result in waiting {
-            told.extend(result.await.unwrap());
+            reported.extend(result.await.unwrap());
         }
         assert_eq!(unconsumed(&node).await, expected, "seed {seed}");
 
-        // The stream, read in small pages, tells the same story as the answers did, in an order that makes sense.
+        // The update stream, read in small pages, matches the commit results and is causally
+        // ordered.
         let (mut stream, mut cursor) = (Vec::new(), Cursor::START);
         loop {
             let page = node.store.vault_updates_since(cursor, 7).await.unwrap();
@@ -379,15 +391,15 @@ async fn any_order_of_recording_ends_in_the_same_vault(#[case] engine: Engine) {
             }
         }
         assert_eq!(held, expected, "seed {seed}");
-        told.sort_by_key(|update| update.cursor);
+        reported.sort_by_key(|update| update.cursor);
         assert_eq!(
-            told.iter().map(|u| u.cursor).collect::<Vec<_>>(),
+            reported.iter().map(|u| u.cursor).collect::<Vec<_>>(),
             stream.iter().map(|u| u.cursor).collect::<Vec<_>>()
         );
     }
 }
 
-/// What the database should answer, computed by looking at everything.
+/// A reference model that evaluates queries by scanning all states.
 struct Model {
     states: Vec<VaultState>,
 }
@@ -423,7 +435,7 @@ impl Model {
         })
     }
 
-    fn meets(state: &VaultState, criteria: &Criteria) -> bool {
+    fn satisfies(state: &VaultState, criteria: &Criteria) -> bool {
         match criteria {
             Criteria::All | Criteria::Status(StateStatus::All) => true,
             Criteria::Status(status) => state.status == *status,
@@ -472,21 +484,21 @@ impl Model {
                     },
                 }
             }
-            Criteria::And(parts) => parts.iter().all(|part| Self::meets(state, part)),
-            Criteria::Or(parts) => parts.iter().any(|part| Self::meets(state, part)),
-            Criteria::Not(part) => !Self::meets(state, part),
+            Criteria::And(parts) => parts.iter().all(|part| Self::satisfies(state, part)),
+            Criteria::Or(parts) => parts.iter().any(|part| Self::satisfies(state, part)),
+            Criteria::Not(part) => !Self::satisfies(state, part),
         }
     }
 
-    fn answer(&self, query: &VaultQuery) -> (u64, Vec<StateRef>) {
+    fn evaluate(&self, query: &VaultQuery) -> (u64, Vec<StateRef>) {
         // The states are in the order of recording, and sorting is stable.
         let mut found: Vec<&VaultState> = self
             .states
             .iter()
-            .filter(|state| Self::meets(state, &query.criteria))
+            .filter(|state| Self::satisfies(state, &query.criteria))
             .collect();
         for sort in query.sort.iter().rev() {
-            let turn = |order: std::cmp::Ordering| {
+            let apply_direction = |order: std::cmp::Ordering| {
                 if sort.descending {
                     order.reverse()
                 } else {
@@ -497,16 +509,18 @@ impl Model {
                 let last = |a: Option<ColumnValue>, b: Option<ColumnValue>| {
                     let present = |v: Option<ColumnValue>| v.filter(|v| *v != ColumnValue::Null);
                     match (present(a), present(b)) {
-                        (Some(a), Some(b)) => turn(a.cmp(&b)),
+                        (Some(a), Some(b)) => apply_direction(a.cmp(&b)),
                         (a, b) => b.is_some().cmp(&a.is_some()),
                     }
                 };
                 match &sort.by {
-                    SortKey::Recorded => turn(a.recorded_at.cmp(&b.recorded_at)),
+                    SortKey::Recorded => apply_direction(a.recorded_at.cmp(&b.recorded_at)),
                     SortKey::StateType => {
-                        turn(a.state.state.state_type.cmp(&b.state.state.state_type))
+                        apply_direction(a.state.state.state_type.cmp(&b.state.state.state_type))
                     }
-                    SortKey::Reference => turn(a.state.reference.cmp(&b.state.reference)),
+                    SortKey::Reference => {
+                        apply_direction(a.state.reference.cmp(&b.state.reference))
+                    }
                     SortKey::ConsumedAt => {
                         let micros = |s: &VaultState| {
                             s.consumed_at.map(|at| ColumnValue::BigInt(at.as_micros()))
@@ -638,10 +652,10 @@ fn queries(states: Vec<VaultState>) -> impl Strategy<Value = VaultQuery> {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn queries_answer_as_a_look_at_everything_would(#[case] engine: Engine) {
+async fn queries_match_reference_model(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     for number in 0..12i64 {
         let currency = ["USD", "EUR", "é🪙"][number as usize % 3];
         let note = TransactionState {
@@ -655,9 +669,9 @@ async fn queries_answer_as_a_look_at_everything_would(#[case] engine: Engine) {
         ];
         let t = transaction(&[], outputs);
         node.record(&t, StatesToRecord::AllVisible).await;
-        made.push(t);
+        created.push(t);
     }
-    for t in made.iter().step_by(3) {
+    for t in created.iter().step_by(3) {
         node.record(
             &transaction(&[output(t, 0), output(t, 2)], []),
             StatesToRecord::OnlyRelevant,
@@ -714,7 +728,7 @@ async fn queries_answer_as_a_look_at_everything_would(#[case] engine: Engine) {
             .iter()
             .map(|state| state.state.reference)
             .collect();
-        assert_eq!((page.total, found), model.answer(&query), "{query:?}");
+        assert_eq!((page.total, found), model.evaluate(&query), "{query:?}");
     }
 }
 
@@ -722,7 +736,7 @@ async fn queries_answer_as_a_look_at_everything_would(#[case] engine: Engine) {
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn questions_that_make_no_sense_are_refused(#[case] engine: Engine) {
+async fn invalid_queries_are_rejected(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     let bad = [

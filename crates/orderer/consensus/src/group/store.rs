@@ -1,5 +1,5 @@
-//! What the raft library sees of a group's log: bounds and terms of all of it, the entries of its tail, and older
-//! entries through [`Entries`].
+//! The `raft` crate's storage interface for one group. Index bounds, terms and recent entries are
+//! kept in memory. Older entries are read through [`EntryReader`].
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,75 +10,76 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 
 use super::{MAX_COMMITTED_BYTES, Snapshot};
 use crate::GroupId;
-use crate::log::{Entries, LogError, Recovered};
+use crate::log::{EntryReader, RecoveredGroup, WalError};
 
-/// Bytes of durable, committed entries that a group keeps in memory for followers. Entries that are not yet
-/// durable are kept whatever their size; what limits them is the number of proposals in flight.
+/// The size, in bytes, of a group's cache of durable, committed entries for followers. Entries that
+/// are not yet durable stay in memory regardless, and are limited only by the number of proposals
+/// in flight.
 pub const MAX_CACHED_BYTES: u64 = 1 << 20;
 
-/// What an entry costs beside its data.
+/// The estimated memory overhead per cached entry, in bytes.
 const ENTRY_OVERHEAD: u64 = 64;
 
-pub(super) struct Store {
+pub(super) struct RaftStorage {
     group: GroupId,
-    entries: Arc<dyn Entries>,
+    entries: Arc<dyn EntryReader>,
     hard_state: HardState,
     members: Vec<u64>,
     snapshot: Option<Snapshot>,
-    /// The first entry there is; the log begins behind `before`.
-    first: u64,
-    /// The term of the entry before the first one.
-    before: u64,
-    last: u64,
-    /// Where each term begins: index and term, ascending in both.
+    /// The index of the first entry in the log.
+    first_index: u64,
+    /// The term of the entry just before the first entry in the log.
+    prev_term: u64,
+    last_index: u64,
+    /// The first index of each term, as `(index, term)` pairs in ascending order.
     terms: VecDeque<(u64, u64)>,
-    /// The newest entries without a gap up to `last`.
+    /// A cache of the newest entries, contiguous up to the last index.
     tail: VecDeque<Entry>,
     tail_bytes: u64,
-    /// Entries up to here can be read through `entries`.
-    durable: u64,
-    failure: RefCell<Option<LogError>>,
+    /// The index up to which entries are durable and can be read back from the WAL.
+    durable_index: u64,
+    failure: RefCell<Option<WalError>>,
 }
 
-impl Store {
-    pub(super) fn empty(group: GroupId, entries: Arc<dyn Entries>) -> Self {
+impl RaftStorage {
+    pub(super) fn empty(group: GroupId, entries: Arc<dyn EntryReader>) -> Self {
         Self {
             group,
             entries,
             hard_state: HardState::default(),
             members: Vec::new(),
             snapshot: None,
-            first: 1,
-            before: 0,
-            last: 0,
+            first_index: 1,
+            prev_term: 0,
+            last_index: 0,
             terms: VecDeque::new(),
             tail: VecDeque::new(),
             tail_bytes: 0,
-            durable: 0,
+            durable_index: 0,
             failure: RefCell::new(None),
         }
     }
 
-    pub(super) fn recovered(
-        recovered: Recovered,
+    pub(super) fn from_recovered(
+        recovered: RecoveredGroup,
         members: Vec<u64>,
-        entries: Arc<dyn Entries>,
+        entries: Arc<dyn EntryReader>,
     ) -> Self {
         Self {
             hard_state: recovered.hard_state,
             members,
             snapshot: recovered.snapshot,
-            first: recovered.first,
-            before: recovered.before,
-            last: recovered.last,
+            first_index: recovered.first_index,
+            prev_term: recovered.prev_term,
+            last_index: recovered.last_index,
             terms: recovered.terms,
-            durable: recovered.last,
+            durable_index: recovered.last_index,
             ..Self::empty(recovered.group, entries)
         }
     }
 
-    pub(super) fn first(&self) -> u64 {
-        self.first
+    pub(super) fn first_index(&self) -> u64 {
+        self.first_index
     }
 
     pub(super) fn newest_snapshot(&self) -> Option<&Snapshot> {
@@ -93,44 +94,50 @@ impl Store {
         self.members = members;
     }
 
-    /// Before the raft library starts: what it is to start from.
+    /// Sets the initial hard state. Call this before the `raft` node is created.
     pub(super) fn set_hard_state(&mut self, hard_state: HardState) {
         self.hard_state = hard_state;
     }
 
-    /// The first failure of the log to give an entry back, once.
-    pub(super) fn take_failure(&self) -> Option<LogError> {
+    /// Returns and clears the first error that occurred while reading entries from the WAL.
+    pub(super) fn take_failure(&self) -> Option<WalError> {
         self.failure.borrow_mut().take()
     }
 
-    /// The term of an entry of the log or of the one before it.
+    /// Returns the term of the entry at `index`, which must be in the log or directly before its
+    /// first entry.
     pub(super) fn term_of(&self, index: u64) -> Option<u64> {
-        if index + 1 == self.first {
-            return Some(self.before);
+        if index + 1 == self.first_index {
+            return Some(self.prev_term);
         }
-        if index < self.first || index > self.last {
+        if index < self.first_index || index > self.last_index {
             return None;
         }
         let after = self.terms.partition_point(|&(start, _)| start <= index);
         Some(self.terms[after - 1].1)
     }
 
-    /// Appends entries, replacing those from the first one's index on. What is appended is not durable yet.
+    /// Appends entries that are not yet durable, replacing any existing entries from the first new
+    /// index onwards.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(start) = entries.first().map(|entry| entry.index) else {
             return;
         };
         assert!(
-            self.first <= start && start <= self.last + 1,
-            "entries join the log without a gap"
+            self.first_index <= start && start <= self.last_index + 1,
+            "appended entries must be contiguous with the log"
         );
-        while self.terms.back().is_some_and(|&(begin, _)| begin >= start) {
+        while self
+            .terms
+            .back()
+            .is_some_and(|&(term_start, _)| term_start >= start)
+        {
             self.terms.pop_back();
         }
         while let Some(entry) = self.tail.pop_back_if(|entry| entry.index >= start) {
-            self.tail_bytes -= cost(&entry);
+            self.tail_bytes -= cached_size(&entry);
         }
-        self.durable = self.durable.min(start - 1);
+        self.durable_index = self.durable_index.min(start - 1);
         for entry in entries {
             if self
                 .terms
@@ -139,38 +146,38 @@ impl Store {
             {
                 self.terms.push_back((entry.index, entry.term));
             }
-            self.tail_bytes += cost(entry);
+            self.tail_bytes += cached_size(entry);
             self.tail.push_back(entry.clone());
-            self.last = entry.index;
+            self.last_index = entry.index;
         }
     }
 
-    /// Entries up to `index` can be read back.
-    pub(super) fn durable_to(&mut self, index: u64) {
-        self.durable = self.durable.max(index.min(self.last));
+    /// Records that the entries up to `index` can be read back from the WAL.
+    pub(super) fn mark_durable(&mut self, index: u64) {
+        self.durable_index = self.durable_index.max(index.min(self.last_index));
     }
 
-    /// Lets go of what is too much for memory. Entries after `given` are needed as soon as they are committed, and
-    /// have more room.
-    pub(super) fn trim(&mut self, given: u64) {
+    /// Evicts the oldest durable entries while the cache is over its limit. Entries after
+    /// `last_delivered` have a higher limit, because they are needed as soon as they commit.
+    pub(super) fn trim(&mut self, last_delivered: u64) {
         while let Some(entry) = self.tail.pop_front_if(|entry| {
-            let room = if entry.index <= given {
+            let budget = if entry.index <= last_delivered {
                 MAX_CACHED_BYTES
             } else {
                 MAX_COMMITTED_BYTES
             };
-            entry.index <= self.durable && self.tail_bytes > room
+            entry.index <= self.durable_index && self.tail_bytes > budget
         }) {
-            self.tail_bytes -= cost(&entry);
+            self.tail_bytes -= cached_size(&entry);
         }
     }
 
-    /// The snapshot of a leader takes the place of everything.
+    /// Replaces the whole log with a snapshot received from the leader.
     pub(super) fn install(&mut self, snapshot: Snapshot) {
-        self.first = snapshot.index + 1;
-        self.before = snapshot.term;
-        self.last = snapshot.index;
-        self.durable = snapshot.index;
+        self.first_index = snapshot.index + 1;
+        self.prev_term = snapshot.term;
+        self.last_index = snapshot.index;
+        self.durable_index = snapshot.index;
         self.terms.clear();
         self.tail.clear();
         self.tail_bytes = 0;
@@ -178,57 +185,57 @@ impl Store {
         self.snapshot = Some(snapshot);
     }
 
-    /// An own snapshot takes the place of the entries before `keep_from`.
+    /// Stores a locally taken snapshot and discards the entries before `keep_from`.
     pub(super) fn compact(&mut self, snapshot: Snapshot, keep_from: u64) {
-        let keep_from = keep_from.clamp(self.first, snapshot.index + 1);
-        self.before = self
+        let keep_from = keep_from.clamp(self.first_index, snapshot.index + 1);
+        self.prev_term = self
             .term_of(keep_from - 1)
-            .expect("the new beginning lies within the log");
-        self.first = keep_from;
+            .expect("the new first index is within the log");
+        self.first_index = keep_from;
         while let Some(entry) = self.tail.pop_front_if(|entry| entry.index < keep_from) {
-            self.tail_bytes -= cost(&entry);
+            self.tail_bytes -= cached_size(&entry);
         }
         while self.terms.len() > 1 && self.terms[1].0 <= keep_from {
             self.terms.pop_front();
         }
-        if keep_from > self.last {
+        if keep_from > self.last_index {
             self.terms.clear();
         }
         self.snapshot = Some(snapshot);
     }
 
-    pub(super) fn before(&self) -> u64 {
-        self.before
+    pub(super) fn prev_term(&self) -> u64 {
+        self.prev_term
     }
 
-    fn read(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
-        let mut found = Vec::new();
+    fn read(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, WalError> {
+        let mut result = Vec::new();
         let mut bytes = 0;
-        let tail_first = self.last + 1 - self.tail.len() as u64;
+        let tail_first = self.last_index + 1 - self.tail.len() as u64;
         if low < tail_first {
-            found = self
+            result = self
                 .entries
-                .entries(self.group, low..high.min(tail_first), max_bytes)?;
-            bytes = found.iter().map(cost).sum();
+                .read_entries(self.group, low..high.min(tail_first), max_bytes)?;
+            bytes = result.iter().map(cached_size).sum();
         }
-        let next = low + found.len() as u64;
+        let next = low + result.len() as u64;
         if next >= tail_first {
             for entry in self
                 .tail
                 .range((next - tail_first) as usize..(high.max(next) - tail_first) as usize)
             {
-                bytes += cost(entry);
-                if bytes > max_bytes && !found.is_empty() {
+                bytes += cached_size(entry);
+                if bytes > max_bytes && !result.is_empty() {
                     break;
                 }
-                found.push(entry.clone());
+                result.push(entry.clone());
             }
         }
-        Ok(found)
+        Ok(result)
     }
 }
 
-fn cost(entry: &Entry) -> u64 {
+fn cached_size(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD
 }
 
@@ -239,7 +246,7 @@ pub(super) fn conf_state(members: &[u64]) -> ConfState {
     }
 }
 
-impl raft::Storage for Store {
+impl raft::Storage for RaftStorage {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(RaftState::new(
             self.hard_state.clone(),
@@ -254,14 +261,14 @@ impl raft::Storage for Store {
         max_size: impl Into<Option<u64>>,
         context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low < self.first {
+        if low < self.first_index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         match self.read(low, high, max_size.into().unwrap_or(u64::MAX)) {
             Ok(entries) => Ok(entries),
             Err(error) => {
-                // The library panics on errors of a storage. The group sees the failure before anything that rests
-                // on this answer leaves it.
+                // The `raft` crate panics on storage errors, so record the error instead. The group
+                // checks for it before emitting any output that depends on this result.
                 self.failure.borrow_mut().get_or_insert(error);
                 if context.can_async() {
                     Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable))
@@ -274,7 +281,7 @@ impl raft::Storage for Store {
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         self.term_of(index)
-            .ok_or(raft::Error::Store(if index < self.first {
+            .ok_or(raft::Error::Store(if index < self.first_index {
                 StorageError::Compacted
             } else {
                 StorageError::Unavailable
@@ -282,11 +289,11 @@ impl raft::Storage for Store {
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.first)
+        Ok(self.first_index)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.last)
+        Ok(self.last_index)
     }
 
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<eraftpb::Snapshot> {
@@ -302,7 +309,8 @@ impl raft::Storage for Store {
         let metadata = message.mut_metadata();
         metadata.index = snapshot.index;
         metadata.term = snapshot.term;
-        // The members of now, not of then: who was added since refuses a snapshot that does not know it.
+        // Send the current members instead of those at the snapshot's index. A member that was
+        // added later rejects a snapshot that does not list it.
         metadata.set_conf_state(conf_state(&self.members));
         Ok(message)
     }

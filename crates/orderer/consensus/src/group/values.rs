@@ -1,4 +1,4 @@
-//! What goes into a group and what comes out of it.
+//! The input, output and error types of a Raft group.
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
@@ -7,251 +7,260 @@ use raft::eraftpb::Message;
 use super::Group;
 use super::MAX_ENTRY_BYTES;
 use crate::GroupId;
-use crate::log::{LogError, Write};
+use crate::log::{WalError, WalWrite};
 
-/// How a member takes part.
+/// The Raft settings of one group member.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// This member's id, not 0.
+    /// This member's Raft id. Must not be 0.
     pub id: u64,
-    /// What the group is called in log lines (field `channel`).
+    /// The group's name, which is logged in the `channel` field.
     pub name: String,
-    /// Ticks without a leader until a member campaigns; also how often a leader checks that it has a quorum.
+    /// The election timeout in ticks. It is also the interval at which a leader checks that it has
+    /// a quorum.
     pub election_tick: usize,
-    /// Ticks between heartbeats.
+    /// The interval between the leader's heartbeats, in ticks.
     pub heartbeat_tick: usize,
-    /// Append messages on their way to one follower.
+    /// The maximum number of unacknowledged append messages per follower.
     pub max_inflight: usize,
-    /// Bytes of entries in one append message; a larger entry travels alone.
+    /// The maximum size of the entries in one append message, in bytes. A larger entry is sent on
+    /// its own.
     pub max_size_per_message: u64,
 }
 
-/// The state up to an index, in place of the entries up to there.
+/// A Raft snapshot: the state at a log index, which replaces all entries up to that index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The last entry it stands for.
+    /// The index of the last entry that the snapshot covers.
     pub index: u64,
-    /// That entry's term.
+    /// The term of the last entry that the snapshot covers.
     pub term: u64,
-    /// The members of the group, in ascending order.
+    /// The ids of the group's members, in ascending order.
     pub members: Vec<u64>,
-    /// What the group's owner put in.
+    /// The application's state, which is opaque to the group.
     pub data: Bytes,
 }
 
-/// A change of the set of members, one at a time.
+/// The addition or removal of a single group member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Membership {
-    /// This member is added; nothing happens if it is one already.
+pub enum MembershipChange {
+    /// Adds the member with this id. Has no effect if it is already a member.
     Add(u64),
-    /// This member is removed; nothing happens if it is none.
+    /// Removes the member with this id. Has no effect if it is not a member.
     Remove(u64),
 }
 
-/// A committed entry.
+/// A committed log entry for the application to apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Committed {
-    /// Its place in the log.
+pub struct CommittedEntry {
+    /// The entry's index in the Raft log.
     pub index: u64,
-    /// The term in which it was proposed.
+    /// The term in which the entry was proposed.
     pub term: u64,
-    /// What it says.
+    /// The entry's type and payload.
     pub kind: CommittedKind,
 }
 
-/// What a committed entry says.
+/// The type and payload of a committed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommittedKind {
-    /// What somebody proposed.
+    /// Application data that was passed to [`Group::propose`].
     Data(Bytes),
-    /// A change of members: to be given to [`Group::apply_membership`], without exception.
-    Membership {
-        /// The change.
-        change: Membership,
-        /// What was proposed with it.
+    /// A membership change, which the application must always pass to [`Group::apply_membership`].
+    MembershipChange {
+        /// The member to add or remove.
+        change: MembershipChange,
+        /// The opaque application data that was proposed with the change.
         context: Bytes,
     },
-    /// A new leader's first entry; nothing to do but to confirm it.
+    /// The empty entry that a new leader appends. The application only has to report it as applied.
     Empty,
 }
 
-/// Part of a member in its group at the moment.
+/// The Raft state of a group member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupState {
-    /// Follows a leader, or waits for one.
+    /// The member follows a leader or waits for one to be elected.
     Follower,
-    /// Asks whether it would be elected.
+    /// The member is running a pre-vote to check whether it could win an election.
     PreCandidate,
-    /// Asks for votes.
+    /// The member is requesting votes in an election.
     Candidate,
-    /// Leads.
+    /// The member is the leader of the group.
     Leader,
 }
 
-/// Who leads, and what we are.
+/// The current leader of a group and this member's Raft state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Role {
-    /// The leader's id; 0 if none is known.
+    /// The leader's id, or 0 if no leader is known.
     pub leader: u64,
-    /// Our own part.
+    /// This member's Raft state.
     pub state: GroupState,
 }
 
-/// What has to be done now, in this order: `send` at once; `write` to the log, at once too; `snapshot`, then
-/// `committed` applied. When the write is durable: [`Group::written`], then `send_after_write`. Without a write there
-/// is nothing to wait for: `send_after_write` is empty and [`Group::written`] need not be called.
+/// A batch of work that the caller must perform for a group.
+///
+/// Send `send` and append `write` to the WAL immediately, then apply `snapshot` and `committed` in
+/// that order. Once the write is durable, call [`Group::persisted`] and send `send_after_write`. If
+/// `write` is `None`, `send_after_write` is empty and [`Group::persisted`] need not be called.
 #[derive(Debug, Default)]
-#[must_use = "a Ready is given once"]
+#[must_use = "a Ready is returned only once and must be processed"]
 pub struct Ready {
-    /// To be given to [`Group::written`] when `write` is durable.
+    /// The sequence number to pass to [`Group::persisted`] once `write` is durable.
     pub number: u64,
-    /// Messages that may leave at once.
+    /// Messages that can be sent immediately.
     pub send: Vec<Message>,
-    /// What has to be made durable. It may be empty and is appended to the log nevertheless: then the messages below
-    /// rest on an earlier write.
-    pub write: Option<Write>,
-    /// Messages that promise what `write` contains.
+    /// The data to append to the WAL. Append it even if it is empty, because `send_after_write`
+    /// then depends on an earlier write.
+    pub write: Option<WalWrite>,
+    /// Messages, such as votes and acknowledgements, that must not be sent until `write` is
+    /// durable.
     pub send_after_write: Vec<Message>,
-    /// A snapshot that replaces everything up to its index; comes from a leader. It is applied like an entry:
-    /// [`Group::applied`] with its index when done.
+    /// A snapshot from the leader that replaces all state up to its index. After applying it, call
+    /// [`Group::applied`] with that index.
     pub snapshot: Option<Snapshot>,
-    /// Entries to be applied.
-    pub committed: Vec<Committed>,
-    /// The role, when it has changed.
+    /// Newly committed entries to apply, in log order.
+    pub committed: Vec<CommittedEntry>,
+    /// The new leader and Raft state, if either has changed.
     pub role: Option<Role>,
 }
 
-/// Where a group stands.
+/// The Raft status of a group, as seen by one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Own id.
+    /// This member's Raft id.
     pub id: u64,
-    /// Leader and own part.
+    /// The current leader and this member's Raft state.
     pub role: Role,
-    /// The current term.
+    /// The current Raft term.
     pub term: u64,
-    /// The last committed index known here.
+    /// The highest index that this member knows to be committed.
     pub commit: u64,
-    /// The last index that the owner applied.
+    /// The last index that the application has applied.
     pub applied: u64,
-    /// The first index that is still in the log.
+    /// The index of the first entry that has not been compacted.
     pub first: u64,
-    /// The last index in the log.
+    /// The index of the last entry in the log.
     pub last: u64,
-    /// The members, in ascending order of id; what is known of their progress only where this member leads.
-    pub members: Vec<Member>,
+    /// The group's members, sorted by id. Replication progress is filled in only on the leader.
+    pub members: Vec<MemberProgress>,
 }
 
-/// What a leader knows of a member.
+/// The replication progress of a member, as tracked by the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
-    /// Its id.
+pub struct MemberProgress {
+    /// The member's Raft id.
     pub id: u64,
-    /// The last entry it is known to have.
+    /// The index of the last entry known to be replicated to the member.
     pub matched: u64,
-    /// The next entry to be sent.
+    /// The index of the next entry to send to the member.
     pub next: u64,
-    /// Whether it was heard of since the last quorum check (every `election_tick` ticks). Always true of the leader
-    /// itself.
+    /// Whether the member has been active since the last quorum check, which runs every
+    /// `election_tick` ticks. Always true for the local member.
     pub recent_active: bool,
 }
 
-/// Why a group refused something.
+/// An error returned by a Raft [`Group`].
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
-    /// The options make no sense.
-    #[error("a group cannot be started with these options")]
-    Options(#[source] raft::Error),
-    /// The members of a new group make no sense.
-    #[error("a group of members {members:?} cannot be started: {reason}")]
-    Members {
-        /// What was given.
+    /// The Raft options are invalid.
+    #[error("cannot start the Raft group: invalid options")]
+    InvalidOptions(#[source] raft::Error),
+    /// The member list of a new group is invalid.
+    #[error("cannot start a Raft group with members {members:?}: {reason}")]
+    InvalidMembers {
+        /// The rejected member ids.
         members: Vec<u64>,
-        /// What is wrong with it.
+        /// The reason why the member list is invalid.
         reason: &'static str,
     },
-    /// What the log has of the group was written by no group.
+    /// The group's state in the WAL violates Raft's invariants.
     #[error(
-        "what the log has of group {group} contradicts itself: {what}. Restore the log's files, or remove this member from \
-         the group and add it anew with an empty log"
+        "the WAL state of group {group} is inconsistent: {reason}; restore the WAL files, or \
+         remove this member from the group and add it again with an empty WAL"
     )]
-    Contradiction {
-        /// The group.
+    InconsistentState {
+        /// The id of the affected group.
         group: GroupId,
-        /// How.
-        what: &'static str,
+        /// The invariant that is violated.
+        reason: &'static str,
     },
-    /// Only the leader takes proposals.
-    #[error("member {id} is not the leader, {leader} is (0: none)")]
+    /// A proposal was made on a member that is not the leader.
+    #[error("member {id} is not the leader; the current leader is {leader} (0 means none)")]
     NotLeader {
-        /// Own id.
+        /// This member's Raft id.
         id: u64,
-        /// The leader's, or 0.
+        /// The leader's id, or 0 if no leader is known.
         leader: u64,
     },
-    /// The leader is handing over; try again when there is a new one.
-    #[error("the leader is handing over its leadership; proposals are taken again afterwards")]
+    /// A leadership transfer is in progress. Retry the proposal once there is a new leader.
+    #[error("a leadership transfer is in progress; retry the proposal when it has finished")]
     Transferring,
-    /// An earlier change of members is not applied yet; try again when it is.
-    #[error("an earlier change of members is not applied yet")]
+    /// An earlier membership change has not been applied yet. Retry once it has been applied.
+    #[error("an earlier membership change has not been applied yet")]
     MembershipPending,
-    /// The last member cannot be removed.
-    #[error("member {0} is the last one and cannot be removed")]
+    /// The change would remove the group's only member.
+    #[error("cannot remove member {0}: it is the only member of the group")]
     LastMember(u64),
-    /// The proposal is too large.
+    /// The proposal or snapshot exceeds the maximum entry size.
     #[error(
-        "a proposal of {bytes} bytes is larger than the {MAX_ENTRY_BYTES} bytes that an entry may have"
+        "the proposal of {bytes} bytes exceeds the entry size limit of {MAX_ENTRY_BYTES} \
+         bytes"
     )]
     TooLarge {
-        /// Its size.
+        /// The size of the rejected data, in bytes.
         bytes: usize,
     },
-    /// A message of another member makes no sense. It had no effect.
-    #[error("a message of type {kind} from member {from} is refused: {reason}")]
-    Refused {
-        /// Who sent it.
+    /// A message from another member is invalid and was ignored.
+    #[error("rejected a {kind} message from member {from}: {reason}")]
+    InvalidMessage {
+        /// The sender's Raft id.
         from: u64,
-        /// What kind of message.
+        /// The Raft message type.
         kind: String,
-        /// What is wrong with it.
+        /// The reason why the message is invalid.
         reason: &'static str,
     },
-    /// A response of somebody who is not a member. It had no effect.
+    /// A response came from a sender that is not a member of the group, and was ignored.
     #[error("{from} is not a member of the group")]
     NotMember {
-        /// Who sent it.
+        /// The sender's Raft id.
         from: u64,
     },
-    /// The leader counts on entries that this member confirmed and no longer has.
+    /// The leader relies on entries that this member acknowledged but no longer has.
     #[error(
-        "the leader {leader} knows that member {id} had stored entry {confirmed}, but its log ends at {last}: the log \
-         was lost. The member takes no part in elections until it has caught up. It asks the others for the term, \
-         and then for everything again; a leader that runs Fabric's orderer does not hear that, so if one leads, \
-         move the leadership or restart it"
+        "the WAL was lost: member {id} had acknowledged entry {acknowledged} to leader \
+         {leader}, but its log ends at {last}. The member takes no part in elections until it \
+         has caught up. It requests the current term and then the missing entries. A leader \
+         that runs Fabric's orderer ignores that request; in that case, transfer leadership \
+         or restart the leader"
     )]
-    LogLost {
-        /// Own id.
+    WalLost {
+        /// This member's Raft id.
         id: u64,
-        /// Who says so.
+        /// The id of the leader whose heartbeat revealed the loss.
         leader: u64,
-        /// What we had.
-        confirmed: u64,
-        /// What we have.
+        /// An index that this member had acknowledged before the loss.
+        acknowledged: u64,
+        /// The last index in this member's log now.
         last: u64,
     },
-    /// A snapshot can be taken of what was applied and lies behind the previous one.
+    /// The requested snapshot index has not been applied yet, or is not after the previous
+    /// snapshot.
     #[error(
-        "no snapshot can be taken at {index}: applied is {applied}, the previous snapshot is of {previous}"
+        "cannot take a snapshot at index {index}: the index must be after the previous \
+         snapshot ({previous}) and at most the applied index ({applied})"
     )]
-    SnapshotIndex {
-        /// What was asked for.
+    InvalidSnapshotIndex {
+        /// The requested snapshot index.
         index: u64,
-        /// The last applied index.
+        /// The last index that has been applied.
         applied: u64,
-        /// The previous snapshot's index, 0 if there is none.
+        /// The index of the previous snapshot, or 0 if there is none.
         previous: u64,
     },
-    /// Entries could not be read back; the group cannot go on.
-    #[error("the group's log cannot be read")]
-    Log(#[source] LogError),
+    /// Entries could not be read back from the WAL. The group cannot continue.
+    #[error("cannot read the group's entries from the WAL")]
+    Wal(#[source] WalError),
 }

@@ -1,71 +1,75 @@
-//! The log without its thread: writes are collected, made durable together, and only then entered on the shelf.
+//! The synchronous core of the WAL. It collects writes, syncs them as one batch, and only then adds
+//! them to the in-memory index.
 //!
-//! Old segments go when nothing in them is needed any more. Groups that write nothing would hold them for ever:
-//! when the log has grown well beyond what is alive in it, what is left in the oldest segment is written once more,
-//! a little with each batch.
+//! A segment is deleted once it holds no live records. An idle group would pin old segments
+//! forever. When the WAL is much larger than its live data, the live records of the oldest segment
+//! are therefore copied to the newest one, a few with each batch.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use super::index::{IndexChange, RecordLocation, Segment, SegmentFile, WalIndex};
 use super::record::{self, Record};
 use super::recovery::{recover, segment_name};
-use super::shelf::{Change, Place, Segment, SegmentFile, Shelf};
-use super::{Compaction, LogError, LogOptions, MAX_SEGMENT_BYTES, Recovered, Usage, Write};
+use super::{
+    Compaction, MAX_SEGMENT_BYTES, RecoveredGroup, WalError, WalOptions, WalUsage, WalWrite,
+};
 use crate::GroupId;
 use crate::disk::Disk;
 
-/// Bytes written once more with a batch: at least this many, and no more than twice the batch beyond that.
-const MOVE_BYTES: u64 = 64 << 10;
+/// The minimum number of bytes relocated per batch while the oldest segment is being emptied. The
+/// budget grows to twice the batch size for larger batches.
+const MIN_RELOCATION_BYTES: u64 = 64 << 10;
 
-/// The log may be this many segments larger than twice what is alive in it.
+/// Relocation starts when the WAL exceeds twice its live data by this many segments.
 const SLACK_SEGMENTS: u64 = 4;
 
-/// Room for what a batch of a few records has beside what was queued.
-const RECORD_HEADERS: usize = 1024;
+/// Extra buffer capacity for a batch's record headers, in bytes.
+const BATCH_OVERHEAD_BYTES: usize = 1024;
 
-/// What [`Journal::share`] says while groups need no more than they may.
-pub(super) const ENOUGH_ROOM: u64 = u64::MAX;
+/// The group quota value that means that live data is within its limit.
+pub(super) const NO_QUOTA: u64 = u64::MAX;
 
-pub(super) struct Journal {
+pub(super) struct WalWriter {
     disk: Arc<dyn Disk>,
-    options: LogOptions,
-    shelf: Arc<Mutex<Shelf>>,
-    /// The segment that is written, and its length.
-    head: u64,
-    length: u64,
-    queue: Vec<Queued>,
+    options: WalOptions,
+    wal_index: Arc<Mutex<WalIndex>>,
+    /// The number of the segment that is being written.
+    head_segment: u64,
+    head_length: u64,
+    queue: Vec<QueuedWrite>,
     queued_bytes: u64,
-    /// What is left to be moved out of the oldest segment.
-    moving: Vec<(GroupId, Item)>,
-    failure: Arc<OnceLock<LogError>>,
-    /// Batches that became durable.
+    /// The live records that still have to be copied out of the oldest segment.
+    pending_relocations: Vec<(GroupId, LiveRecord)>,
+    failure: Arc<OnceLock<WalError>>,
+    /// The number of batches that have been synced.
     syncs: Arc<AtomicU64>,
-    /// Bytes that each group may keep.
-    share: Arc<AtomicU64>,
+    /// The number of bytes that each group may keep, or [`NO_QUOTA`].
+    group_quota: Arc<AtomicU64>,
 }
 
-/// A group and what it writes; nothing: it is removed.
-type Queued = (GroupId, Option<Write>);
+/// A group and its queued write. `None` removes the group.
+type QueuedWrite = (GroupId, Option<WalWrite>);
 
 #[derive(Clone, Copy)]
-enum Item {
-    Standing,
-    State,
+enum LiveRecord {
+    RecoveryState,
+    HardState,
     Snapshot,
     Entry(u64),
 }
 
-/// Records on their way to the disk.
+/// Encoded records that are written and synced together.
 struct Batch {
     segment: u64,
     offset: u64,
     bytes: Vec<u8>,
-    changes: Vec<(GroupId, Place, Option<Change>)>,
+    changes: Vec<(GroupId, RecordLocation, Option<IndexChange>)>,
 }
 
 impl Batch {
-    fn put(&mut self, group: GroupId, last: bool, record: &Record, change: Option<Change>) {
+    fn put(&mut self, group: GroupId, last: bool, record: &Record, change: Option<IndexChange>) {
         let offset = self.offset + self.bytes.len() as u64;
         let length = record::put(
             &mut self.bytes,
@@ -75,105 +79,113 @@ impl Batch {
             last,
             record,
         );
-        let place = Place {
+        let location = RecordLocation {
             segment: self.segment,
             offset: offset as u32,
             length: length as u32,
         };
-        self.changes.push((group, place, change));
+        self.changes.push((group, location, change));
     }
 
-    fn write(&mut self, group: GroupId, write: Write) {
+    fn write(&mut self, group: GroupId, write: WalWrite) {
         let mut records = Vec::with_capacity(write.entries.len() + 3);
-        if let Some(standing) = write.standing {
-            records.push((Record::Standing(standing), Change::Standing(standing)));
+        if let Some(recovery_state) = write.recovery_state {
+            records.push((
+                Record::RecoveryState(recovery_state),
+                IndexChange::RecoveryState(recovery_state),
+            ));
         }
         if let Some(snapshot) = write.install {
-            let change = Change::Install {
+            let change = IndexChange::Install {
                 index: snapshot.index,
                 term: snapshot.term,
             };
             records.push((Record::Install(snapshot), change));
         }
         for entry in write.entries {
-            let change = Change::Entry {
+            let change = IndexChange::Entry {
                 index: entry.index,
                 term: entry.term,
             };
             records.push((Record::Entry(entry), change));
         }
         if let Some(state) = write.hard_state {
-            records.push((Record::State(state.clone()), Change::State(state)));
+            records.push((
+                Record::HardState(state.clone()),
+                IndexChange::HardState(state),
+            ));
         }
         if let Some(compaction) = write.compact {
-            let change = Change::Compact {
+            let change = IndexChange::Compact {
                 keep_from: compaction.keep_from,
-                before: compaction.before,
+                prev_term: compaction.prev_term,
             };
             records.push((Record::Compact(compaction), change));
         }
         let count = records.len();
-        for (at, (record, change)) in records.into_iter().enumerate() {
-            self.put(group, at + 1 == count, &record, Some(change));
+        for (position, (record, change)) in records.into_iter().enumerate() {
+            self.put(group, position + 1 == count, &record, Some(change));
         }
     }
 }
 
-impl Journal {
+impl WalWriter {
     pub(super) fn open(
         disk: Arc<dyn Disk>,
-        options: LogOptions,
-    ) -> Result<(Self, Vec<Recovered>), LogError> {
-        let options = LogOptions {
+        options: WalOptions,
+    ) -> Result<(Self, Vec<RecoveredGroup>), WalError> {
+        let options = WalOptions {
             segment_bytes: options.segment_bytes.clamp(1, MAX_SEGMENT_BYTES),
             ..options
         };
-        let (shelf, recovered) = recover(&*disk)?;
-        let newest = shelf
+        let (wal_index, recovered) = recover(&*disk)?;
+        let newest = wal_index
             .segments
             .last_key_value()
             .map(|(&number, segment)| (number, segment.length));
-        let mut journal = Self {
+        let mut writer = Self {
             disk,
             options,
-            shelf: Arc::new(Mutex::new(shelf)),
-            head: 0,
-            length: 0,
+            wal_index: Arc::new(Mutex::new(wal_index)),
+            head_segment: 0,
+            head_length: 0,
             queue: Vec::new(),
             queued_bytes: 0,
-            moving: Vec::new(),
+            pending_relocations: Vec::new(),
             failure: Arc::default(),
             syncs: Arc::default(),
-            share: Arc::new(AtomicU64::new(ENOUGH_ROOM)),
+            group_quota: Arc::new(AtomicU64::new(NO_QUOTA)),
         };
         match newest {
-            Some((number, length)) => (journal.head, journal.length) = (number, length),
-            None => journal.begin(1, 0)?,
+            Some((number, head_length)) => {
+                (writer.head_segment, writer.head_length) = (number, head_length)
+            }
+            None => writer.start_segment(1, 0)?,
         }
-        let usage = journal.lock().usage();
-        journal.share_out(usage);
-        Ok((journal, recovered))
+        let usage = writer.lock_index().usage();
+        writer.update_group_quota(usage);
+        Ok((writer, recovered))
     }
 
-    pub(super) fn shelf(&self) -> Arc<Mutex<Shelf>> {
-        Arc::clone(&self.shelf)
+    pub(super) fn wal_index(&self) -> Arc<Mutex<WalIndex>> {
+        Arc::clone(&self.wal_index)
     }
 
     pub(super) fn syncs(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.syncs)
     }
 
-    pub(super) fn share(&self) -> Arc<AtomicU64> {
-        Arc::clone(&self.share)
+    pub(super) fn group_quota(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.group_quota)
     }
 
-    /// Why nothing can be written any more, once that is so.
-    pub(super) fn failure(&self) -> Arc<OnceLock<LogError>> {
+    /// Returns the shared cell that holds the error that disabled writing, if any.
+    pub(super) fn failure(&self) -> Arc<OnceLock<WalError>> {
         Arc::clone(&self.failure)
     }
 
-    pub(super) fn append(&mut self, group: GroupId, write: Write) {
-        self.queued_bytes += write.bytes();
+    pub(super) fn append(&mut self, group: GroupId, write: WalWrite) {
+        self.queued_bytes += write.estimated_size();
         self.queue.push((group, Some(write)));
     }
 
@@ -181,13 +193,13 @@ impl Journal {
         self.queue.push((group, None));
     }
 
-    /// Bytes that the next flush will write, about.
+    /// Returns the approximate number of bytes that the next flush will write.
     pub(super) fn queued_bytes(&self) -> u64 {
         self.queued_bytes
     }
 
-    /// Makes durable what was collected, all of it or, after an error, nothing more ever.
-    pub(super) fn flush(&mut self) -> Result<(), LogError> {
+    /// Writes and syncs all queued writes. After an error, every later flush fails too.
+    pub(super) fn flush(&mut self) -> Result<(), WalError> {
         let queue = std::mem::take(&mut self.queue);
         let queued = std::mem::take(&mut self.queued_bytes);
         if let Some(failure) = self.failure.get() {
@@ -196,47 +208,57 @@ impl Journal {
         if queue.iter().all(|(_, write)| {
             write
                 .as_ref()
-                .is_some_and(|write| *write == Write::default())
+                .is_some_and(|write| *write == WalWrite::default())
         }) {
             return Ok(());
         }
-        let result = self.batch(queue, queued).and_then(|()| self.clean());
+        let result = self
+            .write_batch(queue, queued)
+            .and_then(|()| self.reclaim_segments());
         if let Err(failure) = &result {
             tracing::error!(
                 error = failure as &dyn std::error::Error,
-                "the log cannot be written any more: every group that uses it stops; free or replace the disk and \
-                 restart"
+                "cannot write to the WAL: all Raft groups that use it are stopping; free or \
+                 replace the disk and restart"
             );
-            // It fails once.
+            // Only the first failure reaches this point, so the cell is empty.
             let _ = self.failure.set(failure.clone());
         }
         result
     }
 
-    fn batch(&mut self, queue: Vec<Queued>, queued: u64) -> Result<(), LogError> {
-        if self.length >= self.options.segment_bytes {
-            self.begin(self.head + 1, self.length)?;
+    fn write_batch(&mut self, queue: Vec<QueuedWrite>, queued: u64) -> Result<(), WalError> {
+        if self.head_length >= self.options.segment_bytes {
+            self.start_segment(self.head_segment + 1, self.head_length)?;
         }
-        let file = Arc::clone(&self.lock().segments[&self.head].file);
+        let file = Arc::clone(&self.lock_index().segments[&self.head_segment].file);
         let mut batch = Batch {
-            segment: self.head,
-            offset: self.length,
-            // Blocks are long: a buffer that grows by doubling would copy them, and hold twice as much.
-            bytes: Vec::with_capacity(usize::try_from(queued).unwrap_or(0) + RECORD_HEADERS),
+            segment: self.head_segment,
+            offset: self.head_length,
+            // Preallocate, because blocks are large. Growing by doubling would copy them and use up
+            // to twice the memory.
+            bytes: Vec::with_capacity(usize::try_from(queued).unwrap_or(0) + BATCH_OVERHEAD_BYTES),
             changes: Vec::new(),
         };
-        record::put_batch(&mut batch.bytes, self.head, self.length, file.salt);
-        // First what is moved: it was chosen by what is durable now, and may be replaced by what follows.
-        self.move_some(&mut batch, MOVE_BYTES.max(2 * queued))?;
+        record::put_batch(
+            &mut batch.bytes,
+            self.head_segment,
+            self.head_length,
+            file.salt,
+        );
+        // Relocated records come first. They reflect the current durable state, which the new
+        // writes may supersede.
+        self.relocate_records(&mut batch, MIN_RELOCATION_BYTES.max(2 * queued))?;
         let mut known: HashMap<GroupId, bool> = HashMap::new();
         for (group, write) in queue {
             match write {
                 Some(write) => {
                     let known = known
                         .entry(group)
-                        .or_insert_with(|| self.lock().groups.contains_key(&group));
-                    *known |= write.standing.is_some();
-                    // What a group still wanted to say when it was removed would be a group without a beginning.
+                        .or_insert_with(|| self.lock_index().groups.contains_key(&group));
+                    *known |= write.recovery_state.is_some();
+                    // Drop writes for a removed group. They would recreate the group without its
+                    // initial record.
                     if *known {
                         batch.write(group, write);
                     }
@@ -249,40 +271,39 @@ impl Journal {
         }
         let end = batch.offset + batch.bytes.len() as u64;
         if u32::try_from(end).is_err() {
-            let error =
-                std::io::Error::other("more is to be written at once than a segment can hold");
-            return Err(file.failed("write")(error));
+            let error = std::io::Error::other("the batch is too large for one segment");
+            return Err(file.io_error("write")(error));
         }
         file.handle
             .write_at(batch.offset, &batch.bytes)
-            .map_err(file.failed("write"))?;
-        // Not tried again: after a failure nobody knows which pages the system has given up.
-        file.handle.sync().map_err(file.failed("sync"))?;
+            .map_err(file.io_error("write"))?;
+        // Never retry a failed sync, because the kernel may have discarded dirty pages.
+        file.handle.sync().map_err(file.io_error("sync"))?;
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        self.length = end;
-        let mut shelf = self.lock();
-        if let Some(head) = shelf.segments.get_mut(&self.head) {
-            head.length = end;
+        self.head_length = end;
+        let mut wal_index = self.lock_index();
+        if let Some(head_segment) = wal_index.segments.get_mut(&self.head_segment) {
+            head_segment.length = end;
         }
-        for (group, place, change) in batch.changes {
+        for (group, location, change) in batch.changes {
             match change {
-                Some(change) => shelf.enter(group, place, change),
-                None => shelf.remove(group),
+                Some(change) => wal_index.apply(group, location, change),
+                None => wal_index.remove(group),
             }
         }
         Ok(())
     }
 
-    /// Begins a segment.
-    fn begin(&mut self, number: u64, previous: u64) -> Result<(), LogError> {
+    /// Creates the segment `number` and makes it the target of new writes.
+    fn start_segment(&mut self, number: u64, previous_length: u64) -> Result<(), WalError> {
         let name = segment_name(number);
         let io = |operation| {
-            let file = self.disk.locate(&name);
-            move |error| LogError::io(operation, file, error)
+            let file = self.disk.display_path(&name);
+            move |error| WalError::io(operation, file, error)
         };
         let salt = self.options.salt;
         let mut start = Vec::new();
-        record::put_start(&mut start, number, previous, salt);
+        record::put_start(&mut start, number, previous_length, salt);
         let handle = self.disk.create(&name).map_err(io("create"))?;
         handle.write_at(0, &start).map_err(io("write"))?;
         // Recovery relies on the start record being durable before anything is written after it.
@@ -291,125 +312,153 @@ impl Journal {
         let segment = Segment {
             file: Arc::new(SegmentFile {
                 handle,
-                location: self.disk.locate(&name),
+                path: self.disk.display_path(&name),
                 salt,
             }),
             length: start.len() as u64,
-            live: 0,
+            live_bytes: 0,
         };
-        (self.head, self.length) = (number, segment.length);
-        self.lock().segments.insert(number, segment);
+        (self.head_segment, self.head_length) = (number, segment.length);
+        self.lock_index().segments.insert(number, segment);
         Ok(())
     }
 
-    /// Lets old segments go, and decides whether what holds the oldest one has to move.
-    fn clean(&mut self) -> Result<(), LogError> {
+    /// Deletes old segments without live records, updates the group quota, and schedules relocation
+    /// from the oldest segment if needed.
+    fn reclaim_segments(&mut self) -> Result<(), WalError> {
         loop {
-            let (number, Segment { file, .. }) = match self.lock().segments.first_entry() {
-                Some(oldest) if *oldest.key() != self.head && oldest.get().live == 0 => {
+            let (number, Segment { file, .. }) = match self.lock_index().segments.first_entry() {
+                Some(oldest)
+                    if *oldest.key() != self.head_segment && oldest.get().live_bytes == 0 =>
+                {
                     oldest.remove_entry()
                 }
                 _ => break,
             };
-            // One after the other and in order: a gap between segments would look like a loss.
+            // Delete and sync one segment at a time, oldest first. Recovery would treat a gap
+            // between segments as data loss.
             let name = segment_name(number);
-            self.disk.remove(&name).map_err(file.failed("remove"))?;
-            self.disk.sync().map_err(file.failed("sync"))?;
-            self.moving.clear();
+            self.disk.remove(&name).map_err(file.io_error("remove"))?;
+            self.disk.sync().map_err(file.io_error("sync"))?;
+            self.pending_relocations.clear();
         }
-        let usage = self.lock().usage();
-        self.share_out(usage);
-        if self.moving.is_empty() {
-            self.moving = self.pinned(usage);
+        let usage = self.lock_index().usage();
+        self.update_group_quota(usage);
+        if self.pending_relocations.is_empty() {
+            self.pending_relocations = self.records_to_relocate(usage);
         }
         Ok(())
     }
 
-    /// Says how much each group may keep, if all of them together need too much.
-    fn share_out(&self, usage: Usage) {
-        let share = if usage.needed > self.options.needed_bytes {
-            self.options.needed_bytes / self.lock().groups.len().max(1) as u64
+    /// Divides the live data limit equally among the groups if it is exceeded, and clears the quota
+    /// otherwise.
+    fn update_group_quota(&self, usage: WalUsage) {
+        let group_quota = if usage.live_bytes > self.options.max_live_bytes {
+            self.options.max_live_bytes / self.lock_index().groups.len().max(1) as u64
         } else {
-            ENOUGH_ROOM
+            NO_QUOTA
         };
-        self.share.store(share, Ordering::Relaxed);
+        self.group_quota.store(group_quota, Ordering::Relaxed);
     }
 
-    /// What holds the oldest segment, if the log has grown too much.
-    fn pinned(&self, usage: Usage) -> Vec<(GroupId, Item)> {
-        let shelf = self.lock();
-        let Some((&oldest, _)) = shelf.segments.first_key_value() else {
+    /// Returns the live records in the oldest segment if the WAL has grown too large, and an empty
+    /// list otherwise.
+    fn records_to_relocate(&self, usage: WalUsage) -> Vec<(GroupId, LiveRecord)> {
+        let wal_index = self.lock_index();
+        let Some((&oldest, _)) = wal_index.segments.first_key_value() else {
             return Vec::new();
         };
         let slack = SLACK_SEGMENTS * self.options.segment_bytes;
-        if oldest == self.head || usage.bytes <= 2 * usage.needed + slack {
+        if oldest == self.head_segment || usage.bytes <= 2 * usage.live_bytes + slack {
             return Vec::new();
         }
         let mut items = Vec::new();
-        for (&group, index) in &shelf.groups {
-            let there = |place: Option<Place>| place.is_some_and(|place| place.segment == oldest);
-            items.extend(there(index.standing_at).then_some((group, Item::Standing)));
-            items.extend(there(index.state_at).then_some((group, Item::State)));
-            items.extend(there(index.snapshot_at).then_some((group, Item::Snapshot)));
-            for (slot, at) in index.entries.iter().zip(index.first..) {
-                items.extend(there(Some(slot.place)).then_some((group, Item::Entry(at))));
+        for (&group, index) in &wal_index.groups {
+            let is_in_oldest = |location: Option<RecordLocation>| {
+                location.is_some_and(|location| location.segment == oldest)
+            };
+            items.extend(
+                is_in_oldest(index.recovery_state_location)
+                    .then_some((group, LiveRecord::RecoveryState)),
+            );
+            items.extend(
+                is_in_oldest(index.hard_state_location).then_some((group, LiveRecord::HardState)),
+            );
+            items.extend(
+                is_in_oldest(index.snapshot_location).then_some((group, LiveRecord::Snapshot)),
+            );
+            for (slot, entry_index) in index.entries.iter().zip(index.first_index..) {
+                items.extend(
+                    is_in_oldest(Some(slot.location))
+                        .then_some((group, LiveRecord::Entry(entry_index))),
+                );
             }
         }
-        // Taken from the end; the order of a hash map must not decide anything.
+        // Sort in reverse, because records are popped from the end. The order must not depend on
+        // hash map iteration.
         items.sort_by_key(|&(group, item)| {
             std::cmp::Reverse((
                 group,
                 match item {
-                    Item::Standing => 0,
-                    Item::State => 1,
-                    Item::Snapshot => 2,
-                    Item::Entry(at) => at + 2,
+                    LiveRecord::RecoveryState => 0,
+                    LiveRecord::HardState => 1,
+                    LiveRecord::Snapshot => 2,
+                    LiveRecord::Entry(entry_index) => entry_index + 2,
                 },
             ))
         });
         items
     }
 
-    fn move_some(&mut self, batch: &mut Batch, budget: u64) -> Result<(), LogError> {
+    fn relocate_records(&mut self, batch: &mut Batch, budget: u64) -> Result<(), WalError> {
         let start = batch.bytes.len() as u64;
         while batch.bytes.len() as u64 - start < budget
-            && let Some((group, item)) = self.moving.pop()
+            && let Some((group, item)) = self.pending_relocations.pop()
         {
-            let shelf = self.lock();
-            let Some((&oldest, segment)) = shelf.segments.first_key_value() else {
+            let wal_index = self.lock_index();
+            let Some((&oldest, segment)) = wal_index.segments.first_key_value() else {
                 break;
             };
-            let Some(index) = shelf.groups.get(&group) else {
+            let Some(index) = wal_index.groups.get(&group) else {
                 continue;
             };
-            let place = match item {
-                Item::Standing => index.standing_at,
-                Item::State => index.state_at,
-                Item::Snapshot => index.snapshot_at,
-                Item::Entry(at) => index.slot(at).map(|slot| slot.place),
+            let location = match item {
+                LiveRecord::RecoveryState => index.recovery_state_location,
+                LiveRecord::HardState => index.hard_state_location,
+                LiveRecord::Snapshot => index.snapshot_location,
+                LiveRecord::Entry(entry_index) => index.slot(entry_index).map(|slot| slot.location),
             };
-            // It may have been replaced in the meantime.
-            let Some(place) = place.filter(|place| place.segment == oldest) else {
+            // The record may have been superseded since it was scheduled for relocation.
+            let Some(location) = location.filter(|location| location.segment == oldest) else {
                 continue;
             };
-            let (standing, state) = (index.standing, index.state.clone());
-            let (keep_from, before) = (index.first, index.before);
+            let (recovery_state, state) = (index.recovery_state, index.hard_state.clone());
+            let (keep_from, prev_term) = (index.first_index, index.prev_term);
             let file = Arc::clone(&segment.file);
-            drop(shelf);
+            drop(wal_index);
             let (record, change) = match item {
-                Item::Standing => (Record::Standing(standing), Change::Standing(standing)),
-                Item::State => (Record::State(state.clone()), Change::State(state)),
-                Item::Snapshot => (
-                    Record::Compact(Compaction {
-                        snapshot: file.snapshot(place, group)?,
-                        keep_from,
-                        before,
-                    }),
-                    Change::Compact { keep_from, before },
+                LiveRecord::RecoveryState => (
+                    Record::RecoveryState(recovery_state),
+                    IndexChange::RecoveryState(recovery_state),
                 ),
-                Item::Entry(index) => (
-                    Record::Copy(file.entry(place, group, index)?),
-                    Change::Copy { index },
+                LiveRecord::HardState => (
+                    Record::HardState(state.clone()),
+                    IndexChange::HardState(state),
+                ),
+                LiveRecord::Snapshot => (
+                    Record::Compact(Compaction {
+                        snapshot: file.read_snapshot(location, group)?,
+                        keep_from,
+                        prev_term,
+                    }),
+                    IndexChange::Compact {
+                        keep_from,
+                        prev_term,
+                    },
+                ),
+                LiveRecord::Entry(index) => (
+                    Record::Copy(file.read_entry(location, group, index)?),
+                    IndexChange::Copy { index },
                 ),
             };
             batch.put(group, true, &record, Some(change));
@@ -417,7 +466,9 @@ impl Journal {
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shelf> {
-        self.shelf.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_index(&self) -> MutexGuard<'_, WalIndex> {
+        self.wal_index
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }

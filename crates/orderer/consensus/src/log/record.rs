@@ -1,74 +1,79 @@
-//! The bytes of the log.
+//! The on-disk format of the WAL.
 //!
-//! A segment is a sequence of records. A record is a CRC-32C, the length of its body, and the body: a kind, flags, a
-//! group and what the kind says. All numbers are little-endian. The checksum covers, besides length and body, the
-//! record's place (segment and offset), so that a record is valid only where it was written.
+//! A segment is a sequence of records. A record consists of a CRC-32C, the body length and the
+//! body. The body holds a kind, flags, a group id and a kind-specific payload. All numbers are
+//! little-endian. The checksum also covers the segment number and offset, so a record is valid only
+//! at the location where it was written.
 //!
-//! Start and batch records carry the segment's random salt in place of a group. After a damaged record, recovery
-//! searches for a batch record at every offset, including inside entries. The salt keeps clients from forging one.
+//! Start and batch records carry the segment's random salt in place of a group id. After a damaged
+//! record, recovery searches for a batch record at every offset, including inside entries. The salt
+//! keeps clients from forging one.
 //!
-//! | kind | says |
+//! | kind | meaning |
 //! |---|---|
-//! | start | the first record of every segment: magic and version, and how long the previous segment is |
-//! | batch | everything before this record was durable when it was written |
-//! | standing, install, entry, state, compact | parts of a [`Write`](super::Write) |
-//! | copy | an entry written once more, so that an old segment can go; it replaces nothing but its own older place |
-//! | remove | the group is gone |
+//! | start | the first record of every segment: magic number, version, and length of the previous segment |
+//! | batch | all earlier data was durable when this record was written |
+//! | recovery state, install, entry, hard state, compact | the parts of a [`WalWrite`](super::WalWrite) |
+//! | copy | an entry relocated so that an old segment can be deleted, which replaces only the older copy of that entry |
+//! | remove | the group has been removed |
 //!
-//! The last record of a write carries a flag; a write whose last record is not there does not count. Whatever
-//! changes in these bytes raises the version. Only the current version is read.
+//! The last record of a write carries a flag, and a write without that record is discarded. Any
+//! change to this format requires a new version number. Only the current version can be read.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};
 
-use super::{Compaction, Goal, Standing};
+use super::{CatchUpTarget, Compaction, RecoveryState};
 use crate::{GroupId, Snapshot};
 
-/// Checksum and length, before every body.
-pub(super) const HEADER: usize = 8;
-/// Kind, flags and group, at the beginning of every body.
-const PREFIX: usize = 18;
-/// The whole of a batch record.
-pub(super) const BATCH: usize = HEADER + PREFIX;
-/// The length of a start record: magic, version and the previous segment's length follow the prefix.
-pub(super) const START_LENGTH: usize = HEADER + PREFIX + MAGIC.len() + 4 + 8;
-/// No record is longer. An entry has at most [`MAX_ENTRY_BYTES`](crate::MAX_ENTRY_BYTES), a snapshot too.
-pub(super) const MAX_BODY: u64 = (300 << 20) as u64;
+/// The length of a record header, which holds the checksum and the body length.
+pub(super) const HEADER_LENGTH: usize = 8;
+/// The length of the prefix of every record body, which holds the kind, flags and group id.
+const PREFIX_LENGTH: usize = 18;
+/// The total length of a batch record.
+pub(super) const BATCH_RECORD_LENGTH: usize = HEADER_LENGTH + PREFIX_LENGTH;
+/// The length of a start record: magic, version and the previous segment's length follow the
+/// prefix.
+pub(super) const START_LENGTH: usize = HEADER_LENGTH + PREFIX_LENGTH + MAGIC.len() + 4 + 8;
+/// The maximum length of a record body. It leaves headroom above
+/// [`MAX_ENTRY_BYTES`](crate::MAX_ENTRY_BYTES), the limit for entries and snapshots.
+pub(super) const MAX_BODY_LENGTH: u64 = (300 << 20) as u64;
 
-/// Indexes, terms and members' ids end here. None grows so large honestly, and with a larger one sums would overflow.
+/// The largest index or term that is accepted when decoding. Real values never get this large, and
+/// larger ones could overflow.
 const MAX_NUMBER: u64 = 1 << 62;
 
 const MAGIC: &[u8; 8] = b"quorate\n";
 pub(super) const VERSION: u32 = 3;
-const LAST: u8 = 1;
+const FLAG_LAST: u8 = 1;
 
-const START: u8 = 1;
-const BATCH_KIND: u8 = 2;
-const STANDING: u8 = 3;
-const INSTALL: u8 = 4;
-const ENTRY: u8 = 5;
-const STATE: u8 = 6;
-const COMPACT: u8 = 7;
-const COPY: u8 = 8;
-const REMOVE: u8 = 9;
+const KIND_START: u8 = 1;
+const KIND_BATCH: u8 = 2;
+const KIND_RECOVERY_STATE: u8 = 3;
+const KIND_INSTALL: u8 = 4;
+const KIND_ENTRY: u8 = 5;
+const KIND_HARD_STATE: u8 = 6;
+const KIND_COMPACT: u8 = 7;
+const KIND_COPY: u8 = 8;
+const KIND_REMOVE: u8 = 9;
 
-/// What a record says.
+/// The kind and payload of a WAL record.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Record {
-    Start { previous: u64 },
+    Start { previous_length: u64 },
     Batch,
-    Standing(Standing),
+    RecoveryState(RecoveryState),
     Install(Snapshot),
     Entry(Entry),
-    State(HardState),
+    HardState(HardState),
     Compact(Compaction),
     Copy(Entry),
     Remove,
 }
 
-/// A record with what surrounds it.
+/// A record together with its group id and the flag that marks the last record of a write.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Framed {
+pub(super) struct FramedRecord {
     pub(super) group: GroupId,
     pub(super) last: bool,
     pub(super) record: Record,
@@ -77,16 +82,18 @@ pub(super) struct Framed {
 /// Random bytes that mark the start record and the batch records of a segment.
 pub(super) type Salt = [u8; 16];
 
-/// Reads the salt and the format version from the first bytes of a segment; `None` if the magic number is missing.
+/// Reads the salt and the format version from the first bytes of a segment; `None` if the magic
+/// number is missing.
 ///
 /// Does not verify the checksum, because another version may compute it differently.
 pub(super) fn peek_start(bytes: &[u8]) -> Option<(Salt, u32)> {
-    let (prefix, rest) = bytes.split_at_checked(HEADER + PREFIX)?;
+    let (prefix, rest) = bytes.split_at_checked(HEADER_LENGTH + PREFIX_LENGTH)?;
     let version = rest.strip_prefix(MAGIC)?.first_chunk()?;
     Some((*prefix.last_chunk()?, u32::from_le_bytes(*version)))
 }
 
-/// Appends a record to `out`; `offset` is the place of `out`'s beginning in its segment. Answers the record's length.
+/// Encodes a record, appends it to `out`, and returns its length. `offset` is the position of
+/// `out[0]` in the segment.
 pub(super) fn put(
     out: &mut Vec<u8>,
     segment: u64,
@@ -96,26 +103,26 @@ pub(super) fn put(
     record: &Record,
 ) -> u64 {
     let start = out.len();
-    out.extend_from_slice(&[0; HEADER]);
+    out.extend_from_slice(&[0; HEADER_LENGTH]);
     out.push(kind(record));
-    out.push(if last { LAST } else { 0 });
+    out.push(if last { FLAG_LAST } else { 0 });
     out.extend_from_slice(&group.0);
     match record {
-        Record::Start { previous } => {
+        Record::Start { previous_length } => {
             out.extend_from_slice(MAGIC);
             out.extend_from_slice(&VERSION.to_le_bytes());
-            put_u64(out, *previous);
+            put_u64(out, *previous_length);
         }
         Record::Batch | Record::Remove => {}
-        Record::Standing(standing) => {
-            out.push(match standing {
-                Standing::Whole => 0,
-                Standing::Joining(_) => 1,
-                Standing::Forgotten(_) => 2,
+        Record::RecoveryState(recovery_state) => {
+            out.push(match recovery_state {
+                RecoveryState::Normal => 0,
+                RecoveryState::Joining(_) => 1,
+                RecoveryState::Recovering(_) => 2,
             });
-            if let Some(goal) = standing.goal() {
-                put_u64(out, goal.term);
-                put_u64(out, goal.index);
+            if let Some(target) = recovery_state.catch_up_target() {
+                put_u64(out, target.term);
+                put_u64(out, target.index);
             }
         }
         Record::Install(snapshot) => put_snapshot(out, snapshot),
@@ -129,26 +136,26 @@ pub(super) fn put(
             });
             out.extend_from_slice(&entry.data);
         }
-        Record::State(state) => {
+        Record::HardState(state) => {
             put_u64(out, state.term);
             put_u64(out, state.vote);
             put_u64(out, state.commit);
         }
         Record::Compact(compaction) => {
             put_u64(out, compaction.keep_from);
-            put_u64(out, compaction.before);
+            put_u64(out, compaction.prev_term);
             put_snapshot(out, &compaction.snapshot);
         }
     }
-    let length = (out.len() - start - HEADER) as u32;
-    let sum = checksum(
+    let length = (out.len() - start - HEADER_LENGTH) as u32;
+    let crc = checksum(
         segment,
         offset + start as u64,
         length,
-        &out[start + HEADER..],
+        &out[start + HEADER_LENGTH..],
     );
-    out[start..start + 4].copy_from_slice(&sum.to_le_bytes());
-    out[start + 4..start + HEADER].copy_from_slice(&length.to_le_bytes());
+    out[start..start + 4].copy_from_slice(&crc.to_le_bytes());
+    out[start + 4..start + HEADER_LENGTH].copy_from_slice(&length.to_le_bytes());
     (out.len() - start) as u64
 }
 
@@ -156,19 +163,20 @@ pub(super) fn put_batch(out: &mut Vec<u8>, segment: u64, offset: u64, salt: Salt
     put(out, segment, offset, GroupId(salt), true, &Record::Batch);
 }
 
-pub(super) fn put_start(out: &mut Vec<u8>, segment: u64, previous: u64, salt: Salt) {
+pub(super) fn put_start(out: &mut Vec<u8>, segment: u64, previous_length: u64, salt: Salt) {
     put(
         out,
         segment,
         0,
         GroupId(salt),
         true,
-        &Record::Start { previous },
+        &Record::Start { previous_length },
     );
 }
 
-/// A snapshot in a file of its own: a record behind [`MAGIC`], at a place that no log has.
-pub(crate) fn snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
+/// Encodes a snapshot file: [`MAGIC`] followed by one install record. The checksum uses the
+/// snapshot's index in place of a segment number.
+pub(crate) fn encode_snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     put(
         &mut out,
@@ -181,35 +189,37 @@ pub(crate) fn snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
     out
 }
 
-/// Understands such a file; the error says what is wrong with it.
-pub(crate) fn read_snapshot_file(bytes: &[u8], index: u64) -> Result<Snapshot, &'static str> {
+/// Decodes a snapshot file for the given index. The error describes why the file is invalid.
+pub(crate) fn decode_snapshot_file(bytes: &[u8], index: u64) -> Result<Snapshot, &'static str> {
     let rest = bytes
         .strip_prefix(MAGIC)
-        .ok_or("it does not begin like a snapshot")?;
-    let (header, body) = rest.split_first_chunk::<HEADER>().ok_or("it ends early")?;
+        .ok_or("the magic number is missing")?;
+    let (header, body) = rest
+        .split_first_chunk::<HEADER_LENGTH>()
+        .ok_or("the file is truncated")?;
     if body_length(*header) != body.len() as u64 {
-        return Err("it ends early");
+        return Err("the file is truncated");
     }
-    if !intact(index, MAGIC.len() as u64, *header, body) {
-        return Err("it does not match its checksum");
+    if !is_checksum_valid(index, MAGIC.len() as u64, *header, body) {
+        return Err("the checksum does not match");
     }
     match decode(body)?.record {
         Record::Install(snapshot) if snapshot.index == index => Ok(snapshot),
-        _ => Err("it contains something else"),
+        _ => Err("the file does not contain the expected snapshot"),
     }
 }
 
 fn kind(record: &Record) -> u8 {
     match record {
-        Record::Start { .. } => START,
-        Record::Batch => BATCH_KIND,
-        Record::Standing(_) => STANDING,
-        Record::Install(_) => INSTALL,
-        Record::Entry(_) => ENTRY,
-        Record::State(_) => STATE,
-        Record::Compact(_) => COMPACT,
-        Record::Copy(_) => COPY,
-        Record::Remove => REMOVE,
+        Record::Start { .. } => KIND_START,
+        Record::Batch => KIND_BATCH,
+        Record::RecoveryState(_) => KIND_RECOVERY_STATE,
+        Record::Install(_) => KIND_INSTALL,
+        Record::Entry(_) => KIND_ENTRY,
+        Record::HardState(_) => KIND_HARD_STATE,
+        Record::Compact(_) => KIND_COMPACT,
+        Record::Copy(_) => KIND_COPY,
+        Record::Remove => KIND_REMOVE,
     }
 }
 
@@ -228,91 +238,102 @@ fn put_snapshot(out: &mut Vec<u8>, snapshot: &Snapshot) {
     out.extend_from_slice(&snapshot.data);
 }
 
-/// The checksum of a record at its place.
+/// Computes the checksum of a record's location, length and body.
 fn checksum(segment: u64, offset: u64, length: u32, body: &[u8]) -> u32 {
-    let mut place = [0; 20];
-    place[..8].copy_from_slice(&segment.to_le_bytes());
-    place[8..16].copy_from_slice(&offset.to_le_bytes());
-    place[16..].copy_from_slice(&length.to_le_bytes());
-    crc32c::crc32c_append(crc32c::crc32c(&place), body)
+    let mut location = [0; 20];
+    location[..8].copy_from_slice(&segment.to_le_bytes());
+    location[8..16].copy_from_slice(&offset.to_le_bytes());
+    location[16..].copy_from_slice(&length.to_le_bytes());
+    crc32c::crc32c_append(crc32c::crc32c(&location), body)
 }
 
-/// The length of the body behind a header.
-pub(super) fn body_length(header: [u8; HEADER]) -> u64 {
+/// Returns the body length stored in a record header.
+pub(super) fn body_length(header: [u8; HEADER_LENGTH]) -> u64 {
     u64::from(u32::from_le_bytes([
         header[4], header[5], header[6], header[7],
     ]))
 }
 
-/// Whether header and body belong together and to this place.
-pub(super) fn intact(segment: u64, offset: u64, header: [u8; HEADER], body: &[u8]) -> bool {
-    let sum = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
-    sum == checksum(segment, offset, body.len() as u32, body)
+/// Returns whether the checksum in `header` matches `body` at the given segment and offset.
+pub(super) fn is_checksum_valid(
+    segment: u64,
+    offset: u64,
+    header: [u8; HEADER_LENGTH],
+    body: &[u8],
+) -> bool {
+    let crc = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
+    crc == checksum(segment, offset, body.len() as u32, body)
 }
 
-/// Whether these bytes are a valid batch record at this place.
-pub(super) fn is_batch(segment: u64, offset: u64, salt: Salt, bytes: &[u8; BATCH]) -> bool {
-    let (header, body) = bytes.split_at(HEADER);
-    let Ok(header) = <[u8; HEADER]>::try_from(header) else {
+/// Returns whether `bytes` is a valid batch record with this salt at the given segment and offset.
+pub(super) fn is_batch(
+    segment: u64,
+    offset: u64,
+    salt: Salt,
+    bytes: &[u8; BATCH_RECORD_LENGTH],
+) -> bool {
+    let (header, body) = bytes.split_at(HEADER_LENGTH);
+    let Ok(header) = <[u8; HEADER_LENGTH]>::try_from(header) else {
         return false;
     };
-    body[0] == BATCH_KIND
-        && body_length(header) == PREFIX as u64
+    body[0] == KIND_BATCH
+        && body_length(header) == PREFIX_LENGTH as u64
         && body.ends_with(&salt)
-        && intact(segment, offset, header, body)
+        && is_checksum_valid(segment, offset, header, body)
 }
 
-/// Understands a body whose checksum is right; the error says what it contains that no version of ours writes.
-pub(super) fn decode(body: &[u8]) -> Result<Framed, &'static str> {
+/// Decodes a record body whose checksum has been verified. The error describes why the body is
+/// invalid.
+pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, &'static str> {
     let mut rest = body;
     let kind = take_u8(&mut rest)?;
     let flags = take_u8(&mut rest)?;
     let group = GroupId(take(&mut rest)?);
-    if flags & !LAST != 0 {
-        return Err("unknown flags");
+    if flags & !FLAG_LAST != 0 {
+        return Err("unknown record flags");
     }
     let record = match kind {
-        START => {
+        KIND_START => {
             if take::<8>(&mut rest)? != *MAGIC {
-                return Err("another magic number");
+                return Err("wrong magic number");
             }
             if u32::from_le_bytes(take(&mut rest)?) != VERSION {
-                return Err("a version that this program does not know");
+                return Err("unsupported format version");
             }
             Record::Start {
-                previous: take_u64(&mut rest)?,
+                previous_length: take_u64(&mut rest)?,
             }
         }
-        BATCH_KIND => Record::Batch,
-        STANDING => Record::Standing(match take_u8(&mut rest)? {
-            0 => Standing::Whole,
-            1 => Standing::Joining(take_goal(&mut rest)?),
-            2 => Standing::Forgotten(take_goal(&mut rest)?),
-            _ => return Err("an unknown standing"),
+        KIND_BATCH => Record::Batch,
+        KIND_RECOVERY_STATE => Record::RecoveryState(match take_u8(&mut rest)? {
+            0 => RecoveryState::Normal,
+            1 => RecoveryState::Joining(take_catch_up_target(&mut rest)?),
+            2 => RecoveryState::Recovering(take_catch_up_target(&mut rest)?),
+            _ => return Err("unknown recovery state"),
         }),
-        INSTALL => Record::Install(take_snapshot(&mut rest)?),
-        ENTRY => Record::Entry(take_entry(&mut rest)?),
-        COPY => Record::Copy(take_entry(&mut rest)?),
-        STATE => Record::State(HardState {
+        KIND_INSTALL => Record::Install(take_snapshot(&mut rest)?),
+        KIND_ENTRY => Record::Entry(take_entry(&mut rest)?),
+        KIND_COPY => Record::Copy(take_entry(&mut rest)?),
+        KIND_HARD_STATE => Record::HardState(HardState {
             term: take_number(&mut rest)?,
             vote: take_u64(&mut rest)?,
             commit: take_number(&mut rest)?,
             ..Default::default()
         }),
-        COMPACT => Record::Compact(Compaction {
+        KIND_COMPACT => Record::Compact(Compaction {
             keep_from: take_number(&mut rest)?,
-            before: take_number(&mut rest)?,
+            prev_term: take_number(&mut rest)?,
             snapshot: take_snapshot(&mut rest)?,
         }),
-        REMOVE => Record::Remove,
-        _ => return Err("an unknown kind of record"),
+        KIND_REMOVE => Record::Remove,
+        _ => return Err("unknown record kind"),
     };
     if !rest.is_empty() {
-        return Err("more bytes than its kind has");
+        return Err("the record has trailing bytes");
     }
-    Ok(Framed {
+    Ok(FramedRecord {
         group,
-        last: flags & LAST != 0,
+        last: flags & FLAG_LAST != 0,
         record,
     })
 }
@@ -320,7 +341,7 @@ pub(super) fn decode(body: &[u8]) -> Result<Framed, &'static str> {
 fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], &'static str> {
     let (bytes, tail) = rest
         .split_first_chunk::<N>()
-        .ok_or("fewer bytes than its kind has")?;
+        .ok_or("the record is too short for its kind")?;
     *rest = tail;
     Ok(*bytes)
 }
@@ -333,17 +354,17 @@ fn take_u64(rest: &mut &[u8]) -> Result<u64, &'static str> {
     Ok(u64::from_le_bytes(take(rest)?))
 }
 
-/// An index, a term or an id.
+/// Reads an index or term and checks that it does not exceed [`MAX_NUMBER`].
 fn take_number(rest: &mut &[u8]) -> Result<u64, &'static str> {
     match take_u64(rest)? {
         number @ ..=MAX_NUMBER => Ok(number),
-        _ => Err("a number that none can be"),
+        _ => Err("an index or term is out of range"),
     }
 }
 
-fn take_goal(rest: &mut &[u8]) -> Result<Goal, &'static str> {
+fn take_catch_up_target(rest: &mut &[u8]) -> Result<CatchUpTarget, &'static str> {
     let (term, index) = (take_number(rest)?, take_number(rest)?);
-    Ok(Goal { term, index })
+    Ok(CatchUpTarget { term, index })
 }
 
 fn take_entry(rest: &mut &[u8]) -> Result<Entry, &'static str> {
@@ -353,13 +374,13 @@ fn take_entry(rest: &mut &[u8]) -> Result<Entry, &'static str> {
         ..Default::default()
     };
     if entry.index == 0 {
-        return Err("an entry without an index");
+        return Err("an entry has index 0");
     }
     entry.set_entry_type(match take_u8(rest)? {
         0 => EntryType::EntryNormal,
         1 => EntryType::EntryConfChange,
         2 => EntryType::EntryConfChangeV2,
-        _ => return Err("an unknown kind of entry"),
+        _ => return Err("unknown entry type"),
     });
     entry.data = Bytes::copy_from_slice(std::mem::take(rest));
     Ok(entry)
@@ -368,7 +389,7 @@ fn take_entry(rest: &mut &[u8]) -> Result<Entry, &'static str> {
 fn take_snapshot(rest: &mut &[u8]) -> Result<Snapshot, &'static str> {
     let (index, term, count) = (take_number(rest)?, take_number(rest)?, take_u64(rest)?);
     if count > (rest.len() / 8) as u64 {
-        return Err("more members than bytes");
+        return Err("the snapshot's member count exceeds the record length");
     }
     let members = (0..count)
         .map(|_| take_u64(rest))
@@ -425,26 +446,26 @@ mod tests {
             })
     }
 
-    fn goals() -> impl Strategy<Value = Goal> {
-        (0..=MAX_NUMBER, 0..=MAX_NUMBER).prop_map(|(term, index)| Goal { term, index })
+    fn catch_up_targets() -> impl Strategy<Value = CatchUpTarget> {
+        (0..=MAX_NUMBER, 0..=MAX_NUMBER).prop_map(|(term, index)| CatchUpTarget { term, index })
     }
 
     fn records() -> impl Strategy<Value = Record> {
         prop_oneof![
-            any::<u64>().prop_map(|previous| Record::Start { previous }),
+            any::<u64>().prop_map(|previous_length| Record::Start { previous_length }),
             Just(Record::Batch),
             Just(Record::Remove),
             prop_oneof![
-                Just(Standing::Whole),
-                goals().prop_map(Standing::Joining),
-                goals().prop_map(Standing::Forgotten)
+                Just(RecoveryState::Normal),
+                catch_up_targets().prop_map(RecoveryState::Joining),
+                catch_up_targets().prop_map(RecoveryState::Recovering)
             ]
-            .prop_map(Record::Standing),
+            .prop_map(Record::RecoveryState),
             snapshots().prop_map(Record::Install),
             entries().prop_map(Record::Entry),
             entries().prop_map(Record::Copy),
             (0..=MAX_NUMBER, any::<u64>(), 0..=MAX_NUMBER).prop_map(|(term, vote, commit)| {
-                Record::State(HardState {
+                Record::HardState(HardState {
                     term,
                     vote,
                     commit,
@@ -456,7 +477,7 @@ mod tests {
                     Record::Compact(Compaction {
                         snapshot,
                         keep_from,
-                        before,
+                        prev_term: before,
                     })
                 }
             ),
@@ -470,12 +491,12 @@ mod tests {
         ) {
             let mut bytes = Vec::new();
             put(&mut bytes, segment, offset, GroupId(group), last, &record);
-            let (header, body) = bytes.split_first_chunk::<HEADER>().unwrap();
+            let (header, body) = bytes.split_first_chunk::<HEADER_LENGTH>().unwrap();
             prop_assert_eq!(body_length(*header), body.len() as u64);
-            prop_assert!(intact(segment, offset, *header, body));
-            prop_assert!(!intact(segment, offset + 1, *header, body));
-            prop_assert!(!intact(segment ^ 1, offset, *header, body));
-            prop_assert_eq!(decode(body).unwrap(), Framed { group: GroupId(group), last, record });
+            prop_assert!(is_checksum_valid(segment, offset, *header, body));
+            prop_assert!(!is_checksum_valid(segment, offset + 1, *header, body));
+            prop_assert!(!is_checksum_valid(segment ^ 1, offset, *header, body));
+            prop_assert_eq!(decode(body).unwrap(), FramedRecord { group: GroupId(group), last, record });
         }
 
         #[test]
@@ -484,8 +505,8 @@ mod tests {
             put(&mut bytes, 7, 0, GroupId([1; 16]), true, &record);
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
-            let (header, body) = bytes.split_first_chunk::<HEADER>().unwrap();
-            prop_assert!(body_length(*header) != body.len() as u64 || !intact(7, 0, *header, body));
+            let (header, body) = bytes.split_first_chunk::<HEADER_LENGTH>().unwrap();
+            prop_assert!(body_length(*header) != body.len() as u64 || !is_checksum_valid(7, 0, *header, body));
         }
 
         #[test]
@@ -497,7 +518,7 @@ mod tests {
             if let Ok(framed) = decode(&framed) {
                 let mut bytes = Vec::new();
                 put(&mut bytes, 0, 0, framed.group, framed.last, &framed.record);
-                prop_assert_eq!(decode(&bytes[HEADER..]).unwrap(), framed);
+                prop_assert_eq!(decode(&bytes[HEADER_LENGTH..]).unwrap(), framed);
             }
         }
     }

@@ -1,23 +1,27 @@
-//! Reading the log from the disk.
+//! Reads the WAL at startup and repairs a torn write.
 //!
-//! Only what was not yet synced can be torn, and that is the end of the last segment: it is cut. A damaged record
-//! with a valid batch record somewhere behind it was durable once: then the disk has lost what it confirmed, and
-//! nothing is opened. So is a segment that is missing between others or shorter than its successor says.
+//! Only unsynced data at the end of the last segment can be torn, and it is truncated. A damaged
+//! record that is followed by a valid batch record had been durable, so it counts as corruption and
+//! the WAL is not opened. The same applies if a segment is missing between others, or is shorter
+//! than the next segment records.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::record::{self, BATCH, Framed, HEADER, MAX_BODY, Record, START_LENGTH, Salt};
-use super::shelf::{GroupIndex, Place, Segment, SegmentFile, Shelf, Slot};
-use super::{LogError, Recovered, Standing};
+use super::index::{EntrySlot, GroupIndex, RecordLocation, Segment, SegmentFile, WalIndex};
+use super::record::{
+    self, BATCH_RECORD_LENGTH, FramedRecord, HEADER_LENGTH, MAX_BODY_LENGTH, Record, START_LENGTH,
+    Salt,
+};
+use super::{RecoveredGroup, RecoveryState, WalError};
 use crate::disk::{Disk, File};
-use crate::group::change_in;
-use crate::{GroupId, Membership, Snapshot};
+use crate::group::membership_change_in;
+use crate::{GroupId, MembershipChange, Snapshot};
 
-/// How much is read from a segment at once; a longer record is read alone.
-const WINDOW: u64 = 1 << 20;
+/// The number of bytes read from a segment at a time. A larger record is read in one piece.
+const READ_BUFFER_BYTES: u64 = 1 << 20;
 
-/// The name of a segment's file.
+/// Returns the file name of the segment with this number.
 pub(super) fn segment_name(number: u64) -> String {
     format!("{number:016x}.segment")
 }
@@ -27,53 +31,55 @@ fn segment_number(name: &str) -> Option<u64> {
     (segment_name(number) == name).then_some(number)
 }
 
-/// Reads everything. Answers what the groups' places are and what the groups were.
-pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogError> {
+/// Reads all segments. Returns the in-memory index and the recovered state of each group.
+pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>), WalError> {
     let mut numbers: Vec<u64> = disk
         .list()
-        .map_err(|error| LogError::io("list", disk.locate(""), error))?
+        .map_err(|error| WalError::io("list", disk.display_path(""), error))?
         .iter()
         .filter_map(|name| segment_number(name))
         .collect();
     numbers.sort_unstable();
-    let mut shelf = Shelf::default();
-    let mut builders = HashMap::<GroupId, Builder>::new();
+    let mut wal_index = WalIndex::default();
+    let mut builders = HashMap::<GroupId, GroupBuilder>::new();
     let mut previous: Option<(u64, u64)> = None;
-    for (at, &number) in numbers.iter().enumerate() {
-        let newest = at + 1 == numbers.len();
+    for (position, &number) in numbers.iter().enumerate() {
+        let is_newest = position + 1 == numbers.len();
         let name = segment_name(number);
         let io = |operation| {
-            let file = disk.locate(&name);
-            move |error| LogError::io(operation, file, error)
+            let file = disk.display_path(&name);
+            move |error| WalError::io(operation, file, error)
         };
-        if let Some((before, _)) = previous
-            && number != before + 1
+        if let Some((previous_number, _)) = previous
+            && number != previous_number + 1
         {
-            return Err(LogError::corrupt(
-                disk.locate(&segment_name(before + 1)),
+            return Err(WalError::corrupt(
+                disk.display_path(&segment_name(previous_number + 1)),
                 0,
                 "the segment is missing",
             ));
         }
         let file = disk.open(&name).map_err(io("open"))?;
-        let length = file.length().map_err(io("measure"))?;
-        let mut reader = Reader {
+        let length = file.length().map_err(io("get the size of"))?;
+        let mut reader = SegmentReader {
             file: &*file,
             length,
-            window: Vec::new(),
-            start: 0,
+            buffer: Vec::new(),
+            buffer_offset: 0,
         };
         let start = reader
             .bytes(0, length.min(START_LENGTH as u64))
             .map_err(io("read"))?;
         let salt = match record::peek_start(start) {
             Some((salt, record::VERSION)) => salt,
-            // A newest segment with nothing after its start record holds no data, and its version may be torn.
-            Some((_, version)) if !newest || length > START_LENGTH as u64 => {
-                let file = disk.locate(&name);
-                return Err(LogError::UnsupportedVersion { file, version });
+            // A newest segment with nothing after its start record holds no data, and its version
+            // may be torn.
+            Some((_, version)) if !is_newest || length > START_LENGTH as u64 => {
+                let file = disk.display_path(&name);
+                return Err(WalError::UnsupportedVersion { file, version });
             }
-            // The start record is torn or damaged, so the scan stops there and the salt is not used.
+            // The start record is torn or damaged, so the scan stops there and the salt is not
+            // used.
             _ => Salt::default(),
         };
         let scanned = scan(
@@ -82,167 +88,183 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogErr
             previous.map(|(_, length)| length),
             &mut builders,
         )
-        .map_err(|fault| fault.into_error(disk.locate(&name)))?;
+        .map_err(|scan_error| scan_error.into_error(disk.display_path(&name)))?;
         if let Some(damage) = scanned.damage {
-            let was_durable = if !newest {
+            let was_durable = if !is_newest {
                 true
-            } else if scanned.valid == 0 {
+            } else if scanned.valid_length == 0 {
                 // The start record is synced before anything is written after it.
                 length > START_LENGTH as u64
             } else {
                 reader
-                    .batch_behind(number, scanned.valid, salt)
+                    .has_batch_after(number, scanned.valid_length, salt)
                     .map_err(io("read"))?
             };
             if was_durable {
-                return Err(LogError::corrupt(
-                    disk.locate(&name),
-                    scanned.damaged,
+                return Err(WalError::corrupt(
+                    disk.display_path(&name),
+                    scanned.damage_offset,
                     damage,
                 ));
             }
-            if scanned.valid > 0 && length > scanned.valid {
+            if scanned.valid_length > 0 && length > scanned.valid_length {
                 tracing::warn!(
-                    file = disk.locate(&name),
-                    offset = scanned.valid,
-                    "truncating an incomplete write of {} bytes at the end of the log: {damage}",
-                    length - scanned.valid
+                    file = disk.display_path(&name),
+                    offset = scanned.valid_length,
+                    "truncating an incomplete write of {} bytes at the end of the WAL: \
+                     {damage}",
+                    length - scanned.valid_length
                 );
             }
         }
-        if scanned.valid == 0 && !newest {
-            return Err(LogError::corrupt(
-                disk.locate(&name),
+        if scanned.valid_length == 0 && !is_newest {
+            return Err(WalError::corrupt(
+                disk.display_path(&name),
                 0,
                 "the segment is empty",
             ));
         }
-        if scanned.valid == 0 {
-            // The segment was being created; nothing was ever promised with it.
+        if scanned.valid_length == 0 {
+            // The crash happened while the segment was being created, so it holds no durable data.
             drop(file);
             disk.remove(&name).map_err(io("remove"))?;
             disk.sync().map_err(io("sync"))?;
             break;
         }
-        if newest {
-            settle(&*file, &scanned).map_err(io("repair"))?;
+        if is_newest {
+            repair_tail(&*file, &scanned).map_err(io("repair"))?;
         }
-        previous = Some((number, scanned.valid));
-        shelf.segments.insert(
+        previous = Some((number, scanned.valid_length));
+        wal_index.segments.insert(
             number,
             Segment {
                 file: Arc::new(SegmentFile {
                     handle: file,
-                    location: disk.locate(&name),
+                    path: disk.display_path(&name),
                     salt,
                 }),
-                length: scanned.valid,
-                live: 0,
+                length: scanned.valid_length,
+                live_bytes: 0,
             },
         );
     }
-    // The newest segment's name may have been seen before it was durable.
+    // The newest segment's directory entry may be visible but not yet durable.
     disk.sync()
-        .map_err(|error| LogError::io("sync", disk.locate(""), error))?;
+        .map_err(|error| WalError::io("sync", disk.display_path(""), error))?;
     let mut recovered = Vec::with_capacity(builders.len());
     for (group, builder) in builders {
-        let (index, found) = builder.finish(group, &shelf)?;
-        index.places().for_each(|place| shelf.hold(place));
-        shelf.groups.insert(group, index);
+        let (index, found) = builder.finish(group, &wal_index)?;
+        index
+            .locations()
+            .for_each(|location| wal_index.mark_live(location));
+        wal_index.groups.insert(group, index);
         recovered.push(found);
     }
     recovered.sort_by_key(|found| found.group);
-    Ok((shelf, recovered))
+    Ok((wal_index, recovered))
 }
 
-/// Cuts what is torn, and makes durable what was found: a system that failed to write a page may have kept it in
-/// memory, from where it was read just now. Whatever the last batch contains is therefore written once more.
-fn settle(file: &dyn File, scanned: &Scanned) -> std::io::Result<()> {
-    // Also if it ends there: its length, too, may be in memory only.
-    file.truncate(scanned.valid)?;
-    let mut bytes = vec![0; (scanned.valid - scanned.batch) as usize];
-    file.read_at(scanned.batch, &mut bytes)?;
-    file.write_at(scanned.batch, &bytes)?;
+/// Truncates a torn write and makes the remaining data durable.
+///
+/// The last batch is rewritten, because after a failed write the kernel may have served it from the
+/// page cache although it never reached the disk.
+fn repair_tail(file: &dyn File, scanned: &ScanResult) -> std::io::Result<()> {
+    // Truncate even if the length is unchanged, because the length may not be durable either.
+    file.truncate(scanned.valid_length)?;
+    let mut bytes = vec![0; (scanned.valid_length - scanned.last_batch_offset) as usize];
+    file.read_at(scanned.last_batch_offset, &mut bytes)?;
+    file.write_at(scanned.last_batch_offset, &bytes)?;
     file.sync()
 }
 
-/// What a segment was found to be.
-struct Scanned {
-    /// Up to here it is made of complete writes.
-    valid: u64,
-    /// Where the last batch begins.
-    batch: u64,
-    /// Where and why reading stopped before the end.
-    damaged: u64,
+/// The result of scanning one segment.
+struct ScanResult {
+    /// The length of the prefix that consists of complete writes.
+    valid_length: u64,
+    /// The offset of the last batch record.
+    last_batch_offset: u64,
+    /// The offset of the damage at which the scan stopped, if `damage` is set.
+    damage_offset: u64,
     damage: Option<&'static str>,
 }
 
-enum Fault {
+enum ScanError {
     Io(std::io::Error),
     Corrupt(u64, &'static str),
 }
 
-impl From<std::io::Error> for Fault {
+impl From<std::io::Error> for ScanError {
     fn from(error: std::io::Error) -> Self {
         Self::Io(error)
     }
 }
 
-impl Fault {
-    fn into_error(self, file: String) -> LogError {
+impl ScanError {
+    fn into_error(self, file: String) -> WalError {
         match self {
-            Self::Io(error) => LogError::io("read", file, error),
-            Self::Corrupt(offset, reason) => LogError::corrupt(file, offset, reason),
+            Self::Io(error) => WalError::io("read", file, error),
+            Self::Corrupt(offset, reason) => WalError::corrupt(file, offset, reason),
         }
     }
 }
 
 fn scan(
-    reader: &mut Reader<'_>,
+    reader: &mut SegmentReader<'_>,
     segment: u64,
     previous: Option<u64>,
-    builders: &mut HashMap<GroupId, Builder>,
-) -> Result<Scanned, Fault> {
-    let mut scanned = Scanned {
-        valid: 0,
-        batch: 0,
-        damaged: 0,
+    builders: &mut HashMap<GroupId, GroupBuilder>,
+) -> Result<ScanResult, ScanError> {
+    let mut scanned = ScanResult {
+        valid_length: 0,
+        last_batch_offset: 0,
+        damage_offset: 0,
         damage: None,
     };
     let mut offset = 0;
     let mut pending = Vec::new();
     while offset < reader.length {
-        let framed = match reader.record(segment, offset)? {
+        let framed = match reader.read_record(segment, offset)? {
             Ok(framed) => framed,
             Err(damage) => {
-                scanned.damaged = offset;
+                scanned.damage_offset = offset;
                 scanned.damage = Some(damage);
                 return Ok(scanned);
             }
         };
         let (body, length) = framed;
-        // The checksum is right: these bytes are what somebody wrote here.
-        let framed = record::decode(body).map_err(|reason| Fault::Corrupt(offset, reason))?;
+        // The checksum is valid, so a decoding error cannot be a torn write.
+        let framed = record::decode(body).map_err(|reason| ScanError::Corrupt(offset, reason))?;
         match (&framed.record, offset) {
-            (Record::Start { previous: expected }, 0) => {
+            (
+                Record::Start {
+                    previous_length: expected,
+                },
+                0,
+            ) => {
                 if previous.is_some_and(|length| length != *expected) {
-                    return Err(Fault::Corrupt(
+                    return Err(ScanError::Corrupt(
                         0,
-                        "the segment before it is shorter than it was",
+                        "the previous segment does not have its recorded length",
                     ));
                 }
             }
             (Record::Start { .. }, _) | (_, 0) => {
-                return Err(Fault::Corrupt(offset, "a start out of place"));
+                return Err(ScanError::Corrupt(
+                    offset,
+                    "the start record is missing or misplaced",
+                ));
             }
-            (Record::Batch, _) if pending.is_empty() => scanned.batch = offset,
+            (Record::Batch, _) if pending.is_empty() => scanned.last_batch_offset = offset,
             (Record::Batch, _) => {
-                return Err(Fault::Corrupt(offset, "the write before it has no end"));
+                return Err(ScanError::Corrupt(
+                    offset,
+                    "the write before this batch is incomplete",
+                ));
             }
             _ => {
                 let last = framed.last;
                 pending.push((
-                    Place {
+                    RecordLocation {
                         segment,
                         offset: offset as u32,
                         length: length as u32,
@@ -253,26 +275,26 @@ fn scan(
                     offset += length;
                     continue;
                 }
-                for (place, framed) in pending.drain(..) {
-                    apply(builders, place, framed)
-                        .map_err(|reason| Fault::Corrupt(offset, reason))?;
+                for (location, framed) in pending.drain(..) {
+                    apply(builders, location, framed)
+                        .map_err(|reason| ScanError::Corrupt(offset, reason))?;
                 }
             }
         }
         offset += length;
-        scanned.valid = offset;
+        scanned.valid_length = offset;
     }
-    if scanned.valid < offset {
-        scanned.damaged = scanned.valid;
-        scanned.damage = Some("its last record is missing");
+    if scanned.valid_length < offset {
+        scanned.damage_offset = scanned.valid_length;
+        scanned.damage = Some("the last record of a write is missing");
     }
     Ok(scanned)
 }
 
 fn apply(
-    builders: &mut HashMap<GroupId, Builder>,
-    place: Place,
-    framed: Framed,
+    builders: &mut HashMap<GroupId, GroupBuilder>,
+    location: RecordLocation,
+    framed: FramedRecord,
 ) -> Result<(), &'static str> {
     if framed.record == Record::Remove {
         builders.remove(&framed.group);
@@ -280,28 +302,30 @@ fn apply(
     }
     let builder = builders.entry(framed.group).or_default();
     match framed.record {
-        Record::Standing(standing) => builder.standing = Some((standing, place)),
-        Record::State(state) => builder.state = Some((state, place)),
+        Record::RecoveryState(recovery_state) => {
+            builder.recovery_state = Some((recovery_state, location))
+        }
+        Record::HardState(state) => builder.state = Some((state, location)),
         Record::Install(snapshot) => {
             builder.entries.clear();
-            builder.first = snapshot.index + 1;
-            builder.before = snapshot.term;
-            builder.snapshot = Some((snapshot, place));
+            builder.first_index = snapshot.index + 1;
+            builder.prev_term = snapshot.term;
+            builder.snapshot = Some((snapshot, location));
         }
         Record::Compact(compaction) => {
             builder.entries = builder.entries.split_off(&compaction.keep_from);
-            builder.first = compaction.keep_from;
-            builder.before = compaction.before;
-            builder.snapshot = Some((compaction.snapshot, place));
+            builder.first_index = compaction.keep_from;
+            builder.prev_term = compaction.prev_term;
+            builder.snapshot = Some((compaction.snapshot, location));
         }
         Record::Entry(entry) => {
             builder.entries.split_off(&entry.index);
-            builder.put(place, &entry)?;
+            builder.put(location, &entry)?;
         }
         Record::Copy(entry) => {
             let found = builder.entries.get(&entry.index);
             if found.is_none_or(|(slot, _)| slot.term == entry.term) {
-                builder.put(place, &entry)?;
+                builder.put(location, &entry)?;
             }
         }
         Record::Start { .. } | Record::Batch | Record::Remove => {}
@@ -309,170 +333,185 @@ fn apply(
     Ok(())
 }
 
-/// A group as far as it has been read.
+/// Accumulates the state of one group while the WAL is replayed.
 ///
-/// The oldest segments are removed when nothing in them is alive any more; what replaced it comes later. Gaps are
-/// therefore normal on the way and an error at the end.
-struct Builder {
-    standing: Option<(Standing, Place)>,
-    state: Option<(raft::eraftpb::HardState, Place)>,
-    snapshot: Option<(Snapshot, Place)>,
-    first: u64,
-    before: u64,
-    entries: BTreeMap<u64, (Slot, Option<Membership>)>,
+/// Old segments are deleted once later records supersede their contents. Gaps are therefore normal
+/// during replay, and are an error only at the end.
+struct GroupBuilder {
+    recovery_state: Option<(RecoveryState, RecordLocation)>,
+    state: Option<(raft::eraftpb::HardState, RecordLocation)>,
+    snapshot: Option<(Snapshot, RecordLocation)>,
+    first_index: u64,
+    prev_term: u64,
+    entries: BTreeMap<u64, (EntrySlot, Option<MembershipChange>)>,
 }
 
-impl Default for Builder {
+impl Default for GroupBuilder {
     fn default() -> Self {
         Self {
-            standing: None,
+            recovery_state: None,
             state: None,
             snapshot: None,
-            first: 1,
-            before: 0,
+            first_index: 1,
+            prev_term: 0,
             entries: BTreeMap::new(),
         }
     }
 }
 
-impl Builder {
-    fn put(&mut self, place: Place, entry: &raft::eraftpb::Entry) -> Result<(), &'static str> {
+impl GroupBuilder {
+    fn put(
+        &mut self,
+        location: RecordLocation,
+        entry: &raft::eraftpb::Entry,
+    ) -> Result<(), &'static str> {
         let term = entry.term;
-        let found = (Slot { place, term }, change_in(entry)?);
+        let found = (EntrySlot { location, term }, membership_change_in(entry)?);
         self.entries.insert(entry.index, found);
         Ok(())
     }
 
-    fn finish(self, group: GroupId, shelf: &Shelf) -> Result<(GroupIndex, Recovered), LogError> {
-        let inconsistent = |what| LogError::Inconsistent {
+    fn finish(
+        self,
+        group: GroupId,
+        wal_index: &WalIndex,
+    ) -> Result<(GroupIndex, RecoveredGroup), WalError> {
+        let inconsistent = |reason| WalError::Inconsistent {
             group,
-            what,
-            segments: shelf.segments.len(),
+            reason,
+            segments: wal_index.segments.len(),
         };
-        let (standing, standing_at) = self
-            .standing
-            .ok_or_else(|| inconsistent("its beginning is missing"))?;
+        let (recovery_state, recovery_state_location) = self
+            .recovery_state
+            .ok_or_else(|| inconsistent("the group's initial record is missing"))?;
         let mut index = GroupIndex {
-            standing,
-            standing_at: Some(standing_at),
+            recovery_state,
+            recovery_state_location: Some(recovery_state_location),
             ..GroupIndex::new()
         };
-        if let Some((state, place)) = &self.state {
-            index.state = state.clone();
-            index.state_at = Some(*place);
+        if let Some((state, location)) = &self.state {
+            index.hard_state = state.clone();
+            index.hard_state_location = Some(*location);
         }
-        (index.first, index.before) = (self.first, self.before);
-        index.snapshot_at = self.snapshot.as_ref().map(|(_, place)| *place);
+        (index.first_index, index.prev_term) = (self.first_index, self.prev_term);
+        index.snapshot_location = self.snapshot.as_ref().map(|(_, location)| *location);
         let snapshot = self.snapshot.map(|(snapshot, _)| snapshot);
-        let base = snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
-        if self.first == 0 || self.first > base + 1 {
-            return Err(inconsistent("entries are missing behind its snapshot"));
+        let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+        if self.first_index == 0 || self.first_index > snapshot_index + 1 {
+            return Err(inconsistent("entries after the snapshot are missing"));
         }
-        let mut found = Recovered {
+        let mut found = RecoveredGroup {
             group,
-            standing,
-            hard_state: index.state.clone(),
-            first: self.first,
-            before: self.before,
-            last: self.first - 1,
+            recovery_state,
+            hard_state: index.hard_state.clone(),
+            first_index: self.first_index,
+            prev_term: self.prev_term,
+            last_index: self.first_index - 1,
             terms: Default::default(),
-            changes: Vec::new(),
+            membership_changes: Vec::new(),
             snapshot,
         };
-        for (&at, (slot, change)) in self.entries.range(self.first..) {
-            if at != found.last + 1 {
-                return Err(inconsistent("entries are missing between others"));
+        for (&entry_index, (slot, change)) in self.entries.range(self.first_index..) {
+            if entry_index != found.last_index + 1 {
+                return Err(inconsistent("the entries have a gap"));
             }
-            found.last = at;
+            found.last_index = entry_index;
             if found
                 .terms
                 .back()
                 .is_none_or(|&(_, term)| term != slot.term)
             {
-                found.terms.push_back((at, slot.term));
+                found.terms.push_back((entry_index, slot.term));
             }
             index.entries.push_back(*slot);
             if let Some(change) = change
-                && at > base
+                && entry_index > snapshot_index
             {
-                found.changes.push((at, *change));
+                found.membership_changes.push((entry_index, *change));
             }
         }
-        if found.last < base {
-            return Err(inconsistent("it ends before its snapshot"));
+        if found.last_index < snapshot_index {
+            return Err(inconsistent("the log ends before the snapshot's index"));
         }
         Ok((index, found))
     }
 }
 
-/// Reads a segment through a window.
-struct Reader<'a> {
+/// A buffered reader for one segment.
+struct SegmentReader<'a> {
     file: &'a dyn File,
     length: u64,
-    window: Vec<u8>,
-    start: u64,
+    buffer: Vec<u8>,
+    buffer_offset: u64,
 }
 
-impl Reader<'_> {
-    /// The bytes of a place inside the file.
+impl SegmentReader<'_> {
+    /// Returns `length` bytes at `offset`. The range must be within the file.
     fn bytes(&mut self, offset: u64, length: u64) -> std::io::Result<&[u8]> {
-        let end = self.start + self.window.len() as u64;
-        if offset < self.start || offset + length > end {
-            let take = length.max(WINDOW).min(self.length - offset);
-            self.window.resize(take as usize, 0);
-            self.file.read_at(offset, &mut self.window)?;
-            self.window.shrink_to(WINDOW as usize);
-            self.start = offset;
+        let end = self.buffer_offset + self.buffer.len() as u64;
+        if offset < self.buffer_offset || offset + length > end {
+            let read_length = length.max(READ_BUFFER_BYTES).min(self.length - offset);
+            self.buffer.resize(read_length as usize, 0);
+            self.file.read_at(offset, &mut self.buffer)?;
+            self.buffer.shrink_to(READ_BUFFER_BYTES as usize);
+            self.buffer_offset = offset;
         }
-        let from = (offset - self.start) as usize;
-        Ok(&self.window[from..from + length as usize])
+        let from = (offset - self.buffer_offset) as usize;
+        Ok(&self.buffer[from..from + length as usize])
     }
 
-    /// The body of the record at `offset` and the record's length, or what is wrong with it.
+    /// Reads the record at `offset`. Returns its body and total length, or a description of the
+    /// damage.
     #[allow(clippy::type_complexity)]
-    fn record(
+    fn read_record(
         &mut self,
         segment: u64,
         offset: u64,
     ) -> std::io::Result<Result<(&[u8], u64), &'static str>> {
-        let left = self.length - offset;
-        if left < HEADER as u64 {
-            return Ok(Err("a record ends early"));
+        let remaining = self.length - offset;
+        if remaining < HEADER_LENGTH as u64 {
+            return Ok(Err("a record is truncated"));
         }
-        let mut header = [0; HEADER];
-        header.copy_from_slice(self.bytes(offset, HEADER as u64)?);
+        let mut header = [0; HEADER_LENGTH];
+        header.copy_from_slice(self.bytes(offset, HEADER_LENGTH as u64)?);
         let length = record::body_length(header);
-        if length == 0 || length > MAX_BODY {
-            return Ok(Err("a record has an impossible length"));
+        if length == 0 || length > MAX_BODY_LENGTH {
+            return Ok(Err("a record has an invalid length"));
         }
-        if left - (HEADER as u64) < length {
-            return Ok(Err("a record ends early"));
+        if remaining - (HEADER_LENGTH as u64) < length {
+            return Ok(Err("a record is truncated"));
         }
-        let whole = self.bytes(offset, HEADER as u64 + length)?;
-        let body = &whole[HEADER..];
-        Ok(if record::intact(segment, offset, header, body) {
-            Ok((body, HEADER as u64 + length))
-        } else {
-            Err("a record does not match its checksum")
-        })
+        let record_bytes = self.bytes(offset, HEADER_LENGTH as u64 + length)?;
+        let body = &record_bytes[HEADER_LENGTH..];
+        Ok(
+            if record::is_checksum_valid(segment, offset, header, body) {
+                Ok((body, HEADER_LENGTH as u64 + length))
+            } else {
+                Err("a record does not match its checksum")
+            },
+        )
     }
 
-    /// Whether a valid batch record stands anywhere behind `offset`.
-    fn batch_behind(&mut self, segment: u64, offset: u64, salt: Salt) -> std::io::Result<bool> {
-        let mut at = offset;
-        while at + BATCH as u64 <= self.length {
-            let take = (self.length - at).min(WINDOW);
-            let bytes = self.bytes(at, take)?;
-            let found = bytes.windows(BATCH).zip(at..).any(|(candidate, at)| {
-                at > offset
-                    && candidate
-                        .first_chunk()
-                        .is_some_and(|batch| record::is_batch(segment, at, salt, batch))
-            });
+    /// Returns whether a valid batch record exists anywhere after `offset`.
+    fn has_batch_after(&mut self, segment: u64, offset: u64, salt: Salt) -> std::io::Result<bool> {
+        let mut position = offset;
+        while position + BATCH_RECORD_LENGTH as u64 <= self.length {
+            let read_length = (self.length - position).min(READ_BUFFER_BYTES);
+            let bytes = self.bytes(position, read_length)?;
+            let found =
+                bytes
+                    .windows(BATCH_RECORD_LENGTH)
+                    .zip(position..)
+                    .any(|(candidate, position)| {
+                        position > offset
+                            && candidate.first_chunk().is_some_and(|batch| {
+                                record::is_batch(segment, position, salt, batch)
+                            })
+                    });
             if found {
                 return Ok(true);
             }
-            at += take - BATCH as u64 + 1;
+            position += read_length - BATCH_RECORD_LENGTH as u64 + 1;
         }
         Ok(false)
     }

@@ -1,4 +1,5 @@
-//! The log against a model, on a disk that crashes, tears, fills up and rots.
+//! Model-based tests of the WAL on a simulated disk with crashes, torn writes, a full disk and bit
+//! rot.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::collections::BTreeMap;
@@ -9,22 +10,22 @@ use bytes::Bytes;
 use quorate_testkit::tier;
 use raft::eraftpb::{Entry, HardState};
 
-use super::journal::Journal;
+use super::journal::WalWriter;
 use super::recovery::segment_name;
 use super::*;
-use crate::disk::Folder;
-use crate::simulation::{Dice, Fault};
+use crate::disk::DirectoryDisk;
+use crate::simulation::{Fault, SimRng};
 
-/// Small, so that segments roll and move all the time.
+/// A small segment size, so that segment rollover and relocation happen often.
 const SEGMENT_BYTES: u64 = 2000;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
-    standing: Option<Standing>,
+    recovery_state: Option<RecoveryState>,
     state: HardState,
     snapshot: Option<Snapshot>,
-    before: u64,
-    /// From `first` on.
+    prev_term: u64,
+    /// The index of the first element of `entries`.
     first: u64,
     entries: Vec<Entry>,
 }
@@ -35,73 +36,75 @@ impl Model {
     }
 
     fn term(&self) -> u64 {
-        self.entries.last().map_or(self.before, |entry| entry.term)
+        self.entries
+            .last()
+            .map_or(self.prev_term, |entry| entry.term)
     }
 
-    /// Something that a group could write next, and what it is afterwards.
-    fn step(&mut self, dice: &mut Dice) -> Write {
-        let mut write = Write::default();
-        if self.standing.is_none() {
+    /// Generates a random valid write and applies it to the model.
+    fn random_write(&mut self, rng: &mut SimRng) -> WalWrite {
+        let mut write = WalWrite::default();
+        if self.recovery_state.is_none() {
             *self = Self {
-                standing: Some(Standing::Joining(Goal { term: 2, index: 9 })),
+                recovery_state: Some(RecoveryState::Joining(CatchUpTarget { term: 2, index: 9 })),
                 first: 1,
                 ..Self::default()
             };
-            write.standing = self.standing;
+            write.recovery_state = self.recovery_state;
             return write;
         }
-        match dice.below(12) {
+        match rng.below(12) {
             0 => {
-                let index = self.last() + 1 + dice.below(5);
+                let index = self.last() + 1 + rng.below(5);
                 let snapshot = Snapshot {
                     index,
                     term: self.term() + 1,
                     members: vec![1, 2, 3],
-                    data: Bytes::from(vec![7; dice.below(300) as usize]),
+                    data: Bytes::from(vec![7; rng.below(300) as usize]),
                 };
-                (self.first, self.before) = (index + 1, snapshot.term);
+                (self.first, self.prev_term) = (index + 1, snapshot.term);
                 self.entries.clear();
                 self.snapshot = Some(snapshot.clone());
                 self.state.commit = index;
                 write.install = Some(snapshot);
             }
             1 | 2 if self.last() > self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index) => {
-                let base = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
-                let index = base + 1 + dice.below(self.last() - base);
-                let keep_from = (index + 1).saturating_sub(dice.below(3)).max(self.first);
+                let snapshot_index = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+                let index = snapshot_index + 1 + rng.below(self.last() - snapshot_index);
+                let keep_from = (index + 1).saturating_sub(rng.below(3)).max(self.first);
                 let term_of = |index: u64| match index.checked_sub(self.first) {
                     Some(at) => self.entries[at as usize].term,
-                    None => self.before,
+                    None => self.prev_term,
                 };
                 let snapshot = Snapshot {
                     index,
                     term: term_of(index),
                     members: vec![1],
-                    data: Bytes::from(vec![9; dice.below(100) as usize]),
+                    data: Bytes::from(vec![9; rng.below(100) as usize]),
                 };
-                let before = term_of(keep_from - 1);
+                let prev_term = term_of(keep_from - 1);
                 self.entries.drain(..(keep_from - self.first) as usize);
-                (self.first, self.before, self.snapshot) =
-                    (keep_from, before, Some(snapshot.clone()));
+                (self.first, self.prev_term, self.snapshot) =
+                    (keep_from, prev_term, Some(snapshot.clone()));
                 write.compact = Some(Compaction {
                     snapshot,
                     keep_from,
-                    before,
+                    prev_term,
                 });
             }
             3 => {
-                self.standing = Some(Standing::Whole);
-                write.standing = self.standing;
+                self.recovery_state = Some(RecoveryState::Normal);
+                write.recovery_state = self.recovery_state;
             }
             4 => write.hard_state = Some(self.state.clone()),
             5 => return write,
             _ => {
-                let base = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
-                let from = self.last() + 1 - dice.below(3).min(self.last() - base);
+                let snapshot_index = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+                let from = self.last() + 1 - rng.below(3).min(self.last() - snapshot_index);
                 self.entries.truncate((from - self.first) as usize);
-                let term = self.term() + dice.below(2);
-                for index in from..=from + dice.below(3) {
-                    let data = vec![index as u8; dice.below(200) as usize];
+                let term = self.term() + rng.below(2);
+                for index in from..=from + rng.below(3) {
+                    let data = vec![index as u8; rng.below(200) as usize];
                     let entry = Entry {
                         index,
                         term,
@@ -121,20 +124,20 @@ impl Model {
 
 type Models = BTreeMap<GroupId, Model>;
 
-fn found(journal: &Journal, recovered: Vec<Recovered>) -> Models {
-    let shelf = journal.shelf();
+fn found(writer: &WalWriter, recovered: Vec<RecoveredGroup>) -> Models {
+    let wal_index = writer.wal_index();
     let read = |group: GroupId, range: Range<u64>| {
-        let shelf = shelf.lock().unwrap();
-        let found = shelf.find(group, range, u64::MAX).unwrap();
+        let wal_index = wal_index.lock().unwrap();
+        let found = wal_index.locate_entries(group, range, u64::MAX).unwrap();
         found
             .into_iter()
-            .map(|(index, place, file)| file.entry(place, group, index).unwrap())
+            .map(|(index, location, file)| file.read_entry(location, group, index).unwrap())
             .collect::<Vec<_>>()
     };
     recovered
         .into_iter()
         .map(|found| {
-            let entries = read(found.group, found.first..found.last + 1);
+            let entries = read(found.group, found.first_index..found.last_index + 1);
             let mut terms = VecDeque::new();
             for entry in &entries {
                 if terms.back().is_none_or(|&(_, term)| term != entry.term) {
@@ -143,11 +146,11 @@ fn found(journal: &Journal, recovered: Vec<Recovered>) -> Models {
             }
             assert_eq!(found.terms, terms);
             let model = Model {
-                standing: Some(found.standing),
+                recovery_state: Some(found.recovery_state),
                 state: found.hard_state,
                 snapshot: found.snapshot,
-                before: found.before,
-                first: found.first,
+                prev_term: found.prev_term,
+                first: found.first_index,
                 entries,
             };
             (found.group, model)
@@ -155,105 +158,106 @@ fn found(journal: &Journal, recovered: Vec<Recovered>) -> Models {
         .collect()
 }
 
-fn open(disk: &SimDisk) -> Result<(Journal, Vec<Recovered>), LogError> {
-    Journal::open(
+fn open(disk: &SimDisk) -> Result<(WalWriter, Vec<RecoveredGroup>), WalError> {
+    WalWriter::open(
         Arc::new(disk.clone()),
-        LogOptions {
+        WalOptions {
             segment_bytes: SEGMENT_BYTES,
-            // Another in every life.
+            // Use a different salt each time the WAL is opened.
             salt: u128::from(disk.syncs() + 1).to_le_bytes(),
-            ..LogOptions::default()
+            ..WalOptions::default()
         },
     )
 }
 
-fn gid(id: u64) -> GroupId {
+fn group_id(id: u64) -> GroupId {
     GroupId(u128::from(id).to_be_bytes())
 }
 
-/// One life after the other: some batches, a crash somewhere, and what is found must be a prefix of what was written,
-/// with everything that was reported durable in it.
-fn live_through(seed: u64) {
-    let mut dice = Dice::new(seed);
+/// Repeatedly writes batches, crashes at a random point and recovers. The recovered state must be a
+/// prefix of the writes that includes every write reported as durable.
+fn run_crash_simulation(seed: u64) {
+    let mut rng = SimRng::new(seed);
     let disk = SimDisk::new(seed);
-    let mut now = Models::new();
+    let mut durable_models = Models::new();
     for _ in 0..4 {
-        let (mut journal, recovered) = match open(&disk) {
+        let (mut writer, recovered) = match open(&disk) {
             Ok(opened) => opened,
             Err(error) => panic!(
                 "seed {seed}: {error}: {:?}",
                 std::error::Error::source(&error)
             ),
         };
-        assert_eq!(found(&journal, recovered), now, "seed {seed}");
-        let fault = [Fault::Stop, Fault::Stop, Fault::Broken, Fault::Full][dice.below(4) as usize];
-        disk.fail_after(dice.below(120), fault);
-        // What the log may be found to be: after the last flush that succeeded, or anything later.
-        let mut possible = vec![now.clone()];
+        assert_eq!(found(&writer, recovered), durable_models, "seed {seed}");
+        let fault = [Fault::Stop, Fault::Stop, Fault::Broken, Fault::Full][rng.below(4) as usize];
+        disk.fail_after(rng.below(120), fault);
+        // The valid recovery outcomes: the state after the last successful flush, or after any
+        // later write.
+        let mut valid_outcomes = vec![durable_models.clone()];
         'life: for _ in 0..60 {
-            let start = possible.len() - 1;
-            let mut models = possible[start].clone();
-            for _ in 0..=dice.below(4) {
-                // The higher ones write rarely and hold old segments.
-                let group = gid(dice.below(3) + if dice.chance(3) { 3 } else { 0 });
-                if dice.chance(1) && models.remove(&group).is_some() {
-                    journal.remove(group);
+            let start = valid_outcomes.len() - 1;
+            let mut models = valid_outcomes[start].clone();
+            for _ in 0..=rng.below(4) {
+                // Groups with higher ids write rarely, so they pin old segments.
+                let group = group_id(rng.below(3) + if rng.gen_percent(3) { 3 } else { 0 });
+                if rng.gen_percent(1) && models.remove(&group).is_some() {
+                    writer.remove(group);
                 } else {
                     let model = models.entry(group).or_default();
-                    journal.append(group, model.step(&mut dice));
+                    writer.append(group, model.random_write(&mut rng));
                 }
-                possible.push(models.clone());
+                valid_outcomes.push(models.clone());
             }
-            match journal.flush() {
-                Ok(()) => drop(possible.drain(..possible.len() - 1)),
+            match writer.flush() {
+                Ok(()) => drop(valid_outcomes.drain(..valid_outcomes.len() - 1)),
                 Err(_) => {
-                    journal.append(
-                        gid(0),
-                        Write {
-                            standing: Some(Standing::Whole),
-                            ..Write::default()
+                    writer.append(
+                        group_id(0),
+                        WalWrite {
+                            recovery_state: Some(RecoveryState::Normal),
+                            ..WalWrite::default()
                         },
                     );
                     assert!(
-                        journal.flush().is_err(),
-                        "seed {seed}: a failure is for good"
+                        writer.flush().is_err(),
+                        "seed {seed}: a failure must be permanent"
                     );
                     break 'life;
                 }
             }
         }
-        drop(journal);
-        if dice.chance(50) {
+        drop(writer);
+        if rng.gen_percent(50) {
             disk.restart();
         } else {
             disk.crash();
         }
-        let (journal, recovered) = match open(&disk) {
+        let (writer, recovered) = match open(&disk) {
             Ok(opened) => opened,
             Err(error) => panic!(
                 "seed {seed}: {error}: {:?}",
                 std::error::Error::source(&error)
             ),
         };
-        let after = found(&journal, recovered);
+        let after = found(&writer, recovered);
         assert!(
-            possible.contains(&after),
-            "seed {seed}: {after:#?} is not among {possible:#?}"
+            valid_outcomes.contains(&after),
+            "seed {seed}: {after:#?} is not among {valid_outcomes:#?}"
         );
-        now = after;
-        drop(journal);
-        if dice.chance(50) {
-            // What was found once is found again.
+        durable_models = after;
+        drop(writer);
+        if rng.gen_percent(50) {
+            // Recovered state must survive another crash.
             disk.crash();
         }
     }
 }
 
 #[test]
-fn nothing_that_was_durable_is_lost_and_nothing_is_invented() {
+fn recovery_returns_prefix_with_all_durable_writes() {
     for seed in tier::seeds(300, 3000) {
         assert!(
-            std::panic::catch_unwind(|| live_through(seed)).is_ok(),
+            std::panic::catch_unwind(|| run_crash_simulation(seed)).is_ok(),
             "to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus --run-ignored only log::tests::replay_seed"
         );
     }
@@ -262,34 +266,35 @@ fn nothing_that_was_durable_is_lost_and_nothing_is_invented() {
 #[test]
 #[ignore = "replays the schedule given by TEST_SEED"]
 fn replay_seed() {
-    live_through(tier::replay_seed());
+    run_crash_simulation(tier::replay_seed());
 }
 
-/// Their names, the oldest first.
+/// Returns the file names of the segments, oldest first.
 fn segments(disk: &SimDisk) -> Vec<String> {
     let mut names = disk.list().unwrap();
     names.sort();
     names
 }
 
-/// Writes alone in their batches; answers where the last batch begins: in which segment and where in it.
-fn filled(disk: &SimDisk, writes: u64) -> (String, u64) {
-    let mut dice = Dice::new(1);
-    let (mut journal, _) = open(disk).unwrap();
+/// Appends `writes` random writes, one per batch. Returns the segment name and offset at which the
+/// last batch starts.
+fn fill_wal(disk: &SimDisk, writes: u64) -> (String, u64) {
+    let mut rng = SimRng::new(1);
+    let (mut writer, _) = open(disk).unwrap();
     let mut models = Models::new();
-    let shelf = journal.shelf();
+    let wal_index = writer.wal_index();
     let newest = || {
-        let shelf = shelf.lock().unwrap();
-        let (&number, segment) = shelf.segments.last_key_value().unwrap();
+        let wal_index = wal_index.lock().unwrap();
+        let (&number, segment) = wal_index.segments.last_key_value().unwrap();
         (segment_name(number), segment.length)
     };
     let mut last = newest();
     for _ in 0..writes {
         let before = newest();
-        let group = gid(dice.below(3));
-        let write = models.entry(group).or_default().step(&mut dice);
-        journal.append(group, write);
-        journal.flush().unwrap();
+        let group = group_id(rng.below(3));
+        let write = models.entry(group).or_default().random_write(&mut rng);
+        writer.append(group, write);
+        writer.flush().unwrap();
         let after = newest();
         if after.0 != before.0 {
             last = (after.0, 0);
@@ -301,48 +306,48 @@ fn filled(disk: &SimDisk, writes: u64) -> (String, u64) {
 }
 
 #[test]
-fn a_flipped_bit_in_what_was_durable_is_refused_with_its_place() {
-    let mut dice = Dice::new(2);
-    let (mut refused, mut cut) = (0, 0);
+fn bit_flip_in_durable_data_is_reported_with_location() {
+    let mut rng = SimRng::new(2);
+    let (mut rejected, mut truncated) = (0, 0);
     for round in 0..400 {
         let disk = SimDisk::new(3);
-        let (newest, batch) = filled(&disk, 30 + round % 20);
+        let (newest, batch) = fill_wal(&disk, 30 + round % 20);
         let names = segments(&disk);
-        let name = &names[dice.below(names.len() as u64) as usize];
+        let name = &names[rng.below(names.len() as u64) as usize];
         let length = disk.open(name).unwrap().length().unwrap();
-        let offset = dice.below(length);
-        disk.flip(name, offset as usize, dice.roll() as u8);
+        let offset = rng.below(length);
+        disk.flip_bit(name, offset as usize, rng.next_u64() as u8);
         match open(&disk) {
-            Err(LogError::Corrupt {
+            Err(WalError::Corrupt {
                 file,
-                offset: place,
+                offset: reported_offset,
                 ..
             }) => {
                 assert!(
-                    file.ends_with(name) && place <= offset,
-                    "{file} {place} {offset}"
+                    file.ends_with(name) && reported_offset <= offset,
+                    "{file} {reported_offset} {offset}"
                 );
-                refused += 1;
+                rejected += 1;
             }
-            // It contained what was moved out of a segment that is gone.
-            Err(LogError::Inconsistent { .. }) => assert!(*name == newest && offset >= batch),
+            // The damaged batch held records that were relocated from a deleted segment.
+            Err(WalError::Inconsistent { .. }) => assert!(*name == newest && offset >= batch),
             // The bit is in the version field of the start record.
-            Err(LogError::UnsupportedVersion { file, .. }) => {
+            Err(WalError::UnsupportedVersion { file, .. }) => {
                 assert!(file.ends_with(name) && (34..38).contains(&offset));
-                refused += 1;
+                rejected += 1;
             }
             Err(error) => panic!("{error}"),
-            // Nobody can tell the last batch from one that was never finished.
+            // Damage in the last batch is indistinguishable from a torn write.
             Ok(_) => {
                 assert!(
                     *name == newest && offset >= batch,
                     "{name} {offset}: {newest} {batch}"
                 );
-                cut += 1;
+                truncated += 1;
             }
         }
     }
-    assert!(refused > 100 && cut > 5, "{refused} {cut}");
+    assert!(rejected > 100 && truncated > 5, "{rejected} {truncated}");
 }
 
 #[test]
@@ -359,34 +364,34 @@ fn start_record_torn_before_its_version_is_discarded() {
 }
 
 #[test]
-fn a_missing_segment_is_noticed() {
+fn missing_segment_is_detected() {
     let disk = SimDisk::new(4);
-    filled(&disk, 60);
+    fill_wal(&disk, 60);
     let names = segments(&disk);
     assert!(names.len() > 2);
     disk.remove(&names[1]).unwrap();
-    assert!(matches!(open(&disk), Err(LogError::Corrupt { .. })));
+    assert!(matches!(open(&disk), Err(WalError::Corrupt { .. })));
 }
 
-/// Replaces all that a group has by a snapshot with these data.
-fn install(journal: &mut Journal, data: &[u8]) {
+/// Replaces the state of group 1 with a snapshot that contains `data`.
+fn install(writer: &mut WalWriter, data: &[u8]) {
     let snapshot = Snapshot {
         index: 1,
         term: 1,
         members: vec![1],
         data: Bytes::copy_from_slice(data),
     };
-    let write = Write {
-        standing: Some(Standing::Whole),
+    let write = WalWrite {
+        recovery_state: Some(RecoveryState::Normal),
         install: Some(snapshot),
-        ..Write::default()
+        ..WalWrite::default()
     };
-    journal.append(gid(1), write);
-    journal.flush().unwrap();
+    writer.append(group_id(1), write);
+    writer.flush().unwrap();
 }
 
-/// Data that fill a segment.
-const FILLING: [u8; SEGMENT_BYTES as usize] = [7; _];
+/// A payload large enough to fill a segment.
+const SEGMENT_FILLER: [u8; SEGMENT_BYTES as usize] = [7; _];
 
 fn contents(disk: &SimDisk, name: &str) -> Vec<u8> {
     let file = disk.open(name).unwrap();
@@ -399,14 +404,15 @@ fn contents(disk: &SimDisk, name: &str) -> Vec<u8> {
 fn no_old_bytes_remain_after_the_end_of_the_log() {
     const SECRET: &[u8] = b"data of a deleted segment";
     let disk = SimDisk::new(0);
-    let (mut journal, _) = open(&disk).unwrap();
-    install(&mut journal, &SECRET.repeat(100));
-    // Each round starts a new segment with a short write, deletes the previous segment, and fills the new one.
-    for data in [&[][..], &FILLING].repeat(4) {
-        install(&mut journal, data);
-        let shelf = journal.shelf();
-        let shelf = shelf.lock().unwrap();
-        let (&number, head) = shelf.segments.last_key_value().unwrap();
+    let (mut writer, _) = open(&disk).unwrap();
+    install(&mut writer, &SECRET.repeat(100));
+    // Each round starts a new segment with a short write, deletes the previous segment, and fills
+    // the new one.
+    for data in [&[][..], &SEGMENT_FILLER].repeat(4) {
+        install(&mut writer, data);
+        let wal_index = writer.wal_index();
+        let wal_index = wal_index.lock().unwrap();
+        let (&number, head) = wal_index.segments.last_key_value().unwrap();
         assert_eq!(segments(&disk), [segment_name(number)]);
         let bytes = contents(&disk, &segment_name(number));
         assert_eq!(bytes.len() as u64, head.length);
@@ -416,42 +422,48 @@ fn no_old_bytes_remain_after_the_end_of_the_log() {
 
 #[test]
 fn forged_batch_record_does_not_turn_a_torn_write_into_corruption() {
-    // Writes a batch record as client data, damages the write before that record, and reopens the log.
+    // Writes a batch record as client data, damages the write before that record, and reopens the
+    // log.
     let reopen = |guess: fn(record::Salt) -> record::Salt| {
         let disk = SimDisk::new(0);
-        let (mut journal, _) = open(&disk).unwrap();
-        let salt = journal.shelf().lock().unwrap().segments[&1].file.salt;
+        let (mut writer, _) = open(&disk).unwrap();
+        let salt = writer.wal_index().lock().unwrap().segments[&1].file.salt;
         let end = || contents(&disk, &segment_name(1)).len();
         let empty = end();
-        install(&mut journal, &[]);
-        // The data are the last bytes of a write, and the next write has the same overhead as this one.
+        install(&mut writer, &[]);
+        // The data are the last bytes of a write, and the next write has the same overhead as this
+        // one.
         let (write_start, data_start) = (end(), 2 * end() - empty);
         let mut forged = Vec::new();
         record::put_batch(&mut forged, 1, data_start as u64, guess(salt));
-        install(&mut journal, &forged);
-        disk.flip(&segment_name(1), write_start + record::BATCH, 0);
+        install(&mut writer, &forged);
+        disk.flip_bit(
+            &segment_name(1),
+            write_start + record::BATCH_RECORD_LENGTH,
+            0,
+        );
         disk.crash();
         open(&disk).map(|(_, recovered)| recovered.len())
     };
     assert_eq!(reopen(|_| [0; 16]).unwrap(), 1);
     // The forgery works with the right salt, so it is the salt that protects the log.
-    assert!(matches!(reopen(|salt| salt), Err(LogError::Corrupt { .. })));
+    assert!(matches!(reopen(|salt| salt), Err(WalError::Corrupt { .. })));
 }
 
 #[test]
 fn damaged_start_record_is_corruption_if_data_follows_it() {
     for has_data in [false, true] {
         let disk = SimDisk::new(0);
-        let (mut journal, _) = open(&disk).unwrap();
+        let (mut writer, _) = open(&disk).unwrap();
         if has_data {
-            install(&mut journal, &[]);
+            install(&mut writer, &[]);
         }
         let name = segment_name(1);
         let zeros = vec![0; contents(&disk, &name).len()];
         disk.open(&name).unwrap().write_at(0, &zeros).unwrap();
         match open(&disk) {
             Ok(_) => assert!(!has_data),
-            Err(LogError::Corrupt { offset: 0, .. }) => assert!(has_data),
+            Err(WalError::Corrupt { offset: 0, .. }) => assert!(has_data),
             Err(error) => panic!("{error}"),
         }
     }
@@ -459,42 +471,50 @@ fn damaged_start_record_is_corruption_if_data_follows_it() {
 
 #[test]
 fn deleted_segment_stays_readable_for_an_open_reader() {
-    let (mut journal, _) = open(&SimDisk::new(0)).unwrap();
-    install(&mut journal, &FILLING);
-    let reader = journal.shelf().lock().unwrap().copy(gid(1)).unwrap();
+    let (mut writer, _) = open(&SimDisk::new(0)).unwrap();
+    install(&mut writer, &SEGMENT_FILLER);
+    let reader = writer
+        .wal_index()
+        .lock()
+        .unwrap()
+        .group_view(group_id(1))
+        .unwrap();
     for _ in 0..3 {
-        install(&mut journal, &FILLING);
+        install(&mut writer, &SEGMENT_FILLER);
     }
-    assert_eq!(reader.snapshot(gid(1)).unwrap().unwrap().data, FILLING[..]);
+    assert_eq!(
+        reader.snapshot(group_id(1)).unwrap().unwrap().data,
+        SEGMENT_FILLER[..]
+    );
 }
 
 #[test]
-fn an_idle_group_does_not_hold_the_log() {
+fn idle_group_does_not_pin_segments() {
     let disk = SimDisk::new(5);
-    let (mut journal, _) = open(&disk).unwrap();
-    let idle = gid(100);
-    let mut born = Model::default();
-    let mut dice = Dice::new(6);
-    journal.append(idle, born.step(&mut dice));
+    let (mut writer, _) = open(&disk).unwrap();
+    let idle = group_id(100);
+    let mut idle_model = Model::default();
+    let mut rng = SimRng::new(6);
+    writer.append(idle, idle_model.random_write(&mut rng));
     let entry = Entry {
         index: 1,
         term: 1,
         data: Bytes::from_static(b"kept"),
         ..Default::default()
     };
-    born.entries.push(entry.clone());
-    journal.append(
+    idle_model.entries.push(entry.clone());
+    writer.append(
         idle,
-        Write {
+        WalWrite {
             entries: vec![entry],
-            ..Write::default()
+            ..WalWrite::default()
         },
     );
-    journal.flush().unwrap();
+    writer.flush().unwrap();
     let mut busy = Model::default();
     for _ in 0..3000 {
-        journal.append(gid(1), busy.step(&mut dice));
-        journal.flush().unwrap();
+        writer.append(group_id(1), busy.random_write(&mut rng));
+        writer.flush().unwrap();
         if busy.entries.len() > 20 {
             let snapshot = Snapshot {
                 index: busy.last(),
@@ -504,39 +524,42 @@ fn an_idle_group_does_not_hold_the_log() {
             };
             let compact = Compaction {
                 keep_from: snapshot.index + 1,
-                before: snapshot.term,
+                prev_term: snapshot.term,
                 snapshot,
             };
-            (busy.first, busy.before) = (compact.keep_from, compact.before);
+            (busy.first, busy.prev_term) = (compact.keep_from, compact.prev_term);
             busy.entries.clear();
             busy.snapshot = Some(compact.snapshot.clone());
-            journal.append(
-                gid(1),
-                Write {
+            writer.append(
+                group_id(1),
+                WalWrite {
                     compact: Some(compact),
-                    ..Write::default()
+                    ..WalWrite::default()
                 },
             );
         }
     }
-    journal.flush().unwrap();
+    writer.flush().unwrap();
     assert!(disk.size() < 30 * SEGMENT_BYTES, "{}", disk.size());
-    drop(journal);
-    let (journal, recovered) = open(&disk).unwrap();
-    let found = found(&journal, recovered);
-    assert_eq!(found[&idle], born);
-    assert_eq!(found[&gid(1)], busy);
+    drop(writer);
+    let (writer, recovered) = open(&disk).unwrap();
+    let found = found(&writer, recovered);
+    assert_eq!(found[&idle], idle_model);
+    assert_eq!(found[&group_id(1)], busy);
 }
 
 #[test]
-fn many_groups_share_a_sync_in_a_folder_and_come_back() {
-    let folder = tempfile::tempdir().unwrap();
-    let groups: Vec<GroupId> = (1..=1000).map(gid).collect();
+fn many_groups_are_recovered_from_real_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let groups: Vec<GroupId> = (1..=1000).map(group_id).collect();
     {
-        let disk = Arc::new(Folder::open(folder.path()).unwrap());
-        let (log, recovered) = Log::open(disk, LogOptions::default()).unwrap();
+        let disk = Arc::new(DirectoryDisk::open(dir.path()).unwrap());
+        let (wal, recovered) = Wal::open(disk, WalOptions::default()).unwrap();
         assert!(recovered.is_empty());
-        assert!(Folder::open(folder.path()).is_err(), "one process only");
+        assert!(
+            DirectoryDisk::open(dir.path()).is_err(),
+            "the directory must be locked"
+        );
         let (done, durable) = channel();
         for &group in &groups {
             let entries = (1..=3)
@@ -547,13 +570,13 @@ fn many_groups_share_a_sync_in_a_folder_and_come_back() {
                     ..Default::default()
                 })
                 .collect();
-            let write = Write {
-                standing: Some(Standing::Whole),
+            let write = WalWrite {
+                recovery_state: Some(RecoveryState::Normal),
                 entries,
-                ..Write::default()
+                ..WalWrite::default()
             };
             let done = done.clone();
-            log.append(
+            wal.append(
                 group,
                 write,
                 Box::new(move |result| done.send(result).unwrap()),
@@ -562,53 +585,61 @@ fn many_groups_share_a_sync_in_a_folder_and_come_back() {
         for _ in &groups {
             durable.recv().unwrap().unwrap();
         }
-        let entries = log.entries(groups[7], 1..4, 1).unwrap();
-        assert_eq!(entries.len(), 1, "at least one, whatever its size");
+        let entries = wal.read_entries(groups[7], 1..4, 1).unwrap();
+        assert_eq!(
+            entries.len(),
+            1,
+            "one entry must be returned even if it exceeds the size limit"
+        );
         assert_eq!(entries[0].data, groups[7].0.to_vec());
         assert!(matches!(
-            log.entries(groups[7], 4..5, 1),
-            Err(LogError::Missing { index: 4, .. })
+            wal.read_entries(groups[7], 4..5, 1),
+            Err(WalError::MissingEntry { index: 4, .. })
         ));
         let done = done.clone();
-        log.remove(
+        wal.remove(
             groups[0],
             Box::new(move |result| done.send(result).unwrap()),
         );
         durable.recv().unwrap().unwrap();
     }
-    let disk = Arc::new(Folder::open(folder.path()).unwrap());
-    let (_log, recovered) = Log::open(disk, LogOptions::default()).unwrap();
+    let disk = Arc::new(DirectoryDisk::open(dir.path()).unwrap());
+    let (_log, recovered) = Wal::open(disk, WalOptions::default()).unwrap();
     assert_eq!(
-        recovered.iter().map(Recovered::group).collect::<Vec<_>>(),
+        recovered
+            .iter()
+            .map(RecoveredGroup::group)
+            .collect::<Vec<_>>(),
         groups[1..]
     );
-    assert!(recovered.iter().all(|group| group.last == 3));
+    assert!(recovered.iter().all(|group| group.last_index == 3));
 }
 
 #[test]
-fn a_full_disk_fails_everybody_for_good() {
+fn full_disk_fails_all_writes_permanently() {
     let disk = SimDisk::new(8);
-    let (log, _) = Log::open(Arc::new(disk.clone()), LogOptions::default()).unwrap();
+    let (wal, _) = Wal::open(Arc::new(disk.clone()), WalOptions::default()).unwrap();
     disk.fail_after(0, Fault::Full);
     let (done, durable) = channel();
     for group in 1..=20 {
         let done = done.clone();
-        let write = Write {
-            standing: Some(Standing::Whole),
-            ..Write::default()
+        let write = WalWrite {
+            recovery_state: Some(RecoveryState::Normal),
+            ..WalWrite::default()
         };
-        log.append(
-            gid(group),
+        wal.append(
+            group_id(group),
             write,
             Box::new(move |result| done.send(result).unwrap()),
         );
     }
     for _ in 1..=20 {
-        assert!(matches!(durable.recv().unwrap(), Err(LogError::Io { .. })));
+        assert!(matches!(durable.recv().unwrap(), Err(WalError::Io { .. })));
     }
 }
 
-/// `cargo test -p quorate-consensus --lib -- --ignored --nocapture measure_throughput` with the folder in `TMPDIR`.
+/// Run with `cargo test -p quorate-consensus --lib -- --ignored --nocapture
+/// measure_throughput`. The WAL is created under `TMPDIR`.
 #[test]
 #[ignore = "a measurement"]
 fn measure_throughput() {
@@ -619,24 +650,24 @@ fn measure_throughput() {
         (1000, 1, 1024),
         (1, 5, 512 << 10),
     ] {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Folder::open(folder.path()).unwrap());
-        let (log, _) = Log::open(disk, LogOptions::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(DirectoryDisk::open(dir.path()).unwrap());
+        let (wal, _) = Wal::open(disk, WalOptions::default()).unwrap();
         let (done, durable) = channel();
         let data = Bytes::from(vec![5; size]);
         let mut next = vec![1_u64; groups + 1];
         let send = |group: usize, next: &mut Vec<u64>| {
             let index = next[group];
             next[group] += 1;
-            let mut write = Write {
-                standing: (index == 1).then_some(Standing::Whole),
+            let mut write = WalWrite {
+                recovery_state: (index == 1).then_some(RecoveryState::Normal),
                 entries: vec![Entry {
                     index,
                     term: 1,
                     data: data.clone(),
                     ..Default::default()
                 }],
-                ..Write::default()
+                ..WalWrite::default()
             };
             if index.is_multiple_of(1000) {
                 let snapshot = Snapshot {
@@ -647,13 +678,13 @@ fn measure_throughput() {
                 };
                 write.compact = Some(Compaction {
                     keep_from: index,
-                    before: 1,
+                    prev_term: 1,
                     snapshot,
                 });
             }
             let done = done.clone();
-            log.append(
-                gid(group as u64),
+            wal.append(
+                group_id(group as u64),
                 write,
                 Box::new(move |result| done.send(result.map(|()| group)).unwrap()),
             );
@@ -667,7 +698,7 @@ fn measure_throughput() {
             send(group, &mut next);
         }
         let seconds = start.elapsed().as_secs_f64();
-        let syncs = log.syncs();
+        let syncs = wal.syncs();
         println!(
             "{groups} groups x {in_flight} in flight, {size} bytes: {:.0} appends/s, {:.0} syncs/s, {:.1} appends/sync",
             count as f64 / seconds,

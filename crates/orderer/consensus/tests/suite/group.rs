@@ -1,4 +1,4 @@
-//! Groups that talk to each other directly, over a log in memory.
+//! Tests Raft groups with direct message delivery and an in-memory WAL.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -6,15 +6,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::MAX_CACHED_BYTES;
 use quorate_consensus::eraftpb::{Entry, EntryType, Message, MessageType};
-use quorate_consensus::simulation::Dice;
+use quorate_consensus::simulation::SimRng;
 use quorate_consensus::{
-    CommittedKind, Group, GroupError, GroupId, GroupState, Log, Membership, Options, Snapshot,
+    CommittedKind, Group, GroupError, GroupId, GroupState, MembershipChange, Options, Snapshot, Wal,
 };
 use quorate_testkit::tier;
 
 struct Node {
     group: Group,
-    log: Log,
+    log: Wal,
     data: Vec<(u64, Bytes)>,
     members: Vec<u64>,
     snapshot: Option<Snapshot>,
@@ -22,10 +22,10 @@ struct Node {
 
 struct Cluster {
     nodes: BTreeMap<u64, Node>,
-    mail: VecDeque<Message>,
+    in_flight: VecDeque<Message>,
     cut: Vec<u64>,
-    /// Which messages are lost besides.
-    loses: Box<dyn Fn(&Message) -> bool>,
+    /// Selects additional messages to drop.
+    drop_filter: Box<dyn Fn(&Message) -> bool>,
 }
 
 fn options(id: u64) -> Options {
@@ -47,12 +47,12 @@ impl Cluster {
     fn new(members: &[u64]) -> Self {
         let mut cluster = Self {
             nodes: BTreeMap::new(),
-            mail: VecDeque::new(),
+            in_flight: VecDeque::new(),
             cut: Vec::new(),
-            loses: Box::new(|_| false),
+            drop_filter: Box::new(|_| false),
         };
         for &id in members {
-            let log = Log::in_memory();
+            let log = Wal::in_memory();
             let group =
                 Group::create(group_id(id), options(id), members, Arc::new(log.clone())).unwrap();
             cluster.add(id, group, log);
@@ -61,7 +61,7 @@ impl Cluster {
         cluster
     }
 
-    fn add(&mut self, id: u64, group: Group, log: Log) {
+    fn add(&mut self, id: u64, group: Group, log: Wal) {
         self.nodes.insert(
             id,
             Node {
@@ -75,15 +75,16 @@ impl Cluster {
     }
 
     fn join(&mut self, id: u64) {
-        let log = Log::in_memory();
+        let log = Wal::in_memory();
         let group = Group::join(group_id(id), options(id), Arc::new(log.clone())).unwrap();
         self.add(id, group, log);
     }
 
-    /// A member comes back with nothing, and knows it.
+    /// Restarts a member with an empty WAL, in the recovering state.
     fn wipe(&mut self, id: u64) {
-        let log = Log::in_memory();
-        let group = Group::forgotten(group_id(id), options(id), Arc::new(log.clone())).unwrap();
+        let log = Wal::in_memory();
+        let group =
+            Group::rejoin_after_wal_loss(group_id(id), options(id), Arc::new(log.clone())).unwrap();
         self.add(id, group, log);
     }
 
@@ -100,13 +101,13 @@ impl Cluster {
             for node in self.nodes.values_mut() {
                 while let Some(mut ready) = node.group.ready().unwrap() {
                     busy = true;
-                    self.mail.extend(ready.send.drain(..));
+                    self.in_flight.extend(ready.send.drain(..));
                     if let Some(write) = ready.write.take() {
                         node.log
                             .append(node.group.id(), write, Box::new(|result| result.unwrap()));
-                        node.group.written(ready.number);
+                        node.group.persisted(ready.number);
                     }
-                    self.mail.extend(ready.send_after_write.drain(..));
+                    self.in_flight.extend(ready.send_after_write.drain(..));
                     if let Some(snapshot) = ready.snapshot {
                         node.group.applied(snapshot.index);
                         node.members = snapshot.members.clone();
@@ -115,7 +116,7 @@ impl Cluster {
                     for entry in ready.committed {
                         match entry.kind {
                             CommittedKind::Data(data) => node.data.push((entry.index, data)),
-                            CommittedKind::Membership { change, .. } => {
+                            CommittedKind::MembershipChange { change, .. } => {
                                 node.members = node.group.apply_membership(change);
                             }
                             CommittedKind::Empty => {}
@@ -124,9 +125,9 @@ impl Cluster {
                     }
                 }
             }
-            while let Some(message) = self.mail.pop_front() {
+            while let Some(message) = self.in_flight.pop_front() {
                 busy = true;
-                if (self.loses)(&message)
+                if (self.drop_filter)(&message)
                     || self.cut.contains(&message.to)
                     || self.cut.contains(&message.from)
                 {
@@ -159,7 +160,7 @@ impl Cluster {
             let members: Vec<u64> = self.nodes.keys().copied().collect();
             for node in self.nodes.values_mut() {
                 node.group.tick();
-                node.group.ask_for_term(&members);
+                node.group.probe_term(&members);
             }
             self.settle();
         }
@@ -175,7 +176,7 @@ impl Cluster {
         assert_eq!(self.group(id).status().role.state, GroupState::Leader);
     }
 
-    fn hand_over(&mut self, from: u64, to: u64) {
+    fn transfer_leadership(&mut self, from: u64, to: u64) {
         self.group(from).transfer_leader(to);
         self.settle();
         assert_eq!(self.group(to).status().role.state, GroupState::Leader);
@@ -198,19 +199,20 @@ impl Cluster {
 }
 
 #[test]
-fn a_group_is_born_like_etcds_and_one_member_is_enough() {
+fn single_member_group_bootstraps_like_etcd() {
     let mut cluster = Cluster::new(&[1]);
     let status = cluster.group(1).status();
     assert_eq!((status.term, status.commit, status.last), (1, 1, 1));
     cluster.elect(1);
     cluster.propose(1, "a");
     assert_eq!(cluster.texts(1), ["a"]);
-    // One entry for the member, one of the new leader, one of ours.
+    // Entry 1 adds the member, entry 2 is the new leader's empty entry, and entry 3 is the
+    // proposal.
     assert_eq!(cluster.nodes[&1].data[0].0, 3);
 }
 
 #[test]
-fn three_members_agree_and_only_the_leader_takes_proposals() {
+fn only_leader_accepts_proposals() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(2);
     cluster.propose(2, "a");
@@ -218,16 +220,16 @@ fn three_members_agree_and_only_the_leader_takes_proposals() {
     for id in 1..=3 {
         assert_eq!(cluster.texts(id), ["a", "b"]);
     }
-    let refused = cluster.group(1).propose(Bytes::from_static(b"c"));
+    let rejected = cluster.group(1).propose(Bytes::from_static(b"c"));
     assert!(matches!(
-        refused,
+        rejected,
         Err(GroupError::NotLeader { id: 1, leader: 2 })
     ));
-    cluster.hand_over(2, 3);
+    cluster.transfer_leadership(2, 3);
 }
 
 #[test]
-fn what_is_proposed_together_travels_together_as_far_as_a_message_holds() {
+fn proposals_are_batched_up_to_message_size() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(1);
     for _ in 0..5 {
@@ -263,7 +265,7 @@ fn a_leader_without_a_quorum_steps_down_and_its_entries_are_replaced() {
 }
 
 #[test]
-fn members_come_and_go_and_late_ones_get_a_snapshot_with_the_members_of_now() {
+fn new_member_receives_snapshot_with_current_membership() {
     let mut cluster = Cluster::new(&[1]);
     cluster.elect(1);
     for text in ["a", "b", "c", "d", "e", "f", "g"] {
@@ -280,11 +282,11 @@ fn members_come_and_go_and_late_ones_get_a_snapshot_with_the_members_of_now() {
 
     cluster
         .group(1)
-        .propose_membership(Membership::Add(2), Bytes::new())
+        .propose_membership(MembershipChange::Add(2), Bytes::new())
         .unwrap();
     let second = cluster
         .group(1)
-        .propose_membership(Membership::Add(3), Bytes::new());
+        .propose_membership(MembershipChange::Add(3), Bytes::new());
     assert!(matches!(second, Err(GroupError::MembershipPending)));
     cluster.settle();
     cluster.join(2);
@@ -294,17 +296,17 @@ fn members_come_and_go_and_late_ones_get_a_snapshot_with_the_members_of_now() {
     cluster.propose(1, "h");
     assert_eq!(cluster.texts(2), ["h"]);
 
-    cluster.hand_over(1, 2);
+    cluster.transfer_leadership(1, 2);
     cluster
         .group(2)
-        .propose_membership(Membership::Remove(1), Bytes::new())
+        .propose_membership(MembershipChange::Remove(1), Bytes::new())
         .unwrap();
     cluster.settle();
     assert_eq!(cluster.nodes[&2].members, [2]);
     assert!(matches!(
         cluster
             .group(2)
-            .propose_membership(Membership::Remove(2), Bytes::new()),
+            .propose_membership(MembershipChange::Remove(2), Bytes::new()),
         Err(GroupError::LastMember(2))
     ));
     cluster.propose(2, "i");
@@ -317,7 +319,7 @@ fn a_leader_that_removes_itself_steps_down() {
     cluster.elect(1);
     cluster
         .group(1)
-        .propose_membership(Membership::Remove(1), Bytes::new())
+        .propose_membership(MembershipChange::Remove(1), Bytes::new())
         .unwrap();
     cluster.settle();
     assert_eq!(cluster.group(1).status().role.state, GroupState::Follower);
@@ -327,7 +329,7 @@ fn a_leader_that_removes_itself_steps_down() {
 }
 
 #[test]
-fn a_member_that_lost_its_log_is_noticed_does_not_vote_and_is_healed_by_a_new_leader() {
+fn recovering_member_does_not_vote() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(1);
     cluster.propose(1, "a");
@@ -343,14 +345,15 @@ fn a_member_that_lost_its_log_is_noticed_does_not_vote_and_is_healed_by_a_new_le
     heartbeat.set_msg_type(MessageType::MsgHeartbeat);
     assert!(matches!(
         cluster.group(2).step(heartbeat),
-        Err(GroupError::LogLost {
+        Err(GroupError::WalLost {
             id: 2,
             leader: 1,
-            confirmed: 4,
+            acknowledged: 4,
             last: 0
         })
     ));
-    // Alone with a candidate it does not help it. That there is no leader it knows all the same.
+    // The recovering member notices that there is no leader, but does not vote for the only
+    // candidate.
     assert_eq!(cluster.group(2).status().role.leader, 1);
     cluster.cut = vec![1];
     cluster.tick(30);
@@ -358,7 +361,7 @@ fn a_member_that_lost_its_log_is_noticed_does_not_vote_and_is_healed_by_a_new_le
     cluster.group(3).campaign();
     cluster.settle();
     assert_ne!(cluster.group(3).status().role.state, GroupState::Leader);
-    // The others elect, and it learns everything again.
+    // The other members elect a leader, which restores the member's log.
     cluster.cut = vec![];
     cluster.tick(60);
     let leader = [1, 3]
@@ -367,26 +370,27 @@ fn a_member_that_lost_its_log_is_noticed_does_not_vote_and_is_healed_by_a_new_le
         .unwrap();
     cluster.propose(leader, "b");
     assert_eq!(cluster.texts(2), ["a", "b"]);
-    cluster.hand_over(leader, 2);
+    cluster.transfer_leadership(leader, 2);
 }
 
 #[test]
-fn a_member_that_lost_its_log_gets_it_again_from_the_leader_that_leads() {
+fn current_leader_restores_lost_log() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(1);
     let term = cluster.group(1).status().term;
     for text in ["a", "b", "c"] {
         cluster.propose(1, text);
     }
-    // One comes back with nothing, and knows it; another as if the group were new.
-    let log = Log::in_memory();
-    let group = Group::forgotten(group_id(2), options(2), Arc::new(log.clone())).unwrap();
-    assert!(group.has_forgotten());
+    // One member restarts in the recovering state. The other restarts as if the group were new.
+    let log = Wal::in_memory();
+    let group =
+        Group::rejoin_after_wal_loss(group_id(2), options(2), Arc::new(log.clone())).unwrap();
+    assert!(group.is_recovering());
     cluster.add(2, group, log);
     cluster.tick(5);
     assert_eq!(cluster.texts(2), ["a", "b", "c"]);
-    assert!(!cluster.group(2).has_forgotten());
-    let log = Log::in_memory();
+    assert!(!cluster.group(2).is_recovering());
+    let log = Wal::in_memory();
     let group = Group::create(group_id(3), options(3), &[1, 2, 3], Arc::new(log.clone())).unwrap();
     cluster.add(3, group, log);
     cluster.tick(5);
@@ -396,29 +400,33 @@ fn a_member_that_lost_its_log_gets_it_again_from_the_leader_that_leads() {
     cluster.propose(1, "d");
     assert_eq!(cluster.texts(2), ["a", "b", "c", "d"]);
     assert_eq!(cluster.texts(3), ["a", "b", "c", "d"]);
-    cluster.hand_over(1, 3);
+    cluster.transfer_leadership(1, 3);
 }
 
 #[test]
-fn a_member_that_has_half_of_its_log_back_elects_nobody() {
+fn partly_recovered_member_does_not_vote() {
     for (knows, restarts) in [(true, false), (true, true), (false, false)] {
         let mut cluster = Cluster::new(&[1, 2, 3]);
         cluster.elect(1);
-        // Each needs a message of its own.
+        // Each entry is large enough to need its own message.
         let long = "x".repeat(600_000);
         cluster.propose(1, &long);
         cluster.cut = vec![3];
         cluster.propose(1, &long);
         let second = cluster.group(1).status().commit;
         cluster.cut = vec![];
-        cluster.loses =
+        cluster.drop_filter =
             Box::new(move |message| message.entries.iter().any(|entry| entry.index == second));
 
-        let log = Log::in_memory();
-        let begin = if knows { Group::forgotten } else { Group::join };
-        let group = begin(group_id(2), options(2), Arc::new(log.clone())).unwrap();
+        let log = Wal::in_memory();
+        let constructor = if knows {
+            Group::rejoin_after_wal_loss
+        } else {
+            Group::join
+        };
+        let group = constructor(group_id(2), options(2), Arc::new(log.clone())).unwrap();
         cluster.add(2, group, log);
-        // As under load: entries come before a heartbeat does.
+        // As under load, entries arrive before the first heartbeat.
         cluster.propose(1, &long);
         cluster.tick(5);
         if restarts {
@@ -427,48 +435,48 @@ fn a_member_that_has_half_of_its_log_back_elects_nobody() {
         }
         assert_eq!(cluster.texts(2).len(), 1);
 
-        // Neither of the two that are left has the second entry.
+        // Neither remaining member has the second entry.
         cluster.cut = vec![1];
-        cluster.loses = Box::new(|_| false);
+        cluster.drop_filter = Box::new(|_| false);
         cluster.tick(100);
         assert_eq!(cluster.group(3).status().role.leader, 0);
 
         cluster.cut = vec![];
         cluster.tick(100);
         assert_eq!((cluster.texts(2).len(), cluster.texts(3).len()), (3, 3));
-        assert!(cluster.group(2).remembers());
+        assert!(cluster.group(2).can_vote());
     }
 }
 
 #[test]
-fn a_member_that_is_restarted_with_all_of_its_log_back_votes_in_an_idle_group() {
+fn recovery_completes_after_restart_in_idle_group() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(1);
     cluster.cut = vec![2, 3];
     cluster.propose(1, "a");
     cluster.wipe(2);
-    // It gets both entries, and does not hear that they are committed.
+    // Member 2 receives both entries, but not their commit index.
     let last = cluster.group(1).status().last + 1;
     cluster.cut = vec![];
-    cluster.loses =
+    cluster.drop_filter =
         Box::new(move |message| (message.from, message.to) == (1, 3) || message.commit == last);
     cluster.propose(1, "b");
     cluster.tick(3);
     assert_eq!(cluster.group(2).status().last, last);
-    assert!(cluster.group(2).has_forgotten());
+    assert!(cluster.group(2).is_recovering());
 
     cluster.restart(2);
-    cluster.loses = Box::new(|_| false);
+    cluster.drop_filter = Box::new(|_| false);
     cluster.tick(5);
-    assert!(cluster.group(2).remembers());
+    assert!(cluster.group(2).can_vote());
 }
 
 #[test]
-fn a_member_that_lost_its_log_decides_nothing_with_a_leader_that_slept_through_an_election() {
+fn recovering_member_does_not_commit_with_stale_leader() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(1);
     let asleep = cluster.nodes.remove(&1).unwrap();
-    cluster.group(2).forget_leader();
+    cluster.group(2).clear_leader();
     cluster.elect(3);
     cluster.propose(3, "acknowledged");
 
@@ -479,11 +487,11 @@ fn a_member_that_lost_its_log_decides_nothing_with_a_leader_that_slept_through_a
     cluster.tick(5);
     assert_eq!(cluster.texts(1), [""; 0]);
 
-    // The two that remember hear of each other through the third only.
+    // The two members with intact logs can only learn of each other through member 2.
     cluster.cut = vec![];
-    cluster.loses = Box::new(|message| message.from != 2 && message.to != 2);
+    cluster.drop_filter = Box::new(|message| message.from != 2 && message.to != 2);
     cluster.tick(5);
-    cluster.loses = Box::new(|_| false);
+    cluster.drop_filter = Box::new(|_| false);
     cluster.tick(60);
     for id in 1..=3 {
         assert_eq!(cluster.texts(id), ["acknowledged"]);
@@ -491,7 +499,7 @@ fn a_member_that_lost_its_log_decides_nothing_with_a_leader_that_slept_through_a
 }
 
 #[test]
-fn a_member_that_lost_its_log_hears_one_of_every_majority() {
+fn recovery_needs_a_response_from_every_quorum() {
     for (size, away, returns) in [
         (2, 0, true),
         (3, 1, false),
@@ -504,12 +512,12 @@ fn a_member_that_lost_its_log_hears_one_of_every_majority() {
         cluster.cut = (3..3 + away).collect();
         cluster.wipe(2);
         cluster.tick(5);
-        assert_eq!(cluster.group(2).remembers(), returns, "{away} of {size}");
+        assert_eq!(cluster.group(2).can_vote(), returns, "{away} of {size}");
     }
 }
 
 #[test]
-fn a_leader_outlasts_the_questions_of_all_others_and_fills_them_again() {
+fn leader_restores_all_recovering_followers() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(1);
     cluster.propose(1, "a");
@@ -521,12 +529,12 @@ fn a_leader_outlasts_the_questions_of_all_others_and_fills_them_again() {
     cluster.tick(5);
     for id in [2, 3] {
         assert_eq!(cluster.texts(id), ["a"]);
-        assert!(cluster.group(id).remembers());
+        assert!(cluster.group(id).can_vote());
     }
 }
 
 #[test]
-fn a_leader_that_can_decide_nothing_without_one_who_asks_steps_down_in_the_end() {
+fn leader_steps_down_if_recovery_stalls() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(1);
     cluster.wipe(2);
@@ -536,21 +544,21 @@ fn a_leader_that_can_decide_nothing_without_one_who_asks_steps_down_in_the_end()
 }
 
 #[test]
-fn a_member_gets_nothing_back_before_it_knows_of_its_loss() {
+fn log_is_not_restored_before_loss_is_detected() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(1);
     cluster.join(2);
-    cluster.loses = Box::new(|message| message.msg_type == MessageType::MsgHeartbeat);
+    cluster.drop_filter = Box::new(|message| message.msg_type == MessageType::MsgHeartbeat);
     cluster.propose(1, "a");
     cluster.propose(1, "b");
     assert_eq!(cluster.group(2).status().last, 0);
-    cluster.loses = Box::new(|_| false);
+    cluster.drop_filter = Box::new(|_| false);
     cluster.tick(5);
     assert_eq!(cluster.texts(2), ["a", "b"]);
 }
 
 #[test]
-fn nonsense_is_refused_and_harms_nobody() {
+fn invalid_messages_are_rejected() {
     let mut cluster = Cluster::new(&[1, 2]);
     cluster.elect(1);
     let term = cluster.group(2).status().term;
@@ -577,7 +585,7 @@ fn nonsense_is_refused_and_harms_nobody() {
             assert!(
                 matches!(
                     cluster.group(to).step(message),
-                    Err(GroupError::Refused { .. })
+                    Err(GroupError::InvalidMessage { .. })
                 ),
                 "{kind:?}"
             );
@@ -593,15 +601,15 @@ fn nonsense_is_refused_and_harms_nobody() {
     confirmation.set_msg_type(MessageType::MsgAppendResponse);
     assert!(matches!(
         cluster.group(1).step(confirmation),
-        Err(GroupError::Refused { .. })
+        Err(GroupError::InvalidMessage { .. })
     ));
     cluster.settle();
     cluster.propose(1, "a");
     assert_eq!(cluster.texts(2), ["a"]);
 }
 
-/// A message that a confused, broken or malicious member could send: everything in it is near what is valid.
-fn forged(dice: &mut Dice, to: u64) -> Message {
+/// Generates a nearly valid message, such as a faulty or malicious member could send.
+fn forged(rng: &mut SimRng, to: u64) -> Message {
     let kinds = [
         MessageType::MsgHup,
         MessageType::MsgBeat,
@@ -623,49 +631,49 @@ fn forged(dice: &mut Dice, to: u64) -> Message {
         MessageType::MsgRequestPreVote,
         MessageType::MsgRequestPreVoteResponse,
     ];
-    let number = |dice: &mut Dice| match dice.below(40) {
+    let number = |rng: &mut SimRng| match rng.below(40) {
         0 => u64::MAX,
         1 => u64::MAX / 2,
-        _ => dice.below(14),
+        _ => rng.below(14),
     };
     let mut message = Message {
         to,
-        from: dice.below(5),
-        term: number(dice),
-        log_term: number(dice),
-        index: number(dice),
-        commit: number(dice),
-        commit_term: number(dice),
-        reject: dice.chance(40),
-        reject_hint: number(dice),
-        request_snapshot: dice.below(3),
+        from: rng.below(5),
+        term: number(rng),
+        log_term: number(rng),
+        index: number(rng),
+        commit: number(rng),
+        commit_term: number(rng),
+        reject: rng.gen_percent(40),
+        reject_hint: number(rng),
+        request_snapshot: rng.below(3),
         priority: -1,
         ..Default::default()
     };
-    message.set_msg_type(kinds[dice.below(kinds.len() as u64) as usize]);
-    if dice.chance(10) {
+    message.set_msg_type(kinds[rng.below(kinds.len() as u64) as usize]);
+    if rng.gen_percent(10) {
         message.context = Bytes::from_static(b"CampaignTransfer");
     }
-    if message.get_msg_type() == MessageType::MsgAppend || dice.chance(5) {
+    if message.get_msg_type() == MessageType::MsgAppend || rng.gen_percent(5) {
         let mut entries = Vec::new();
-        for offset in 1..=dice.below(4) {
+        for offset in 1..=rng.below(4) {
             let mut entry = Entry {
-                index: if dice.chance(95) {
+                index: if rng.gen_percent(95) {
                     message.index.wrapping_add(offset)
                 } else {
-                    number(dice)
+                    number(rng)
                 },
-                term: if dice.chance(80) {
+                term: if rng.gen_percent(80) {
                     message.log_term.max(1)
                 } else {
-                    number(dice)
+                    number(rng)
                 },
                 ..Default::default()
             };
             entry.set_entry_type(
-                [EntryType::EntryNormal, EntryType::EntryConfChange][dice.below(2) as usize],
+                [EntryType::EntryNormal, EntryType::EntryConfChange][rng.below(2) as usize],
             );
-            entry.data = match dice.below(4) {
+            entry.data = match rng.below(4) {
                 0 => Bytes::new(),
                 1 => Bytes::from_static(&[0x08, 0, 0x10, 0, 0x18, 4]),
                 2 => Bytes::from_static(&[0x08, 0, 0x10, 1, 0x18, 1]),
@@ -677,10 +685,10 @@ fn forged(dice: &mut Dice, to: u64) -> Message {
     }
     if message.get_msg_type() == MessageType::MsgSnapshot {
         let metadata = message.mut_snapshot().mut_metadata();
-        metadata.index = number(dice);
-        metadata.term = dice.below(8);
-        metadata.mut_conf_state().voters = (0..dice.below(4)).map(|_| dice.below(5)).collect();
-        if dice.chance(10) {
+        metadata.index = number(rng);
+        metadata.term = rng.below(8);
+        metadata.mut_conf_state().voters = (0..rng.below(4)).map(|_| rng.below(5)).collect();
+        if rng.gen_percent(10) {
             metadata.mut_conf_state().learners = vec![4];
         }
     }
@@ -688,7 +696,7 @@ fn forged(dice: &mut Dice, to: u64) -> Message {
 }
 
 #[test]
-fn no_message_brings_a_member_down() {
+fn forged_messages_do_not_panic() {
     for seed in tier::seeds(300, 3000) {
         assert!(
             std::panic::catch_unwind(|| send_forged_messages(seed)).is_ok(),
@@ -704,41 +712,41 @@ fn replay_seed() {
 }
 
 fn send_forged_messages(seed: u64) {
-    let mut dice = Dice::new(seed);
-    let size = 1 + dice.below(3);
+    let mut rng = SimRng::new(seed);
+    let size = 1 + rng.below(3);
     let mut cluster = Cluster::new(&(1..=size).collect::<Vec<_>>());
-    if dice.chance(70) {
+    if rng.gen_percent(70) {
         cluster.elect(1);
         cluster.propose(1, "a");
     }
-    if dice.chance(20) {
+    if rng.gen_percent(20) {
         cluster.join(4);
     }
-    if dice.chance(20) {
+    if rng.gen_percent(20) {
         cluster.wipe(size);
     }
     for _ in 0..60 {
-        let to = if dice.chance(10) {
+        let to = if rng.gen_percent(10) {
             4
         } else {
-            1 + dice.below(size)
+            1 + rng.below(size)
         };
         let Some(node) = cluster.nodes.get_mut(&to) else {
             continue;
         };
-        match dice.below(10) {
+        match rng.below(10) {
             0 => {
                 node.group.tick();
-                node.group.ask_for_term(&Vec::from_iter(1..=size));
+                node.group.probe_term(&Vec::from_iter(1..=size));
             }
             1 => drop(node.group.propose(Bytes::from_static(b"b"))),
             2 => drop(
                 node.group
-                    .propose_membership(Membership::Add(1 + dice.below(4)), Bytes::new()),
+                    .propose_membership(MembershipChange::Add(1 + rng.below(4)), Bytes::new()),
             ),
             3 => node.group.campaign(),
             _ => {
-                let message = forged(&mut dice, to);
+                let message = forged(&mut rng, to);
                 let text = format!("{message:?}");
                 let status = node.group.status();
                 let stepped = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -747,8 +755,8 @@ fn send_forged_messages(seed: u64) {
                 assert!(stepped.is_ok(), "seed {seed}: {text} at {status:?}");
             }
         }
-        if dice.chance(60) {
-            // What they do to each other then is wrong, but nobody falls over it.
+        if rng.gen_percent(60) {
+            // Forged messages may break consensus, but must not cause a panic.
             let id = to;
             if let Err(panic) =
                 std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| cluster.settle()))
@@ -761,7 +769,7 @@ fn send_forged_messages(seed: u64) {
 }
 
 #[test]
-fn a_late_follower_gets_what_left_the_leaders_memory() {
+fn lagging_follower_receives_entries_evicted_from_cache() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(1);
     cluster.cut = vec![3];

@@ -1,18 +1,18 @@
-//! Logs that were damaged, and logs that were forged by somebody who can compute checksums: refused, or recovered into groups
-//! that go on without a panic.
+//! Fuzzes WAL recovery with corrupt segments and with forged segments that have valid checksums.
+//! Recovery must either fail or produce groups that run without panicking.
 
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::disk::Folder;
+use quorate_consensus::disk::DirectoryDisk;
 use quorate_consensus::eraftpb::{Message, MessageType};
 use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{
-    CommittedKind, Group, GroupId, Log, LogOptions, Membership, Options, Snapshot,
+    CommittedKind, Group, GroupId, MembershipChange, Options, Snapshot, Wal, WalOptions,
 };
-use quorate_testkit::hostile::{Forger, Shape, torment};
+use quorate_testkit::hostile::{InputFormat, Mutator, fuzz};
 use quorate_testkit::tier;
 
 const GROUP: GroupId = GroupId([7; 16]);
@@ -28,27 +28,27 @@ fn options() -> Options {
     }
 }
 
-fn open(folder: &Path) -> Result<(Log, Vec<quorate_consensus::Recovered>), String> {
-    let disk = Folder::open(folder).map_err(|error| error.to_string())?;
-    Log::open_inline(Arc::new(disk), LogOptions::default()).map_err(|error| error.to_string())
+fn open(dir: &Path) -> Result<(Wal, Vec<quorate_consensus::RecoveredGroup>), String> {
+    let disk = DirectoryDisk::open(dir).map_err(|error| error.to_string())?;
+    Wal::open_inline(Arc::new(disk), WalOptions::default()).map_err(|error| error.to_string())
 }
 
-/// Does what the group wants, as far as it is alone with it.
-fn settle(group: &mut Group, log: &Log) {
-    // Whatever a forged log makes of the group, it must come to rest.
+/// Processes the group's pending writes and committed entries, discarding outgoing messages.
+fn settle(group: &mut Group, log: &Wal) {
+    // Limit the iterations, because a forged WAL can put the group in any state.
     for _ in 0..200 {
         let Ok(Some(ready)) = group.ready() else {
             return;
         };
         if let Some(write) = ready.write {
             log.append(group.id(), write, Box::new(|_| ()));
-            group.written(ready.number);
+            group.persisted(ready.number);
         }
         if let Some(snapshot) = ready.snapshot {
             group.applied(snapshot.index);
         }
         for entry in ready.committed {
-            if let CommittedKind::Membership { change, .. } = entry.kind {
+            if let CommittedKind::MembershipChange { change, .. } = entry.kind {
                 group.apply_membership(change);
             }
             group.applied(entry.index);
@@ -56,10 +56,10 @@ fn settle(group: &mut Group, log: &Log) {
     }
 }
 
-/// A log with records of every kind in one segment.
+/// Returns a WAL segment that contains records of every kind.
 fn sample() -> Vec<u8> {
-    let folder = tempfile::tempdir().unwrap();
-    let (log, _) = open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let (log, _) = open(dir.path()).unwrap();
     let mut group = Group::create(GROUP, options(), &[1], Arc::new(log.clone())).unwrap();
     settle(&mut group, &log);
     group.campaign();
@@ -75,7 +75,7 @@ fn sample() -> Vec<u8> {
         }
     }
     group
-        .propose_membership(Membership::Add(2), Bytes::new())
+        .propose_membership(MembershipChange::Add(2), Bytes::new())
         .unwrap();
     settle(&mut group, &log);
     log.append(
@@ -84,21 +84,21 @@ fn sample() -> Vec<u8> {
         Box::new(|result| result.unwrap()),
     );
     log.remove(GroupId([9; 16]), Box::new(|result| result.unwrap()));
-    // As a member that joins begins, and gets a snapshot.
+    // Add the initial records of a joining member.
     let other = GroupId([8; 16]);
     let mut joining = Group::join(other, options(), Arc::new(log.clone())).unwrap();
     settle(&mut joining, &log);
     drop((group, joining, log));
-    let mut names: Vec<_> = fs::read_dir(folder.path())
+    let mut names: Vec<_> = fs::read_dir(dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
         .filter(|name| name != "LOCK")
         .collect();
     names.sort();
-    fs::read(folder.path().join(names.pop().unwrap())).unwrap()
+    fs::read(dir.path().join(names.pop().unwrap())).unwrap()
 }
 
-/// The bodies of a segment's records.
+/// Splits a segment into its record bodies.
 fn bodies(segment: &[u8]) -> Vec<Vec<u8>> {
     let mut bodies = Vec::new();
     let mut rest = segment;
@@ -110,15 +110,15 @@ fn bodies(segment: &[u8]) -> Vec<Vec<u8>> {
     bodies
 }
 
-/// A segment of these records, with the checksums that they have at their places.
+/// Builds a segment from record bodies, with valid position-dependent checksums.
 fn segment(number: u64, bodies: &[Vec<u8>]) -> Vec<u8> {
     let mut out = Vec::new();
     for body in bodies {
         let length = u32::try_from(body.len()).unwrap();
-        let mut place = number.to_le_bytes().to_vec();
-        place.extend((out.len() as u64).to_le_bytes());
-        place.extend(length.to_le_bytes());
-        let sum = crc32c::crc32c_append(crc32c::crc32c(&place), body);
+        let mut position = number.to_le_bytes().to_vec();
+        position.extend((out.len() as u64).to_le_bytes());
+        position.extend(length.to_le_bytes());
+        let sum = crc32c::crc32c_append(crc32c::crc32c(&position), body);
         out.extend(sum.to_le_bytes());
         out.extend(length.to_le_bytes());
         out.extend(body);
@@ -126,13 +126,13 @@ fn segment(number: u64, bodies: &[Vec<u8>]) -> Vec<u8> {
     out
 }
 
-/// Opens a folder with this segment, and lets what is found in it work.
-fn use_log(folder: &Path, name: &str, bytes: &[u8]) {
-    for entry in fs::read_dir(folder).unwrap() {
+/// Opens a WAL that consists of the given segment and exercises every recovered group.
+fn exercise_wal(dir: &Path, name: &str, bytes: &[u8]) {
+    for entry in fs::read_dir(dir).unwrap() {
         fs::remove_file(entry.unwrap().path()).unwrap();
     }
-    fs::write(folder.join(name), bytes).unwrap();
-    let Ok((log, found)) = open(folder) else {
+    fs::write(dir.join(name), bytes).unwrap();
+    let Ok((log, found)) = open(dir) else {
         return;
     };
     for found in found {
@@ -140,7 +140,7 @@ fn use_log(folder: &Path, name: &str, bytes: &[u8]) {
         if let Ok(again) = again {
             assert_eq!(again.as_ref(), Some(&found));
         }
-        let applied = found.last();
+        let applied = found.last_index();
         for applied in [0, applied / 2, applied] {
             let entries = Arc::new(log.clone());
             let Ok(mut group) = Group::recover(found.clone(), options(), applied, entries) else {
@@ -176,7 +176,7 @@ fn use_log(folder: &Path, name: &str, bytes: &[u8]) {
 const SEGMENT: &str = "0000000000000001.segment";
 
 #[test]
-fn other_format_versions_are_refused() {
+fn other_format_versions_are_rejected() {
     let sample = sample();
     for version in [1, 2, 4] {
         let mut bodies = bodies(&sample);
@@ -185,14 +185,14 @@ fn other_format_versions_are_refused() {
         // Another version may also compute checksums differently.
         for checksum_mask in [0, 0xff] {
             bytes[0] ^= checksum_mask;
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join(SEGMENT);
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join(SEGMENT);
             fs::write(&path, &bytes).unwrap();
             let expected = format!(
                 "{} has log format version {version}, but this program reads only version 3",
                 path.display()
             );
-            assert_eq!(open(folder.path()).err(), Some(expected));
+            assert_eq!(open(dir.path()).err(), Some(expected));
             assert_eq!(fs::read(&path).unwrap(), bytes);
         }
     }
@@ -202,25 +202,25 @@ fn other_format_versions_are_refused() {
 fn damaged_segments() {
     let sample = sample();
     assert_eq!(segment(1, &bodies(&sample)), sample);
-    let folder = tempfile::tempdir().unwrap();
-    torment("segment", Shape::Plain, &[sample], 1_500, |bytes| {
-        use_log(folder.path(), SEGMENT, bytes);
+    let dir = tempfile::tempdir().unwrap();
+    fuzz("segment", InputFormat::Plain, &[sample], 1_500, |bytes| {
+        exercise_wal(dir.path(), SEGMENT, bytes);
     });
 }
 
 #[test]
 fn forged_segments() {
     let bodies = bodies(&sample());
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut number = 0;
-    torment("records", Shape::Plain, &bodies, 1_000, |body| {
+    fuzz("records", InputFormat::Plain, &bodies, 1_000, |body| {
         number += 1;
         let mut forged = bodies.clone();
         let at = number % bodies.len();
         forged[at] = body.to_vec();
-        use_log(folder.path(), SEGMENT, &segment(1, &forged));
+        exercise_wal(dir.path(), SEGMENT, &segment(1, &forged));
     });
-    // Every number in every kind of record at its limits.
+    // Set each integer field of each record kind to boundary values.
     let install = [
         &[4, 1][..],
         &GROUP.0,
@@ -245,15 +245,15 @@ fn forged_segments() {
             let mut forged = body.clone();
             let end = (at + 8).min(forged.len());
             forged[at..end].copy_from_slice(&limit.to_le_bytes()[..end - at]);
-            for place in [1, 4, bodies.len() / 2, bodies.len()] {
+            for position in [1, 4, bodies.len() / 2, bodies.len()] {
                 let mut records = bodies.clone();
-                records.insert(place, forged.clone());
-                use_log(folder.path(), SEGMENT, &segment(1, &records));
+                records.insert(position, forged.clone());
+                exercise_wal(dir.path(), SEGMENT, &segment(1, &records));
             }
         }
     }
-    // Good records, in another order, several times, or not at all.
-    let mut forger = Forger::new(3 ^ tier::seed(), Shape::Plain, &bodies);
+    // Reorder, duplicate and drop valid records.
+    let mut forger = Mutator::new(3 ^ tier::seed(), InputFormat::Plain, &bodies);
     for _ in 0..tier::scale(100, 1_000) {
         let mut shuffled = bodies.clone();
         for _ in 0..=forger.below(3) {
@@ -264,14 +264,14 @@ fn forged_segments() {
                 _ => drop(shuffled.remove(from)),
             }
         }
-        use_log(folder.path(), SEGMENT, &segment(1, &shuffled));
+        exercise_wal(dir.path(), SEGMENT, &segment(1, &shuffled));
     }
 }
 
 #[test]
 fn damaged_snapshots() {
-    let folder = tempfile::tempdir().unwrap();
-    let files = SnapshotFiles::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let files = SnapshotFiles::open(dir.path()).unwrap();
     let snapshot = Snapshot {
         index: 5,
         term: 2,
@@ -279,18 +279,18 @@ fn damaged_snapshots() {
         data: Bytes::from_static(b"a block"),
     };
     files.save(&snapshot).unwrap();
-    let name = fs::read_dir(folder.path())
+    let name = fs::read_dir(dir.path())
         .unwrap()
         .next()
         .unwrap()
         .unwrap()
         .path();
     let sample = fs::read(&name).unwrap();
-    torment("snapshot", Shape::Plain, &[sample], 2_000, |bytes| {
+    fuzz("snapshot", InputFormat::Plain, &[sample], 2_000, |bytes| {
         fs::write(&name, bytes).unwrap();
         if let Some(read) = files.newest().unwrap() {
             assert_eq!(read, snapshot);
         }
-        let _ = SnapshotFiles::open(folder.path());
+        let _ = SnapshotFiles::open(dir.path());
     });
 }

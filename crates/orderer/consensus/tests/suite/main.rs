@@ -1,14 +1,14 @@
-//! Groups, their logs and what they say, without a network of real machines.
+//! In-process tests of Raft groups, the WAL and log messages.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::print_stdout,
     clippy::needless_range_loop,
-    reason = "all of this is tests, their helpers included"
+    reason = "tests and their helpers may panic and print"
 )]
 
 mod group;
 mod hostile_bytes;
+mod log_messages;
 mod simulation;
-mod words;

@@ -1,10 +1,12 @@
-//! Clusters of groups on simulated disks and a simulated network, one thread, one seed.
+//! A deterministic, single-threaded simulation of Raft groups on simulated disks and a simulated
+//! network.
 //!
-//! While faults rage (loss, delay, duplication, reordering, partitions, crashes with torn writes, disks that fail or are
-//! lost, processes that sleep) nothing unsafe may happen; after they cease, everybody must agree soon.
+//! Safety must hold during faults: message loss, delay, duplication and reordering, partitions,
+//! crashes with torn writes, failed or lost disks, and paused processes. Once the faults stop, all
+//! members must converge.
 //!
-//! A failure names its seed; run it alone with
-//! `TEST_SEED=n ./scripts/test -p quorate-consensus --run-ignored only simulation::replay_seed`.
+//! A failure prints its seed. Replay it with `TEST_SEED=n ./scripts/test -p quorate-consensus
+//! --run-ignored only simulation::replay_seed`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,24 +14,25 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::eraftpb::{Message, MessageType};
-use quorate_consensus::simulation::{Dice, Fault, SimDisk};
+use quorate_consensus::simulation::{Fault, SimDisk, SimRng};
 use quorate_consensus::{
-    Committed, CommittedKind, Group, GroupError, GroupId, GroupState, Log, LogError, LogOptions,
-    Membership, Options, Write,
+    CommittedEntry, CommittedKind, Group, GroupError, GroupId, GroupState, MembershipChange,
+    Options, Wal, WalError, WalOptions, WalWrite,
 };
 use quorate_testkit::tier;
 
-/// Rounds with faults; in each, about every member hears one tick.
-const STORM: u64 = 120;
-/// Rounds without faults in which everybody must agree.
-const CALM: u64 = 400;
-/// Groups on each node; they share its log.
+/// The number of rounds with faults. Most members tick once per round.
+const FAULT_ROUNDS: u64 = 120;
+/// The number of fault-free rounds within which all members must converge.
+const RECOVERY_ROUNDS: u64 = 400;
+/// The number of groups on each node. They share the node's WAL.
 const GROUPS: usize = 2;
-/// Nodes that may ever exist.
+/// The maximum number of nodes in a simulation.
 const MAX_NODES: u64 = 7;
 const ELECTION_TICK: usize = 5;
 
-/// The rare events that every run must cover, however few seeds it has. Message faults occur in every schedule.
+/// The rare events that every run must cover, however few seeds it has. Message faults occur in
+/// every schedule.
 const EVENTS: [&str; 10] = [
     "machine crash",
     "process crash",
@@ -43,29 +46,29 @@ const EVENTS: [&str; 10] = [
     "member removed",
 ];
 
-/// What is known of one group from above.
+/// The global history of one group, used to check safety.
 #[derive(Default)]
-struct Truth {
-    /// Who led in which term.
+struct GroupHistory {
+    /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
-    /// What was committed where.
-    committed: BTreeMap<u64, Committed>,
-    /// Ids that a change of members has used.
-    used: u64,
+    /// The committed entry at each index.
+    committed: BTreeMap<u64, CommittedEntry>,
+    /// The highest member id allocated so far.
+    max_id: u64,
 }
 
 struct Replica {
     group: Group,
-    /// What the owner has on its own disk.
-    store: Vec<Committed>,
-    /// The owner has synced up to here.
+    /// The entries that the application has applied and stored.
+    store: Vec<CommittedEntry>,
+    /// The last index that the application has synced.
     synced: u64,
 }
 
-/// A write on its way, and the messages that wait for it.
-struct Pending {
+/// A pending WAL write, and the messages to send once it is durable.
+struct PendingWrite {
     group: usize,
-    write: Write,
+    write: WalWrite,
     number: u64,
     after: Vec<Message>,
 }
@@ -73,36 +76,37 @@ struct Pending {
 struct Node {
     id: u64,
     disk: SimDisk,
-    log: Option<Log>,
+    log: Option<Wal>,
     replicas: Vec<Option<Replica>>,
-    pending: VecDeque<Pending>,
-    /// What the owners keep when the node is down: store and how much of it is synced.
-    stores: Vec<(Vec<Committed>, u64)>,
-    /// Whether it has ever lost its log.
+    pending: VecDeque<PendingWrite>,
+    /// Each group's application store and synced index, kept while the node is down.
+    stores: Vec<(Vec<CommittedEntry>, u64)>,
+    /// Whether the node has ever lost its WAL.
     wiped: bool,
-    /// Before this round it neither hears nor ticks.
-    wakes: u64,
+    /// The node is paused until this round: it neither receives messages nor ticks.
+    paused_until: u64,
 }
 
-struct Letter {
+struct InFlightMessage {
     due: u64,
     group: usize,
     message: Message,
 }
 
-struct World {
+struct Simulation {
     seed: u64,
-    dice: Dice,
+    rng: SimRng,
     round: u64,
-    calm: bool,
-    /// Whether logs get lost. Members stay the same then: each change would have to mind who is left to remember.
+    faults_stopped: bool,
+    /// Whether nodes can lose their WAL. If so, membership is fixed, because a change could leave
+    /// too few intact members.
     wipes: bool,
     nodes: BTreeMap<u64, Node>,
-    mail: Vec<Letter>,
-    /// Links that carry nothing, in this direction.
+    network: Vec<InFlightMessage>,
+    /// The partitioned links, as directed `(from, to)` pairs.
     cut: BTreeSet<(u64, u64)>,
-    truth: Vec<Truth>,
-    born: Vec<u64>,
+    history: Vec<GroupHistory>,
+    initial_members: Vec<u64>,
     proposals: u64,
     trace: DefaultHasher,
     /// Which of [`EVENTS`] have occurred.
@@ -124,36 +128,36 @@ fn options(id: u64) -> Options {
     }
 }
 
-fn last(store: &[Committed]) -> u64 {
+fn last(store: &[CommittedEntry]) -> u64 {
     store.last().map_or(0, |entry| entry.index)
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
-        let mut dice = Dice::new(seed);
-        let size = [1, 3, 5][dice.below(3) as usize];
-        let born: Vec<u64> = (1..=size).collect();
+        let mut rng = SimRng::new(seed);
+        let size = [1, 3, 5][rng.below(3) as usize];
+        let initial_members: Vec<u64> = (1..=size).collect();
         let mut world = Self {
             seed,
-            dice,
+            rng,
             round: 0,
-            calm: false,
+            faults_stopped: false,
             wipes: size > 1 && seed.is_multiple_of(3),
             nodes: BTreeMap::new(),
-            mail: Vec::new(),
+            network: Vec::new(),
             cut: BTreeSet::new(),
-            truth: (0..GROUPS)
-                .map(|_| Truth {
-                    used: size,
-                    ..Truth::default()
+            history: (0..GROUPS)
+                .map(|_| GroupHistory {
+                    max_id: size,
+                    ..GroupHistory::default()
                 })
                 .collect(),
-            born: born.clone(),
+            initial_members: initial_members.clone(),
             proposals: 0,
             trace: DefaultHasher::new(),
             events: BTreeSet::new(),
         };
-        for id in born {
+        for id in initial_members {
             world.add(id);
         }
         world
@@ -168,24 +172,24 @@ impl World {
             pending: VecDeque::new(),
             stores: vec![(Vec::new(), 0); GROUPS],
             wiped: false,
-            wakes: 0,
+            paused_until: 0,
         };
         self.nodes.insert(id, node);
         self.start(id);
     }
 
-    /// Starts a node that is down, on what its disk still has.
+    /// Starts a stopped node from the contents of its disk.
     fn start(&mut self, id: u64) {
-        let (seed, truth, born) = (self.seed, &self.truth, &self.born);
+        let (seed, history, initial_members) = (self.seed, &self.history, &self.initial_members);
         let node = self.nodes.get_mut(&id).unwrap();
-        let options_of_log = LogOptions {
+        let options_of_log = WalOptions {
             segment_bytes: 4000,
-            ..LogOptions::default()
+            ..WalOptions::default()
         };
-        let (log, recovered) = match Log::open_inline(Arc::new(node.disk.clone()), options_of_log) {
+        let (log, recovered) = match Wal::open_inline(Arc::new(node.disk.clone()), options_of_log) {
             Ok(opened) => opened,
-            // The disk broke while the log was being opened.
-            Err(LogError::Io { .. }) => return,
+            // The disk failed while the WAL was being opened.
+            Err(WalError::Io { .. }) => return,
             Err(error) => panic!("seed {seed}, node {id}: {error}"),
         };
         for found in &recovered {
@@ -200,23 +204,23 @@ impl World {
             let (mut store, mut synced) = std::mem::take(&mut node.stores[group]);
             let entries = Arc::new(log.clone());
             let (gid, options) = (group_id(group), options(id));
-            let made = match recovered.remove(&gid) {
+            let created = match recovered.remove(&gid) {
                 Some(found) => {
                     if let Some(snapshot) = found.snapshot() {
-                        catch_up(&mut store, snapshot.index, &truth[group], seed);
+                        catch_up(&mut store, snapshot.index, &history[group], seed);
                         synced = synced.max(snapshot.index);
                     }
                     Group::recover(found, options, last(&store), entries)
                 }
-                None if node.wiped => Group::forgotten(gid, options, entries),
+                None if node.wiped => Group::rejoin_after_wal_loss(gid, options, entries),
                 None => {
                     assert!(store.is_empty(), "seed {seed}, node {id}: a group is gone");
-                    if born.contains(&id) {
-                        Group::create(gid, options, born, entries)
-                    } else if truth[group]
+                    if initial_members.contains(&id) {
+                        Group::create(gid, options, initial_members, entries)
+                    } else if history[group]
                         .committed
                         .values()
-                        .any(|entry| matches!(entry.kind, CommittedKind::Membership { change, .. } if change == Membership::Add(id)))
+                        .any(|entry| matches!(entry.kind, CommittedKind::MembershipChange { change, .. } if change == MembershipChange::Add(id)))
                     {
                         Group::join(gid, options, entries)
                     } else {
@@ -226,7 +230,7 @@ impl World {
             };
             let group_seed = seed ^ self.round << 20 ^ (group as u64) << 40;
             node.replicas[group] = Some(Replica {
-                group: made.unwrap().with_seed(group_seed),
+                group: created.unwrap().with_seed(group_seed),
                 store,
                 synced,
             });
@@ -234,14 +238,14 @@ impl World {
         node.log = Some(log);
     }
 
-    /// Stops a node; what its owners did not sync may be gone.
+    /// Stops a node. If `machine` is true, unsynced data may be lost.
     fn stop(&mut self, id: u64, machine: bool) {
         let node = self.nodes.get_mut(&id).unwrap();
         node.log = None;
         node.pending.clear();
         for group in 0..GROUPS {
             if let Some(mut replica) = node.replicas[group].take() {
-                while machine && last(&replica.store) > replica.synced && self.dice.chance(50) {
+                while machine && last(&replica.store) > replica.synced && self.rng.gen_percent(50) {
                     replica.store.pop();
                 }
                 node.stores[group] = (replica.store, replica.synced);
@@ -256,35 +260,36 @@ impl World {
         }
     }
 
-    /// A node loses its log, if the others are enough to remember. Its connections end with it.
+    /// Erases a node's WAL and drops its in-flight messages, provided that a majority of nodes
+    /// remains intact.
     fn wipe(&mut self, id: u64) {
-        let remembers = |node: &&Node| {
+        let is_intact = |node: &&Node| {
             let whole = |replica: &Option<Replica>| {
                 replica
                     .as_ref()
-                    .is_some_and(|replica| replica.group.remembers())
+                    .is_some_and(|replica| replica.group.can_vote())
             };
             let durably = node.pending.is_empty() && node.replicas.iter().all(whole);
             node.id != id && (!node.wiped || durably)
         };
-        if 2 * self.nodes.values().filter(remembers).count() <= self.nodes.len() {
+        if 2 * self.nodes.values().filter(is_intact).count() <= self.nodes.len() {
             return;
         }
         self.stop(id, true);
-        self.mail
-            .retain(|letter| letter.message.from != id && letter.message.to != id);
+        self.network
+            .retain(|in_flight| in_flight.message.from != id && in_flight.message.to != id);
         let node = self.nodes.get_mut(&id).unwrap();
-        node.disk = SimDisk::new(self.dice.roll());
+        node.disk = SimDisk::new(self.rng.next_u64());
         node.wiped = true;
         self.events.insert("lost log");
         self.start(id);
     }
 
-    fn up(&self, id: u64) -> bool {
+    fn is_up(&self, id: u64) -> bool {
         self.nodes.get(&id).is_some_and(|node| node.log.is_some())
     }
 
-    /// Does what the groups of a node want until they want nothing more.
+    /// Processes the pending output of a node's groups until they are idle.
     fn settle(&mut self, id: u64) {
         for group in 0..GROUPS {
             loop {
@@ -295,23 +300,23 @@ impl World {
                 let mut ready = match replica.group.ready() {
                     Ok(Some(ready)) => ready,
                     Ok(None) => break,
-                    Err(GroupError::Log(LogError::Io { .. })) => {
+                    Err(GroupError::Wal(WalError::Io { .. })) => {
                         self.stop(id, false);
                         break;
                     }
                     Err(error) => panic!("seed {}, node {id}: {error}", self.seed),
                 };
-                let truth = &mut self.truth[group];
+                let history = &mut self.history[group];
                 if let Some(role) = ready.role {
                     (id, group, role.leader).hash(&mut self.trace);
                     if role.state == GroupState::Leader {
                         let term = replica.group.status().term;
-                        let leader = *truth.leaders.entry(term).or_insert(id);
+                        let leader = *history.leaders.entry(term).or_insert(id);
                         assert_eq!(leader, id, "seed {}: two leaders in term {term}", self.seed);
                     }
                 }
                 if let Some(snapshot) = &ready.snapshot {
-                    catch_up(&mut replica.store, snapshot.index, truth, self.seed);
+                    catch_up(&mut replica.store, snapshot.index, history, self.seed);
                     replica.synced = snapshot.index;
                     replica.group.applied(snapshot.index);
                     self.events.insert("snapshot installed");
@@ -319,28 +324,37 @@ impl World {
                 for entry in ready.committed.drain(..) {
                     let index = entry.index;
                     index.hash(&mut self.trace);
-                    if let CommittedKind::Membership { change, .. } = entry.kind {
+                    if let CommittedKind::MembershipChange { change, .. } = entry.kind {
                         replica.group.apply_membership(change);
                         self.events.insert(match change {
-                            Membership::Add(_) => "member added",
-                            Membership::Remove(_) => "member removed",
+                            MembershipChange::Add(_) => "member added",
+                            MembershipChange::Remove(_) => "member removed",
                         });
                     }
-                    let known = truth
+                    let known = history
                         .committed
                         .entry(index)
                         .or_insert_with(|| entry.clone());
-                    assert_eq!(*known, entry, "seed {}: two truths at {index}", self.seed);
-                    // After a restart it may be given once more.
+                    assert_eq!(
+                        *known, entry,
+                        "seed {}: conflicting commits at index {index}",
+                        self.seed
+                    );
+                    // An entry may be delivered again after a restart.
                     if index > last(&replica.store) {
-                        assert_eq!(index, last(&replica.store) + 1, "seed {}: a gap", self.seed);
+                        assert_eq!(
+                            index,
+                            last(&replica.store) + 1,
+                            "seed {}: gap in the applied entries",
+                            self.seed
+                        );
                         replica.store.push(entry);
                     }
                     replica.group.applied(index);
                 }
                 let sent = std::mem::take(&mut ready.send);
                 match ready.write {
-                    Some(write) => node.pending.push_back(Pending {
+                    Some(write) => node.pending.push_back(PendingWrite {
                         group,
                         write,
                         number: ready.number,
@@ -348,12 +362,12 @@ impl World {
                     }),
                     None => assert!(ready.send_after_write.is_empty()),
                 }
-                self.post(group, sent);
+                self.send(group, sent);
             }
         }
     }
 
-    /// The disk works: some of the writes that wait become durable.
+    /// Makes up to `count` pending writes durable.
     fn flush(&mut self, id: u64, count: u64) {
         for _ in 0..count {
             let node = self.nodes.get_mut(&id).unwrap();
@@ -369,34 +383,34 @@ impl World {
             );
             if receiver.recv().unwrap().is_err() {
                 self.events.insert("failed write");
-                // It fails for good: the process ends, loudly. The machine may have stopped altogether.
-                let machine = self.dice.chance(50);
+                // A failed write terminates the process, and sometimes the whole machine.
+                let machine = self.rng.gen_percent(50);
                 self.stop(id, machine);
                 return;
             }
             if let Some(replica) = self.nodes.get_mut(&id).unwrap().replicas[pending.group].as_mut()
             {
-                replica.group.written(pending.number);
+                replica.group.persisted(pending.number);
             }
-            self.post(pending.group, pending.after);
+            self.send(pending.group, pending.after);
             self.settle(id);
         }
     }
 
-    fn post(&mut self, group: usize, messages: Vec<Message>) {
+    fn send(&mut self, group: usize, messages: Vec<Message>) {
         for message in messages {
             assert_ne!(message.get_msg_type(), MessageType::MsgPropose);
             let lost = self.cut.contains(&(message.from, message.to))
-                || (!self.calm && self.dice.chance(10));
+                || (!self.faults_stopped && self.rng.gen_percent(10));
             if message.get_msg_type() == MessageType::MsgSnapshot {
-                let reported = !(lost && self.dice.chance(50));
+                let reported = !(lost && self.rng.gen_percent(50));
                 let sender = self.nodes.get_mut(&message.from).unwrap();
                 if let Some(replica) = sender.replicas[group].as_mut() {
                     replica.group.report_snapshot(message.to, reported);
                 }
             }
             if lost {
-                if self.dice.chance(20) {
+                if self.rng.gen_percent(20) {
                     let sender = self.nodes.get_mut(&message.from).unwrap();
                     if let Some(replica) = sender.replicas[group].as_mut() {
                         replica.group.report_unreachable(message.to);
@@ -404,18 +418,18 @@ impl World {
                 }
                 continue;
             }
-            let copies = if !self.calm && self.dice.chance(5) {
+            let copies = if !self.faults_stopped && self.rng.gen_percent(5) {
                 2
             } else {
                 1
             };
             for _ in 0..copies {
-                let delay = match self.dice.below(20) {
-                    _ if self.calm => 0,
-                    0 => self.dice.below(30),
-                    _ => self.dice.below(2),
+                let delay = match self.rng.below(20) {
+                    _ if self.faults_stopped => 0,
+                    0 => self.rng.below(30),
+                    _ => self.rng.below(2),
                 };
-                self.mail.push(Letter {
+                self.network.push(InFlightMessage {
                     due: self.round + delay,
                     group,
                     message: message.clone(),
@@ -424,40 +438,40 @@ impl World {
         }
     }
 
-    /// Delivers what is due, in any order.
+    /// Delivers the messages that are due, in random order during faults.
     fn deliver(&mut self) {
         for _ in 0..400 {
-            let due: Vec<usize> = (0..self.mail.len())
-                .filter(|&at| self.mail[at].due <= self.round)
+            let due: Vec<usize> = (0..self.network.len())
+                .filter(|&at| self.network[at].due <= self.round)
                 .collect();
             if due.is_empty() {
                 return;
             }
-            let at = if self.calm {
+            let at = if self.faults_stopped {
                 due[0]
             } else {
-                due[self.dice.below(due.len() as u64) as usize]
+                due[self.rng.below(due.len() as u64) as usize]
             };
-            let letter = self.mail.remove(at);
-            let to = letter.message.to;
+            let in_flight = self.network.remove(at);
+            let to = in_flight.message.to;
             let Some(replica) = self
                 .nodes
                 .get_mut(&to)
-                .filter(|node| node.wakes <= self.round)
-                .and_then(|node| node.replicas[letter.group].as_mut())
+                .filter(|node| node.paused_until <= self.round)
+                .and_then(|node| node.replicas[in_flight.group].as_mut())
             else {
                 continue;
             };
-            match replica.group.step(letter.message) {
+            match replica.group.step(in_flight.message) {
                 Ok(()) | Err(GroupError::NotMember { .. }) => {}
-                Err(GroupError::LogLost { .. }) if self.nodes[&to].wiped => {}
+                Err(GroupError::WalLost { .. }) if self.nodes[&to].wiped => {}
                 Err(error) => panic!("seed {}, node {to}: {error}", self.seed),
             }
             self.settle(to);
-            if self.calm {
+            if self.faults_stopped {
                 self.flush(to, u64::MAX);
-            } else if self.dice.chance(60) {
-                let count = self.dice.below(3);
+            } else if self.rng.gen_percent(60) {
+                let count = self.rng.below(3);
                 self.flush(to, count);
             }
         }
@@ -467,28 +481,29 @@ impl World {
         self.nodes.keys().copied().collect()
     }
 
-    /// Proposals, snapshots, changes of members, transfers.
+    /// Randomly issues proposals, snapshots, membership changes and leadership transfers.
     fn work(&mut self, id: u64) {
         for group in 0..GROUPS {
-            let roll = self.dice.below(100);
-            let (truth, proposals) = (&mut self.truth[group], &mut self.proposals);
+            let roll = self.rng.below(100);
+            let (history, proposals) = (&mut self.history[group], &mut self.proposals);
             let node = self.nodes.get_mut(&id).unwrap();
             let Some(replica) = node.replicas[group].as_mut() else {
                 continue;
             };
             let status = replica.group.status();
-            if self.dice.chance(20) {
+            if self.rng.gen_percent(20) {
                 replica.synced = last(&replica.store);
             }
             if roll < 8 && last(&replica.store) > 0 {
-                // The owner's state must be safe before the log lets go of what made it.
-                let index = last(&replica.store) - self.dice.below(3).min(last(&replica.store) - 1);
+                // The application state must be durable before the WAL discards the entries that
+                // produced it.
+                let index = last(&replica.store) - self.rng.below(3).min(last(&replica.store) - 1);
                 if let Ok(write) = replica
                     .group
                     .take_snapshot(index, Bytes::from(index.to_string()))
                 {
                     replica.synced = replica.synced.max(index);
-                    node.pending.push_back(Pending {
+                    node.pending.push_back(PendingWrite {
                         group,
                         write,
                         number: 0,
@@ -504,15 +519,15 @@ impl World {
                 let data = format!(
                     "{group}/{}/{}",
                     proposals,
-                    "x".repeat(self.dice.below(90) as usize)
+                    "x".repeat(self.rng.below(90) as usize)
                 );
                 let _ = replica.group.propose(data.into());
-            } else if roll < 44 && !self.calm && !self.wipes {
+            } else if roll < 44 && !self.faults_stopped && !self.wipes {
                 let members: Vec<u64> = status.members.iter().map(|member| member.id).collect();
-                let change = if self.dice.chance(50) && members.len() > 2 {
-                    Membership::Remove(members[self.dice.below(members.len() as u64) as usize])
-                } else if truth.used < MAX_NODES && members.len() < 5 {
-                    Membership::Add(truth.used + 1)
+                let change = if self.rng.gen_percent(50) && members.len() > 2 {
+                    MembershipChange::Remove(members[self.rng.below(members.len() as u64) as usize])
+                } else if history.max_id < MAX_NODES && members.len() < 5 {
+                    MembershipChange::Add(history.max_id + 1)
                 } else {
                     continue;
                 };
@@ -520,27 +535,27 @@ impl World {
                     .group
                     .propose_membership(change, Bytes::new())
                     .is_ok()
-                    && let Membership::Add(added) = change
+                    && let MembershipChange::Add(added) = change
                 {
-                    truth.used = added;
+                    history.max_id = added;
                 }
             } else if roll < 47 {
-                let to = status.members[self.dice.below(status.members.len() as u64) as usize].id;
+                let to = status.members[self.rng.below(status.members.len() as u64) as usize].id;
                 replica.group.transfer_leader(to);
             }
         }
         self.settle(id);
     }
 
-    /// Members that were added come to life.
-    fn welcome(&mut self) {
+    /// Starts the members whose addition has been committed.
+    fn start_added_members(&mut self) {
         let added: BTreeSet<u64> = self
-            .truth
+            .history
             .iter()
-            .flat_map(|truth| truth.committed.values())
+            .flat_map(|history| history.committed.values())
             .filter_map(|entry| match entry.kind {
-                CommittedKind::Membership {
-                    change: Membership::Add(id),
+                CommittedKind::MembershipChange {
+                    change: MembershipChange::Add(id),
                     ..
                 } => Some(id),
                 _ => None,
@@ -552,15 +567,16 @@ impl World {
                 self.settle(id);
             } else if let Some(log) = self.nodes[&id].log.clone() {
                 for group in 0..GROUPS {
-                    let wanted = self.truth[group].committed.values().any(|entry| {
-                        matches!(entry.kind, CommittedKind::Membership { change, .. } if change == Membership::Add(id))
+                    let is_added = self.history[group].committed.values().any(|entry| {
+                        matches!(entry.kind, CommittedKind::MembershipChange { change, .. } if change == MembershipChange::Add(id))
                     });
                     let node = self.nodes.get_mut(&id).unwrap();
-                    if wanted && node.replicas[group].is_none() {
-                        let made = Group::join(group_id(group), options(id), Arc::new(log.clone()))
-                            .unwrap();
+                    if is_added && node.replicas[group].is_none() {
+                        let created =
+                            Group::join(group_id(group), options(id), Arc::new(log.clone()))
+                                .unwrap();
                         node.replicas[group] = Some(Replica {
-                            group: made.with_seed(self.seed),
+                            group: created.with_seed(self.seed),
                             store: Vec::new(),
                             synced: 0,
                         });
@@ -571,42 +587,42 @@ impl World {
         }
     }
 
-    fn misfortune(&mut self) {
+    fn inject_fault(&mut self) {
         let ids = self.ids();
-        let id = ids[self.dice.below(ids.len() as u64) as usize];
-        match self.dice.below(100) {
-            0..3 if self.up(id) => {
-                let machine = self.dice.chance(60);
+        let id = ids[self.rng.below(ids.len() as u64) as usize];
+        match self.rng.below(100) {
+            0..3 if self.is_up(id) => {
+                let machine = self.rng.gen_percent(60);
                 self.stop(id, machine);
             }
-            3 if self.dice.chance(20) => {
+            3 if self.rng.gen_percent(20) => {
                 self.events.insert("cluster crash");
                 for id in ids {
-                    if self.up(id) {
+                    if self.is_up(id) {
                         self.stop(id, true);
                     }
                 }
             }
             4..6 => {
                 let fault = [Fault::Stop, Fault::Stop, Fault::Broken, Fault::Full]
-                    [self.dice.below(4) as usize];
-                let after = self.dice.below(30);
+                    [self.rng.below(4) as usize];
+                let after = self.rng.below(30);
                 self.nodes[&id].disk.fail_after(after, fault);
             }
             6..9 => {
-                // Two sides, or one node that only hears or only speaks.
+                // Split the nodes into two sides. Some links fail in one direction only.
                 self.cut.clear();
                 let side: BTreeSet<u64> = ids
                     .iter()
                     .copied()
-                    .filter(|_| self.dice.chance(50))
+                    .filter(|_| self.rng.gen_percent(50))
                     .collect();
                 for &a in &ids {
                     for &b in &ids {
                         if side.contains(&a) && !side.contains(&b) {
                             self.cut.insert((a, b));
                             self.events.insert("partition");
-                            if self.dice.chance(90) {
+                            if self.rng.gen_percent(90) {
                                 self.cut.insert((b, a));
                             }
                         }
@@ -616,58 +632,60 @@ impl World {
             9..14 => self.cut.clear(),
             14..18 => {
                 self.events.insert("pause");
-                self.nodes.get_mut(&id).unwrap().wakes = STORM.min(self.round + self.dice.below(30))
+                self.nodes.get_mut(&id).unwrap().paused_until =
+                    FAULT_ROUNDS.min(self.round + self.rng.below(30))
             }
             18..30 if self.wipes => self.wipe(id),
             _ => {}
         }
         for id in self.ids() {
-            if !self.up(id) && self.dice.chance(10) {
-                // Dead disks are replaced by their own contents.
+            if !self.is_up(id) && self.rng.gen_percent(10) {
+                // Repair the disk, keeping its contents.
                 self.nodes[&id].disk.fail_after(u64::MAX, Fault::Stop);
                 self.start(id);
-                if self.up(id) {
+                if self.is_up(id) {
                     self.settle(id);
                 }
             }
         }
     }
 
-    fn one_round(&mut self) {
+    fn run_round(&mut self) {
         self.round += 1;
         for id in self.ids() {
-            if !self.up(id) || self.round < self.nodes[&id].wakes {
+            if !self.is_up(id) || self.round < self.nodes[&id].paused_until {
                 continue;
             }
-            if self.calm || self.dice.chance(90) {
+            if self.faults_stopped || self.rng.gen_percent(90) {
                 let node = self.nodes.get_mut(&id).unwrap();
                 for replica in node.replicas.iter_mut().flatten() {
                     replica.group.tick();
-                    replica.group.ask_for_term(&self.born);
+                    replica.group.probe_term(&self.initial_members);
                 }
                 self.settle(id);
             }
-            if self.up(id) {
+            if self.is_up(id) {
                 self.work(id);
             }
-            if self.up(id) {
-                let count = if self.calm {
+            if self.is_up(id) {
+                let count = if self.faults_stopped {
                     u64::MAX
                 } else {
-                    self.dice.below(4)
+                    self.rng.below(4)
                 };
                 self.flush(id, count);
             }
         }
         self.deliver();
-        self.welcome();
-        if !self.calm {
-            self.misfortune();
+        self.start_added_members();
+        if !self.faults_stopped {
+            self.inject_fault();
         }
     }
 
-    /// Whether the members of every group have the same, with a leader and everything that was ever committed.
-    fn agreed(&self) -> bool {
+    /// Returns whether every group has a leader, and all its members follow that leader and have
+    /// caught up.
+    fn has_converged(&self) -> bool {
         (0..GROUPS).all(|group| {
             let replica = |id: &u64| {
                 self.nodes
@@ -682,13 +700,13 @@ impl World {
                 .filter(|status| status.role.state == GroupState::Leader)
                 .max_by_key(|status| status.term);
             let Some(leader) = leader else { return false };
-            let all = self.truth[group]
+            let all = self.history[group]
                 .committed
                 .keys()
                 .next_back()
                 .copied()
                 .unwrap_or(0);
-            let recent = self.truth[group]
+            let recent = self.history[group]
                 .committed
                 .values()
                 .next_back()
@@ -696,9 +714,9 @@ impl World {
             recent
                 && leader.members.iter().all(|member| {
                     replica(&member.id).is_some_and(|replica| {
-                        // Proposals keep coming; a little behind is enough.
+                        // Proposals keep arriving, so allow a small lag.
                         last(&replica.store) + 5 > all
-                            && replica.group.remembers()
+                            && replica.group.can_vote()
                             && replica.group.status().role.leader == leader.id
                     })
                 })
@@ -709,22 +727,24 @@ impl World {
         for id in self.ids() {
             self.settle(id);
         }
-        while self.round < STORM {
-            self.one_round();
+        while self.round < FAULT_ROUNDS {
+            self.run_round();
         }
-        self.calm = true;
+        self.faults_stopped = true;
         self.cut.clear();
-        self.mail.iter_mut().for_each(|letter| letter.due = 0);
+        self.network
+            .iter_mut()
+            .for_each(|in_flight| in_flight.due = 0);
         for id in self.ids() {
             self.nodes[&id].disk.fail_after(u64::MAX, Fault::Stop);
-            if !self.up(id) {
+            if !self.is_up(id) {
                 self.start(id);
                 self.settle(id);
             }
         }
-        while self.round < STORM + CALM {
-            self.one_round();
-            if self.round > STORM + 20 && self.agreed() {
+        while self.round < FAULT_ROUNDS + RECOVERY_ROUNDS {
+            self.run_round();
+            if self.round > FAULT_ROUNDS + 20 && self.has_converged() {
                 self.trace.write_u64(self.round);
                 return self.trace.finish();
             }
@@ -739,26 +759,31 @@ impl World {
                 );
             }
         }
-        panic!("seed {}: no agreement after the storm", self.seed);
+        panic!(
+            "seed {}: no convergence after the faults stopped",
+            self.seed
+        );
     }
 }
 
-/// What a snapshot stands for comes from elsewhere, as blocks do.
-fn catch_up(store: &mut Vec<Committed>, index: u64, truth: &Truth, seed: u64) {
+/// Fills in the entries that a snapshot covers from the global history, as an orderer fetches
+/// missing blocks.
+fn catch_up(store: &mut Vec<CommittedEntry>, index: u64, history: &GroupHistory, seed: u64) {
     for missing in last(store) + 1..=index {
-        let entry = truth.committed.get(&missing);
-        let entry = entry
-            .unwrap_or_else(|| panic!("seed {seed}: a snapshot of {missing}, never committed"));
+        let entry = history.committed.get(&missing);
+        let entry = entry.unwrap_or_else(|| {
+            panic!("seed {seed}: the snapshot covers the uncommitted entry {missing}")
+        });
         store.push(entry.clone());
     }
 }
 
 #[test]
-fn safe_in_the_storm_and_alive_in_the_calm() {
+fn safe_under_faults_and_live_afterwards() {
     let mut events = BTreeSet::new();
     for seed in tier::seeds(300, 2000) {
         let result = std::panic::catch_unwind(|| {
-            let mut world = World::new(seed);
+            let mut world = Simulation::new(seed);
             world.run();
             world.events
         });
@@ -773,8 +798,8 @@ fn safe_in_the_storm_and_alive_in_the_calm() {
 fn a_seed_is_repeatable() {
     for seed in tier::seeds(4, 20) {
         assert_eq!(
-            World::new(seed).run(),
-            World::new(seed).run(),
+            Simulation::new(seed).run(),
+            Simulation::new(seed).run(),
             "seed {seed}"
         );
     }
@@ -783,5 +808,5 @@ fn a_seed_is_repeatable() {
 #[test]
 #[ignore = "replays the schedule given by TEST_SEED"]
 fn replay_seed() {
-    World::new(tier::replay_seed()).run();
+    Simulation::new(tier::replay_seed()).run();
 }

@@ -1,14 +1,15 @@
-//! Capabilities: what a group of a channel's configuration requires of those who serve it, and the rules each switches on.
+//! Fabric capabilities: the feature levels that a configuration group requires of nodes, and the
+//! behaviour that each enables.
 
 use std::collections::BTreeSet;
 
 use super::ConfigError;
 use crate::proto::common::Capabilities;
 
-/// Names that this orderer understands in the channel group, as Fabric v2.5 does.
-const CHANNEL: [&str; 5] = ["V1_1", "V1_3", "V1_4_2", "V1_4_3", "V2_0"];
-/// Names that this orderer understands in the orderer group.
-const ORDERER: [&str; 3] = ["V1_1", "V1_4_2", "V2_0"];
+/// The channel capabilities that this orderer supports, the same as in Fabric v2.5.
+const SUPPORTED_CHANNEL_CAPABILITIES: [&str; 5] = ["V1_1", "V1_3", "V1_4_2", "V1_4_3", "V2_0"];
+/// The orderer capabilities that this orderer supports.
+const SUPPORTED_ORDERER_CAPABILITIES: [&str; 3] = ["V1_1", "V1_4_2", "V2_0"];
 
 /// The capabilities of the channel group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,7 +23,7 @@ pub struct OrdererCapabilities {
     required: BTreeSet<String>,
 }
 
-/// The capabilities of the application group. An orderer need not understand them: peers do.
+/// The capabilities of the application group. Peers must support them, but orderers need not.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ApplicationCapabilities {
     required: BTreeSet<String>,
@@ -35,23 +36,30 @@ impl ChannelCapabilities {
         }
     }
 
-    /// The names, in order.
+    /// Returns the names of the required channel capabilities, sorted.
     pub fn required(&self) -> &BTreeSet<String> {
         &self.required
     }
 
-    /// Whether orderer organisations name their own endpoints; if not, channel-wide addresses are mandatory.
+    /// Returns whether orderer organisations may define their own endpoints. If not, channel-wide
+    /// orderer addresses are mandatory.
     pub fn org_specific_orderer_endpoints(&self) -> bool {
-        any(&self.required, &["V1_4_2", "V1_4_3", "V2_0"])
+        contains_any(&self.required, &["V1_4_2", "V1_4_3", "V2_0"])
     }
 
-    /// Whether the consensus type may change at all (in maintenance mode).
+    /// Returns whether the channel capabilities allow the consensus type to change (in maintenance
+    /// mode).
     pub fn consensus_type_migration(&self) -> bool {
-        any(&self.required, &["V1_4_2", "V1_4_3", "V2_0"])
+        contains_any(&self.required, &["V1_4_2", "V1_4_3", "V2_0"])
     }
 
-    pub(super) fn supported(&self) -> Result<(), ConfigError> {
-        supported("Channel", "channel", &self.required, &CHANNEL)
+    pub(super) fn check_supported(&self) -> Result<(), ConfigError> {
+        check_supported(
+            "Channel",
+            "channel",
+            &self.required,
+            &SUPPORTED_CHANNEL_CAPABILITIES,
+        )
     }
 }
 
@@ -62,28 +70,35 @@ impl OrdererCapabilities {
         }
     }
 
-    /// The names, in order.
+    /// Returns the names of the required orderer capabilities, sorted.
     pub fn required(&self) -> &BTreeSet<String> {
         &self.required
     }
 
-    /// Whether a new channel starts with all versions at zero and the system channel's mod policy.
+    /// Returns whether the template of a new channel has all versions set to zero and inherits the
+    /// system channel's mod policy.
     pub fn predictable_channel_template(&self) -> bool {
-        any(&self.required, &ORDERER)
+        contains_any(&self.required, &SUPPORTED_ORDERER_CAPABILITIES)
     }
 
-    /// Whether there is a maintenance mode, and in it a way from one consensus type to another.
+    /// Returns whether maintenance mode, and with it consensus type migration, is enabled.
     pub fn consensus_type_migration(&self) -> bool {
-        any(&self.required, &["V1_4_2", "V2_0"])
+        contains_any(&self.required, &["V1_4_2", "V2_0"])
     }
 
-    /// Whether a new channel's creation policy stands in the template as `Admins`.
+    /// Returns whether the template of a new channel stores the channel creation policy under the
+    /// name `Admins`.
     pub fn use_channel_creation_policy_as_admins(&self) -> bool {
-        any(&self.required, &["V2_0"])
+        contains_any(&self.required, &["V2_0"])
     }
 
-    pub(super) fn supported(&self) -> Result<(), ConfigError> {
-        supported("Orderer", "orderer", &self.required, &ORDERER)
+    pub(super) fn check_supported(&self) -> Result<(), ConfigError> {
+        check_supported(
+            "Orderer",
+            "orderer",
+            &self.required,
+            &SUPPORTED_ORDERER_CAPABILITIES,
+        )
     }
 }
 
@@ -94,14 +109,14 @@ impl ApplicationCapabilities {
         }
     }
 
-    /// The names, in order.
+    /// Returns the names of the required application capabilities, sorted.
     pub fn required(&self) -> &BTreeSet<String> {
         &self.required
     }
 
-    /// Whether the application group may have access control lists.
-    pub fn acls(&self) -> bool {
-        any(&self.required, &["V1_2", "V1_3", "V1_4_2", "V2_0", "V2_5"])
+    /// Returns whether the application group may define access control lists.
+    pub fn allows_acls(&self) -> bool {
+        contains_any(&self.required, &["V1_2", "V1_3", "V1_4_2", "V2_0", "V2_5"])
     }
 }
 
@@ -109,12 +124,13 @@ fn names(capabilities: Capabilities) -> BTreeSet<String> {
     capabilities.capabilities.into_keys().collect()
 }
 
-fn any(required: &BTreeSet<String>, names: &[&str]) -> bool {
+fn contains_any(required: &BTreeSet<String>, names: &[&str]) -> bool {
     names.iter().any(|&name| required.contains(name))
 }
 
-/// Fabric says what is missing twice.
-fn supported(
+/// Checks that all `required` capabilities are `known`. The error names the unsupported capability
+/// twice, as Fabric's does.
+fn check_supported(
     title: &str,
     group: &str,
     required: &BTreeSet<String>,

@@ -1,39 +1,41 @@
-//! Consenters' TLS certificates: each must come from a TLS authority of one of the orderer organisations.
+//! Verifies that each consenter's TLS certificates were issued by a TLS CA of one of the orderer
+//! organisations.
 
 use std::fmt;
 use std::time::Duration;
 
 use quorate_identity::UnixTime;
 use quorate_identity::x509::{
-    Certificate, ChainOptions, ExtendedUsage, Pool, X509Error, chains, pem,
+    Certificate, ChainOptions, ExtendedUsage, Pool, X509Error, build_chains, pem,
 };
 
 use super::{ChannelConfig, ConfigError};
 use crate::proto::etcdraft::Consenter;
 
-/// Of bytes that somebody sent instead of a certificate, so many are quoted in the refusal.
+/// The maximum number of bytes of an invalid certificate that an error message quotes.
 pub(super) const MAX_QUOTED_BYTES: usize = 16 * 1024;
 
-/// What to think of a certificate whose time is over.
+/// Whether validation accepts or rejects an expired certificate.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Expired {
-    /// As Fabric does, not even its chain is looked at then: all consenters' certificates and their authority's may
-    /// have run out together, and the way out is an update that replaces them one by one.
-    Accepted,
-    Refused,
+pub(super) enum ExpiryPolicy {
+    /// Accepts an expired certificate without checking its chain, as Fabric does. The certificates
+    /// of all consenters and their CA may expire together, and the only remedy is to replace them
+    /// one update at a time.
+    Accept,
+    Reject,
 }
 
 pub(super) fn check_certificates(
     consenter: &Consenter,
-    authorities: &Authorities,
+    tls_cas: &TlsCaPools,
     now: UnixTime,
-    expired: Expired,
+    expiry_policy: ExpiryPolicy,
 ) -> Result<(), ConfigError> {
     let read = |role: &str, bytes: &[u8]| {
         read_certificate(bytes).map_err(|error| {
-            error.within(format_args!(
+            error.with_context(format_args!(
                 "parsing tls {role} cert of {}",
-                Address(consenter)
+                ConsenterAddress(consenter)
             ))
         })
     };
@@ -42,9 +44,9 @@ pub(super) fn check_certificates(
         ("server", read("server", &consenter.server_tls_cert)?),
     ];
     for (role, certificate) in certificates {
-        match authorities.verify(&certificate, now) {
+        match tls_cas.verify(&certificate, now) {
             Ok(()) => {}
-            Err(X509Error::Expired { .. }) if expired == Expired::Accepted => {}
+            Err(X509Error::Expired { .. }) if expiry_policy == ExpiryPolicy::Accept => {}
             Err(error) => {
                 return Err(ConfigError::new(format!(
                     "verifying tls {role} cert with serial number {}: {error}",
@@ -75,14 +77,14 @@ fn read_certificate(bytes: &[u8]) -> Result<Certificate, ConfigError> {
     })
 }
 
-/// The TLS authorities of all organisations of an orderer group.
-pub(super) struct Authorities {
+/// The TLS root and intermediate CAs of all organisations in the orderer group.
+pub(super) struct TlsCaPools {
     roots: Pool,
     intermediates: Pool,
 }
 
-impl Authorities {
-    pub(super) fn of(config: &ChannelConfig) -> Self {
+impl TlsCaPools {
+    pub(super) fn from_config(config: &ChannelConfig) -> Self {
         let msps = || {
             config
                 .orderer()
@@ -100,7 +102,8 @@ impl Authorities {
         }
     }
 
-    /// Whether a chain leads from the certificate to a root, and it may be used on one side of a TLS connection.
+    /// Checks that the certificate chains to a trusted root and may be used for TLS client or
+    /// server authentication.
     fn verify(&self, certificate: &Certificate, now: UnixTime) -> Result<(), X509Error> {
         let verify = |usage| {
             let options = ChainOptions {
@@ -110,19 +113,19 @@ impl Authorities {
                 grace: Duration::ZERO,
                 usage,
             };
-            chains(certificate, &options).map(|_| ())
+            build_chains(certificate, &options).map(|_| ())
         };
         match verify(ExtendedUsage::Client) {
             Err(X509Error::IncompatibleUsage) => verify(ExtendedUsage::Server),
-            judged => judged,
+            result => result,
         }
     }
 }
 
-/// `host:port`.
-pub(super) struct Address<'a>(pub(super) &'a Consenter);
+/// Displays a consenter as `host:port`.
+pub(super) struct ConsenterAddress<'a>(pub(super) &'a Consenter);
 
-impl fmt::Display for Address<'_> {
+impl fmt::Display for ConsenterAddress<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.0.host, self.0.port)
     }

@@ -1,15 +1,17 @@
-//! Channel creation through a system channel: a CONFIG_UPDATE for a channel that does not exist yet is applied to a
-//! template made of the system channel's configuration and of the consortium it names.
+//! Channel creation through a system channel. A CONFIG_UPDATE for a channel that does not exist yet
+//! is applied to a template, which is built from the system channel's configuration and the
+//! consortium that the update names.
 //!
-//! What comes of it stands in a block of the system channel as an ORDERER_TRANSACTION; [`CreatedChannel`] reads it there.
+//! The result is stored in a system channel block as an ORDERER_TRANSACTION, from which
+//! [`CreatedChannel`] reads it.
 
 use prost::Message as _;
 
 use super::error::decode;
-use super::update::{ProposedUpdate, open_update};
+use super::update::{ProposedUpdate, parse_signed_update};
 use super::{
     APPLICATION_GROUP, CONSORTIUMS_GROUP, ChannelConfig, ConfigError, ConsensusState,
-    ORDERER_GROUP, Parsed, only_envelope, open_config, raft_config,
+    ORDERER_GROUP, ParsedConfig, parse_config_envelope, raft_config, single_envelope,
 };
 use crate::block;
 use crate::envelope::{EnvelopeParts, RawEnvelope};
@@ -19,56 +21,62 @@ use crate::proto::common::{
 };
 use quorate_identity::UnixTime;
 
-/// The channel group's value that names the consortium.
+/// The key of the channel group value that names the consortium.
 const CONSORTIUM: &str = "Consortium";
 const ADMINS: &str = "Admins";
 const CREATION_POLICY: &str = "ChannelCreationPolicy";
 
-/// A channel that a system channel's block brings into being.
+/// A channel that is created by a block of the system channel.
 #[derive(Debug, Clone)]
 pub struct CreatedChannel {
-    /// The new channel's name.
+    /// The name of the new channel.
     pub channel_id: String,
-    /// The new channel's first block. Every orderer makes the same one, and nobody signs it.
+    /// The genesis block of the new channel. It is unsigned and identical on every orderer.
     pub genesis: Block,
-    /// What the CONFIG message in it holds.
+    /// The content of the CONFIG message in the genesis block.
     pub config: ConfigEnvelope,
 }
 
 impl CreatedChannel {
-    /// The channel that a block creates; `None` if it creates none.
+    /// Returns the channel that a system channel block creates, or `None` if the block creates no
+    /// channel.
     ///
     /// # Errors
-    /// It is an ORDERER_TRANSACTION that makes no sense.
+    /// Returns an error if the block contains a malformed ORDERER_TRANSACTION.
     pub fn from_block(block: &Block) -> Result<Option<Self>, ConfigError> {
-        match only_envelope(block) {
+        match single_envelope(block) {
             Ok(envelope) => Self::from_envelope(&envelope),
-            // Several messages, or one that nobody can read: neither is of this kind.
+            // A block with several messages, or with an undecodable one, does not create a channel.
             Err(_) => Ok(None),
         }
     }
 
-    /// The channel that a message creates once it is in a block; `None` if it is no ORDERER_TRANSACTION.
+    /// Returns the channel that a message will create when it is committed, or `None` if the
+    /// message is not an ORDERER_TRANSACTION.
     ///
     /// # Errors
-    /// It is one that makes no sense.
+    /// Returns an error if the message is a malformed ORDERER_TRANSACTION.
     pub fn from_envelope(envelope: &RawEnvelope) -> Result<Option<Self>, ConfigError> {
         match EnvelopeParts::parse(envelope) {
-            Ok(parts) if parts.channel_header.is(HeaderType::OrdererTransaction) => {
+            Ok(parts)
+                if parts
+                    .channel_header
+                    .has_type(HeaderType::OrdererTransaction) =>
+            {
                 Self::from_parts(&parts).map(Some)
             }
             _ => Ok(None),
         }
     }
 
-    /// The channel that an ORDERER_TRANSACTION creates.
+    /// Returns the channel that an ORDERER_TRANSACTION creates.
     ///
     /// # Errors
-    /// It makes no sense.
+    /// Returns an error if the transaction does not contain a valid CONFIG message.
     pub fn from_parts(transaction: &EnvelopeParts) -> Result<Self, ConfigError> {
         let inner = RawEnvelope::decode(transaction.data.clone())
             .map_err(|error| ConfigError::new(format!("error unmarshalling Envelope: {error}")))?;
-        let (channel_id, config) = open_config(&inner)?;
+        let (channel_id, config) = parse_config_envelope(&inner)?;
         Ok(Self {
             channel_id,
             genesis: block::new_block(0, &[], vec![inner.encoded().clone()]),
@@ -78,47 +86,52 @@ impl CreatedChannel {
 }
 
 impl ChannelConfig {
-    /// Judges a CONFIG_UPDATE that asks this system channel for a new channel, and computes that channel's first
-    /// configuration. The envelope in the result becomes the data of a CONFIG message of the new channel, which in turn
-    /// becomes the data of an ORDERER_TRANSACTION of this one.
+    /// Validates a channel creation request (a CONFIG_UPDATE sent to this system channel) and
+    /// computes the new channel's first configuration. The caller wraps the resulting envelope in a
+    /// CONFIG message of the new channel, and that message in an ORDERER_TRANSACTION of the system
+    /// channel.
     ///
-    /// Left to others: who may send messages to the system channel; [`ChannelConfig::check_creation`].
+    /// The caller must also check that the sender may write to the system channel, and call
+    /// [`ChannelConfig::check_creation`].
     ///
     /// # Errors
-    /// Why there will be no such channel.
+    /// Returns an error if the request is malformed, is not authorised or results in an invalid
+    /// configuration.
     pub fn propose_channel(&self, envelope: &RawEnvelope) -> Result<ProposedUpdate, ConfigError> {
         let template = self.template(envelope)?;
         let applied = template.apply_update(envelope).map_err(|error| {
-            error.within(format_args!(
+            error.with_context(format_args!(
                 "error validating channel creation transaction for new channel '{}', could not successfully apply update to template configuration",
                 template.channel_id()
             ))
         })?;
-        let next = Parsed::new(template.channel_id(), applied.config.clone())
-            .map_err(|error| error.within("config does not validly parse"))?
-            .serve()
-            .map_err(|error| error.within("config update is not compatible"))?;
+        let next = ParsedConfig::new(template.channel_id(), applied.config.clone())
+            .map_err(|error| error.with_context("config does not validly parse"))?
+            .into_supported()
+            .map_err(|error| error.with_context("config update is not compatible"))?;
         template
             .check_successor(&next)
-            .map_err(|error| error.within("new bundle invalid"))?;
-        Ok(applied.propose(envelope, next))
+            .map_err(|error| error.with_context("new bundle invalid"))?;
+        Ok(applied.into_proposed(envelope, next))
     }
 
-    /// Whether this system channel may create `proposed` now, while `channels` channels exist, itself included.
+    /// Checks that this system channel may create the `proposed` channel now. `channels` is the
+    /// number of existing channels, including the system channel.
     ///
     /// # Errors
-    /// Too many channels, maintenance mode, or consenters that are not among the system channel's.
+    /// Returns an error if the channel limit is reached, the system channel is in maintenance mode,
+    /// or a consenter of the new channel is not a consenter of the system channel.
     pub fn check_creation(
         &self,
         proposed: &ProposedUpdate,
         channels: u64,
         now: UnixTime,
     ) -> Result<(), ConfigError> {
-        let most = self.orderer().max_channels;
-        // One more than that is allowed: the system channel does not count.
-        if most > 0 && channels > most {
+        let max_channels = self.orderer().max_channels;
+        // `channels` includes the system channel, which does not count towards the limit.
+        if max_channels > 0 && channels > max_channels {
             return Err(ConfigError::new(format!(
-                "channel creation would exceed maximimum number of channels: {most}"
+                "channel creation would exceed maximimum number of channels: {max_channels}"
             )));
         }
         if self.state() == ConsensusState::Maintenance {
@@ -129,16 +142,16 @@ impl ChannelConfig {
         raft_config::check_creation(self, &proposed.next, now)
     }
 
-    /// The configuration to which the creating update is applied.
+    /// Builds the template configuration to which a channel creation update is applied.
     fn template(&self, envelope: &RawEnvelope) -> Result<Self, ConfigError> {
-        let failing = |what: &str| {
-            format!("Failing initial channel config creation because of {what} unmarshaling error")
+        let failure_context = |part: &str| {
+            format!("Failing initial channel config creation because of {part} unmarshaling error")
         };
-        let signed = open_update(envelope)?;
+        let signed = parse_signed_update(envelope)?;
         let update: ConfigUpdate = decode(&signed.config_update)
-            .map_err(|error| error.within(failing("config update")))?;
+            .map_err(|error| error.with_context(failure_context("config update")))?;
         let name = EnvelopeParts::parse(envelope)
-            .map_err(|error| ConfigError::new(format!("{}: {error}", failing("payload"))))?
+            .map_err(|error| ConfigError::new(format!("{}: {error}", failure_context("payload"))))?
             .channel_header
             .channel_id;
         if update.channel_id != name {
@@ -148,21 +161,21 @@ impl ChannelConfig {
             )));
         }
         let channel_group = self.template_group(&update)?;
-        Parsed::new(
+        ParsedConfig::new(
             &name,
             Config {
                 sequence: 0,
                 channel_group: Some(channel_group),
             },
         )?
-        .serve()
+        .into_supported()
     }
 
     fn template_group(&self, update: &ConfigUpdate) -> Result<ConfigGroup, ConfigError> {
-        let Some(wanted) = &update.write_set else {
+        let Some(write_set) = &update.write_set else {
             return Err(ConfigError::new("Config update has an empty writeset"));
         };
-        let Some(application) = wanted.groups.get(APPLICATION_GROUP) else {
+        let Some(application) = write_set.groups.get(APPLICATION_GROUP) else {
             return Err(ConfigError::new(
                 "Config update has missing application group",
             ));
@@ -173,17 +186,17 @@ impl ChannelConfig {
                 application.version
             )));
         }
-        let Some(value) = wanted.values.get(CONSORTIUM) else {
+        let Some(value) = write_set.values.get(CONSORTIUM) else {
             return Err(ConfigError::new("Consortium config value missing"));
         };
         let consortium: Consortium = decode(&value.value)
-            .map_err(|error| error.within("Error reading unmarshaling consortium name"))?;
+            .map_err(|error| error.with_context("Error reading unmarshaling consortium name"))?;
         let Some(consortiums) = self.consortiums() else {
             return Err(ConfigError::new(
                 "The ordering system channel does not appear to resources creating channels",
             ));
         };
-        let Some(known) = consortiums.get(&consortium.name) else {
+        let Some(consortium_config) = consortiums.get(&consortium.name) else {
             return Err(ConfigError::new(format!(
                 "Unknown consortium name: {}",
                 consortium.name
@@ -203,7 +216,7 @@ impl ChannelConfig {
             policy_name.to_owned(),
             ConfigPolicy {
                 version: 0,
-                policy: Some(known.channel_creation_policy.clone()),
+                policy: Some(consortium_config.channel_creation_policy.clone()),
                 mod_policy: policy_name.to_owned(),
             },
         );
@@ -214,7 +227,7 @@ impl ChannelConfig {
             .and_then(|consortiums| consortiums.groups.get(&consortium.name))
             .map(|consortium| &consortium.groups)
             .filter(|members| !members.is_empty());
-        // A consortium without members lets anybody in.
+        // A consortium without members skips the membership check.
         if let Some(members) = members {
             if application.groups.is_empty() {
                 return Err(ConfigError::new(
@@ -258,10 +271,11 @@ impl ChannelConfig {
     }
 }
 
-/// Under which name the consortium's creation policy governs the template's application group.
+/// Returns the name under which the consortium's channel creation policy is stored in the
+/// template's application group.
 ///
-/// Older tools write a policy `Admins` of version 0, which must then be new to the group; so that name is taken only
-/// where the request leaves it free.
+/// Older tools write an `Admins` policy at version 0, which must not already exist in the group.
+/// The name `Admins` is therefore only used if the request does not create that policy.
 fn creation_policy_name(application: &ConfigGroup, as_admins: bool) -> &'static str {
     let admins_is_new = application
         .policies

@@ -1,16 +1,18 @@
-//! From two configurations to the update that leads from one to the other.
+//! Computes the configuration update that turns one channel configuration into another.
 
 use std::collections::BTreeMap;
 
 use super::ConfigError;
 use crate::proto::common::{Config, ConfigGroup, ConfigPolicy, ConfigUpdate, ConfigValue};
 
-/// The smallest update that turns `original` into `updated`: what `configtxlator compute_update` makes.
+/// Computes the smallest update that turns `original` into `updated`, as
+/// `configtxlator compute_update` does.
 ///
-/// The versions in `updated` are not looked at; those of the update follow from `original`. The result is unsigned.
+/// The versions in `updated` are ignored, and those in the update are derived from `original`. The
+/// result is unsigned.
 ///
 /// # Errors
-/// One of them has no channel group, or they do not differ.
+/// Returns an error if either configuration has no channel group, or if the two do not differ.
 pub fn compute_update(
     channel_id: &str,
     original: &Config,
@@ -46,22 +48,24 @@ struct GroupDifference {
     differs: bool,
 }
 
-/// Members of one kind, sorted by what the update has to say about them.
-struct Members<T> {
-    /// Goes into the read set.
+/// A group's members of one kind (groups, values or policies), classified by how the update treats
+/// them.
+struct MemberChanges<T> {
+    /// The members that go into the read set.
     read: BTreeMap<String, T>,
-    /// Goes into the write set.
+    /// The members that go into the write set.
     write: BTreeMap<String, T>,
-    /// Unchanged: named in both sets, but only if the group itself changes, which must name all its members.
-    same: BTreeMap<String, T>,
-    /// Whether a member came or went, which changes the group itself.
-    came_or_went: bool,
+    /// The unchanged members. They go into both sets, but only if the group itself changes, because
+    /// a changed group must list all its members.
+    unchanged: BTreeMap<String, T>,
+    /// Whether a member was added or removed, which changes the group itself.
+    added_or_removed: bool,
 }
 
-impl<T: Clone> Members<T> {
-    fn name_unchanged(&mut self) {
-        self.read.extend(self.same.clone());
-        self.write.append(&mut self.same);
+impl<T: Clone> MemberChanges<T> {
+    fn include_unchanged(&mut self) {
+        self.read.extend(self.unchanged.clone());
+        self.write.append(&mut self.unchanged);
     }
 }
 
@@ -69,16 +73,16 @@ fn compare(original: &ConfigGroup, updated: &ConfigGroup) -> GroupDifference {
     let mut policies = compare_leaves(&original.policies, &updated.policies);
     let mut values = compare_leaves(&original.values, &updated.values);
     let mut groups = compare_groups(&original.groups, &updated.groups);
-    let itself = policies.came_or_went
-        || values.came_or_went
-        || groups.came_or_went
+    let group_changed = policies.added_or_removed
+        || values.added_or_removed
+        || groups.added_or_removed
         || original.mod_policy != updated.mod_policy;
-    let members =
+    let members_changed =
         !(policies.write.is_empty() && values.write.is_empty() && groups.write.is_empty());
-    let (version, mod_policy) = if itself {
-        policies.name_unchanged();
-        values.name_unchanged();
-        groups.name_unchanged();
+    let (version, mod_policy) = if group_changed {
+        policies.include_unchanged();
+        values.include_unchanged();
+        groups.include_unchanged();
         (
             original.version.saturating_add(1),
             updated.mod_policy.clone(),
@@ -101,19 +105,19 @@ fn compare(original: &ConfigGroup, updated: &ConfigGroup) -> GroupDifference {
             values: values.write,
             groups: groups.write,
         },
-        differs: itself || members,
+        differs: group_changed || members_changed,
     }
 }
 
 fn compare_groups(
     original: &BTreeMap<String, ConfigGroup>,
     updated: &BTreeMap<String, ConfigGroup>,
-) -> Members<ConfigGroup> {
-    let mut members = Members {
+) -> MemberChanges<ConfigGroup> {
+    let mut members = MemberChanges {
         read: BTreeMap::new(),
         write: BTreeMap::new(),
-        same: BTreeMap::new(),
-        came_or_went: original.keys().any(|name| !updated.contains_key(name)),
+        unchanged: BTreeMap::new(),
+        added_or_removed: original.keys().any(|name| !updated.contains_key(name)),
     };
     for (name, after) in updated {
         if let Some(before) = original.get(name) {
@@ -122,10 +126,10 @@ fn compare_groups(
                 members.read.insert(name.clone(), difference.read);
                 members.write.insert(name.clone(), difference.write);
             } else {
-                members.same.insert(name.clone(), difference.read);
+                members.unchanged.insert(name.clone(), difference.read);
             }
         } else {
-            members.came_or_went = true;
+            members.added_or_removed = true;
             let written = ConfigGroup {
                 version: 0,
                 mod_policy: after.mod_policy.clone(),
@@ -137,26 +141,27 @@ fn compare_groups(
     members
 }
 
-/// A value or a policy: what has a version and no members.
+/// A configuration value or policy, that is, a versioned element without members.
 trait Leaf: Sized + Clone {
-    /// The same content and mod policy at another version.
-    fn at(&self, version: u64) -> Self;
-    /// Nothing but the version, which is how an unchanged element is named.
-    fn mention(&self) -> Self;
+    /// Returns a copy of the element with the given version.
+    fn with_version(&self, version: u64) -> Self;
+    /// Returns an element with only the version set, which is how an update refers to an unchanged
+    /// element.
+    fn version_only(&self) -> Self;
     fn version(&self) -> u64;
-    /// Whether content and mod policy are the same; the version does not count.
-    fn same_as(&self, other: &Self) -> bool;
+    /// Returns whether both elements have the same content and mod policy. Versions are ignored.
+    fn has_same_content(&self, other: &Self) -> bool;
 }
 
 impl Leaf for ConfigValue {
-    fn at(&self, version: u64) -> Self {
+    fn with_version(&self, version: u64) -> Self {
         Self {
             version,
             ..self.clone()
         }
     }
 
-    fn mention(&self) -> Self {
+    fn version_only(&self) -> Self {
         Self {
             version: self.version,
             ..Self::default()
@@ -167,20 +172,20 @@ impl Leaf for ConfigValue {
         self.version
     }
 
-    fn same_as(&self, other: &Self) -> bool {
+    fn has_same_content(&self, other: &Self) -> bool {
         self.value == other.value && self.mod_policy == other.mod_policy
     }
 }
 
 impl Leaf for ConfigPolicy {
-    fn at(&self, version: u64) -> Self {
+    fn with_version(&self, version: u64) -> Self {
         Self {
             version,
             ..self.clone()
         }
     }
 
-    fn mention(&self) -> Self {
+    fn version_only(&self) -> Self {
         Self {
             version: self.version,
             ..Self::default()
@@ -191,7 +196,7 @@ impl Leaf for ConfigPolicy {
         self.version
     }
 
-    fn same_as(&self, other: &Self) -> bool {
+    fn has_same_content(&self, other: &Self) -> bool {
         self.policy == other.policy && self.mod_policy == other.mod_policy
     }
 }
@@ -199,25 +204,29 @@ impl Leaf for ConfigPolicy {
 fn compare_leaves<T: Leaf>(
     original: &BTreeMap<String, T>,
     updated: &BTreeMap<String, T>,
-) -> Members<T> {
-    let mut members = Members {
+) -> MemberChanges<T> {
+    let mut members = MemberChanges {
         read: BTreeMap::new(),
         write: BTreeMap::new(),
-        same: BTreeMap::new(),
-        came_or_went: original.keys().any(|name| !updated.contains_key(name)),
+        unchanged: BTreeMap::new(),
+        added_or_removed: original.keys().any(|name| !updated.contains_key(name)),
     };
     for (name, after) in updated {
         match original.get(name) {
-            Some(before) if before.same_as(after) => {
-                members.same.insert(name.clone(), before.mention());
+            Some(before) if before.has_same_content(after) => {
+                members
+                    .unchanged
+                    .insert(name.clone(), before.version_only());
             }
             Some(before) => {
                 let version = before.version().saturating_add(1);
-                members.write.insert(name.clone(), after.at(version));
+                members
+                    .write
+                    .insert(name.clone(), after.with_version(version));
             }
             None => {
-                members.came_or_went = true;
-                members.write.insert(name.clone(), after.at(0));
+                members.added_or_removed = true;
+                members.write.insert(name.clone(), after.with_version(0));
             }
         }
     }
@@ -305,7 +314,7 @@ mod tests {
         }
     }
 
-    /// What an orderer makes of an update, signatures aside; checks the versions as an orderer does.
+    /// Applies an update and checks its versions as an orderer does, but ignores signatures.
     fn apply(original: &ConfigGroup, update: &ConfigUpdate) -> ConfigGroup {
         let mut current: Elements<'_> = elements(Some(original)).unwrap();
         let read = elements(update.read_set.as_ref()).unwrap();
@@ -317,8 +326,8 @@ mod tests {
                 "{key}"
             );
         }
-        for (key, wanted) in write {
-            let version = wanted.element.version();
+        for (key, written_entry) in write {
+            let version = written_entry.element.version();
             if read
                 .get(&key)
                 .is_some_and(|read| read.element.version() == version)
@@ -329,7 +338,7 @@ mod tests {
                 .get(&key)
                 .map_or(0, |existing| existing.element.version() + 1);
             assert_eq!(version, expected, "{key}");
-            current.insert(key, wanted);
+            current.insert(key, written_entry);
         }
         assemble(&current).unwrap()
     }
@@ -356,10 +365,10 @@ mod tests {
         fn an_update_leads_from_one_configuration_to_the_other(before in tree(), after in tree()) {
             match compute_update("channel", &config(&before), &config(&after)) {
                 Ok(update) => {
-                    let reached = apply(&before, &update);
-                    prop_assert_eq!(without_versions(&reached), without_versions(&after));
-                    let again = compute_update("channel", &config(&reached), &config(&after));
-                    prop_assert!(again.is_err());
+                    let applied = apply(&before, &update);
+                    prop_assert_eq!(without_versions(&applied), without_versions(&after));
+                    let second_update = compute_update("channel", &config(&applied), &config(&after));
+                    prop_assert!(second_update.is_err());
                 }
                 Err(_) => prop_assert_eq!(without_versions(&before), without_versions(&after)),
             }
@@ -376,20 +385,20 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_without_groups_has_no_update() {
-        let whole = config(&ConfigGroup::default());
+    fn config_without_channel_group_is_rejected() {
+        let complete = config(&ConfigGroup::default());
         let empty = Config::default();
-        let refused = |original, updated| {
+        let error_message = |original, updated| {
             compute_update("channel", original, updated)
                 .unwrap_err()
                 .to_string()
         };
         assert_eq!(
-            refused(&empty, &whole),
+            error_message(&empty, &complete),
             "no channel group included for original config"
         );
         assert_eq!(
-            refused(&whole, &empty),
+            error_message(&complete, &empty),
             "no channel group included for updated config"
         );
     }

@@ -1,30 +1,31 @@
-//! Durations as Go writes them: `200ms`, `1m30s`, `-1.5h`.
+//! Parses and formats durations in Go's syntax: `200ms`, `1m30s`, `-1.5h`.
 //!
-//! Channel configurations and orderer.yaml hold them as text, and the refusals quote them in Go's words.
+//! Channel configurations and orderer.yaml store durations in this syntax. The error messages match
+//! Go's.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A duration in nanoseconds; may be negative.
+/// A signed duration in nanoseconds, like Go's `time.Duration`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GoDuration(pub i64);
 
-/// A text that is no duration.
+/// The reason why a string is not a valid Go duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    /// It does not begin with a number, or the number is too large.
+    /// The duration does not start with a number, or the number is too large.
     #[error("time: invalid duration {}", quoted(.0))]
     Invalid(String),
-    /// A number without unit.
+    /// A number in the duration has no unit.
     #[error("time: missing unit in duration {}", quoted(.0))]
     MissingUnit(String),
-    /// A unit other than `ns`, `us`, `ms`, `s`, `m`, `h`.
+    /// The duration has a unit other than `ns`, `us`, `ms`, `s`, `m` or `h`.
     #[error("time: unknown unit {} in duration {}", quoted(unit), quoted(text))]
     UnknownUnit {
-        /// The unit.
+        /// The unknown unit.
         unit: String,
-        /// The whole text.
+        /// The complete duration string.
         text: String,
     },
 }
@@ -36,7 +37,7 @@ const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
 
 impl GoDuration {
-    /// The duration, if it is not negative.
+    /// Converts the value to a standard `Duration`, or returns `None` if it is negative.
     #[must_use]
     pub fn to_std(self) -> Option<Duration> {
         u64::try_from(self.0).ok().map(Duration::from_nanos)
@@ -108,7 +109,8 @@ impl FromStr for GoDuration {
     }
 }
 
-/// Digits beyond the eighteenth cannot change a whole number of nanoseconds.
+/// The number of fractional digits that are parsed. Further digits cannot change the result in
+/// whole nanoseconds.
 const FRACTION_DIGITS: usize = 18;
 
 fn fraction_of(digits: &str, scale: u64) -> u64 {
@@ -118,7 +120,8 @@ fn fraction_of(digits: &str, scale: u64) -> u64 {
         value = value * 10 + u128::from(digit - b'0');
         divisor *= 10;
     }
-    u64::try_from(value * u128::from(scale) / divisor).expect("a part of one unit is less than it")
+    u64::try_from(value * u128::from(scale) / divisor)
+        .expect("a fraction of a unit is smaller than the unit")
 }
 
 fn split_digits(text: &str) -> (&str, &str) {
@@ -182,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_read_and_print_as_go_does() {
+    fn parsing_and_display_match_go() {
         for (text, nanos, printed) in [
             ("0", 0, "0s"),
             ("0s", 0, "0s"),
@@ -209,7 +212,7 @@ mod tests {
             assert_eq!(duration.0, nanos, "{text}");
             assert_eq!(duration.to_string(), printed);
         }
-        for (text, refusal) in [
+        for (text, expected_error) in [
             ("", "time: invalid duration \"\""),
             ("abc", "time: invalid duration \"abc\""),
             (".s", "time: invalid duration \".s\""),
@@ -221,8 +224,8 @@ mod tests {
             ),
             ("3000000h", "time: invalid duration \"3000000h\""),
         ] {
-            let refused = text.parse::<GoDuration>().unwrap_err();
-            assert_eq!(refused.to_string(), refusal);
+            let error = text.parse::<GoDuration>().unwrap_err();
+            assert_eq!(error.to_string(), expected_error);
         }
     }
 

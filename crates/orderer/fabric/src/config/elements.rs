@@ -1,12 +1,13 @@
-//! A configuration tree as one sorted map from path to element, which is how Fabric compares configurations and what
-//! its refusals name: `[Value]  /Channel/Orderer/BatchSize`.
+//! Flattens a configuration tree into a sorted map from path to element. Fabric compares
+//! configurations in this form, and its error messages quote the keys, such as
+//! `[Value]  /Channel/Orderer/BatchSize`.
 
 use std::collections::BTreeMap;
 
 use super::{ConfigError, ROOT_GROUP};
 use crate::proto::common::{ConfigGroup, ConfigPolicy, ConfigValue};
 
-/// The longest name of a group, value or policy, in bytes.
+/// The maximum length of the name of a configuration group, value or policy, in bytes.
 const MAX_NAME_LENGTH: usize = 249;
 
 /// One group, value or policy of a configuration.
@@ -34,23 +35,25 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// Whether both say the same at the same version. What a group says is who its members are.
-    pub(super) fn same_as(self, other: Element<'_>) -> bool {
+    /// Returns whether both elements have the same version and content. The content of a group is
+    /// its mod policy and the names of its members.
+    pub(super) fn is_same_as(self, other: Element<'_>) -> bool {
         match (self, other) {
-            (Self::Group(one), Element::Group(other)) => {
-                one.version == other.version
-                    && one.mod_policy == other.mod_policy
-                    && one.groups.keys().eq(other.groups.keys())
-                    && one.values.keys().eq(other.values.keys())
-                    && one.policies.keys().eq(other.policies.keys())
+            (Self::Group(this), Element::Group(other)) => {
+                this.version == other.version
+                    && this.mod_policy == other.mod_policy
+                    && this.groups.keys().eq(other.groups.keys())
+                    && this.values.keys().eq(other.values.keys())
+                    && this.policies.keys().eq(other.policies.keys())
             }
-            (Self::Value(one), Element::Value(other)) => one == other,
-            (Self::Policy(one), Element::Policy(other)) => one == other,
+            (Self::Value(this), Element::Value(other)) => this == other,
+            (Self::Policy(this), Element::Policy(other)) => this == other,
             _ => false,
         }
     }
 
-    /// Two spaces where the word is shorter than `Policy`: the paths stand below each other in Fabric's logs.
+    /// Returns the key prefix for this kind of element. The prefixes are padded to equal width, as
+    /// in Fabric's logs.
     fn prefix(self) -> &'static str {
         match self {
             Self::Group(_) => GROUP,
@@ -64,23 +67,25 @@ const GROUP: &str = "[Group]  ";
 const VALUE: &str = "[Value]  ";
 const POLICY: &str = "[Policy] ";
 
-/// An element and where it stands.
+/// A configuration element and its position in the configuration tree.
 #[derive(Debug, Clone)]
 pub(super) struct Entry<'a> {
     pub(super) element: Element<'a>,
-    /// The groups around it, the outermost first; empty for the channel group itself.
+    /// The names of the enclosing groups, outermost first. Empty for the channel group itself.
     pub(super) path: Vec<&'a str>,
     pub(super) name: &'a str,
 }
 
-/// All elements of a configuration.
+/// All elements of a configuration, keyed by kind and path.
 pub(super) type Elements<'a> = BTreeMap<String, Entry<'a>>;
 
-/// The keys of one configuration's elements, in bytes, at most. A channel of ten thousand organisations needs half of it;
-/// without a bound, deep trees with long names would grow far beyond the message that brought them.
+/// The maximum total size of the element keys of one configuration, in bytes. A channel with ten
+/// thousand organisations needs about half of this. Without a limit, a deep tree with long names
+/// would expand to far more than the size of its message.
 const MAX_KEY_BYTES: usize = 16 * 1024 * 1024;
 
-/// The elements of a tree whose root is the channel group; none if there is no tree.
+/// Flattens the tree whose root is the given channel group. Returns an empty map if `group` is
+/// `None`.
 pub(super) fn elements(group: Option<&ConfigGroup>) -> Result<Elements<'_>, ConfigError> {
     let mut collector = Collector {
         elements: Elements::new(),
@@ -125,7 +130,7 @@ impl<'a> Collector<'a> {
         element: Element<'a>,
     ) -> Result<(), ConfigError> {
         check_name(name).map_err(|error| {
-            error.within(format_args!(
+            error.with_context(format_args!(
                 "illegal characters in key: {}",
                 element.prefix()
             ))
@@ -138,7 +143,8 @@ impl<'a> Collector<'a> {
         self.key_bytes += key.len();
         if self.key_bytes > MAX_KEY_BYTES {
             return Err(ConfigError::new(format!(
-                "the paths of all groups, values and policies are longer than {MAX_KEY_BYTES} bytes: use fewer or shorter names"
+                "the paths of all groups, values and policies exceed {MAX_KEY_BYTES} bytes \
+                 in total: use fewer or shorter names"
             )));
         }
         let entry = Entry {
@@ -151,9 +157,9 @@ impl<'a> Collector<'a> {
     }
 }
 
-/// Checks the name of a group, value or policy.
+/// Checks that the name of a configuration group, value or policy follows Fabric's rules.
 pub(super) fn check_name(name: &str) -> Result<(), ConfigError> {
-    let refusal = match name {
+    let message = match name {
         "" => "config ID illegal, cannot be empty".to_owned(),
         _ if name.len() > MAX_NAME_LENGTH => {
             format!("config ID illegal, cannot be longer than {MAX_NAME_LENGTH}")
@@ -167,16 +173,18 @@ pub(super) fn check_name(name: &str) -> Result<(), ConfigError> {
         }
         _ => format!("config ID '{name}' contains illegal characters"),
     };
-    Err(ConfigError::new(refusal))
+    Err(ConfigError::new(message))
 }
 
-/// What makes configurations of Fabric v1.0 modifiable: an element whose mod policy was forgotten gets this one.
+/// The mod policy given to elements that have none, so that configurations created by Fabric v1.0
+/// can be modified.
 const DEFAULT_MOD_POLICY: &str = "Admins";
-/// Whose presence says that everybody here is newer than v1.0.
+/// The key of the orderer capabilities value. Its presence means that all orderers are newer than
+/// Fabric v1.0.
 const ORDERER_CAPABILITIES: &str = "[Value]  /Channel/Orderer/Capabilities";
 
-/// The tree of those elements that are reachable from the channel group: a group says who its members are, the map
-/// says what they look like.
+/// Rebuilds the configuration tree from the elements that are reachable from the channel group.
+/// Each group supplies the names of its members, and the map supplies their content.
 pub(super) fn assemble(elements: &Elements<'_>) -> Result<ConfigGroup, ConfigError> {
     let default_mod_policy = elements
         .contains_key(ORDERER_CAPABILITIES)
@@ -240,10 +248,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_fabrics() {
+    fn names_follow_fabric_rules() {
         check_name("Org-1.example.COM").unwrap();
         check_name(&"a".repeat(249)).unwrap();
-        for (name, refusal) in [
+        for (name, message) in [
             ("", "config ID illegal, cannot be empty"),
             (".", "name '.' for config ID is not allowed"),
             ("..", "name '..' for config ID is not allowed"),
@@ -253,7 +261,7 @@ mod tests {
                 "config ID 'Org\u{e9}' contains illegal characters",
             ),
         ] {
-            assert_eq!(check_name(name).unwrap_err().to_string(), refusal);
+            assert_eq!(check_name(name).unwrap_err().to_string(), message);
         }
         let long = "a".repeat(250);
         assert_eq!(
@@ -270,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn forgotten_mod_policies_become_admins_where_orderers_have_capabilities() {
+    fn empty_mod_policy_defaults_to_admins_with_capabilities() {
         let mut channel = group("");
         let mut orderer = group("Writers");
         orderer
@@ -301,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_no_group_names_any_more_are_left_out() {
+    fn unreferenced_members_are_dropped() {
         let mut before = group("Admins");
         for name in ["Kept", "Dropped"] {
             before
@@ -329,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_that_grow_beyond_all_bounds_are_refused() {
+    fn oversized_paths_are_rejected() {
         let mut tree = group("Admins");
         for number in 0..4096 {
             tree.values
@@ -342,7 +350,7 @@ mod tests {
                 .insert(format!("{}{level}", "g".repeat(240)), tree);
             tree = outer;
         }
-        let refused = elements(Some(&tree)).unwrap_err().to_string();
-        assert!(refused.contains("use fewer or shorter names"), "{refused}");
+        let error = elements(Some(&tree)).unwrap_err().to_string();
+        assert!(error.contains("use fewer or shorter names"), "{error}");
     }
 }

@@ -1,11 +1,13 @@
-//! Why a configuration, or a change of one, is refused.
+//! The error type for rejected channel configurations and configuration updates.
 
 use std::fmt;
 
 use crate::envelope::WireError;
 
-/// A refusal in Fabric's words, which clients and operators' scripts compare. What the orderer was doing
-/// (`error applying config update to existing channel …`) is for the orderer to put before it: [`ConfigError::within`].
+/// The reason why a channel configuration or an update was rejected. The message matches Fabric's,
+/// because clients and operators' scripts match on it. The orderer prepends the failed operation
+/// (such as `error applying config update to existing channel …`) with
+/// [`ConfigError::with_context`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct ConfigError {
@@ -14,7 +16,7 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    /// A refusal with this text.
+    /// Creates a configuration error with the given message.
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
         Self {
@@ -23,7 +25,7 @@ impl ConfigError {
         }
     }
 
-    /// A refusal, with this text, of a configuration that makes sense but cannot be served here.
+    /// Creates an error for a configuration that is valid but that this orderer does not support.
     pub(super) fn incompatible(text: impl Into<String>) -> Self {
         Self {
             text: text.into(),
@@ -31,16 +33,16 @@ impl ConfigError {
         }
     }
 
-    /// Whether the configuration makes sense in itself, but requires what this orderer does not have: other texts
-    /// stand before such a refusal when a channel is joined.
+    /// Returns whether the configuration is valid but requires something that this orderer does not
+    /// support. A channel join reports such errors with a different prefix.
     #[must_use]
     pub fn is_incompatible(&self) -> bool {
         self.incompatible
     }
 
-    /// The same refusal, with what was being done before it: `context: text`.
+    /// Prepends `context` to the error message, in the form `context: message`.
     #[must_use]
-    pub fn within(self, context: impl fmt::Display) -> Self {
+    pub fn with_context(self, context: impl fmt::Display) -> Self {
         Self {
             text: format!("{context}: {}", self.text),
             ..self
@@ -48,7 +50,7 @@ impl ConfigError {
     }
 }
 
-/// Decodes a part of a configuration.
+/// Decodes a protobuf message that is part of a channel configuration.
 pub(super) fn decode<M: prost::Message + Default>(bytes: &[u8]) -> Result<M, ConfigError> {
     M::decode(bytes).map_err(|_| ConfigError::new(WireError::Malformed.to_string()))
 }

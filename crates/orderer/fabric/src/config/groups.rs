@@ -1,7 +1,8 @@
-//! What the groups below the channel group say, as plain values.
+//! Parses the orderer, application and consortium groups of a channel configuration into plain
+//! values.
 //!
-//! A key that Fabric v2.5 does not know is refused, and so is a nested group where none belongs: what nobody
-//! understands must not become part of a channel.
+//! Keys that Fabric v2.5 does not know and unexpected nested groups are rejected, so that a channel
+//! never contains settings that its nodes cannot interpret.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,28 +17,31 @@ use crate::proto::msp::MspConfig;
 use crate::proto::orderer as values;
 use crate::proto::protos::{AcLs, AnchorPeers};
 
-/// When a block is full. All three are positive, and `preferred_max_bytes` is not above `absolute_max_bytes`.
+/// The size limits at which a block is cut. All three are positive, and `preferred_max_bytes` does
+/// not exceed `absolute_max_bytes`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchSize {
-    /// Messages in a block, at most.
+    /// The maximum number of messages in a block.
     pub max_message_count: u32,
-    /// No message may be longer, in bytes.
+    /// The maximum size of a single message, in bytes.
     pub absolute_max_bytes: u32,
-    /// A block is cut before it grows beyond this; a single longer message has a block of its own.
+    /// The preferred maximum size of a block, in bytes. A block is cut before it exceeds this size,
+    /// and a larger message gets a block of its own.
     pub preferred_max_bytes: u32,
 }
 
-/// Whether a channel does its normal work.
+/// Whether a channel is in normal operation or in maintenance mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConsensusState {
-    /// It does.
+    /// The channel orders transactions normally.
     Normal,
-    /// Only configuration updates by those who may administer the orderer are ordered.
+    /// The channel only orders configuration updates from the administrators of the ordering
+    /// service.
     Maintenance,
 }
 
 impl ConsensusState {
-    /// Fabric's name.
+    /// Returns Fabric's name for the state, such as `STATE_NORMAL`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -47,83 +51,84 @@ impl ConsensusState {
     }
 }
 
-/// The orderer group.
+/// The parsed orderer group of a channel configuration.
 #[derive(Debug, Clone)]
 pub struct OrdererGroup {
-    /// The consensus type's name.
+    /// The name of the consensus type, such as `etcdraft`.
     pub consensus_type: String,
-    /// The consensus type's own bytes.
+    /// The encoded metadata specific to the consensus type.
     pub consensus_metadata: Vec<u8>,
-    /// Normal work, or maintenance.
+    /// Whether the channel is in normal operation or in maintenance mode.
     pub state: ConsensusState,
-    /// When a block is full.
+    /// The size limits at which a block is cut.
     pub batch_size: BatchSize,
-    /// How long a message waits for others.
+    /// How long the orderer waits for more messages before it cuts a partial block.
     pub batch_timeout: Duration,
-    /// How many channels a system channel may create; 0 means any number.
+    /// The maximum number of channels that a system channel may create, or 0 for no limit.
     pub max_channels: u64,
-    /// What the group requires.
+    /// The capabilities that orderers must support.
     pub capabilities: OrdererCapabilities,
-    /// The organisations by the name of their group.
+    /// The orderer organisations, keyed by the name of their configuration group.
     pub organisations: BTreeMap<String, OrdererOrg>,
 }
 
-/// What every organisation has.
+/// The settings common to all kinds of organisation in a channel configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrganisationConfig {
-    /// The name of its group.
+    /// The name of the organisation's configuration group.
     pub name: String,
-    /// The identifier of its membership service provider.
+    /// The organisation's MSP ID.
     pub msp_id: String,
 }
 
 /// An organisation of the orderer group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrdererOrg {
-    /// Name and MSP.
+    /// The organisation's name and MSP ID.
     pub organisation: OrganisationConfig,
-    /// Where its orderers are reached, `host:port`.
+    /// The addresses of the organisation's orderers, as `host:port`.
     pub endpoints: Vec<String>,
 }
 
-/// The application group.
+/// The parsed application group of a channel configuration.
 #[derive(Debug, Clone)]
 pub struct ApplicationGroup {
-    /// What the group requires.
+    /// The capabilities that peers must support.
     pub capabilities: ApplicationCapabilities,
-    /// The organisations by the name of their group.
+    /// The application organisations, keyed by the name of their configuration group.
     pub organisations: BTreeMap<String, ApplicationOrg>,
 }
 
 /// An organisation of the application group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApplicationOrg {
-    /// Name and MSP.
+    /// The organisation's name and MSP ID.
     pub organisation: OrganisationConfig,
 }
 
 /// A consortium of a system channel.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Consortium {
-    /// The organisations by the name of their group.
+    /// The consortium's organisations, keyed by the name of their configuration group.
     pub organisations: BTreeMap<String, OrganisationConfig>,
-    /// Who may create a channel for the consortium; empty if nobody said.
+    /// The policy that authorises the creation of channels for the consortium. Empty if it is not
+    /// configured.
     pub channel_creation_policy: Policy,
 }
 
-/// The MSPs met so far: one definition per identifier.
+/// The MSPs found so far while parsing a configuration. Each MSP ID may have only one definition.
 #[derive(Default)]
 pub(super) struct MspCollection {
     by_id: BTreeMap<String, (MspConfig, Arc<Msp>)>,
 }
 
-/// Membership by X.509 certificates.
+/// The type number of MSPs based on X.509 certificates.
 const MSP_TYPE_FABRIC: i32 = 0;
-/// Membership by anonymous credentials.
+/// The type number of MSPs based on anonymous credentials (Idemix).
 const MSP_TYPE_IDEMIX: i32 = 1;
 
 impl MspCollection {
-    fn propose(&mut self, config: MspConfig) -> Result<String, ConfigError> {
+    fn add(&mut self, config: MspConfig) -> Result<String, ConfigError> {
         if ![MSP_TYPE_FABRIC, MSP_TYPE_IDEMIX].contains(&config.r#type) {
             return Err(ConfigError::new(format!(
                 "Setup error: unsupported msp type {}",
@@ -151,13 +156,14 @@ impl MspCollection {
     }
 }
 
-/// The values of a group, taken out one by one; what is left at the end is unknown.
-pub(super) struct Values<'a> {
+/// Reads the values of a configuration group one by one. Any value left at the end is rejected as
+/// an unknown key.
+pub(super) struct ValueReader<'a> {
     values: BTreeMap<&'a str, &'a [u8]>,
 }
 
-impl<'a> Values<'a> {
-    pub(super) fn of(group: &'a ConfigGroup) -> Self {
+impl<'a> ValueReader<'a> {
+    pub(super) fn new(group: &'a ConfigGroup) -> Self {
         Self {
             values: group
                 .values
@@ -167,7 +173,7 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// The value under `key`, or the message's defaults if there is none.
+    /// Removes and decodes the value under `key`. Returns the default message if the key is absent.
     pub(super) fn take<M: prost::Message + Default>(
         &mut self,
         key: &str,
@@ -175,7 +181,7 @@ impl<'a> Values<'a> {
         self.values
             .remove(key)
             .map_or_else(|| Ok(M::default()), decode)
-            .map_err(|error| error.within("failed to deserialize values"))
+            .map_err(|error| error.with_context("failed to deserialize values"))
     }
 
     pub(super) fn finish(self) -> Result<(), ConfigError> {
@@ -193,7 +199,7 @@ fn organisation(
     msp: MspConfig,
     msps: &mut MspCollection,
 ) -> Result<OrganisationConfig, ConfigError> {
-    let msp_id = msps.propose(msp)?;
+    let msp_id = msps.add(msp)?;
     if msp_id.is_empty() {
         return Err(ConfigError::new(format!(
             "MSP for org {name} has empty MSP ID"
@@ -246,19 +252,20 @@ fn batch_timeout(value: &values::BatchTimeout) -> Result<Duration, ConfigError> 
         })
 }
 
-/// Kafka is gone, but its brokers may still stand in the configuration of a channel that came from it.
+/// Checks the syntax of a Kafka broker address. Kafka is not supported, but a channel that was
+/// migrated from Kafka may still list its brokers.
 fn check_broker(broker: &str) -> Result<(), ConfigError> {
-    let plausible = broker.split_once(':').is_some_and(|(host, port)| {
-        let inner = |c: char| c.is_ascii_alphanumeric() || c == '.' || c == '-';
-        let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    let is_valid = broker.split_once(':').is_some_and(|(host, port)| {
+        let is_host_char = |c: char| c.is_ascii_alphanumeric() || c == '.' || c == '-';
+        let is_alphanumeric = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
         port.bytes().all(|byte| byte.is_ascii_digit())
             && port.parse::<u16>().is_ok()
             && (host.is_empty()
-                || (host.chars().all(inner)
-                    && edge(host.chars().next())
-                    && edge(host.chars().last())))
+                || (host.chars().all(is_host_char)
+                    && is_alphanumeric(host.chars().next())
+                    && is_alphanumeric(host.chars().last())))
     });
-    if plausible {
+    if is_valid {
         Ok(())
     } else {
         Err(ConfigError::new(format!("Invalid broker entry: {broker}")))
@@ -271,7 +278,7 @@ impl OrdererGroup {
         channel: &ChannelCapabilities,
         msps: &mut MspCollection,
     ) -> Result<Self, ConfigError> {
-        let mut values = Values::of(group);
+        let mut values = ValueReader::new(group);
         let consensus: values::ConsensusType = values.take("ConsensusType")?;
         let size: values::BatchSize = values.take("BatchSize")?;
         let timeout: values::BatchTimeout = values.take("BatchTimeout")?;
@@ -323,7 +330,7 @@ impl OrdererOrg {
                 "Orderer Org {name} cannot contain endpoints value until V1_4_2+ capabilities have been enabled"
             )));
         }
-        let mut values = Values::of(group);
+        let mut values = ValueReader::new(group);
         let endpoints: OrdererAddresses = values.take("Endpoints")?;
         let msp: MspConfig = values.take("MSP")?;
         values.finish()?;
@@ -339,12 +346,12 @@ impl ApplicationGroup {
         group: &ConfigGroup,
         msps: &mut MspCollection,
     ) -> Result<Self, ConfigError> {
-        let mut values = Values::of(group);
+        let mut values = ValueReader::new(group);
         let _: AcLs = values.take("ACLs")?;
         let capabilities: Capabilities = values.take("Capabilities")?;
         values.finish()?;
         let capabilities = ApplicationCapabilities::new(capabilities);
-        if !capabilities.acls() && group.values.contains_key("ACLs") {
+        if !capabilities.allows_acls() && group.values.contains_key("ACLs") {
             return Err(ConfigError::new(
                 "ACLs may not be specified without the required capability",
             ));
@@ -371,7 +378,7 @@ impl ApplicationOrg {
                 "ApplicationOrg config does not allow sub-groups",
             ));
         }
-        let mut values = Values::of(group);
+        let mut values = ValueReader::new(group);
         let _: AnchorPeers = values.take("AnchorPeers")?;
         let msp: MspConfig = values.take("MSP")?;
         values.finish()?;
@@ -381,7 +388,7 @@ impl ApplicationOrg {
     }
 }
 
-/// The consortiums of a `Consortiums` group; that group's own values are not looked at.
+/// Parses the consortiums in a `Consortiums` group. The values of that group itself are ignored.
 pub(super) fn parse_consortiums(
     group: &ConfigGroup,
     msps: &mut MspCollection,
@@ -395,7 +402,7 @@ pub(super) fn parse_consortiums(
 
 impl Consortium {
     fn parse(group: &ConfigGroup, msps: &mut MspCollection) -> Result<Self, ConfigError> {
-        let mut values = Values::of(group);
+        let mut values = ValueReader::new(group);
         let channel_creation_policy: Policy = values.take("ChannelCreationPolicy")?;
         values.finish()?;
         let mut organisations = BTreeMap::new();
@@ -403,7 +410,7 @@ impl Consortium {
             if !group.groups.is_empty() {
                 return Err(ConfigError::new("organizations do not support sub-groups"));
             }
-            let mut values = Values::of(group);
+            let mut values = ValueReader::new(group);
             let msp: MspConfig = values.take("MSP")?;
             values.finish()?;
             organisations.insert(name.clone(), organisation(name, msp, msps)?);
@@ -415,8 +422,8 @@ impl Consortium {
     }
 }
 
-/// A group in a few words of protobuf's text form, for a refusal.
-pub(super) fn outline(group: &ConfigGroup) -> String {
+/// Summarises a configuration group in protobuf text style, for use in an error message.
+pub(super) fn summarise(group: &ConfigGroup) -> String {
     let mut text = String::new();
     if group.version != 0 {
         text.push_str(&format!("version:{} ", group.version));

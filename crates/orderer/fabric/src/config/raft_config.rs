@@ -1,72 +1,83 @@
-//! The consenter set and the options of an etcdraft channel: what is acceptable, and how one set becomes the next.
+//! Validates the consenter set and the Raft options of an etcdraft channel, and changes to them.
 //!
-//! A consenter is known by its client TLS certificate. It keeps its Raft id as long as it keeps that certificate; when
-//! exactly one goes and one comes, the new one takes over the id of the old one. More than that at a time is refused,
-//! because Raft changes its members one by one. Start with [`check_change`]; [`membership_change`] says what an accepted
-//! change means for the group.
+//! A consenter is identified by its client TLS certificate and keeps its Raft ID for as long as it
+//! keeps that certificate. If an update removes exactly one consenter and adds one, the new
+//! consenter takes over the old one's ID. Larger changes are rejected, because Raft changes its
+//! membership one node at a time. Start with [`check_change`]. [`membership_change`] computes the
+//! effect of an accepted change on the Raft group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_identity::UnixTime;
 
-use super::certificates::{Address, Authorities, Expired, MAX_QUOTED_BYTES, check_certificates};
+use super::certificates::{
+    ConsenterAddress, ExpiryPolicy, MAX_QUOTED_BYTES, TlsCaPools, check_certificates,
+};
 use super::duration::GoDuration;
 use super::error::decode;
 use super::{ChannelConfig, ConfigError, ETCDRAFT};
 use crate::proto::etcdraft::{BlockMetadata, ConfigMetadata, Consenter};
 
-/// Bytes of blocks after which a snapshot is taken, where the channel does not say.
+/// The number of block bytes between Raft snapshots if the channel does not configure
+/// `SnapshotIntervalSize`.
 pub const DEFAULT_SNAPSHOT_INTERVAL_SIZE: u32 = 16 * 1024 * 1024;
 
-/// The options of a channel's Raft group, parsed.
+/// The parsed options of a channel's Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftOptions {
-    /// The length of a tick.
+    /// The duration of one Raft tick.
     pub tick_interval: Duration,
-    /// Ticks without a leader before an election; above `heartbeat_tick`.
+    /// The number of ticks without contact with a leader before a follower starts an election.
+    /// Greater than `heartbeat_tick`.
     pub election_tick: u32,
-    /// Ticks between heartbeats.
+    /// The number of ticks between the leader's heartbeats.
     pub heartbeat_tick: u32,
-    /// Blocks proposed and not yet committed, at most.
+    /// The maximum number of blocks that are proposed but not yet committed.
     pub max_inflight_blocks: u32,
-    /// Bytes of blocks after which a snapshot is taken.
+    /// The number of block bytes after which a Raft snapshot is taken.
     pub snapshot_interval_size: u32,
 }
 
-/// A shorter election timeout is met by a slow disk, a busy machine or one lost packet.
-const SHORTEST_ELECTION: Duration = Duration::from_secs(1);
-/// After a longer one, clients have given up long before there is a new leader.
-const LONGEST_ELECTION: Duration = Duration::from_secs(60);
-/// Heartbeats that may be missed before an election, at least.
-const HEARTBEATS_PER_ELECTION: u32 = 5;
+/// The shortest recommended election timeout. A slow disk, a busy machine or one lost packet can
+/// trigger a shorter one.
+const MIN_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest recommended election timeout. With a longer one, clients give up long before a new
+/// leader is elected.
+const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// The recommended minimum number of heartbeat intervals in one election timeout.
+const MIN_HEARTBEATS_PER_ELECTION: u32 = 5;
 
 impl RaftOptions {
-    /// Why a channel that ticks so may be without a leader, for long or for good, and what to choose instead. Fabric
-    /// allows all of it, and test networks live with it.
+    /// Returns warnings, with recommended values, about timing options that can leave the channel
+    /// without a leader for a long time or permanently. These are not errors, because Fabric
+    /// accepts such options and test networks use them.
     #[must_use]
-    pub fn dangers(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         let mut out = Vec::new();
         let election = self.tick_interval.saturating_mul(self.election_tick);
-        let shown = format!(
-            "an election begins after {election:?} without a leader (ElectionTick {} x TickInterval {:?})",
+        let summary = format!(
+            "the election timeout is {election:?} (ElectionTick {} x TickInterval {:?})",
             self.election_tick, self.tick_interval
         );
-        if election < SHORTEST_ELECTION {
+        if election < MIN_ELECTION_TIMEOUT {
             out.push(format!(
-                "{shown}: a slow disk or network is taken for a dead leader, and there may never be one that lasts; use at \
-                 least {SHORTEST_ELECTION:?}, better 5s"
+                "{summary}: a slow disk or network will be mistaken for a failed leader, and \
+                 the channel may never have a stable leader; use at least \
+                 {MIN_ELECTION_TIMEOUT:?}, preferably 5s"
             ));
         }
-        if election > LONGEST_ELECTION {
+        if election > MAX_ELECTION_TIMEOUT {
             out.push(format!(
-                "{shown}: so long nothing is ordered whenever a leader fails; use at most {LONGEST_ELECTION:?}, better 5s"
+                "{summary}: ordering stops for that long whenever the leader fails; use at \
+                 most {MAX_ELECTION_TIMEOUT:?}, preferably 5s"
             ));
         }
-        if self.election_tick / HEARTBEATS_PER_ELECTION < self.heartbeat_tick {
+        if self.election_tick / MIN_HEARTBEATS_PER_ELECTION < self.heartbeat_tick {
             out.push(format!(
-                "ElectionTick {} is less than {HEARTBEATS_PER_ELECTION} times HeartbeatTick {}: few lost heartbeats depose a \
-                 leader that works; use 10 and 1",
+                "ElectionTick {} is less than {MIN_HEARTBEATS_PER_ELECTION} times \
+                 HeartbeatTick {}: a few lost heartbeats will depose a healthy leader; use \
+                 ElectionTick 10 and HeartbeatTick 1",
                 self.election_tick, self.heartbeat_tick
             ));
         }
@@ -74,41 +85,46 @@ impl RaftOptions {
     }
 }
 
-/// What a new consenter set means for the Raft group, by Raft id.
+/// The change to the Raft group that results from a new consenter set. Consenters are identified by
+/// Raft ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConsenterChange {
-    /// The same consenters; order, addresses and options may differ.
+    /// The consenters are the same, although their order, their addresses and the Raft options may
+    /// differ.
     None,
-    /// One more.
+    /// The consenter with this Raft ID is added.
     Added(u64),
-    /// One less.
+    /// The consenter with this Raft ID is removed.
     Removed(u64),
-    /// The consenter behind this id has other certificates from now on; the group's members stay the same.
+    /// The certificates of the consenter with this Raft ID are rotated. The members of the Raft
+    /// group stay the same.
     Rotated(u64),
 }
 
-/// The consenters' Raft ids after a change.
+/// The assignment of Raft IDs to consenters after a change of the consenter set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MembershipChange {
-    /// What happens to the group.
+    /// The change to the Raft group.
     pub change: ConsenterChange,
-    /// The ids of the new consenter set, in its order.
+    /// The Raft IDs of the new consenter set, in the order of that set.
     pub consenter_ids: Vec<u64>,
-    /// The id that the next newcomer will get. Ids are never used twice.
+    /// The Raft ID that the next added consenter will get. IDs are never reused.
     pub next_consenter_id: u64,
-    /// Where in the new set the newcomer, or the rotated consenter, stands.
-    pub newcomer: Option<usize>,
+    /// The index of the added or rotated consenter in the new consenter set, if there is one.
+    pub new_consenter_index: Option<usize>,
 }
 
-/// Decodes a channel's consensus metadata.
+/// Decodes a channel's etcdraft consensus metadata.
 ///
 /// # Errors
-/// The consensus type is not etcdraft, or the bytes are no `ConfigMetadata`.
+/// Returns an error if the consensus type is not etcdraft, or if the metadata is not a valid
+/// `ConfigMetadata` message.
 pub fn metadata(config: &ChannelConfig) -> Result<ConfigMetadata, ConfigError> {
     let orderer = config.orderer();
     if orderer.consensus_type != ETCDRAFT {
         return Err(ConfigError::new(format!(
-            "the consensus type of channel {} is {:?}; this orderer serves {ETCDRAFT} only",
+            "the consensus type of channel {} is {:?}, but this orderer only supports \
+             {ETCDRAFT}",
             config.channel_id(),
             orderer.consensus_type
         )));
@@ -116,14 +132,14 @@ pub fn metadata(config: &ChannelConfig) -> Result<ConfigMetadata, ConfigError> {
     decode(&orderer.consensus_metadata)
 }
 
-/// Parses a channel's options.
+/// Parses a channel's Raft options.
 ///
 /// # Errors
-/// They are missing or out of bounds.
+/// Returns an error if the options are missing or out of range.
 pub fn options(metadata: &ConfigMetadata) -> Result<RaftOptions, ConfigError> {
-    let refuse = |text: String| Err(ConfigError::new(text));
+    let reject = |text: String| Err(ConfigError::new(text));
     let Some(options) = &metadata.options else {
-        return refuse("nil Raft config metadata options".to_owned());
+        return reject("nil Raft config metadata options".to_owned());
     };
     let (heartbeat, election, inflight) = (
         options.heartbeat_tick,
@@ -131,12 +147,12 @@ pub fn options(metadata: &ConfigMetadata) -> Result<RaftOptions, ConfigError> {
         options.max_inflight_blocks,
     );
     if [heartbeat, election, inflight].contains(&0) {
-        return refuse(format!(
+        return reject(format!(
             "none of HeartbeatTick ({heartbeat}), ElectionTick ({election}) and MaxInflightBlocks ({inflight}) can be zero"
         ));
     }
     if election <= heartbeat {
-        return refuse(format!(
+        return reject(format!(
             "ElectionTick ({election}) must be greater than HeartbeatTick ({heartbeat})"
         ));
     }
@@ -144,16 +160,16 @@ pub fn options(metadata: &ConfigMetadata) -> Result<RaftOptions, ConfigError> {
     let tick_interval: GoDuration = match text.parse() {
         Ok(interval) => interval,
         Err(error) => {
-            return refuse(format!(
+            return reject(format!(
                 "failed to parse TickInterval ({text}) to time duration: {error}"
             ));
         }
     };
     if tick_interval == GoDuration(0) {
-        return refuse("TickInterval cannot be zero".to_owned());
+        return reject("TickInterval cannot be zero".to_owned());
     }
     let Some(tick_interval) = tick_interval.to_std() else {
-        return refuse(format!("TickInterval cannot be negative ({text})"));
+        return reject(format!("TickInterval cannot be negative ({text})"));
     };
     Ok(RaftOptions {
         tick_interval,
@@ -167,23 +183,26 @@ pub fn options(metadata: &ConfigMetadata) -> Result<RaftOptions, ConfigError> {
     })
 }
 
-/// Judges a channel's consensus metadata in itself, at `now`: options, consenters, and that every consenter's
-/// certificates come from the orderer organisations' TLS authorities. Expired certificates are accepted: a channel must
-/// be able to go on, and to be repaired, when its certificates have run out.
+/// Validates a channel's consensus metadata at time `now`: the Raft options, the consenter set, and
+/// that the TLS CAs of the orderer organisations issued every consenter's certificates. Expired
+/// certificates are accepted, so that a channel can keep running and be repaired after its
+/// certificates expire.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns an error if the options, the consenter set or a certificate is invalid.
 pub fn check(config: &ChannelConfig, now: UnixTime) -> Result<(), ConfigError> {
     let metadata = metadata(config)?;
-    check_metadata(&metadata, &Authorities::of(config), now)
+    check_metadata(&metadata, &TlsCaPools::from_config(config), now)
 }
 
-/// Judges the consensus metadata of `new`, which is to follow `old`, at `now` while the consenters with the Raft ids
-/// `active_nodes` are heard of. `consenter_ids` are the Raft ids of the old set, in its order.
+/// Validates the change of consensus metadata from configuration `old` to configuration `new` at
+/// time `now`. `consenter_ids` are the Raft IDs of the old consenter set, in its order.
+/// `active_nodes` are the Raft IDs of the consenters that are currently active.
 ///
 /// # Errors
-/// The metadata is malformed, its certificates are not of the orderer organisations, a newcomer's have expired, more
-/// than one consenter changes, or too few nodes are active for the change.
+/// Returns an error if the metadata is malformed, a certificate was not issued by an orderer
+/// organisation, a new consenter's certificate has expired, more than one consenter changes, or the
+/// change would leave too few active nodes for a quorum.
 pub fn check_change(
     old: &ChannelConfig,
     new: &ChannelConfig,
@@ -191,28 +210,28 @@ pub fn check_change(
     active_nodes: &[u64],
     now: UnixTime,
 ) -> Result<(), ConfigError> {
-    let judge = || {
+    let validate = || {
         let Some(metadata) = changed_metadata(new)? else {
             return Ok(());
         };
-        let authorities = Authorities::of(new);
-        check_metadata(&metadata, &authorities, now)
-            .map_err(|error| error.within("invalid new config metadata"))?;
+        let tls_cas = TlsCaPools::from_config(new);
+        check_metadata(&metadata, &tls_cas, now)
+            .map_err(|error| error.with_context("invalid new config metadata"))?;
         let before = old.raft_metadata();
-        // The next id plays no part in what is judged here.
-        let numbering = BlockMetadata {
+        // The next consenter ID does not affect this validation.
+        let block_metadata = BlockMetadata {
             consenter_ids: consenter_ids.to_vec(),
             next_consenter_id: 0,
             raft_index: 0,
         };
-        let change = membership_change(&numbering, &before.consenters, &metadata.consenters)?;
-        if let Some(newcomer) = change.newcomer {
-            let consenter = &metadata.consenters[newcomer];
-            check_certificates(consenter, &authorities, now, Expired::Refused).map_err(
+        let change = membership_change(&block_metadata, &before.consenters, &metadata.consenters)?;
+        if let Some(new_consenter_index) = change.new_consenter_index {
+            let consenter = &metadata.consenters[new_consenter_index];
+            check_certificates(consenter, &tls_cas, now, ExpiryPolicy::Reject).map_err(
                 |error| {
-                    error.within(format_args!(
+                    error.with_context(format_args!(
                         "consenter {} has invalid certificates",
-                        Address(consenter)
+                        ConsenterAddress(consenter)
                     ))
                 },
             )?;
@@ -226,27 +245,27 @@ pub fn check_change(
         }
         Ok(())
     };
-    judge().map_err(|error: ConfigError| {
-        error.within("consensus metadata update for channel config update is invalid")
+    validate().map_err(|error: ConfigError| {
+        error.with_context("consensus metadata update for channel config update is invalid")
     })
 }
 
-/// Judges the consensus metadata of a channel that `system` is about to create: its consenters are among the system
-/// channel's.
+/// Validates the consensus metadata of a channel that the `system` channel is about to create.
 ///
 /// # Errors
-/// The metadata is malformed, or names somebody else.
+/// Returns an error if the metadata is malformed, or if it lists a consenter that is not a
+/// consenter of the system channel.
 pub fn check_creation(
     system: &ChannelConfig,
     new: &ChannelConfig,
     now: UnixTime,
 ) -> Result<(), ConfigError> {
-    let judge = || {
+    let validate = || {
         let Some(metadata) = changed_metadata(new)? else {
             return Ok(());
         };
-        check_metadata(&metadata, &Authorities::of(new), now)
-            .map_err(|error| error.within("invalid new config metadata"))?;
+        check_metadata(&metadata, &TlsCaPools::from_config(new), now)
+            .map_err(|error| error.with_context("invalid new config metadata"))?;
         let known: BTreeSet<&[u8]> = system
             .raft_metadata()
             .consenters
@@ -265,12 +284,13 @@ pub fn check_creation(
             ))
         }
     };
-    judge().map_err(|error: ConfigError| {
-        error.within("consensus metadata update for channel creation is invalid")
+    validate().map_err(|error: ConfigError| {
+        error.with_context("consensus metadata update for channel creation is invalid")
     })
 }
 
-/// The metadata to judge. None where the value has been removed, which is for the maintenance rules to refuse.
+/// Decodes the consensus metadata of a proposed configuration. Returns `None` if the metadata was
+/// removed along with the etcdraft type, which the maintenance mode rules reject separately.
 fn changed_metadata(new: &ChannelConfig) -> Result<Option<ConfigMetadata>, ConfigError> {
     let orderer = new.orderer();
     if orderer.consensus_metadata.is_empty() && orderer.consensus_type != ETCDRAFT {
@@ -278,13 +298,17 @@ fn changed_metadata(new: &ChannelConfig) -> Result<Option<ConfigMetadata>, Confi
     }
     decode(&orderer.consensus_metadata)
         .map(Some)
-        .map_err(|error| error.within("failed to unmarshal new etcdraft metadata configuration"))
+        .map_err(|error| {
+            error.with_context("failed to unmarshal new etcdraft metadata configuration")
+        })
 }
 
-/// What becomes of the consenters' Raft ids when `new` follows `old`, whose ids `metadata` holds.
+/// Computes the consenters' Raft IDs after the consenter set `new` replaces `old`. `metadata` holds
+/// the Raft IDs of `old`.
 ///
 /// # Errors
-/// More than one consenter comes or goes, or `metadata` does not belong to `old`.
+/// Returns an error if more than one consenter is added or removed, or if `metadata` does not match
+/// `old`.
 pub fn membership_change(
     metadata: &BlockMetadata,
     old: &[Consenter],
@@ -292,24 +316,27 @@ pub fn membership_change(
 ) -> Result<MembershipChange, ConfigError> {
     if metadata.consenter_ids.len() != old.len() {
         return Err(ConfigError::new(format!(
-            "the block metadata holds {} Raft ids for {} consenters: it does not belong to this configuration",
+            "the block metadata does not match the configuration: it has {} Raft IDs for {} \
+             consenters",
             metadata.consenter_ids.len(),
             old.len()
         )));
     }
-    let mut leaving: BTreeMap<&[u8], u64> = old
+    let mut unmatched: BTreeMap<&[u8], u64> = old
         .iter()
         .zip(&metadata.consenter_ids)
         .map(|(consenter, id)| (&consenter.client_tls_cert[..], *id))
         .collect();
     let kept: Vec<Option<u64>> = new
         .iter()
-        .map(|consenter| leaving.remove(&consenter.client_tls_cert[..]))
+        .map(|consenter| unmatched.remove(&consenter.client_tls_cert[..]))
         .collect();
-    let newcomers: Vec<usize> = (0..new.len()).filter(|&at| kept[at].is_none()).collect();
-    let leavers: Vec<u64> = leaving.into_values().collect();
+    let added: Vec<usize> = (0..new.len())
+        .filter(|&index| kept[index].is_none())
+        .collect();
+    let removed: Vec<u64> = unmatched.into_values().collect();
     let mut next_consenter_id = metadata.next_consenter_id;
-    let change = match (&newcomers[..], &leavers[..]) {
+    let change = match (&added[..], &removed[..]) {
         ([], []) => ConsenterChange::None,
         ([_], []) => {
             next_consenter_id = next_consenter_id.saturating_add(1);
@@ -320,12 +347,12 @@ pub fn membership_change(
         _ => {
             return Err(ConfigError::new(format!(
                 "update of more than one consenter at a time is not supported, requested changes: add {} node(s), remove {} node(s)",
-                newcomers.len(),
-                leavers.len()
+                added.len(),
+                removed.len()
             )));
         }
     };
-    let newcomer_id = match change {
+    let new_consenter_id = match change {
         ConsenterChange::Added(id) | ConsenterChange::Rotated(id) => id,
         ConsenterChange::None | ConsenterChange::Removed(_) => 0,
     };
@@ -333,33 +360,34 @@ pub fn membership_change(
         change,
         consenter_ids: kept
             .into_iter()
-            .map(|id| id.unwrap_or(newcomer_id))
+            .map(|id| id.unwrap_or(new_consenter_id))
             .collect(),
         next_consenter_id,
-        newcomer: newcomers.first().copied(),
+        new_consenter_index: added.first().copied(),
     })
 }
 
-/// Whether a change would leave the group without quorum though starting more nodes could have prevented it. `consenters`
-/// is the size of the new set; `active` the Raft ids that are heard of now. A set of one or two cannot lose a node
-/// anyway, so growing into it and rotating within it are always allowed.
+/// Returns whether a consenter change would leave the Raft group without a quorum that starting
+/// more nodes could have preserved. `consenters` is the size of the new set, and `active` lists the
+/// Raft IDs of the active nodes. A set of one or two consenters tolerates no failure anyway, so
+/// growing to that size and rotating certificates at that size are always allowed.
 #[must_use]
 pub fn loses_quorum(change: ConsenterChange, consenters: usize, active: &[u64]) -> bool {
     let quorum = consenters / 2 + 1;
     let tolerates_a_fault = consenters > 2;
     let active: BTreeSet<u64> = active.iter().copied().collect();
-    let without = |id: u64| active.len() - usize::from(active.contains(&id));
+    let active_without = |id: u64| active.len() - usize::from(active.contains(&id));
     match change {
         ConsenterChange::None => false,
         ConsenterChange::Added(_) => tolerates_a_fault && active.len() < quorum,
-        ConsenterChange::Rotated(id) => tolerates_a_fault && without(id) < quorum,
-        ConsenterChange::Removed(id) => without(id) < quorum,
+        ConsenterChange::Rotated(id) => tolerates_a_fault && active_without(id) < quorum,
+        ConsenterChange::Removed(id) => active_without(id) < quorum,
     }
 }
 
 fn check_metadata(
     metadata: &ConfigMetadata,
-    authorities: &Authorities,
+    tls_cas: &TlsCaPools,
     now: UnixTime,
 ) -> Result<(), ConfigError> {
     options(metadata)?;
@@ -367,17 +395,17 @@ fn check_metadata(
         return Err(ConfigError::new("empty consenter set"));
     }
     for consenter in &metadata.consenters {
-        check_certificates(consenter, authorities, now, Expired::Accepted).map_err(|error| {
-            error.within(format_args!(
+        check_certificates(consenter, tls_cas, now, ExpiryPolicy::Accept).map_err(|error| {
+            error.with_context(format_args!(
                 "consenter {} has invalid certificate",
-                Address(consenter)
+                ConsenterAddress(consenter)
             ))
         })?;
     }
     check_duplicates(&metadata.consenters)
 }
 
-/// No certificate may belong to two consenters, whether as client or as server.
+/// Checks that no two consenters share a client or server certificate.
 fn check_duplicates(consenters: &[Consenter]) -> Result<(), ConfigError> {
     let mut seen: BTreeSet<&[u8]> = BTreeSet::new();
     for consenter in consenters {
@@ -430,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn consenters_keep_their_ids_and_one_changes_at_a_time() {
+    fn membership_change_keeps_ids_and_allows_one_change() {
         for (new, expected, ids, next) in [
             ("abc", ConsenterChange::None, vec![2, 4, 5], 9),
             ("cab", ConsenterChange::None, vec![5, 2, 4], 9),
@@ -464,24 +492,25 @@ mod tests {
     }
 
     #[test]
-    fn a_change_must_leave_a_quorum_of_active_nodes() {
+    fn change_must_keep_active_quorum() {
         use ConsenterChange::{Added, None, Removed, Rotated};
         for (change, consenters, active, loses) in [
             (None, 3, &[][..], false),
-            // Growing from one or into two cannot be helped; into three it takes two.
+            // Growing to two consenters is always allowed. Growing to three requires two active
+            // nodes.
             (Added(2), 2, &[1], false),
             (Added(3), 3, &[1], true),
             (Added(3), 3, &[1, 2], false),
             (Added(4), 4, &[1, 2], true),
             (Added(4), 4, &[1, 2, 3], false),
-            // A node that is reported twice is one node.
+            // A node that is reported twice counts once.
             (Added(4), 4, &[1, 2, 2], true),
-            // Removing a dead one helps; removing a living one leaves too few.
+            // Removing an inactive node keeps the quorum. Removing an active node leaves too few.
             (Removed(3), 2, &[1, 2], false),
             (Removed(2), 2, &[1, 2], true),
             (Removed(2), 1, &[1], false),
             (Removed(1), 1, &[1], true),
-            // While it restarts with its new certificate the rotated one is not there.
+            // The rotated consenter is unavailable while it restarts with its new certificate.
             (Rotated(1), 1, &[1], false),
             (Rotated(1), 2, &[1], false),
             (Rotated(1), 3, &[1, 2], true),
@@ -496,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_interval_that_is_not_set_is_fabrics_default() {
+    fn unset_snapshot_interval_uses_default() {
         let metadata = |snapshot_interval_size| ConfigMetadata {
             consenters: Vec::new(),
             options: Some(Options {

@@ -1,5 +1,6 @@
-//! An update before it is sent: whether it fits the present configuration, where it leads, which policies judge it, and
-//! who has signed. Start with [`ChannelConfig::review`].
+//! Reviews a configuration update before it is submitted: whether it applies to the current
+//! configuration, which configuration results, which policies must be satisfied, and who has
+//! signed. Start with [`ChannelConfig::review`].
 
 use std::sync::Arc;
 
@@ -8,118 +9,127 @@ use prost::Message as _;
 use prost_types::Timestamp;
 
 use super::error::decode;
-use super::update::{open_update, signed_data};
-use super::{ChannelConfig, ConfigError, Parsed};
+use super::update::{parse_signed_update, signed_data};
+use super::{ChannelConfig, ConfigError, ParsedConfig};
 use crate::envelope::{self, EnvelopeParts, RawEnvelope};
 use crate::msp::{Identity, SignError, Signer};
 use crate::policy::{Policy, Requirement, verified_identities};
 use crate::proto::common::{ChannelHeader, ConfigUpdate, ConfigUpdateEnvelope, HeaderType};
 use crate::proto::msp::SerializedIdentity;
 
-/// What is known about an update that nobody has judged yet.
+/// The result of reviewing a configuration update that has not been submitted to an orderer yet.
 #[derive(Debug)]
-pub struct Review {
-    /// The configuration that it leads to, valid in itself and allowed after the present one.
+pub struct UpdateReview {
+    /// The configuration that results from the update. It is valid and allowed to replace the
+    /// current configuration.
     pub next: ChannelConfig,
-    /// The policies that judge it, each with what it governs.
-    pub judgements: Vec<Judgement>,
-    /// Whose signatures are there, in their order.
+    /// The policies that must authorise the update, each with an element that it governs.
+    pub policy_checks: Vec<PolicyCheck>,
+    /// The signers of the update, in the order of their signatures.
     pub signers: Vec<UpdateSigner>,
 }
 
-impl Review {
-    /// Whether all policies are satisfied.
+impl UpdateReview {
+    /// Returns whether the update's signatures satisfy all required policies.
     #[must_use]
     pub fn is_authorised(&self) -> bool {
-        self.judgements.iter().all(|judged| judged.requirement.met)
+        self.policy_checks
+            .iter()
+            .all(|check| check.requirement.satisfied)
     }
 }
 
-/// One policy, and what it says of an update.
+/// The evaluation of one policy against the signatures of a configuration update.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Judgement {
-    /// The first of the elements that it judges, as refusals name them: `[Value]  /Channel/Orderer/BatchSize`.
+pub struct PolicyCheck {
+    /// The key of the first changed element that the policy governs, in the form used by error
+    /// messages: `[Value]  /Channel/Orderer/BatchSize`.
     pub element: String,
-    /// What it asks for, and what is there.
+    /// The signatures that the policy requires, and which of them are present.
     pub requirement: Requirement,
 }
 
-/// Who has signed an update.
+/// An identity that has signed a configuration update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpdateSigner {
-    /// The MSP, as the signature names it.
+    /// The MSP ID that the signature claims.
     pub msp_id: String,
-    /// The subject of the certificate.
+    /// The subject of the signer's certificate.
     pub subject: String,
-    /// Why it does not count; `None` if it does.
-    pub flaw: Option<String>,
+    /// The reason why the signature is not accepted, or `None` if it is valid.
+    pub rejection_reason: Option<String>,
 }
 
 impl ChannelConfig {
-    /// Looks at an update as an orderer will, but asks for no signatures: what is missing is part of the answer.
+    /// Validates a configuration update as an orderer would, except that missing signatures are
+    /// reported in the result and are not an error.
     ///
     /// # Errors
-    /// The update does not fit this configuration, or leads to one that is refused, in the words in which an orderer
-    /// refuses it.
-    pub fn review(&self, signed: &ConfigUpdateEnvelope) -> Result<Review, ConfigError> {
+    /// Returns the error that an orderer would return if the update does not apply to this
+    /// configuration or results in an invalid one.
+    pub fn review(&self, signed: &ConfigUpdateEnvelope) -> Result<UpdateReview, ConfigError> {
         let update: ConfigUpdate = decode(&signed.config_update)?;
-        let valid = verified_identities(self.membership(), signed_data(signed)?);
-        let mut judgements = Vec::new();
+        let verified = verified_identities(self.membership(), signed_data(signed)?);
+        let mut policy_checks = Vec::new();
         let elements = self.update_elements(&update, || {
             Ok(|key: &str, path: &str, policy: &Policy| {
-                judgements.push(Judgement {
+                policy_checks.push(PolicyCheck {
                     element: key.to_owned(),
-                    requirement: policy.requirement(path, &valid),
+                    requirement: policy.requirement(path, &verified),
                 });
                 Ok(())
             })
         })?;
-        let next = Parsed::new(self.channel_id(), self.follow(&elements)?)?
-            .serve()
-            .map_err(|error| error.within("config update is not compatible"))?;
+        let next = ParsedConfig::new(self.channel_id(), self.next_config(&elements)?)?
+            .into_supported()
+            .map_err(|error| error.with_context("config update is not compatible"))?;
         self.check_successor(&next)?;
         let signers = signed_data(signed)?
-            .map(|signature| self.signer(&signature.identity, &valid))
+            .map(|signature| self.describe_signer(&signature.identity, &verified))
             .collect();
-        Ok(Review {
+        Ok(UpdateReview {
             next,
-            judgements,
+            policy_checks,
             signers,
         })
     }
 
-    fn signer(&self, creator: &Bytes, valid: &[Arc<Identity>]) -> UpdateSigner {
+    fn describe_signer(&self, creator: &Bytes, verified: &[Arc<Identity>]) -> UpdateSigner {
         match self.membership().identity(creator) {
             Err(error) => {
-                let named = SerializedIdentity::decode(creator.clone());
+                let serialized = SerializedIdentity::decode(creator.clone());
                 UpdateSigner {
-                    msp_id: named.map(|named| named.mspid).unwrap_or_default(),
+                    msp_id: serialized
+                        .map(|serialized| serialized.mspid)
+                        .unwrap_or_default(),
                     subject: "?".to_owned(),
-                    flaw: Some(error.to_string()),
+                    rejection_reason: Some(error.to_string()),
                 }
             }
             Ok(identity) => {
-                let good = valid.iter().any(|one| one.id() == identity.id());
-                let flaw = match identity.validate() {
+                let is_verified = verified.iter().any(|other| other.id() == identity.id());
+                let rejection_reason = match identity.validate() {
                     Err(error) => Some(error.to_string()),
-                    Ok(()) if !good => Some("the signature is not over this update".to_owned()),
+                    Ok(()) if !is_verified => {
+                        Some("the signature does not match this update".to_owned())
+                    }
                     Ok(()) => None,
                 };
                 UpdateSigner {
                     msp_id: identity.msp_id().to_owned(),
                     subject: identity.certificate().subject().to_string(),
-                    flaw,
+                    rejection_reason,
                 }
             }
         }
     }
 }
 
-/// The signatures of several copies of one update, together: each organisation may sign its own copy of a file.
-/// A signature that is in several of them is taken once.
+/// Merges the signatures of several copies of one configuration update, so that each organisation
+/// can sign its own copy of the file. Duplicate signatures are dropped.
 ///
 /// # Errors
-/// The copies are not of the same update, or there are none.
+/// Returns an error if the copies contain different updates, or if there are no copies.
 pub fn merge_signatures(
     copies: impl IntoIterator<Item = ConfigUpdateEnvelope>,
 ) -> Result<ConfigUpdateEnvelope, ConfigError> {
@@ -131,7 +141,8 @@ pub fn merge_signatures(
         };
         if merged.config_update != copy.config_update {
             return Err(ConfigError::new(
-                "these are signatures over different updates; all must sign copies of one and the same",
+                "cannot merge signatures over different updates: all signers must sign \
+                 copies of the same update",
             ));
         }
         for signature in copy.signatures {
@@ -140,38 +151,39 @@ pub fn merge_signatures(
             }
         }
     }
-    merged.ok_or_else(|| ConfigError::new("there is no update"))
+    merged.ok_or_else(|| ConfigError::new("cannot merge signatures: no update was given"))
 }
 
-/// The channel and the signed update in a CONFIG_UPDATE message.
+/// Parses a CONFIG_UPDATE message and returns its channel name and the signed update.
 ///
 /// # Errors
-/// The envelope is no such message.
-pub fn open_config_update(
+/// Returns an error if the envelope is not a valid CONFIG_UPDATE message.
+pub fn parse_config_update(
     envelope: &RawEnvelope,
 ) -> Result<(String, ConfigUpdateEnvelope), ConfigError> {
-    let signed = open_update(envelope)?;
+    let signed = parse_signed_update(envelope)?;
     let parts =
         EnvelopeParts::parse(envelope).map_err(|error| ConfigError::new(error.to_string()))?;
     Ok((parts.channel_header.channel_id, signed))
 }
 
-/// The CONFIG_UPDATE message that carries an update: what files hold and what is submitted. `made_at` is in seconds since
-/// 1970; `nonce` must never have been used by this sender before.
+/// Builds and signs the CONFIG_UPDATE message for an update, in the form that is stored in files
+/// and submitted to orderers. `timestamp` is in seconds since the Unix epoch. The sender must not
+/// have used `nonce` before.
 ///
 /// # Errors
-/// [`SignError`] if the sender's key could not be used.
+/// Returns an error if the sender's key cannot be used.
 pub fn config_update_message(
     channel_id: &str,
     signed: &ConfigUpdateEnvelope,
-    made_at: i64,
+    timestamp: i64,
     nonce: &[u8],
     sender: &dyn Signer,
 ) -> Result<RawEnvelope, SignError> {
     let header = ChannelHeader {
         r#type: HeaderType::ConfigUpdate as i32,
         timestamp: Some(Timestamp {
-            seconds: made_at,
+            seconds: timestamp,
             nanos: 0,
         }),
         channel_id: channel_id.to_owned(),

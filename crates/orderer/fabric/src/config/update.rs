@@ -1,8 +1,10 @@
-//! How one configuration becomes the next: what a CONFIG_UPDATE may change, and who must have signed it.
+//! Applies configuration updates: checks what a CONFIG_UPDATE may change and who must have signed
+//! it.
 //!
-//! An update names what it relies on (read set) and what it wants (write set). The elements whose version it raises are
-//! its delta; for each of them the mod policy *of the present element* must be satisfied by the update's signatures.
-//! Who sent the envelope does not matter here. Start with [`ChannelConfig::propose_update`].
+//! An update lists the elements that it depends on (the read set) and the elements that it writes
+//! (the write set). The elements whose version it increments form its delta. For each element of
+//! the delta, the update's signatures must satisfy the mod policy of the *current* element. The
+//! sender of the envelope is not checked here. Start with [`ChannelConfig::propose_update`].
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,7 +13,7 @@ use prost::Message as _;
 
 use super::elements::{Element, Elements, Entry, assemble, check_name, elements};
 use super::error::decode;
-use super::{ChannelConfig, ConfigError, Parsed};
+use super::{ChannelConfig, ConfigError, ParsedConfig};
 use crate::envelope::{EnvelopeError, EnvelopeParts, RawEnvelope};
 use crate::msp::{SignError, Signer};
 use crate::policy::{Policy, SignedData, verified_identities};
@@ -20,17 +22,18 @@ use crate::proto::common::{
     SignatureHeader,
 };
 
-/// An authorised update and what it leads to.
+/// An authorised configuration update and the configuration that results from it.
 pub struct ProposedUpdate {
-    /// What becomes the data of the CONFIG message.
+    /// The data of the CONFIG message that commits the update.
     pub envelope: ConfigEnvelope,
-    /// The configuration that will be current, already validated.
+    /// The validated configuration that takes effect when the update is committed.
     pub next: ChannelConfig,
-    /// What was asked for.
+    /// The configuration update that the client submitted.
     pub update: ConfigUpdate,
 }
 
-/// Configurations are long: what they are for and where they lead is enough.
+/// Shows only the channel and sequence number of the next configuration, because configurations are
+/// large.
 impl fmt::Debug for ProposedUpdate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ProposedUpdate")
@@ -40,27 +43,30 @@ impl fmt::Debug for ProposedUpdate {
 }
 
 impl ChannelConfig {
-    /// Judges a CONFIG_UPDATE envelope and computes the configuration that it leads to: authorised, valid in itself,
-    /// and allowed after this one.
+    /// Validates a CONFIG_UPDATE envelope and computes the resulting configuration. The update must
+    /// be authorised, and the result must be valid and allowed to replace this configuration.
     ///
-    /// Left to others: the envelope's own signature; the consenter set
-    /// ([`check_change`](super::raft_config::check_change)); maintenance mode ([`ChannelConfig::check_maintenance`]).
+    /// The caller must also check the envelope's own signature, the consenter set
+    /// ([`check_change`](super::raft_config::check_change)) and the maintenance mode rules
+    /// ([`ChannelConfig::check_maintenance`]).
     ///
     /// # Errors
-    /// Why the update is refused, without Fabric's `error applying config update to existing channel …`.
+    /// Returns an error if the update is rejected. The message omits Fabric's prefix
+    /// `error applying config update to existing channel …`.
     pub fn propose_update(&self, envelope: &RawEnvelope) -> Result<ProposedUpdate, ConfigError> {
         let applied = self.apply_update(envelope)?;
-        let next = Parsed::new(self.channel_id(), applied.config.clone())?
-            .serve()
-            .map_err(|error| error.within("config update is not compatible"))?;
+        let next = ParsedConfig::new(self.channel_id(), applied.config.clone())?
+            .into_supported()
+            .map_err(|error| error.with_context("config update is not compatible"))?;
         self.check_successor(&next)?;
-        Ok(applied.propose(envelope, next))
+        Ok(applied.into_proposed(envelope, next))
     }
 
-    /// Whether a CONFIG message's data is what its own update makes of this configuration.
+    /// Checks that the configuration in a CONFIG message is the result of applying that message's
+    /// own update to this configuration.
     ///
     /// # Errors
-    /// The update is refused, or leads elsewhere.
+    /// Returns an error if the update is rejected or results in a different configuration.
     pub fn validate(&self, envelope: &ConfigEnvelope) -> Result<(), ConfigError> {
         let Some(config) = &envelope.config else {
             return Err(ConfigError::new("config envelope has nil config"));
@@ -75,11 +81,11 @@ impl ChannelConfig {
         }
         let Some(last_update) = &envelope.last_update else {
             return Err(ConfigError::new(
-                "config envelope has no last update to judge it by",
+                "config envelope has no last update to validate against",
             ));
         };
         let last_update = RawEnvelope::new(&last_update.payload, &last_update.signature);
-        let signed = open_update(&last_update)?;
+        let signed = parse_signed_update(&last_update)?;
         let update: ConfigUpdate = decode(&signed.config_update)?;
         let next = assemble(&self.authorise(&signed, &update)?)?;
         if config.channel_group.as_ref() == Some(&next) {
@@ -91,61 +97,65 @@ impl ChannelConfig {
         }
     }
 
-    /// Whether an update is in force: all that it writes is here as it wrote it. Where it was changed again since, the update
-    /// is not.
+    /// Returns whether an update is in effect, that is, whether this configuration contains every
+    /// element exactly as the update wrote it. Returns `false` if a later update has changed one of
+    /// those elements.
     ///
     /// # Errors
-    /// The update cannot be read.
-    pub fn holds(&self, signed: &ConfigUpdateEnvelope) -> Result<bool, ConfigError> {
+    /// Returns an error if the update cannot be decoded.
+    pub fn is_update_applied(&self, signed: &ConfigUpdateEnvelope) -> Result<bool, ConfigError> {
         let update: ConfigUpdate = decode(&signed.config_update)?;
-        let present = elements(self.proto().channel_group.as_ref())?;
+        let current = elements(self.proto().channel_group.as_ref())?;
         let read_set = elements(update.read_set.as_ref())?;
         let write_set = elements(update.write_set.as_ref())?;
-        let holds = written(&read_set, &write_set).all(|(key, wanted)| {
-            let there = present.get(key);
-            there.is_some_and(|there| there.element.same_as(wanted.element))
+        let is_applied = written_elements(&read_set, &write_set).all(|(key, written_entry)| {
+            let current_entry = current.get(key);
+            current_entry.is_some_and(|current_entry| {
+                current_entry.element.is_same_as(written_entry.element)
+            })
         });
-        Ok(holds)
+        Ok(is_applied)
     }
 
-    /// The next configuration, authorised but not yet validated in itself.
+    /// Authorises an update and computes the next configuration, without validating that
+    /// configuration.
     pub(super) fn apply_update(
         &self,
         envelope: &RawEnvelope,
     ) -> Result<AppliedUpdate, ConfigError> {
-        let signed = open_update(envelope)
-            .map_err(|error| error.within("error converting envelope to config update"))?;
-        let authorising = |error: ConfigError| error.within("error authorizing update");
-        let update: ConfigUpdate = decode(&signed.config_update).map_err(authorising)?;
-        let proposed = self.authorise(&signed, &update).map_err(authorising)?;
+        let signed = parse_signed_update(envelope)
+            .map_err(|error| error.with_context("error converting envelope to config update"))?;
+        let add_context = |error: ConfigError| error.with_context("error authorizing update");
+        let update: ConfigUpdate = decode(&signed.config_update).map_err(add_context)?;
+        let proposed = self.authorise(&signed, &update).map_err(add_context)?;
         Ok(AppliedUpdate {
-            config: self.follow(&proposed)?,
+            config: self.next_config(&proposed)?,
             update,
         })
     }
 
-    /// The configuration that these elements are, with the next sequence.
-    pub(super) fn follow(&self, elements: &Elements<'_>) -> Result<Config, ConfigError> {
+    /// Assembles `elements` into a configuration with the next sequence number.
+    pub(super) fn next_config(&self, elements: &Elements<'_>) -> Result<Config, ConfigError> {
         let channel_group = assemble(elements)
-            .map_err(|error| error.within("could not turn configMap back to channelGroup"))?;
-        let sequence = self
-            .sequence()
-            .checked_add(1)
-            .ok_or_else(|| ConfigError::new("the config sequence cannot grow any further"))?;
+            .map_err(|error| error.with_context("could not turn configMap back to channelGroup"))?;
+        let sequence = self.sequence().checked_add(1).ok_or_else(|| {
+            ConfigError::new("the config sequence number has reached its maximum")
+        })?;
         Ok(Config {
             sequence,
             channel_group: Some(channel_group),
         })
     }
 
-    /// All elements after the update, those included that no group names any more.
+    /// Authorises an update and returns all configuration elements after it, including those that
+    /// no group refers to any more.
     fn authorise<'a>(
         &'a self,
         signed: &ConfigUpdateEnvelope,
         update: &'a ConfigUpdate,
     ) -> Result<Elements<'a>, ConfigError> {
         self.update_elements(update, || {
-            // Verified when the first policy wants to know, and once.
+            // The signatures are verified once, when the first policy needs them.
             let mut signatures = Some(signed_data(signed)?);
             let mut signers = Vec::new();
             Ok(move |key: &str, _: &str, policy: &Policy| {
@@ -159,13 +169,16 @@ impl ChannelConfig {
         })
     }
 
-    /// All elements after the update, if it fits this configuration. The judge, made as soon as the update can be read, is
-    /// asked once for each policy that governs a present element which the update changes: the element's key, the policy's
-    /// path, the policy.
+    /// Checks that an update applies to this configuration and returns all configuration elements
+    /// after it.
+    ///
+    /// `new_policy_checker` is called once the update has been decoded and its read set validated.
+    /// The checker that it returns is called once for each policy that governs an existing element
+    /// changed by the update, with the element's key, the policy's path and the policy.
     pub(super) fn update_elements<'a, J>(
         &'a self,
         update: &'a ConfigUpdate,
-        make_judge: impl FnOnce() -> Result<J, ConfigError>,
+        new_policy_checker: impl FnOnce() -> Result<J, ConfigError>,
     ) -> Result<Elements<'a>, ConfigError>
     where
         J: FnMut(&str, &str, &Policy) -> Result<(), ConfigError>,
@@ -179,14 +192,14 @@ impl ChannelConfig {
         }
         let mut current = elements(self.proto().channel_group.as_ref())?;
         let read_set = elements(update.read_set.as_ref())
-            .map_err(|error| error.within("error mapping ReadSet"))?;
+            .map_err(|error| error.with_context("error mapping ReadSet"))?;
         check_read_set(&current, &read_set)
-            .map_err(|error| error.within("error validating ReadSet"))?;
+            .map_err(|error| error.with_context("error validating ReadSet"))?;
         let write_set = elements(update.write_set.as_ref())
-            .map_err(|error| error.within("error mapping WriteSet"))?;
-        let delta: Vec<(&String, &Entry<'a>)> = written(&read_set, &write_set).collect();
-        self.check_delta(&current, &delta, make_judge()?)
-            .map_err(|error| error.within("error validating DeltaSet"))?;
+            .map_err(|error| error.with_context("error mapping WriteSet"))?;
+        let delta: Vec<(&String, &Entry<'a>)> = written_elements(&read_set, &write_set).collect();
+        self.check_delta(&current, &delta, new_policy_checker()?)
+            .map_err(|error| error.with_context("error validating DeltaSet"))?;
         for (key, entry) in delta {
             current.insert(key.clone(), entry.clone());
         }
@@ -202,19 +215,19 @@ impl ChannelConfig {
         &self,
         current: &Elements<'_>,
         delta: &[(&String, &Entry<'_>)],
-        mut judge: impl FnMut(&str, &str, &Policy) -> Result<(), ConfigError>,
+        mut check_policy: impl FnMut(&str, &str, &Policy) -> Result<(), ConfigError>,
     ) -> Result<(), ConfigError> {
         if delta.is_empty() {
             return Err(ConfigError::new(
                 "delta set was empty -- update would have no effect",
             ));
         }
-        // Many elements share a policy.
-        let mut judged: BTreeSet<String> = BTreeSet::new();
-        for (key, wanted) in delta {
-            let version = wanted.element.version();
-            check_mod_policy(wanted.element.mod_policy()).map_err(|error| {
-                error.within(format_args!("invalid mod_policy for element {key}"))
+        // Many elements share a policy, so each policy is checked only once.
+        let mut checked_policies: BTreeSet<String> = BTreeSet::new();
+        for (key, proposed) in delta {
+            let version = proposed.element.version();
+            check_mod_policy(proposed.element.mod_policy()).map_err(|error| {
+                error.with_context(format_args!("invalid mod_policy for element {key}"))
             })?;
             let Some(existing) = current.get(*key) else {
                 if version != 0 {
@@ -231,29 +244,33 @@ impl ChannelConfig {
                 )));
             }
             let path = governing_policy(existing);
-            if judged.contains(&path) {
+            if checked_policies.contains(&path) {
                 continue;
             }
             let policy = self.policies().get(&path).ok_or_else(|| {
                 let name = existing.element.mod_policy();
                 ConfigError::new(format!("unexpected missing policy {name} for item {key}"))
             })?;
-            judge(key, &path, &policy)?;
-            judged.insert(path);
+            check_policy(key, &path, &policy)?;
+            checked_policies.insert(path);
         }
         Ok(())
     }
 }
 
-/// An authorised update and the configuration it leads to, which may still make no sense.
+/// An authorised update and the resulting configuration, which has not been validated yet.
 pub(super) struct AppliedUpdate {
     pub(super) update: ConfigUpdate,
     pub(super) config: Config,
 }
 
 impl AppliedUpdate {
-    /// With the configuration as validated.
-    pub(super) fn propose(self, envelope: &RawEnvelope, next: ChannelConfig) -> ProposedUpdate {
+    /// Combines the update with the validated configuration `next`.
+    pub(super) fn into_proposed(
+        self,
+        envelope: &RawEnvelope,
+        next: ChannelConfig,
+    ) -> ProposedUpdate {
         ProposedUpdate {
             envelope: ConfigEnvelope {
                 config: Some(self.config),
@@ -265,11 +282,12 @@ impl AppliedUpdate {
     }
 }
 
-/// Signs an update for its CONFIG_UPDATE message; as many sign as its mod policies ask for. `config_update` is the encoded
-/// `ConfigUpdate`. `nonce` must never have been used by this signer before.
+/// Creates one signature for a configuration update. An update needs as many signatures as its mod
+/// policies require. `config_update` is the encoded `ConfigUpdate`. The signer must not have used
+/// `nonce` before.
 ///
 /// # Errors
-/// [`SignError`] if the signer's key could not be used.
+/// Returns an error if the signer's key cannot be used.
 pub fn sign_update(
     config_update: &[u8],
     nonce: &[u8],
@@ -287,8 +305,10 @@ pub fn sign_update(
     })
 }
 
-/// Opens the envelope of a CONFIG_UPDATE message.
-pub(super) fn open_update(envelope: &RawEnvelope) -> Result<ConfigUpdateEnvelope, ConfigError> {
+/// Extracts the signed update from the envelope of a CONFIG_UPDATE message.
+pub(super) fn parse_signed_update(
+    envelope: &RawEnvelope,
+) -> Result<ConfigUpdateEnvelope, ConfigError> {
     let parts = EnvelopeParts::parse(envelope).map_err(|error| match error {
         EnvelopeError::NoHeader => ConfigError::new("envelope must have a Header"),
         error => ConfigError::new(error.to_string()),
@@ -304,18 +324,19 @@ pub(super) fn open_update(envelope: &RawEnvelope) -> Result<ConfigUpdateEnvelope
         )));
     }
     decode(&parts.data)
-        .map_err(|error| error.within("error unmarshalling message for type CONFIG_UPDATE"))
+        .map_err(|error| error.with_context("error unmarshalling message for type CONFIG_UPDATE"))
 }
 
-/// The elements that an update writes. One at the version that it has read is only named.
-fn written<'s, 'a>(
+/// Returns the elements that an update changes. An element with the same version in the write set
+/// and the read set is only referenced, not changed.
+fn written_elements<'s, 'a>(
     read_set: &'s Elements<'a>,
     write_set: &'s Elements<'a>,
 ) -> impl Iterator<Item = (&'s String, &'s Entry<'a>)> {
-    write_set.iter().filter(move |(key, wanted)| {
+    write_set.iter().filter(move |(key, proposed)| {
         read_set
             .get(*key)
-            .is_none_or(|read| read.element.version() != wanted.element.version())
+            .is_none_or(|read| read.element.version() != proposed.element.version())
     })
 }
 
@@ -326,24 +347,25 @@ fn check_read_set(current: &Elements<'_>, read_set: &Elements<'_>) -> Result<(),
                 "existing config does not contain element for {key} but was in the read set"
             )));
         };
-        let (wanted, present) = (read.element.version(), existing.element.version());
-        if wanted != present {
+        let (expected, actual) = (read.element.version(), existing.element.version());
+        if expected != actual {
             return Err(ConfigError::new(format!(
-                "proposed update requires that key {key} be at version {wanted}, but it is currently at version {present}"
+                "proposed update requires that key {key} be at version {expected}, but it is currently at version {actual}"
             )));
         }
     }
     Ok(())
 }
 
-/// The path of the policy that an element is changed under.
+/// Returns the absolute path of the policy that must authorise changes to a configuration element.
 fn governing_policy(entry: &Entry<'_>) -> String {
     let name = entry.element.mod_policy();
     if name.starts_with('/') {
         return name.to_owned();
     }
     let mut groups = entry.path.clone();
-    // A group is governed by its own policies, everything else by those beside it.
+    // A group's mod policy is resolved in the group itself. That of a value or policy is resolved
+    // in the enclosing group.
     if matches!(entry.element, Element::Group(_)) {
         groups.push(entry.name);
     }
@@ -357,12 +379,13 @@ fn check_mod_policy(mod_policy: &str) -> Result<(), ConfigError> {
     let path = mod_policy.strip_prefix('/').unwrap_or(mod_policy);
     path.split('/').enumerate().try_for_each(|(index, name)| {
         check_name(name)
-            .map_err(|error| error.within(format_args!("path element at {index} is invalid")))
+            .map_err(|error| error.with_context(format_args!("path element at {index} is invalid")))
     })
 }
 
-/// What each config signature is over: its own signature header, then the update. Each is made when it is asked for: together they
-/// may be a thousand times as long as the message that brought them.
+/// Returns each signature of an update with the bytes that it signs: its signature header followed
+/// by the update. The items are built lazily, because together they can be a thousand times larger
+/// than the message.
 pub(super) fn signed_data(
     signed: &ConfigUpdateEnvelope,
 ) -> Result<impl Iterator<Item = SignedData>, ConfigError> {

@@ -1,4 +1,4 @@
-//! Authorities and the certificates that they issue.
+//! Self-signed CAs for generated organisations, and the certificates that they issue.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -17,23 +17,23 @@ use zeroize::Zeroizing;
 use super::CryptoError;
 use super::yaml::Spec;
 
-/// How long certificates are valid.
+/// The validity period of generated certificates.
 const VALIDITY: Duration = Duration::days(3650);
-/// How long before now validity begins: other machines' clocks may be slow.
-const BACKDATED: Duration = Duration::minutes(5);
+/// How far in the past the validity of a certificate starts, to tolerate clock skew.
+const BACKDATING: Duration = Duration::minutes(5);
 const SERIAL_BYTES: usize = 16;
 
-/// What a certificate's owner does.
+/// The role of a certificate's owner in its organisation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Node {
+pub(super) enum MemberRole {
     Client,
     Peer,
     Admin,
     Orderer,
 }
 
-impl Node {
-    /// The organisational unit by which Fabric recognises it.
+impl MemberRole {
+    /// Returns the organisational unit (node OU) by which Fabric recognises this role.
     pub(super) fn unit(self) -> &'static str {
         match self {
             Self::Client => "client",
@@ -44,42 +44,43 @@ impl Node {
     }
 }
 
-/// A private key and the certificate for it, in PEM.
-pub(super) struct Leaf {
+/// A private key and its certificate, both PEM-encoded.
+pub(super) struct IssuedCertificate {
     pub(super) key: Zeroizing<String>,
     pub(super) certificate: String,
 }
 
-/// A self-signed authority with its key.
-pub(super) struct Authority {
+/// A self-signed CA with its private key.
+pub(super) struct Ca {
     name: String,
-    /// What every subject begins with.
+    /// The attributes with which the subject of every certificate of this CA starts.
     subject: Vec<(DnType, String)>,
-    /// The unit that the file gives to the authority; those that it certifies carry it too.
+    /// The organisational unit configured for the CA. The certificates that the CA issues have it
+    /// too.
     unit: Option<String>,
     not_before: OffsetDateTime,
-    issuer: Issuer<'static, LowS>,
+    issuer: Issuer<'static, LowSSigner>,
     certificate: String,
 }
 
-impl Authority {
+impl Ca {
     pub(super) fn new(
         organization: &str,
         name: &str,
         spec: &Spec,
         now: OffsetDateTime,
     ) -> Result<Self, CryptoError> {
-        let not_before = round_to_minute(now) - BACKDATED;
+        let not_before = round_to_minute(now) - BACKDATING;
         let (subject, unit) = subject(spec);
         let key = Key::new(name)?;
         let mut params = params(not_before);
-        let mut own = subject.clone();
-        own.push((DnType::OrganizationName, organization.to_owned()));
-        own.extend(
+        let mut ca_subject = subject.clone();
+        ca_subject.push((DnType::OrganizationName, organization.to_owned()));
+        ca_subject.extend(
             unit.clone()
                 .map(|unit| (DnType::OrganizationalUnitName, unit)),
         );
-        params.distinguished_name = distinguished_name(own, name);
+        params.distinguished_name = distinguished_name(ca_subject, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![
             KeyUsagePurpose::DigitalSignature,
@@ -93,10 +94,10 @@ impl Authority {
         ];
         let key_id = digest(&SHA256, key.pair.der_bytes());
         params.key_identifier_method = KeyIdMethod::PreSpecified(key_id.as_ref().to_vec());
-        let signer = LowS::new(key, name)?;
+        let signer = LowSSigner::new(key, name)?;
         let certificate = params
             .self_signed(&signer)
-            .map_err(|error| failed(name, &error))?;
+            .map_err(|error| certificate_error(name, &error))?;
         Ok(Self {
             name: name.to_owned(),
             subject,
@@ -107,24 +108,24 @@ impl Authority {
         })
     }
 
-    /// An authority that exists, as its certificate and its key say.
-    pub(super) fn resume(
+    /// Loads an existing CA from its PEM-encoded certificate and private key.
+    pub(super) fn load(
         name: &str,
         spec: &Spec,
         now: OffsetDateTime,
         certificate: String,
         key: &str,
     ) -> Result<Self, CryptoError> {
-        let pair = KeyPair::from_pem(key).map_err(|error| failed(name, &error))?;
-        let signer = LowS::new(Key { pair }, name)?;
-        let issuer =
-            Issuer::from_ca_cert_pem(&certificate, signer).map_err(|error| failed(name, &error))?;
+        let pair = KeyPair::from_pem(key).map_err(|error| certificate_error(name, &error))?;
+        let signer = LowSSigner::new(Key { pair }, name)?;
+        let issuer = Issuer::from_ca_cert_pem(&certificate, signer)
+            .map_err(|error| certificate_error(name, &error))?;
         let (subject, unit) = subject(spec);
         Ok(Self {
             name: name.to_owned(),
             subject,
             unit,
-            not_before: round_to_minute(now) - BACKDATED,
+            not_before: round_to_minute(now) - BACKDATING,
             issuer,
             certificate,
         })
@@ -142,20 +143,24 @@ impl Authority {
         self.issuer.key().key.pem()
     }
 
-    /// A certificate by which its owner signs for the organisation.
+    /// Issues the signing certificate with which a member acts for the organisation.
     pub(super) fn issue_identity(
         &self,
         name: &str,
         unit: Option<&str>,
-    ) -> Result<Leaf, CryptoError> {
-        let mut params = self.leaf(name, unit);
+    ) -> Result<IssuedCertificate, CryptoError> {
+        let mut params = self.leaf_params(name, unit);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         self.issue(name, params)
     }
 
-    /// A certificate for both ends of TLS.
-    pub(super) fn issue_tls(&self, name: &str, sans: &[String]) -> Result<Leaf, CryptoError> {
-        let mut params = self.leaf(name, None);
+    /// Issues a TLS certificate for both client and server authentication.
+    pub(super) fn issue_tls(
+        &self,
+        name: &str,
+        sans: &[String],
+    ) -> Result<IssuedCertificate, CryptoError> {
+        let mut params = self.leaf_params(name, None);
         params.key_usages = vec![
             KeyUsagePurpose::DigitalSignature,
             KeyUsagePurpose::KeyEncipherment,
@@ -164,7 +169,7 @@ impl Authority {
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        // Names first, addresses after them, as Go writes them.
+        // Go writes DNS names before IP addresses.
         let (addresses, names): (Vec<&String>, Vec<&String>) = sans
             .iter()
             .partition(|san| IpAddr::from_str(san.as_str()).is_ok());
@@ -173,7 +178,7 @@ impl Authority {
                 Ok(address) => SanType::IpAddress(address),
                 Err(_) => {
                     let dns = san.as_str().try_into();
-                    SanType::DnsName(dns.map_err(|error| failed(name, &error))?)
+                    SanType::DnsName(dns.map_err(|error| certificate_error(name, &error))?)
                 }
             };
             params.subject_alt_names.push(san);
@@ -181,12 +186,13 @@ impl Authority {
         self.issue(name, params)
     }
 
-    fn leaf(&self, name: &str, unit: Option<&str>) -> CertificateParams {
+    fn leaf_params(&self, name: &str, unit: Option<&str>) -> CertificateParams {
         let mut params = params(self.not_before);
         let mut subject = self.subject.clone();
-        let own = self.unit.clone();
-        subject.extend(own.map(|own| (DnType::OrganizationalUnitName, own)));
-        // The library keeps one value for each type; by number the same type counts as another.
+        let ca_unit = self.unit.clone();
+        subject.extend(ca_unit.map(|ca_unit| (DnType::OrganizationalUnitName, ca_unit)));
+        // rcgen keeps one value per attribute type, but treats the same type given by OID as a
+        // different one.
         let kind = match self.unit {
             Some(_) => DnType::CustomDnType(vec![2, 5, 4, 11]),
             None => DnType::OrganizationalUnitName,
@@ -194,7 +200,7 @@ impl Authority {
         subject.extend(unit.map(|unit| (kind, unit.to_owned())));
         params.distinguished_name = distinguished_name(subject, name);
         params.use_authority_key_identifier_extension = true;
-        // Says that this is no authority, without the key identifier that the library would add.
+        // Marks the certificate as not a CA, without the key identifier that rcgen would add.
         const EMPTY_SEQUENCE: [u8; 2] = [0x30, 0x00];
         let mut constraints =
             CustomExtension::from_oid_content(&[2, 5, 29, 19], EMPTY_SEQUENCE.to_vec());
@@ -203,41 +209,50 @@ impl Authority {
         params
     }
 
-    fn issue(&self, name: &str, params: CertificateParams) -> Result<Leaf, CryptoError> {
+    fn issue(
+        &self,
+        name: &str,
+        params: CertificateParams,
+    ) -> Result<IssuedCertificate, CryptoError> {
         let key = Key::new(name)?;
         let certificate = params
             .signed_by(&key.pair, &self.issuer)
-            .map_err(|error| failed(name, &error))?;
-        Ok(Leaf {
+            .map_err(|error| certificate_error(name, &error))?;
+        Ok(IssuedCertificate {
             key: key.pem(),
             certificate: pem(&certificate),
         })
     }
 }
 
-/// What every subject of an authority begins with, and its unit.
+/// Returns the subject attributes shared by all certificates of a CA, and the CA's organisational
+/// unit.
 fn subject(spec: &Spec) -> (Vec<(DnType, String)>, Option<String>) {
-    let given = |value: &Option<String>| value.clone().filter(|value| !value.is_empty());
-    let or =
-        |value: &Option<String>, default: &str| given(value).unwrap_or_else(|| default.to_owned());
+    let non_empty = |value: &Option<String>| value.clone().filter(|value| !value.is_empty());
+    let or_default = |value: &Option<String>, default: &str| {
+        non_empty(value).unwrap_or_else(|| default.to_owned())
+    };
     let mut subject = vec![
-        (DnType::CountryName, or(&spec.country, "US")),
+        (DnType::CountryName, or_default(&spec.country, "US")),
         (
             DnType::StateOrProvinceName,
-            or(&spec.province, "California"),
+            or_default(&spec.province, "California"),
         ),
-        (DnType::LocalityName, or(&spec.locality, "San Francisco")),
+        (
+            DnType::LocalityName,
+            or_default(&spec.locality, "San Francisco"),
+        ),
     ];
     // Street address and postal code.
     for (oid, value) in [(9, &spec.street_address), (17, &spec.postal_code)] {
-        if let Some(value) = given(value) {
+        if let Some(value) = non_empty(value) {
             subject.push((DnType::CustomDnType(vec![2, 5, 4, oid]), value));
         }
     }
-    (subject, given(&spec.organizational_unit))
+    (subject, non_empty(&spec.organizational_unit))
 }
 
-fn failed(name: &str, error: &rcgen::Error) -> CryptoError {
+fn certificate_error(name: &str, error: &rcgen::Error) -> CryptoError {
     CryptoError::Certificate {
         name: name.to_owned(),
         reason: error.to_string(),
@@ -248,8 +263,8 @@ fn params(not_before: OffsetDateTime) -> CertificateParams {
     let mut serial = [0; SERIAL_BYTES];
     SystemRandom::new()
         .fill(&mut serial)
-        .expect("the random generator of aws-lc does not fail");
-    // Positive and of full length.
+        .expect("the aws-lc random generator does not fail");
+    // Make the serial number positive and give it its full length.
     serial[0] = serial[0] & 0x7f | 0x40;
     let mut params = CertificateParams::default();
     params.not_before = not_before;
@@ -287,7 +302,7 @@ struct Key {
 
 impl Key {
     fn new(name: &str) -> Result<Self, CryptoError> {
-        let pair = KeyPair::generate().map_err(|error| failed(name, &error))?;
+        let pair = KeyPair::generate().map_err(|error| certificate_error(name, &error))?;
         Ok(Self { pair })
     }
 
@@ -296,14 +311,14 @@ impl Key {
     }
 }
 
-/// Signs with low S. Fabric rewrites certificates that are signed otherwise, and then no longer finds them by their
-/// bytes.
-struct LowS {
+/// A certificate signer that produces low-S ECDSA signatures. Fabric rewrites certificates with
+/// high-S signatures, and then fails to find them by their original bytes.
+struct LowSSigner {
     key: Key,
     signer: x509::SigningKey,
 }
 
-impl LowS {
+impl LowSSigner {
     fn new(key: Key, name: &str) -> Result<Self, CryptoError> {
         let signer = x509::SigningKey::from_der(key.pair.serialized_der());
         let signer = signer.map_err(|error| CryptoError::Certificate {
@@ -314,7 +329,7 @@ impl LowS {
     }
 }
 
-impl PublicKeyData for LowS {
+impl PublicKeyData for LowSSigner {
     fn der_bytes(&self) -> &[u8] {
         self.key.pair.der_bytes()
     }
@@ -324,7 +339,7 @@ impl PublicKeyData for LowS {
     }
 }
 
-impl SigningKey for LowS {
+impl SigningKey for LowSSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
         Ok(self.signer.sign(message))
     }

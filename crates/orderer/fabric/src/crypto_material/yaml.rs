@@ -1,9 +1,9 @@
-//! The file's shape, and the names that its templates give.
+//! The schema of `crypto-config.yaml`, and the expansion of its name templates.
 
 use serde::Deserialize;
 
-use super::authority::Node;
-use super::{CryptoError, MAX_PER_ORGANIZATION, setting};
+use super::authority::MemberRole;
+use super::{CryptoError, MAX_PER_ORGANIZATION, setting_error};
 
 pub(super) fn read(crypto_config: &str) -> Result<Config, CryptoError> {
     crate::yaml::parse(crypto_config).map_err(CryptoError::Yaml)
@@ -64,22 +64,24 @@ pub(super) struct Users {
     pub(super) count: u32,
 }
 
-/// A node as its certificates name it.
+/// The names that appear in a node's certificates.
 pub(super) struct NodeNames {
     pub(super) common_name: String,
-    /// Its name, its host's name, and what else it is to be called.
+    /// The subject alternative names: the common name, the host name and any configured extra
+    /// names.
     pub(super) sans: Vec<String>,
 }
 
-/// The common name of an organisation's authority.
+/// Returns the common name of an organisation's CA.
 pub(super) fn ca_name(org: &Org) -> Result<String, CryptoError> {
     let hostname = org.ca.hostname.as_deref().unwrap_or("ca");
     let names = names(org, hostname, org.ca.common_name.as_deref(), &[])?;
     Ok(names.common_name)
 }
 
-/// The nodes that are named one by one, then those that are counted.
-pub(super) fn nodes(org: &Org, role: Node) -> Result<Vec<NodeNames>, CryptoError> {
+/// Returns the names of an organisation's nodes: first those listed in `Specs`, then those
+/// generated from `Template`.
+pub(super) fn nodes(org: &Org, role: MemberRole) -> Result<Vec<NodeNames>, CryptoError> {
     let mut nodes = Vec::new();
     for spec in org.specs.iter().flatten() {
         let hostname = spec.hostname.as_deref().unwrap_or_default();
@@ -89,15 +91,15 @@ pub(super) fn nodes(org: &Org, role: Node) -> Result<Vec<NodeNames>, CryptoError
     if let Some(template) = &org.template {
         if template.count > MAX_PER_ORGANIZATION {
             let problem = format!(
-                "Template.Count {} is above {MAX_PER_ORGANIZATION}",
+                "Template.Count {} exceeds the limit of {MAX_PER_ORGANIZATION}",
                 template.count
             );
-            return Err(setting(&org.name, problem));
+            return Err(setting_error(&org.name, problem));
         }
         for number in 0..template.count {
             let index = (u64::from(template.start) + u64::from(number)).to_string();
             let pattern = template.hostname.as_deref();
-            let hostname = fill(
+            let hostname = expand_template(
                 org,
                 pattern.unwrap_or("{{.Prefix}}{{.Index}}"),
                 &[
@@ -121,11 +123,11 @@ fn names(
 ) -> Result<NodeNames, CryptoError> {
     let known = [("Hostname", hostname), ("Domain", org.domain.as_str())];
     let pattern = common_name.unwrap_or("{{.Hostname}}.{{.Domain}}");
-    let common_name = fill(org, pattern, &known)?;
+    let common_name = expand_template(org, pattern, &known)?;
     let known = [known[0], known[1], ("CommonName", common_name.as_str())];
     let mut all = vec![common_name.clone(), hostname.to_owned()];
     for san in sans {
-        all.push(fill(org, san, &known)?);
+        all.push(expand_template(org, san, &known)?);
     }
     Ok(NodeNames {
         sans: all,
@@ -133,14 +135,19 @@ fn names(
     })
 }
 
-/// Fills in `{{.Name}}`, which is all of Go's templates that such files use.
-fn fill(org: &Org, pattern: &str, known: &[(&str, &str)]) -> Result<String, CryptoError> {
-    let refuse = |problem: String| Err(setting(&org.name, format!("{pattern:?}: {problem}")));
+/// Expands placeholders of the form `{{.Name}}`, the only Go template feature that
+/// `crypto-config.yaml` files use.
+fn expand_template(
+    org: &Org,
+    pattern: &str,
+    known: &[(&str, &str)],
+) -> Result<String, CryptoError> {
+    let reject = |problem: String| Err(setting_error(&org.name, format!("{pattern:?}: {problem}")));
     let mut out = String::new();
     let mut rest = pattern;
     while let Some((before, after)) = rest.split_once("{{") {
         let Some((inner, after)) = after.split_once("}}") else {
-            return refuse("'{{' without '}}'".to_owned());
+            return reject("'{{' has no matching '}}'".to_owned());
         };
         let name = inner.trim();
         let value = known
@@ -148,8 +155,8 @@ fn fill(org: &Org, pattern: &str, known: &[(&str, &str)]) -> Result<String, Cryp
             .find(|(known, _)| name.strip_prefix('.') == Some(*known));
         let Some((_, value)) = value else {
             let known: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
-            return refuse(format!(
-                "unknown variable {name:?}; known: .{}",
+            return reject(format!(
+                "unknown variable {name:?}; expected one of .{}",
                 known.join(", .")
             ));
         };

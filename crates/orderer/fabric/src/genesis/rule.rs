@@ -1,4 +1,4 @@
-//! The language in which policies are written: `ANY Writers`, `AND('A.member', OR('B.admin', 'C.peer'))`,
+//! Parses Fabric's policy language: `ANY Writers`, `AND('A.member', OR('B.admin', 'C.peer'))`,
 //! `OutOf(2, 'A.member', 'B.member', 'C.member')`.
 
 use prost::Message;
@@ -11,10 +11,11 @@ use crate::proto::common::{
     signature_policy::{NOutOf, Type},
 };
 
-/// How deep gates may be nested. Protobuf would refuse to read what is much deeper.
+/// The maximum nesting depth of policy gates (`AND`, `OR`, `OutOf`). Protobuf decoders reject much
+/// deeper nesting.
 const MAX_DEPTH: usize = 32;
 
-/// Reads `ANY|ALL|MAJORITY <policy name>`.
+/// Parses an implicit meta policy of the form `ANY|ALL|MAJORITY <policy name>`.
 pub(super) fn implicit_meta(text: &str) -> Result<ImplicitMetaPolicy, String> {
     let words: Vec<&str> = text.split(' ').collect();
     let [rule, sub_policy] = words[..] else {
@@ -31,17 +32,20 @@ pub(super) fn implicit_meta(text: &str) -> Result<ImplicitMetaPolicy, String> {
     })
 }
 
-/// Reads a gate over principals and gates.
+/// Parses a signature policy: a gate (`AND`, `OR` or `OutOf`) whose operands are principals or
+/// other gates.
 pub(super) fn signature(text: &str) -> Result<SignaturePolicyEnvelope, String> {
     let mut parser = Parser { rest: text };
     let term = parser.term(0)?;
     if let Some(token) = parser.token()? {
-        return Err(format!("{token} after the end of the rule"));
+        return Err(format!("unexpected {token} after the end of the rule"));
     }
     let mut identities = Vec::new();
     let rule = match term {
         Term::Gate(gate) => assemble(gate, &mut identities),
-        Term::Principal(_) => return Err("a principal without a gate: write OR('...')".to_owned()),
+        Term::Principal(_) => {
+            return Err("a principal is not allowed without a gate: write OR('...')".to_owned());
+        }
     };
     Ok(SignaturePolicyEnvelope {
         version: 0,
@@ -66,26 +70,26 @@ struct Gate {
     terms: Vec<Term>,
 }
 
-/// Numbers the principals as Fabric's tool does: those of inner gates come before a gate's own, and one that is
-/// named twice is there twice.
+/// Converts a gate to protobuf and numbers its principals as `configtxgen` does. The principals of
+/// nested gates come before the gate's own, and duplicate principals are kept.
 fn assemble(gate: Gate, identities: &mut Vec<MspPrincipal>) -> SignaturePolicy {
-    enum Half {
+    enum PartialRule {
         Done(SignaturePolicy),
         Principal(MspPrincipal),
     }
-    let halves: Vec<Half> = gate
+    let partials: Vec<PartialRule> = gate
         .terms
         .into_iter()
         .map(|term| match term {
-            Term::Gate(inner) => Half::Done(assemble(inner, identities)),
-            Term::Principal(principal) => Half::Principal(principal),
+            Term::Gate(inner) => PartialRule::Done(assemble(inner, identities)),
+            Term::Principal(principal) => PartialRule::Principal(principal),
         })
         .collect();
-    let rules = halves.into_iter().map(|half| match half {
-        Half::Done(rule) => rule,
-        Half::Principal(principal) => {
+    let rules = partials.into_iter().map(|partial| match partial {
+        PartialRule::Done(rule) => rule,
+        PartialRule::Principal(principal) => {
             identities.push(principal);
-            // There are fewer of them than the text has characters.
+            // There are fewer principals than characters in the rule, so the index fits.
             let index = i32::try_from(identities.len() - 1).unwrap_or(i32::MAX);
             SignaturePolicy {
                 r#type: Some(Type::SignedBy(index)),
@@ -133,7 +137,7 @@ impl<'a> Parser<'a> {
                 let inner = &self.rest[1..];
                 let end = inner
                     .find(first)
-                    .ok_or_else(|| "a quotation mark is not closed".to_owned())?;
+                    .ok_or_else(|| "a quoted string is not closed".to_owned())?;
                 (Token::Quoted(&inner[..end]), end + 2)
             }
             c if c.is_ascii_alphanumeric() => {
@@ -147,19 +151,21 @@ impl<'a> Parser<'a> {
         Ok(Some(token))
     }
 
-    fn some_token(&mut self) -> Result<Token<'a>, String> {
+    fn expect_token(&mut self) -> Result<Token<'a>, String> {
         self.token()?
-            .ok_or_else(|| "the rule ends too early".to_owned())
+            .ok_or_else(|| "unexpected end of the rule".to_owned())
     }
 
     fn term(&mut self, depth: usize) -> Result<Term, String> {
         if depth > MAX_DEPTH {
-            return Err(format!("gates are nested more than {MAX_DEPTH} deep"));
+            return Err(format!(
+                "gates are nested more than {MAX_DEPTH} levels deep"
+            ));
         }
-        match self.some_token()? {
+        match self.expect_token()? {
             Token::Quoted(text) => principal(text).map(Term::Principal),
             Token::Word(gate) => self.gate(gate, depth).map(Term::Gate),
-            other => Err(format!("{other} where a gate or a principal belongs")),
+            other => Err(format!("expected a gate or a principal, found {other}")),
         }
     }
 
@@ -169,32 +175,33 @@ impl<'a> Parser<'a> {
         if !(out_of || and || matches!(name, "Or" | "or" | "OR")) {
             return Err(format!("unrecognized token '{name}' in policy string"));
         }
-        match self.some_token()? {
+        match self.expect_token()? {
             Token::Open => {}
-            other => return Err(format!("{other} where '(' belongs")),
+            other => return Err(format!("expected '(', found {other}")),
         }
         let mut n = None;
         if out_of {
-            let number = match self.some_token()? {
+            let number = match self.expect_token()? {
                 Token::Word(text) | Token::Quoted(text) => text.parse::<i32>().ok(),
                 _ => None,
             };
-            n = Some(number.ok_or("OutOf begins with a number")?);
-            if self.some_token()? != Token::Comma {
+            n = Some(number.ok_or("the first argument of OutOf must be a number")?);
+            if self.expect_token()? != Token::Comma {
                 return Err("expected at least two arguments to OutOf".to_owned());
             }
         }
         let mut terms = vec![self.term(depth + 1)?];
         loop {
-            match self.some_token()? {
+            match self.expect_token()? {
                 Token::Comma => terms.push(self.term(depth + 1)?),
                 Token::Close => break,
-                other => return Err(format!("{other} where ',' or ')' belongs")),
+                other => return Err(format!("expected ',' or ')', found {other}")),
             }
         }
         let count = i32::try_from(terms.len()).unwrap_or(i32::MAX);
         let n = n.unwrap_or(if and { count } else { 1 });
-        // One more than there are is allowed: it is how to write that nobody may.
+        // The threshold may exceed the number of operands by one, which expresses a policy that can
+        // never be satisfied.
         if n < 0 || n > count.saturating_add(1) {
             return Err(format!("invalid t-out-of-n predicate, t {n}, n {count}"));
         }
@@ -234,7 +241,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// The rule with its principals in place, and the principals in their order.
+    /// Parses a signature policy and returns the rule, with principals as indexes, and the list of
+    /// principals.
     fn read(text: &str) -> Result<(String, String), String> {
         fn show(rule: &SignaturePolicy) -> String {
             match rule.r#type.as_ref().unwrap() {
@@ -256,59 +264,59 @@ mod tests {
     }
 
     #[test]
-    fn gates_are_read() {
-        let same = |text: &str, rule: &str, identities: &str| {
+    fn gates_are_parsed() {
+        let assert_parses = |text: &str, rule: &str, identities: &str| {
             assert_eq!(
                 read(text).unwrap(),
                 (rule.to_owned(), identities.to_owned()),
                 "{text}"
             );
         };
-        same("OR('A.member')", "1(0)", "A.member");
-        same(
+        assert_parses("OR('A.member')", "1(0)", "A.member");
+        assert_parses(
             "And( 'A-1.x.admin' , \"B.peer\")",
             "2(0 1)",
             "A-1.x.admin B.peer",
         );
-        same(
+        assert_parses(
             "outof(2, 'A.client', 'A.client', 'B.orderer')",
             "2(0 1 2)",
             "A.client A.client B.orderer",
         );
-        same(
+        assert_parses(
             "OutOf('1', 'A.client', 'B.client')",
             "1(0 1)",
             "A.client B.client",
         );
-        same(
+        assert_parses(
             "OR('A.admin', AND('B.peer', 'C.peer'), 'D.peer')",
             "1(2 2(0 1) 3)",
             "B.peer C.peer A.admin D.peer",
         );
-        same("OutOf(2, 'A.admin')", "2(0)", "A.admin");
-        same("OutOf(0, 'A.admin')", "0(0)", "A.admin");
+        assert_parses("OutOf(2, 'A.admin')", "2(0)", "A.admin");
+        assert_parses("OutOf(0, 'A.admin')", "0(0)", "A.admin");
     }
 
     #[test]
-    fn nonsense_is_refused_by_name() {
-        let says = |text: &str, reason: &str| {
-            let refusal = read(text).unwrap_err();
-            assert!(refusal.contains(reason), "{text}: {refusal}");
+    fn invalid_rules_report_reason() {
+        let assert_rejected = |text: &str, reason: &str| {
+            let error = read(text).unwrap_err();
+            assert!(error.contains(reason), "{text}: {error}");
         };
-        says("", "ends too early");
-        says("'A.member'", "without a gate");
-        says("OR('A.boss')", "error parsing principal A.boss");
-        says("OR('member')", "error parsing principal member");
-        says("OR('A_B.member')", "error parsing principal");
-        says("XOR('A.member')", "unrecognized token 'XOR'");
-        says("OR('A.member'", "ends too early");
-        says("OR('A.member)", "not closed");
-        says("OR()", "where a gate or a principal");
-        says("OR('A.member') OR('A.member')", "after the end");
-        says("OutOf(3, 'A.member')", "t 3, n 1");
-        says("OutOf('A.member', 'A.member')", "begins with a number");
-        says("OR('A.member'; 'B.member')", "unrecognized token ';'");
-        says(&"OR(".repeat(100), "deep");
+        assert_rejected("", "unexpected end of the rule");
+        assert_rejected("'A.member'", "without a gate");
+        assert_rejected("OR('A.boss')", "error parsing principal A.boss");
+        assert_rejected("OR('member')", "error parsing principal member");
+        assert_rejected("OR('A_B.member')", "error parsing principal");
+        assert_rejected("XOR('A.member')", "unrecognized token 'XOR'");
+        assert_rejected("OR('A.member'", "unexpected end of the rule");
+        assert_rejected("OR('A.member)", "not closed");
+        assert_rejected("OR()", "expected a gate or a principal");
+        assert_rejected("OR('A.member') OR('A.member')", "after the end");
+        assert_rejected("OutOf(3, 'A.member')", "t 3, n 1");
+        assert_rejected("OutOf('A.member', 'A.member')", "must be a number");
+        assert_rejected("OR('A.member'; 'B.member')", "unrecognized token ';'");
+        assert_rejected(&"OR(".repeat(100), "deep");
         assert!(implicit_meta("ANY").unwrap_err().contains("but got 1"));
         assert!(
             implicit_meta("any Admins")

@@ -1,5 +1,5 @@
-//! The file's shape. Keys that Fabric knows and that decide nothing here are read and passed over; keys that it does
-//! not know are refused, because they are mistakes in writing.
+//! The schema of `configtx.yaml`. Keys that Fabric knows but that have no effect here are accepted
+//! and ignored. Keys that Fabric does not know are rejected as typos.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,14 +9,15 @@ use serde::de::{self, Deserializer, IgnoredAny, Visitor};
 
 use super::GenesisError;
 
-pub(super) fn read(configtx: &str) -> Result<File, GenesisError> {
+pub(super) fn read(configtx: &str) -> Result<ConfigtxFile, GenesisError> {
     crate::yaml::parse(configtx).map_err(GenesisError::Yaml)
 }
 
-/// The sections beside the profiles only hold what the profiles refer to by anchors.
+/// The top level of `configtx.yaml`. Only the profiles are read, because the other sections just
+/// define the anchors that the profiles use.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct File {
+pub(crate) struct ConfigtxFile {
     #[serde(default)]
     pub(crate) profiles: BTreeMap<String, Profile>,
 }
@@ -81,7 +82,7 @@ pub(crate) struct Organization {
 }
 
 impl Organization {
-    /// One with membership and policies, and nothing else.
+    /// Creates an organisation that has only an MSP and policies.
     pub(crate) fn new(name: &str, id: &str, msp_dir: &str, policies: Policies) -> Self {
         Self {
             name: name.to_owned(),
@@ -109,12 +110,12 @@ pub(crate) struct AnchorPeer {
 pub(crate) struct Orderer {
     pub(crate) orderer_type: Option<String>,
     pub(crate) addresses: Option<Vec<String>>,
-    pub(crate) batch_timeout: Option<Text>,
+    pub(crate) batch_timeout: Option<ScalarText>,
     pub(crate) batch_size: Option<BatchSize>,
     #[serde(rename = "Kafka", default)]
     _kafka: Option<IgnoredAny>,
     pub(crate) etcd_raft: Option<EtcdRaft>,
-    // Of version 3; the orderer type says whether they count.
+    // Fabric 3 keys. They only apply to other orderer types and are ignored.
     #[serde(rename = "ConsenterMapping", default)]
     _consenter_mapping: Option<IgnoredAny>,
     #[serde(rename = "SmartBFT", default)]
@@ -128,9 +129,9 @@ pub(crate) struct Orderer {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(crate) struct BatchSize {
-    pub(crate) max_message_count: Option<Text>,
-    pub(crate) absolute_max_bytes: Option<Text>,
-    pub(crate) preferred_max_bytes: Option<Text>,
+    pub(crate) max_message_count: Option<ScalarText>,
+    pub(crate) absolute_max_bytes: Option<ScalarText>,
+    pub(crate) preferred_max_bytes: Option<ScalarText>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -154,39 +155,39 @@ pub(crate) struct Consenter {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(crate) struct RaftOptions {
-    pub(crate) tick_interval: Option<Text>,
-    pub(crate) election_tick: Option<Text>,
-    pub(crate) heartbeat_tick: Option<Text>,
-    pub(crate) max_inflight_blocks: Option<Text>,
-    pub(crate) snapshot_interval_size: Option<Text>,
+    pub(crate) tick_interval: Option<ScalarText>,
+    pub(crate) election_tick: Option<ScalarText>,
+    pub(crate) heartbeat_tick: Option<ScalarText>,
+    pub(crate) max_inflight_blocks: Option<ScalarText>,
+    pub(crate) snapshot_interval_size: Option<ScalarText>,
 }
 
-/// A number or a text, as it is written: `10`, `64 KB`, `200ms`.
+/// An unparsed YAML number or string, such as `10`, `64 KB` or `200ms`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Text(pub(crate) String);
+pub(crate) struct ScalarText(pub(crate) String);
 
-impl<'de> Deserialize<'de> for Text {
+impl<'de> Deserialize<'de> for ScalarText {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Scalar;
-        impl Visitor<'_> for Scalar {
-            type Value = Text;
+        struct ScalarVisitor;
+        impl Visitor<'_> for ScalarVisitor {
+            type Value = ScalarText;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a number or a text such as 10, 64 KB or 200ms")
+                f.write_str("a number or a string such as 10, 64 KB or 200ms")
             }
 
-            fn visit_u64<E: de::Error>(self, value: u64) -> Result<Text, E> {
-                Ok(Text(value.to_string()))
+            fn visit_u64<E: de::Error>(self, value: u64) -> Result<ScalarText, E> {
+                Ok(ScalarText(value.to_string()))
             }
 
-            fn visit_i64<E: de::Error>(self, value: i64) -> Result<Text, E> {
-                Ok(Text(value.to_string()))
+            fn visit_i64<E: de::Error>(self, value: i64) -> Result<ScalarText, E> {
+                Ok(ScalarText(value.to_string()))
             }
 
-            fn visit_str<E: de::Error>(self, value: &str) -> Result<Text, E> {
-                Ok(Text(value.to_owned()))
+            fn visit_str<E: de::Error>(self, value: &str) -> Result<ScalarText, E> {
+                Ok(ScalarText(value.to_owned()))
             }
         }
-        deserializer.deserialize_any(Scalar)
+        deserializer.deserialize_any(ScalarVisitor)
     }
 }

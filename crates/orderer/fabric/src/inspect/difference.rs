@@ -1,4 +1,4 @@
-//! What differs between two configurations, for people: only that, where it stands, and what it was before.
+//! Renders the differences between two channel configurations as human-readable text.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -8,41 +8,43 @@ use serde_json::{Map, Value};
 use super::text;
 use crate::proto::common::Config;
 
-/// What differs between two configurations of a channel, as an indented tree. `+` is before what comes, `-` before what
-/// goes, and `before -> after` shows what changes. Versions are left out: they follow from the rest. Empty if nothing
-/// differs.
+/// Renders the differences between two configurations of a channel as an indented tree. `+` marks
+/// additions, `-` marks removals, and `before -> after` marks changed values. Versions are omitted,
+/// because they follow from the other changes. Returns an empty string if the configurations do not
+/// differ.
 #[must_use]
 pub fn config_difference(before: &Config, after: &Config) -> String {
-    let mut out = Tree::default();
+    let mut out = DiffWriter::default();
     let root = |config: &Config| super::config(config)["channel_group"].clone();
     out.group(0, &root(before), &root(after));
     out.text
 }
 
 #[derive(Default)]
-struct Tree {
+struct DiffWriter {
     text: String,
 }
 
-impl Tree {
+impl DiffWriter {
     fn line(&mut self, depth: usize, text: &str) {
         let indent = 2 * depth;
-        writeln!(self.text, "{:indent$}{text}", "").expect("a string takes everything");
+        writeln!(self.text, "{:indent$}{text}", "").expect("writing to a String cannot fail");
     }
 
-    /// A heading, if there is anything below it.
-    fn section(&mut self, depth: usize, heading: &str, below: impl FnOnce(&mut Self, usize)) {
+    /// Writes a heading and its body, or nothing if the body is empty.
+    fn section(&mut self, depth: usize, heading: &str, write_body: impl FnOnce(&mut Self, usize)) {
         let mut inner = Self::default();
-        below(&mut inner, depth + 1);
+        write_body(&mut inner, depth + 1);
         if !inner.text.is_empty() {
             self.line(depth, heading);
             self.text.push_str(&inner.text);
         }
     }
 
-    /// The parts of a configuration group, without the words between a group and its parts.
+    /// Writes the differences between two configuration groups, omitting the intermediate `values`,
+    /// `policies` and `groups` levels.
     fn group(&mut self, depth: usize, before: &Value, after: &Value) {
-        self.changed(
+        self.write_change(
             depth,
             "mod_policy",
             &before["mod_policy"],
@@ -50,15 +52,20 @@ impl Tree {
         );
         for kind in ["values", "policies"] {
             for (name, before, after) in pairs(&before[kind], &after[kind]) {
-                let content = |entry: &Value| entry[leaf(kind)].clone();
+                let content = |entry: &Value| entry[content_key(kind)].clone();
                 let mod_policy = |entry: &Value| entry["mod_policy"].clone();
                 match (before, after) {
                     (Some(before), Some(after)) => self.section(depth, name, |out, depth| {
-                        out.changed(depth, "mod_policy", &mod_policy(before), &mod_policy(after));
+                        out.write_change(
+                            depth,
+                            "mod_policy",
+                            &mod_policy(before),
+                            &mod_policy(after),
+                        );
                         out.value(depth, &content(before), &content(after));
                     }),
-                    (None, Some(after)) => self.whole(depth, '+', name, &content(after)),
-                    (Some(before), None) => self.whole(depth, '-', name, &content(before)),
+                    (None, Some(after)) => self.write_entry(depth, '+', name, &content(after)),
+                    (Some(before), None) => self.write_entry(depth, '-', name, &content(before)),
                     (None, None) => {}
                 }
             }
@@ -68,8 +75,8 @@ impl Tree {
                 (Some(before), Some(after)) => {
                     self.section(depth, name, |out, depth| out.group(depth, before, after));
                 }
-                (None, Some(after)) => self.whole_group(depth, '+', name, after),
-                (Some(before), None) => self.whole_group(depth, '-', name, before),
+                (None, Some(after)) => self.write_group(depth, '+', name, after),
+                (Some(before), None) => self.write_group(depth, '-', name, before),
                 (None, None) => {}
             }
         }
@@ -87,13 +94,13 @@ impl Tree {
                 for (name, before, after) in pairs(before, after) {
                     match (before, after) {
                         (Some(before), Some(after)) if is_leaf(before) || is_leaf(after) => {
-                            self.changed(depth, name, before, after);
+                            self.write_change(depth, name, before, after);
                         }
                         (Some(before), Some(after)) => {
                             self.section(depth, name, |out, depth| out.value(depth, before, after));
                         }
-                        (None, Some(after)) => self.whole(depth, '+', name, after),
-                        (Some(before), None) => self.whole(depth, '-', name, before),
+                        (None, Some(after)) => self.write_entry(depth, '+', name, after),
+                        (Some(before), None) => self.write_entry(depth, '-', name, before),
                         (None, None) => {}
                     }
                 }
@@ -106,60 +113,61 @@ impl Tree {
         }
     }
 
-    /// Elements that are in one list only. When as many go as come, they are shown beside each other.
+    /// Writes the elements that occur in only one of the two lists, removals first, or a note if
+    /// only the order differs.
     fn list(&mut self, depth: usize, before: &[Value], after: &[Value]) {
-        let only = |one: &[Value], other: &[Value]| -> Vec<Value> {
-            let mut left = other.to_vec();
+        let only = |first: &[Value], second: &[Value]| -> Vec<Value> {
+            let mut remaining = second.to_vec();
             let mut only = Vec::new();
-            for element in one {
-                match left.iter().position(|found| found == element) {
-                    Some(at) => drop(left.remove(at)),
+            for element in first {
+                match remaining.iter().position(|found| found == element) {
+                    Some(index) => drop(remaining.remove(index)),
                     None => only.push(element.clone()),
                 }
             }
             only
         };
-        let (gone, come) = (only(before, after), only(after, before));
-        if gone.is_empty() && come.is_empty() {
-            return self.line(depth, "another order");
+        let (removed, added) = (only(before, after), only(after, before));
+        if removed.is_empty() && added.is_empty() {
+            return self.line(depth, "order changed");
         }
-        for element in &gone {
-            self.line(depth, &format!("- {}", flat(element)));
+        for element in &removed {
+            self.line(depth, &format!("- {}", one_line(element)));
         }
-        for element in &come {
-            self.line(depth, &format!("+ {}", flat(element)));
+        for element in &added {
+            self.line(depth, &format!("+ {}", one_line(element)));
         }
     }
 
-    fn changed(&mut self, depth: usize, name: &str, before: &Value, after: &Value) {
+    fn write_change(&mut self, depth: usize, name: &str, before: &Value, after: &Value) {
         if before != after {
             let (before, after) = (text::inline(before), text::inline(after));
             self.line(depth, &format!("{name}: {before} -> {after}"));
         }
     }
 
-    fn whole(&mut self, depth: usize, sign: char, name: &str, value: &Value) {
-        match flat(value) {
-            nothing if nothing.is_empty() => self.line(depth, &format!("{sign} {name}")),
-            shown => self.line(depth, &format!("{sign} {name}: {shown}")),
+    fn write_entry(&mut self, depth: usize, sign: char, name: &str, value: &Value) {
+        match one_line(value) {
+            empty if empty.is_empty() => self.line(depth, &format!("{sign} {name}")),
+            rendered => self.line(depth, &format!("{sign} {name}: {rendered}")),
         }
     }
 
-    fn whole_group(&mut self, depth: usize, sign: char, name: &str, group: &Value) {
+    fn write_group(&mut self, depth: usize, sign: char, name: &str, group: &Value) {
         self.line(depth, &format!("{sign} {name}"));
         for kind in ["values", "policies"] {
             for (name, entry) in members(&group[kind]) {
-                self.whole(depth + 1, sign, name, &entry[leaf(kind)]);
+                self.write_entry(depth + 1, sign, name, &entry[content_key(kind)]);
             }
         }
         for (name, inner) in members(&group["groups"]) {
-            self.whole_group(depth + 1, sign, name, inner);
+            self.write_group(depth + 1, sign, name, inner);
         }
     }
 }
 
-/// Where an entry's content stands.
-fn leaf(kind: &str) -> &'static str {
+/// Returns the JSON key that holds the content of a `values` or `policies` entry.
+fn content_key(kind: &str) -> &'static str {
     if kind == "values" { "value" } else { "policy" }
 }
 
@@ -171,7 +179,7 @@ fn members(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
-/// The members of two objects by name; the names sorted.
+/// Pairs the members of two JSON objects by name, sorted by name.
 fn pairs<'a>(
     before: &'a Value,
     after: &'a Value,
@@ -186,8 +194,8 @@ fn pairs<'a>(
         .collect()
 }
 
-/// A value on one line; what is absent or empty is left out.
-fn flat(value: &Value) -> String {
+/// Renders a JSON value on one line, omitting absent and empty parts.
+fn one_line(value: &Value) -> String {
     if let Some(policy) = text::policy(value) {
         return policy;
     }
@@ -197,43 +205,45 @@ fn flat(value: &Value) -> String {
             if let (Some(host), Some(port)) = (members.get("host"), members.get("port")) {
                 return address(members, host, port);
             }
-            let shown: Vec<String> = members
+            let rendered: Vec<String> = members
                 .iter()
-                .filter_map(|(name, member)| match flat(member) {
-                    // A capability is nothing but its name.
-                    nothing if nothing.is_empty() => member.as_object().map(|_| name.clone()),
-                    shown => Some(format!("{name} {shown}")),
+                .filter_map(|(name, member)| match one_line(member) {
+                    // A capability is an empty object, so only its name is shown.
+                    empty if empty.is_empty() => member.as_object().map(|_| name.clone()),
+                    rendered => Some(format!("{name} {rendered}")),
                 })
                 .collect();
-            shown.join(", ")
+            rendered.join(", ")
         }
         Value::Array(elements) => {
-            let shown: Vec<String> = elements.iter().map(flat).collect();
-            shown.join(", ")
+            let rendered: Vec<String> = elements.iter().map(one_line).collect();
+            rendered.join(", ")
         }
         scalar => text::inline(scalar),
     }
 }
 
-/// A consenter or an anchor peer: its address, and its certificates if it has any.
+/// Renders a consenter or an anchor peer as its address, followed by its certificates if it has
+/// any.
 fn address(members: &Map<String, Value>, host: &Value, port: &Value) -> String {
-    let mut shown = format!("{}:{port}", text::inline(host));
+    let mut rendered = format!("{}:{port}", text::inline(host));
     let certificates = ["client_tls_cert", "server_tls_cert"].map(|name| members.get(name));
     let [Some(client), Some(server)] = certificates else {
-        return shown;
+        return rendered;
     };
-    // Two certificates may have one subject: only the number tells a rotated one from the old.
-    shown.push_str(&format!(", {}", numbered(server)));
+    // A rotated certificate can have the same subject as the old one, so the serial number is shown
+    // too.
+    rendered.push_str(&format!(", {}", with_serial(server)));
     if client != server {
-        shown.push_str(&format!(", as client {}", numbered(client)));
+        rendered.push_str(&format!(", client certificate {}", with_serial(client)));
     }
-    shown
+    rendered
 }
 
-fn numbered(certificate: &Value) -> String {
-    let shown = text::inline(certificate);
+fn with_serial(certificate: &Value) -> String {
+    let rendered = text::inline(certificate);
     match text::serial(certificate) {
-        Some(number) => format!("{shown}, serial number {number}"),
-        None => shown,
+        Some(number) => format!("{rendered}, serial number {number}"),
+        None => rendered,
     }
 }

@@ -1,4 +1,4 @@
-//! Files of whatever kind: which message it is, and what there is to say about it.
+//! Detects which Fabric message a file contains, and renders it.
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,32 +10,34 @@ use crate::envelope::{ChannelId, EnvelopeParts, RawEnvelope};
 use crate::proto::common::{
     Block, Config, ConfigEnvelope, ConfigGroup, ConfigUpdate, ConfigUpdateEnvelope, HeaderType,
 };
-use crate::wire::{Fields, Value as Field};
+use crate::wire::{FieldReader, Value as Field};
 
-/// A file that holds one of the messages of the ordering service.
+/// A file that contains one of the protobuf messages of the ordering service.
 ///
-/// Protobuf does not say which message its bytes are, and many bytes are several. So the kinds are tried from the one
-/// that says most about itself to the one that says least, and each must hold what a real one always holds.
+/// Encoded protobuf does not identify its message type, and the same bytes often decode as several
+/// types. The types are therefore tried from the most to the least distinctive, and a candidate
+/// must have the fields that every real message of its type has.
 #[derive(Debug, Clone)]
 pub enum Document {
     /// A `common.Block`.
     Block(Box<Block>),
-    /// A `common.Envelope`, its encoding kept.
+    /// A `common.Envelope`, with its original encoding.
     Envelope(RawEnvelope),
-    /// A `common.ConfigEnvelope`: what a configuration block's envelope carries.
+    /// A `common.ConfigEnvelope`, the payload data of a configuration block.
     ConfigEnvelope(Box<ConfigEnvelope>),
     /// A `common.Config`.
     Config(Box<Config>),
-    /// A `common.ConfigUpdateEnvelope`: an update with signatures.
+    /// A `common.ConfigUpdateEnvelope`, a configuration update with its signatures.
     ConfigUpdateEnvelope(Box<ConfigUpdateEnvelope>),
-    /// A `common.ConfigUpdate`: not signed by anybody.
+    /// A `common.ConfigUpdate`, a configuration update without signatures.
     ConfigUpdate(Box<ConfigUpdate>),
 }
 
 impl Document {
-    /// What the bytes are. `None` if they are nothing that is known here.
+    /// Detects the message type of `bytes` and decodes them. Returns `None` if they match no
+    /// supported type.
     #[must_use]
-    pub fn recognise(bytes: &[u8]) -> Option<Self> {
+    pub fn detect(bytes: &[u8]) -> Option<Self> {
         let bytes = Bytes::copy_from_slice(bytes);
         block(&bytes)
             .or_else(|| envelope(&bytes))
@@ -45,7 +47,7 @@ impl Document {
             .or_else(|| config(&bytes))
     }
 
-    /// The message's name.
+    /// Returns the name of the message type, such as `block`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -58,14 +60,14 @@ impl Document {
         }
     }
 
-    /// As `configtxlator proto_decode` writes a message of this kind.
+    /// Renders the message as JSON, as `configtxlator proto_decode` does.
     #[must_use]
     pub fn json(&self) -> Value {
         match self {
             Self::Block(block) => super::block(block),
             Self::Envelope(envelope) => super::envelope(envelope.encoded()),
             Self::ConfigEnvelope(envelope) => {
-                super::config_envelope((**envelope).clone(), super::MAX_ENVELOPES)
+                super::config_envelope((**envelope).clone(), super::MAX_ENVELOPE_DEPTH)
             }
             Self::Config(config) => super::config(config),
             Self::ConfigUpdateEnvelope(envelope) => {
@@ -75,7 +77,8 @@ impl Document {
         }
     }
 
-    /// For people: the kind, what matters about it, and then everything as an indented tree.
+    /// Renders the message as human-readable text: its type, a summary, and then all fields as an
+    /// indented tree.
     #[must_use]
     pub fn text(&self) -> String {
         match self {
@@ -89,20 +92,23 @@ impl Document {
     }
 }
 
-fn plausible_group(group: &ConfigGroup) -> bool {
+fn is_non_empty_group(group: &ConfigGroup) -> bool {
     !(group.groups.is_empty() && group.values.is_empty() && group.policies.is_empty())
 }
 
-/// A block has data, or at least a header whose hash has the length of one.
+/// Accepts the bytes as a block if it has data and a header whose hashes are empty or have the
+/// length of a SHA-256 hash.
 fn block(bytes: &Bytes) -> Option<Document> {
     let block = Block::decode(bytes.clone()).ok()?;
     let header = block.header.as_ref()?;
     let hash = |hash: &[u8]| hash.is_empty() || hash.len() == size_of::<block::Hash>();
-    let real = block.data.is_some() && hash(&header.data_hash) && hash(&header.previous_hash);
-    real.then(|| Document::Block(Box::new(block)))
+    let is_plausible =
+        block.data.is_some() && hash(&header.data_hash) && hash(&header.previous_hash);
+    is_plausible.then(|| Document::Block(Box::new(block)))
 }
 
-/// An envelope has a payload with a channel header that names a type.
+/// Accepts the bytes as an envelope if its channel header has a known type and a channel name,
+/// transaction ID or timestamp.
 fn envelope(bytes: &Bytes) -> Option<Document> {
     let envelope = RawEnvelope::decode(bytes.clone()).ok()?;
     let parts = EnvelopeParts::parse(&envelope).ok()?;
@@ -113,9 +119,10 @@ fn envelope(bytes: &Bytes) -> Option<Document> {
         .then_some(Document::Envelope(envelope))
 }
 
-/// Only these fields, all length-delimited.
-fn fields_are(bytes: &Bytes, known: &[u32]) -> bool {
-    let mut fields = Fields::of(bytes);
+/// Returns whether the message contains only the `known` field numbers, all of them
+/// length-delimited.
+fn has_only_fields(bytes: &Bytes, known: &[u32]) -> bool {
+    let mut fields = FieldReader::new(bytes);
     loop {
         match fields.next() {
             Ok(None) => return true,
@@ -130,7 +137,7 @@ fn fields_are(bytes: &Bytes, known: &[u32]) -> bool {
 }
 
 fn update_envelope(bytes: &Bytes) -> Option<Document> {
-    if !fields_are(bytes, &[1, 2]) {
+    if !has_only_fields(bytes, &[1, 2]) {
         return None;
     }
     let envelope = ConfigUpdateEnvelope::decode(bytes.clone()).ok()?;
@@ -140,18 +147,18 @@ fn update_envelope(bytes: &Bytes) -> Option<Document> {
 
 fn update(bytes: &Bytes) -> Option<Document> {
     let update = ConfigUpdate::decode(bytes.clone()).ok()?;
-    let named = ChannelId::new(&update.channel_id).is_ok();
-    let written = update.write_set.is_some();
-    (named && written).then(|| Document::ConfigUpdate(Box::new(update)))
+    let has_channel_id = ChannelId::new(&update.channel_id).is_ok();
+    let has_write_set = update.write_set.is_some();
+    (has_channel_id && has_write_set).then(|| Document::ConfigUpdate(Box::new(update)))
 }
 
 fn config_envelope(bytes: &Bytes) -> Option<Document> {
     let envelope = ConfigEnvelope::decode(bytes.clone()).ok()?;
     let group = envelope.config.as_ref()?.channel_group.as_ref()?;
-    plausible_group(group).then(|| Document::ConfigEnvelope(Box::new(envelope)))
+    is_non_empty_group(group).then(|| Document::ConfigEnvelope(Box::new(envelope)))
 }
 
 fn config(bytes: &Bytes) -> Option<Document> {
     let config = Config::decode(bytes.clone()).ok()?;
-    plausible_group(config.channel_group.as_ref()?).then(|| Document::Config(Box::new(config)))
+    is_non_empty_group(config.channel_group.as_ref()?).then(|| Document::Config(Box::new(config)))
 }

@@ -1,5 +1,5 @@
-//! The same for people: an indented tree with hashes in hexadecimal, policies in the language in which they are
-//! written, and certificates by subject and expiry.
+//! Renders Fabric messages as human-readable indented trees. Hashes are shown in hexadecimal,
+//! policies in the syntax of `configtx.yaml`, and certificates by subject and expiry.
 
 use std::fmt::Write as _;
 
@@ -14,13 +14,14 @@ use crate::envelope::{EnvelopeParts, RawEnvelope, SignatureHeader};
 use crate::proto::common::HeaderType;
 use crate::proto::{common, etcdraft, msp, orderer};
 
-/// Longer texts are bytes of clients and of cryptography, of which people want to see that they are there.
+/// The maximum length of a string that is shown in full. Longer strings are client data or
+/// cryptographic material and are abbreviated.
 const MAX_SHOWN_CHARS: usize = 120;
 
-/// A block as an indented tree.
+/// Renders a block as an indented tree.
 #[must_use]
 pub fn block_text(block: &common::Block) -> String {
-    let mut out = Tree::default();
+    let mut out = TreeWriter::default();
     match &block.header {
         Some(header) => {
             out.line(0, &format!("block {}", header.number));
@@ -32,13 +33,16 @@ pub fn block_text(block: &common::Block) -> String {
                 1,
                 &format!("previous hash: {}", hex_or_none(&header.previous_hash)),
             );
-            let verdict = match block::check_data_hash(block) {
+            let mismatch_note = match block::check_data_hash(block) {
                 Ok(()) => "",
                 Err(_) => " (does not match the data)",
             };
             out.line(
                 1,
-                &format!("data hash: {}{verdict}", hex_or_none(&header.data_hash)),
+                &format!(
+                    "data hash: {}{mismatch_note}",
+                    hex_or_none(&header.data_hash)
+                ),
             );
         }
         None => out.line(0, "block without header"),
@@ -48,57 +52,63 @@ pub fn block_text(block: &common::Block) -> String {
     for (index, encoded) in data.enumerate() {
         out.line(1, &format!("envelope {index}: {} bytes", encoded.len()));
         if let Ok(envelope) = RawEnvelope::decode(encoded.clone()) {
-            about_envelope(&mut out, 2, &envelope, Update::Told);
+            summarise_envelope(&mut out, 2, &envelope, LastUpdate::Show);
         }
         out.value(2, &super::envelope(encoded));
     }
     out.text
 }
 
-/// An envelope as an indented tree.
+/// Renders an envelope as an indented tree.
 pub(super) fn envelope_text(envelope: &RawEnvelope) -> String {
-    let mut out = Tree::default();
+    let mut out = TreeWriter::default();
     out.line(0, &format!("envelope: {} bytes", envelope.encoded().len()));
-    about_envelope(&mut out, 1, envelope, Update::Told);
+    summarise_envelope(&mut out, 1, envelope, LastUpdate::Show);
     out.value(1, &super::envelope(envelope.encoded()));
     out.text
 }
 
-/// What a configuration envelope says, as an indented tree.
+/// Renders a configuration envelope as an indented tree.
 pub(super) fn config_envelope_text(envelope: &common::ConfigEnvelope, json: &Value) -> String {
-    let mut out = Tree::default();
+    let mut out = TreeWriter::default();
     out.line(0, "config envelope");
-    about_config(&mut out, 1, envelope, Update::Told);
+    summarise_config(&mut out, 1, envelope, LastUpdate::Show);
     out.value(1, json);
     out.text
 }
 
-/// An update with its signatures, as an indented tree.
+/// Renders a configuration update and its signatures as an indented tree.
 pub(super) fn update_text(envelope: &common::ConfigUpdateEnvelope, json: &Value) -> String {
-    let mut out = Tree::default();
+    let mut out = TreeWriter::default();
     out.line(0, "config update envelope");
-    about_update(&mut out, 1, envelope);
+    summarise_update(&mut out, 1, envelope);
     out.value(1, json);
     out.text
 }
 
-/// Anything else.
+/// Renders any JSON value as an indented tree under the heading `kind`.
 pub(super) fn tree(kind: &str, json: &Value) -> String {
-    let mut out = Tree::default();
+    let mut out = TreeWriter::default();
     out.line(0, kind);
     out.value(1, json);
     out.text
 }
 
-/// Whether to tell of the update that led to a configuration. It is told once: updates do not lead to updates.
+/// Whether to show the update that produced a configuration. Only one level is shown, because a
+/// valid update contains no further update.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Update {
-    Told,
-    Untold,
+enum LastUpdate {
+    Show,
+    Hide,
 }
 
-/// What it is, for which channel, and who signed.
-fn about_envelope(out: &mut Tree, depth: usize, envelope: &RawEnvelope, update: Update) {
+/// Writes a summary of an envelope: its type, its channel and its signer.
+fn summarise_envelope(
+    out: &mut TreeWriter,
+    depth: usize,
+    envelope: &RawEnvelope,
+    update: LastUpdate,
+) {
     let Ok(parts) = EnvelopeParts::parse(envelope) else {
         return;
     };
@@ -118,19 +128,19 @@ fn about_envelope(out: &mut Tree, depth: usize, envelope: &RawEnvelope, update: 
     match HeaderType::try_from(header.header_type) {
         Ok(HeaderType::Config) => {
             if let Ok(config) = common::ConfigEnvelope::decode(&parts.data[..]) {
-                about_config(out, depth, &config, update);
+                summarise_config(out, depth, &config, update);
             }
         }
         Ok(HeaderType::ConfigUpdate) => {
             if let Ok(update) = common::ConfigUpdateEnvelope::decode(&parts.data[..]) {
-                about_update(out, depth, &update);
+                summarise_update(out, depth, &update);
             }
         }
         _ => {}
     }
 }
 
-fn about_update(out: &mut Tree, depth: usize, envelope: &common::ConfigUpdateEnvelope) {
+fn summarise_update(out: &mut TreeWriter, depth: usize, envelope: &common::ConfigUpdateEnvelope) {
     if envelope.signatures.is_empty() {
         out.line(depth, "the update has no config signatures");
     }
@@ -141,19 +151,24 @@ fn about_update(out: &mut Tree, depth: usize, envelope: &common::ConfigUpdateEnv
     }
 }
 
-fn about_config(out: &mut Tree, depth: usize, envelope: &common::ConfigEnvelope, update: Update) {
+fn summarise_config(
+    out: &mut TreeWriter,
+    depth: usize,
+    envelope: &common::ConfigEnvelope,
+    update: LastUpdate,
+) {
     if let Some(config) = &envelope.config {
-        about_consenters(out, depth, config);
+        summarise_consenters(out, depth, config);
     }
     let last_update = envelope.last_update.as_ref();
-    if let Some(last_update) = last_update.filter(|_| update == Update::Told) {
-        out.line(depth, "made by the update");
-        about_envelope(out, depth + 1, &last_update.into(), Update::Untold);
+    if let Some(last_update) = last_update.filter(|_| update == LastUpdate::Show) {
+        out.line(depth, "created by the update");
+        summarise_envelope(out, depth + 1, &last_update.into(), LastUpdate::Hide);
     }
 }
 
-/// Who orders the channel, if it is an etcdraft channel.
-fn about_consenters(out: &mut Tree, depth: usize, config: &common::Config) {
+/// Writes the configuration sequence number and, for an etcdraft channel, the consenters.
+fn summarise_consenters(out: &mut TreeWriter, depth: usize, config: &common::Config) {
     let sequence = config.sequence;
     out.line(depth, &format!("config sequence {sequence}"));
     let root = config.channel_group.as_ref();
@@ -165,29 +180,31 @@ fn about_consenters(out: &mut Tree, depth: usize, config: &common::Config) {
         .filter(|consensus| consensus.r#type == "etcdraft")
         .and_then(|consensus| etcdraft::ConfigMetadata::decode(&consensus.metadata[..]).ok());
     for consenter in metadata.iter().flat_map(|metadata| &metadata.consenters) {
-        let shown = certificate(&consenter.client_tls_cert);
+        let rendered = certificate(&consenter.client_tls_cert);
         out.line(
             depth,
             &format!(
                 "consenter {}:{}, {}",
                 consenter.host,
                 consenter.port,
-                shown.as_deref().unwrap_or("without a readable certificate")
+                rendered
+                    .as_deref()
+                    .unwrap_or("without a readable certificate")
             ),
         );
     }
 }
 
-/// A configuration as an indented tree.
+/// Renders a channel configuration as an indented tree.
 #[must_use]
 pub fn config_text(config: &common::Config) -> String {
-    let mut out = Tree::default();
-    about_consenters(&mut out, 0, config);
+    let mut out = TreeWriter::default();
+    summarise_consenters(&mut out, 0, config);
     out.value(0, &super::config(config));
     out.text
 }
 
-fn metadata(out: &mut Tree, block: &common::Block) {
+fn metadata(out: &mut TreeWriter, block: &common::Block) {
     out.line(1, "metadata");
     match block::last_config(block) {
         Ok(number) => out.line(2, &format!("last config: block {number}")),
@@ -224,7 +241,7 @@ fn signer(serialized: &[u8]) -> String {
                 certificate.as_deref().unwrap_or("?")
             )
         }
-        Err(_) => "somebody unknown".to_owned(),
+        Err(_) => "an unknown identity".to_owned(),
     }
 }
 
@@ -235,7 +252,7 @@ fn hex_or_none(bytes: &[u8]) -> String {
     hex::encode(bytes)
 }
 
-/// The first certificate of a PEM text, by subject and expiry.
+/// Describes the first certificate of a PEM text by its subject and expiry.
 fn certificate(pem: &[u8]) -> Option<String> {
     let pem = Pem::iter_from_buffer(pem).next()?.ok()?;
     let certificate = pem.parse_x509().ok()?;
@@ -243,7 +260,8 @@ fn certificate(pem: &[u8]) -> Option<String> {
     Some(format!("{} (until {until})", certificate.subject()))
 }
 
-/// The serial number of the certificate that a JSON text holds: renewed ones differ in nothing else that is shown.
+/// Returns the serial number of the base64-encoded PEM certificate in a JSON string. The serial
+/// number may be the only visible difference between a certificate and its renewal.
 pub(super) fn serial(value: &Value) -> Option<String> {
     let pem = STANDARD.decode(value.as_str()?).ok()?;
     let pem = Pem::iter_from_buffer(&pem).next()?.ok()?;
@@ -256,17 +274,18 @@ pub(super) fn serial(value: &Value) -> Option<String> {
 }
 
 #[derive(Default)]
-struct Tree {
+struct TreeWriter {
     text: String,
 }
 
-impl Tree {
+impl TreeWriter {
     fn line(&mut self, depth: usize, text: &str) {
         let indent = 2 * depth;
-        writeln!(self.text, "{:indent$}{text}", "").expect("a string takes everything");
+        writeln!(self.text, "{:indent$}{text}", "").expect("writing to a String cannot fail");
     }
 
-    /// The members of an object or the elements of a list, one a line, inner ones below it.
+    /// Writes the members of an object or the elements of a list, one per line, with nested values
+    /// indented.
     fn value(&mut self, depth: usize, value: &Value) {
         match value {
             Value::Object(members) => {
@@ -288,10 +307,11 @@ impl Tree {
             return self.line(depth, &format!("{name}: {policy}"));
         }
         match value {
-            // Absent and empty things only take room.
+            // Absent and empty values are omitted.
             Value::Null => {}
             Value::Object(members) if members.is_empty() => {
-                // A capability is nothing but its name; a group's empty parts are nothing at all.
+                // A capability is an empty object, so only its name is shown. The empty sections of
+                // a group are omitted.
                 if !["groups", "values", "policies", "isolated_data"].contains(&name) {
                     self.line(depth, name);
                 }
@@ -325,7 +345,8 @@ pub(super) fn inline(value: &Value) -> String {
     }
 }
 
-/// A policy in the language of configtx.yaml; none if the value is no policy, or one that the language lacks.
+/// Renders a policy in the syntax of `configtx.yaml`. Returns `None` if the value is not a policy
+/// or cannot be expressed in that syntax.
 pub(super) fn policy(value: &Value) -> Option<String> {
     let inner = value.get("value")?;
     value.get("type")?;
@@ -354,12 +375,12 @@ fn rule(value: &Value, principals: &[String]) -> Option<String> {
     let gate = value.get("n_out_of")?;
     let n = gate.get("n")?.as_i64()?;
     let rules = gate.get("rules")?.as_array()?;
-    let shown = rules.iter().map(|inner| rule(inner, principals));
-    let shown = shown.collect::<Option<Vec<_>>>()?.join(", ");
+    let rendered = rules.iter().map(|inner| rule(inner, principals));
+    let rendered = rendered.collect::<Option<Vec<_>>>()?.join(", ");
     Some(match n {
-        1 => format!("OR({shown})"),
-        n if n > 0 && n == rules.len() as i64 => format!("AND({shown})"),
-        0 => "anybody".to_owned(),
-        n => format!("OutOf({n}, {shown})"),
+        1 => format!("OR({rendered})"),
+        n if n > 0 && n == rules.len() as i64 => format!("AND({rendered})"),
+        0 => "any identity".to_owned(),
+        n => format!("OutOf({n}, {rendered})"),
     })
 }

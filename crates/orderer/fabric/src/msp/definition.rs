@@ -1,4 +1,4 @@
-//! An organisation's membership as its definition states it: reading the definition, and the rules over certificates.
+//! Parses and validates the MSP definition of one organisation.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
@@ -7,110 +7,119 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use prost::Message as _;
 use quorate_identity::x509::{Certificate, KeyKind, Pool, RevocationList, X509Error};
 
-use super::rules::{NodeUnits, Unit, one_chain};
+use super::rules::{NodeOu, NodeOus, unique_chain};
 use super::{GO_PROTO_MALFORMED, Identity, IdentityError, MspError, go_bytes};
 use crate::proto::common::msp_role::MspRoleType;
 use crate::proto::msp::{
     FabricCryptoConfig, FabricMspConfig, FabricOuIdentifier, MspConfig, SigningIdentityInfo,
 };
 
-/// Definitions by certificates, Fabric's usual ones.
+/// The type number of MSPs based on X.509 certificates, Fabric's default.
 const TYPE_FABRIC: i32 = 0;
-/// Definitions by anonymous credentials.
+/// The type number of MSPs based on anonymous credentials (Idemix).
 const TYPE_IDEMIX: i32 = 1;
 
-/// Which edition of the rules a definition is judged by. A channel's capabilities say it.
+/// The version of Fabric's MSP validation rules. A channel's capabilities determine the version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MspVersion {
-    /// Before node OUs. Also the edition of a node's own, local MSP.
+    /// The rules without node OUs. A node's local MSP always uses this version.
     V1_0,
-    /// Capability `V1_1`: clients and peers are told apart by OU.
+    /// The rules of capability `V1_1`, which distinguishes clients and peers by OU.
     V1_1,
-    /// Capability `V1_3`: combined and anonymity principals.
+    /// The rules of capability `V1_3`, which adds combined and anonymity principals.
     V1_3,
-    /// Capability `V1_4_3` or `V2_0`: admins and orderers by OU, too.
+    /// The rules of capability `V1_4_3` or `V2_0`, which also identify admins and orderers by OU.
     V1_4_3,
 }
 
-/// One organisation's membership.
+/// The membership service provider (MSP) of one organisation.
 pub struct Msp {
     pub(super) id: String,
     pub(super) version: MspVersion,
-    kind: Kind,
+    kind: MspKind,
     pub(super) roots: Pool,
     pub(super) intermediates: Pool,
-    /// Authorities that have authorities below them. They do not certify members.
+    /// The DER certificates of the CAs that have subordinate CAs. Such CAs may not issue member
+    /// certificates.
     pub(super) internal_nodes: HashSet<Vec<u8>>,
     pub(super) admins: Vec<Certificate>,
     pub(super) revocation_lists: Vec<RevocationList>,
-    /// The OUs one of which a member must have, each with the authorities that may certify it. Empty: no such rule.
+    /// The OUs of which a member must have at least one, each with the identifiers of the CA chains
+    /// that may certify it. If the map is empty, no OU is required.
     pub(super) units: HashMap<String, Vec<Vec<u8>>>,
     pub(super) identifier_hash: String,
     pub(super) signature_hash: String,
-    pub(super) node_units: NodeUnits,
+    pub(super) node_units: NodeOus,
     tls_roots: Vec<Certificate>,
     tls_intermediates: Vec<Certificate>,
 }
 
 #[derive(PartialEq, Eq)]
-enum Kind {
+enum MspKind {
     X509,
-    /// We verify no anonymous credentials: such an organisation may be there, its members cannot speak.
+    /// An Idemix MSP. It may be part of a channel, but its members cannot authenticate, because
+    /// anonymous credentials are not verified.
     Idemix,
 }
 
-/// The one field that all kinds of definitions have in common.
+/// The MSP ID, which is the only field common to all types of MSP definition.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Named {
+struct MspName {
     #[prost(string, tag = "1")]
     name: String,
 }
 
-/// A definition's type and bytes.
+/// The type number and the encoded bytes of an MSP definition.
 type DefinitionKey = (i32, Vec<u8>);
 
-/// The definitions that are in use. A thousand channels of a network name the same few organisations, and
-/// to read a definition means to verify the signatures in it. What is found here is what reading it again would give.
-static IN_USE: Mutex<BTreeMap<DefinitionKey, Weak<Msp>>> = Mutex::new(BTreeMap::new());
+/// A process-wide cache of the MSPs in use. Thousands of channels may share a few organisations,
+/// and parsing an MSP definition requires verifying its signatures. A cached MSP is identical to a
+/// freshly parsed one.
+static SHARED_MSPS: Mutex<BTreeMap<DefinitionKey, Weak<Msp>>> = Mutex::new(BTreeMap::new());
 
 fn invalid(text: impl fmt::Display) -> MspError {
     MspError::Invalid(text.to_string())
 }
 
 impl Msp {
-    /// Reads and checks a definition, by the current edition of the rules.
+    /// Parses and validates an MSP definition with the latest version of the rules.
     ///
     /// # Errors
-    /// [`MspError`] if it breaks one of Fabric's rules.
+    /// Returns an error if the definition breaks one of Fabric's rules.
     pub fn from_config(config: &MspConfig) -> Result<Self, MspError> {
-        Self::from_config_as(config, MspVersion::V1_4_3)
+        Self::from_config_with_version(config, MspVersion::V1_4_3)
     }
 
-    /// As [`Msp::from_config`]; who asks for a definition that somebody has in use gets the same one.
+    /// Like [`Msp::from_config`], but returns the existing instance if an identical MSP definition
+    /// is already in use.
     ///
     /// # Errors
-    /// As [`Msp::from_config`].
+    /// Returns an error if the definition breaks one of Fabric's rules.
     pub fn shared(config: &MspConfig) -> Result<Arc<Self>, MspError> {
-        let in_use = || IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+        let shared_msps = || SHARED_MSPS.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (config.r#type, config.config.clone());
-        if let Some(known) = in_use().get(&key).and_then(Weak::upgrade) {
-            return Ok(known);
+        if let Some(existing) = shared_msps().get(&key).and_then(Weak::upgrade) {
+            return Ok(existing);
         }
-        let read = Arc::new(Self::from_config(config)?);
-        let mut in_use = in_use();
-        in_use.retain(|_, msp| msp.strong_count() > 0);
-        in_use.insert(key, Arc::downgrade(&read));
-        Ok(read)
+        let parsed = Arc::new(Self::from_config(config)?);
+        let mut shared_msps = shared_msps();
+        shared_msps.retain(|_, msp| msp.strong_count() > 0);
+        shared_msps.insert(key, Arc::downgrade(&parsed));
+        Ok(parsed)
     }
 
-    /// Reads and checks a definition.
+    /// Parses and validates an MSP definition with the given version of the rules.
     ///
-    /// Fabric judges TLS authorities by the clock while it reads a definition. We judge them at the beginning of their own
-    /// validity, as all others: whether a configuration is acceptable must not differ between orderers or days.
+    /// Fabric validates TLS CAs at the current time. This function validates them, like all other
+    /// CAs, at the start of their own validity, so that the result is the same on every orderer and
+    /// on every day.
     ///
     /// # Errors
-    /// [`MspError`] if it breaks one of Fabric's rules.
-    pub fn from_config_as(config: &MspConfig, version: MspVersion) -> Result<Self, MspError> {
+    /// Returns an error if the definition breaks one of Fabric's rules.
+    pub fn from_config_with_version(
+        config: &MspConfig,
+        version: MspVersion,
+    ) -> Result<Self, MspError> {
         let malformed = || {
             invalid(format_args!(
                 "failed unmarshalling fabric msp config: {GO_PROTO_MALFORMED}"
@@ -119,8 +128,8 @@ impl Msp {
         match config.r#type {
             TYPE_FABRIC => {}
             TYPE_IDEMIX => {
-                let named = Named::decode(config.config.as_slice()).map_err(|_| malformed())?;
-                return Ok(Self::empty(named.name, version, Kind::Idemix));
+                let named = MspName::decode(config.config.as_slice()).map_err(|_| malformed())?;
+                return Ok(Self::empty(named.name, version, MspKind::Idemix));
             }
             other => {
                 return Err(invalid(format_args!(
@@ -130,12 +139,12 @@ impl Msp {
         }
         let definition =
             FabricMspConfig::decode(config.config.as_slice()).map_err(|_| malformed())?;
-        let mut msp = Self::empty(definition.name.clone(), version, Kind::X509);
+        let mut msp = Self::empty(definition.name.clone(), version, MspKind::X509);
         msp.set_up(&definition)?;
         Ok(msp)
     }
 
-    fn empty(id: String, version: MspVersion, kind: Kind) -> Self {
+    fn empty(id: String, version: MspVersion, kind: MspKind) -> Self {
         Self {
             id,
             version,
@@ -148,56 +157,57 @@ impl Msp {
             units: HashMap::new(),
             identifier_hash: String::new(),
             signature_hash: String::new(),
-            node_units: NodeUnits::default(),
+            node_units: NodeOus::default(),
             tls_roots: Vec::new(),
             tls_intermediates: Vec::new(),
         }
     }
 
-    /// The MSP ID.
+    /// Returns the MSP ID.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// The edition of the rules that it follows.
+    /// Returns the version of the validation rules that this MSP uses.
     #[must_use]
     pub fn version(&self) -> MspVersion {
         self.version
     }
 
-    /// The root certificates of TLS.
+    /// Returns the MSP's TLS root CA certificates.
     #[must_use]
     pub fn tls_roots(&self) -> &[Certificate] {
         &self.tls_roots
     }
 
-    /// The intermediate certificates of TLS.
+    /// Returns the MSP's TLS intermediate CA certificates.
     #[must_use]
     pub fn tls_intermediates(&self) -> &[Certificate] {
         &self.tls_intermediates
     }
 
-    /// The root certificates of membership.
+    /// Returns the root CA certificates for member identities.
     #[must_use]
     pub fn roots(&self) -> &[Certificate] {
         self.roots.certificates()
     }
 
-    /// The intermediate certificates of membership.
+    /// Returns the intermediate CA certificates for member identities.
     #[must_use]
     pub fn intermediates(&self) -> &[Certificate] {
         self.intermediates.certificates()
     }
 
-    /// The identity of a certificate in PEM. It need not be valid: see [`Identity::validate`].
+    /// Creates an identity of this MSP from a PEM certificate. The identity is not validated yet:
+    /// see [`Identity::validate`].
     ///
     /// # Errors
-    /// [`IdentityError::Malformed`] if there is no certificate, its key is of no use, or its issuer (whom Fabric asks this
-    /// early) cannot be found.
+    /// Returns [`IdentityError::Malformed`] if the input contains no certificate, the key type is
+    /// unsupported, or the issuer cannot be found. Fabric also looks up the issuer at this stage.
     pub fn identity(self: &Arc<Self>, pem: &[u8]) -> Result<Identity, IdentityError> {
         let malformed = |text: String| IdentityError::Malformed(text);
-        if self.kind == Kind::Idemix {
+        if self.kind == MspKind::Idemix {
             return Err(malformed(format!(
                 "the identities of MSP {} are anonymous credentials (idemix), which this orderer does not verify",
                 self.id
@@ -209,7 +219,7 @@ impl Msp {
                 error => format!("parseCertificate failed: {error}"),
             })
         })?;
-        let certificate = usable_key(&certificate)
+        let certificate = check_key_type(&certificate)
             .map_err(|error| {
                 IdentityError::Malformed(format!(
                     "failed to import certificate's public key: {error}"
@@ -225,19 +235,19 @@ impl Msp {
         Ok(Identity::new(self.clone(), certificate, hex::encode(id)))
     }
 
-    // Reading a definition. The order of the steps decides which text a client sees.
+    // The order of these steps determines which error message a client sees.
 
     fn set_up(&mut self, definition: &FabricMspConfig) -> Result<(), MspError> {
         self.set_crypto(definition.crypto_config.as_ref());
-        self.set_authorities(definition)?;
+        self.set_cas(definition)?;
         let admins_early = self.version < MspVersion::V1_4_3;
         if admins_early {
             self.set_admins(definition)?;
         }
         self.set_revocation_lists(definition)?;
-        self.check_authorities()?;
+        self.check_cas()?;
         check_signing_identity(definition.signing_identity.as_ref())?;
-        self.set_tls_authorities(definition)?;
+        self.set_tls_cas(definition)?;
         self.set_units(&definition.organizational_unit_identifiers)?;
         match self.version {
             MspVersion::V1_0 => {}
@@ -257,46 +267,48 @@ impl Msp {
     }
 
     fn set_crypto(&mut self, config: Option<&FabricCryptoConfig>) {
-        let chosen = |text: Option<&String>, default: &str| {
+        let or_default = |text: Option<&String>, default: &str| {
             text.filter(|text| !text.is_empty())
                 .map_or(default, String::as_str)
                 .to_owned()
         };
-        self.signature_hash = chosen(config.map(|crypto| &crypto.signature_hash_family), "SHA2");
-        self.identifier_hash = chosen(
+        self.signature_hash =
+            or_default(config.map(|crypto| &crypto.signature_hash_family), "SHA2");
+        self.identifier_hash = or_default(
             config.map(|crypto| &crypto.identity_identifier_hash_function),
             "SHA256",
         );
     }
 
-    fn set_authorities(&mut self, definition: &FabricMspConfig) -> Result<(), MspError> {
+    fn set_cas(&mut self, definition: &FabricMspConfig) -> Result<(), MspError> {
         if definition.root_certs.is_empty() {
             return Err(invalid("expected at least one CA certificate"));
         }
-        // Bringing a certificate into its low-S form needs its parent, so the pools are there before that is done.
+        // Converting a certificate to its low-S form requires its issuer, so the pools are filled
+        // first.
         self.roots = read_all(&definition.root_certs)?.into_iter().collect();
         self.intermediates = read_all(&definition.intermediate_certs)?
             .into_iter()
             .collect();
-        let roots = self.sanitised(&definition.root_certs)?;
-        let intermediates = self.sanitised(&definition.intermediate_certs)?;
+        let roots = self.read_sanitised(&definition.root_certs)?;
+        let intermediates = self.read_sanitised(&definition.intermediate_certs)?;
         self.roots = roots.into_iter().collect();
         self.intermediates = intermediates.into_iter().collect();
         Ok(())
     }
 
-    fn sanitised(&self, pems: &[Vec<u8>]) -> Result<Vec<Certificate>, MspError> {
+    fn read_sanitised(&self, pems: &[Vec<u8>]) -> Result<Vec<Certificate>, MspError> {
         pems.iter()
             .map(|pem| {
                 let certificate = read_certificate(pem)?;
-                usable_key(&certificate).map_err(invalid)?;
+                check_key_type(&certificate).map_err(invalid)?;
                 self.sanitise(&certificate).map_err(invalid)
             })
             .collect()
     }
 
     fn set_admins(&mut self, definition: &FabricMspConfig) -> Result<(), MspError> {
-        self.admins = self.sanitised(&definition.admins)?;
+        self.admins = self.read_sanitised(&definition.admins)?;
         Ok(())
     }
 
@@ -310,25 +322,25 @@ impl Msp {
         Ok(())
     }
 
-    fn check_authorities(&mut self) -> Result<(), MspError> {
-        for authority in self
+    fn check_cas(&mut self) -> Result<(), MspError> {
+        for ca in self
             .roots
             .certificates()
             .iter()
             .chain(self.intermediates.certificates())
         {
-            check_authority(authority)?;
-            self.one_chain(authority)
+            check_ca(ca)?;
+            self.unique_chain(ca)
                 .map_err(|error| format!("could not obtain certification chain: {error}"))
-                .and_then(|chain| self.check_revocation(authority, &chain))
-                .map_err(|error| not_valid(authority, &error))?;
+                .and_then(|chain| self.check_revocation(ca, &chain))
+                .map_err(|error| invalid_ca(ca, &error))?;
         }
         let mut internal = HashSet::new();
-        for authority in self.intermediates.certificates() {
-            let chain = self.one_chain(authority).map_err(|error| {
+        for ca in self.intermediates.certificates() {
+            let chain = self.unique_chain(ca).map_err(|error| {
                 invalid(format_args!(
                     "failed getting validation chain, (SN: {}): {error}",
-                    authority.serial_decimal()
+                    ca.serial_decimal()
                 ))
             })?;
             internal.extend(chain[1..].iter().map(|parent| parent.der().to_vec()));
@@ -337,17 +349,17 @@ impl Msp {
         Ok(())
     }
 
-    fn set_tls_authorities(&mut self, definition: &FabricMspConfig) -> Result<(), MspError> {
+    fn set_tls_cas(&mut self, definition: &FabricMspConfig) -> Result<(), MspError> {
         self.tls_roots = read_all(&definition.tls_root_certs)?;
         self.tls_intermediates = read_all(&definition.tls_intermediate_certs)?;
         let roots: Pool = self.tls_roots.iter().cloned().collect();
         let intermediates: Pool = self.tls_intermediates.iter().cloned().collect();
-        for authority in self.tls_roots.iter().chain(&self.tls_intermediates) {
-            check_authority(authority)?;
-            one_chain(authority, &roots, &intermediates)
+        for ca in self.tls_roots.iter().chain(&self.tls_intermediates) {
+            check_ca(ca)?;
+            unique_chain(ca, &roots, &intermediates)
                 .map_err(|error| format!("could not obtain certification chain: {error}"))
-                .and_then(|chain| self.check_revocation(authority, &chain))
-                .map_err(|error| not_valid(authority, &error))?;
+                .and_then(|chain| self.check_revocation(ca, &chain))
+                .map_err(|error| invalid_ca(ca, &error))?;
         }
         Ok(())
     }
@@ -377,7 +389,7 @@ impl Msp {
         let Some(config) = &definition.fabric_node_ous else {
             return Ok(());
         };
-        let named = |unit: &Option<FabricOuIdentifier>| {
+        let is_named = |unit: &Option<FabricOuIdentifier>| {
             unit.as_ref()
                 .is_some_and(|unit| !unit.organizational_unit_identifier.is_empty())
         };
@@ -385,13 +397,13 @@ impl Msp {
             (&config.client_ou_identifier, "ClientOU"),
             (&config.peer_ou_identifier, "PeerOU"),
         ] {
-            if !named(unit) {
+            if !is_named(unit) {
                 return Err(invalid(format_args!(
                     "Failed setting up NodeOUs. {name} must be different from nil."
                 )));
             }
         }
-        self.node_units = NodeUnits {
+        self.node_units = NodeOus {
             enforced: config.enable,
             client: self.unit(config.client_ou_identifier.as_ref())?,
             peer: self.unit(config.peer_ou_identifier.as_ref())?,
@@ -405,7 +417,7 @@ impl Msp {
         let Some(config) = &definition.fabric_node_ous else {
             return Ok(());
         };
-        let mut units = NodeUnits {
+        let mut units = NodeOus {
             enforced: config.enable,
             client: self.unit(config.client_ou_identifier.as_ref())?,
             peer: self.unit(config.peer_ou_identifier.as_ref())?,
@@ -418,7 +430,7 @@ impl Msp {
         Ok(())
     }
 
-    fn unit(&self, config: Option<&FabricOuIdentifier>) -> Result<Option<Unit>, MspError> {
+    fn unit(&self, config: Option<&FabricOuIdentifier>) -> Result<Option<NodeOu>, MspError> {
         let Some(config) = config else {
             return Ok(None);
         };
@@ -427,13 +439,14 @@ impl Msp {
         } else {
             self.certifiers_of(&config.certificate)?
         };
-        Ok(Some(Unit {
+        Ok(Some(NodeOu {
             name: config.organizational_unit_identifier.clone(),
             certifiers,
         }))
     }
 
-    /// The identifier of an authority: the hash of its certificate and those above it.
+    /// Returns the certifiers identifier of a CA: the hash of its certificate and the rest of its
+    /// chain up to the root.
     fn certifiers_of(&self, pem: &[u8]) -> Result<Vec<u8>, MspError> {
         let certificate = read_certificate(pem).map_err(|error| {
             invalid(format_args!(
@@ -468,19 +481,20 @@ impl Msp {
     }
 
     fn check_admins(&self) -> Result<(), MspError> {
-        for (at, admin) in self.admins.iter().enumerate() {
-            let standing = self.standing(admin);
-            let refused = |error: String| invalid(format_args!("admin {at} is invalid{error}"));
+        for (index, admin) in self.admins.iter().enumerate() {
+            let validation = self.validate_certificate(admin);
+            let invalid_admin =
+                |error: String| invalid(format_args!("admin {index} is invalid{error}"));
             if !self.node_units.enforced {
-                standing
-                    .verdict
-                    .map_err(|error| refused(format!(": {error}")))?;
+                validation
+                    .result
+                    .map_err(|error| invalid_admin(format!(": {error}")))?;
                 continue;
             }
-            let client = self.check_role(admin, &standing, MspRoleType::Client);
+            let client = self.check_role(admin, &validation, MspRoleType::Client);
             if self.version < MspVersion::V1_4_3 {
-                standing
-                    .verdict
+                validation
+                    .result
                     .as_ref()
                     .map_err(|error| {
                         format!(
@@ -494,12 +508,12 @@ impl Msp {
                             self.id
                         )
                     }))
-                    .map_err(|error| refused(format!(": {error}")))?;
+                    .map_err(|error| invalid_admin(format!(": {error}")))?;
                 continue;
             }
-            let as_admin = self.check_role(admin, &standing, MspRoleType::Admin);
+            let as_admin = self.check_role(admin, &validation, MspRoleType::Admin);
             if let (Err(client), Err(as_admin)) = (client, as_admin) {
-                return Err(refused(format!(" [{client},{as_admin}]")));
+                return Err(invalid_admin(format!(" [{client},{as_admin}]")));
             }
         }
         Ok(())
@@ -531,8 +545,9 @@ fn read_all(pems: &[Vec<u8>]) -> Result<Vec<Certificate>, MspError> {
     pems.iter().map(|pem| read_certificate(pem)).collect()
 }
 
-/// Fabric knows two kinds of keys. (With the second, RSA, nobody can sign, but an authority may have one.)
-fn usable_key(certificate: &Certificate) -> Result<(), &'static str> {
+/// Checks that the certificate has one of the two key types that Fabric supports, ECDSA or RSA. A
+/// CA may have an RSA key, but members cannot sign with one.
+fn check_key_type(certificate: &Certificate) -> Result<(), &'static str> {
     match certificate.public_key().kind() {
         KeyKind::Ecdsa(_) | KeyKind::Rsa => Ok(()),
         KeyKind::Ed25519 | KeyKind::Unknown => Err(
@@ -541,30 +556,31 @@ fn usable_key(certificate: &Certificate) -> Result<(), &'static str> {
     }
 }
 
-fn check_authority(authority: &Certificate) -> Result<(), MspError> {
-    if !authority.is_ca() {
+fn check_ca(ca: &Certificate) -> Result<(), MspError> {
+    if !ca.is_ca() {
         return Err(invalid(format_args!(
             "CA Certificate did not have the CA attribute, (SN: {})",
-            authority.serial_hex()
+            ca.serial_hex()
         )));
     }
-    if authority.subject_key_id().is_none() {
+    if ca.subject_key_id().is_none() {
         return Err(invalid(format_args!(
             "CA Certificate problem with Subject Key Identifier extension, (SN: {}): subjectKeyIdentifier not found in certificate",
-            authority.serial_hex()
+            ca.serial_hex()
         )));
     }
     Ok(())
 }
 
-fn not_valid(authority: &Certificate, error: &str) -> MspError {
+fn invalid_ca(ca: &Certificate, error: &str) -> MspError {
     invalid(format_args!(
         "CA Certificate is not valid, (SN: {}): {error}",
-        authority.serial_decimal()
+        ca.serial_decimal()
     ))
 }
 
-/// A definition in a channel has no signing identity. If one is there, Fabric looks for its key.
+/// Rejects a signing identity without key material, as Fabric does. An MSP definition in a channel
+/// normally has no signing identity.
 fn check_signing_identity(identity: Option<&SigningIdentityInfo>) -> Result<(), MspError> {
     match identity {
         Some(SigningIdentityInfo {

@@ -1,4 +1,4 @@
-//! Identities, and the principals that they are measured by.
+//! MSP identities, and the matching of identities against policy principals.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -8,7 +8,7 @@ use prost::Message as _;
 use quorate_identity::UnixTime;
 use quorate_identity::x509::{Certificate, X509Error};
 
-use super::rules::Standing;
+use super::rules::CertValidation;
 use super::{GO_PROTO_MALFORMED, IdentityError, Msp, MspVersion};
 use crate::proto::common::msp_identity_anonymity::MspIdentityAnonymityType;
 use crate::proto::common::msp_principal::Classification;
@@ -18,16 +18,18 @@ use crate::proto::common::{
 };
 use crate::proto::msp::SerializedIdentity;
 
-/// How deep combined principals may be nested. Fabric knows no limit; a stack has one.
+/// The maximum nesting depth of combined principals. Fabric has no limit, but one is needed to
+/// prevent stack overflow.
 const MAX_PRINCIPAL_DEPTH: usize = 32;
 
-/// A certificate in the light of its MSP. Everything that takes time is done once.
+/// A certificate combined with the MSP that it claims to belong to. The result of validation is
+/// computed once and cached.
 pub struct Identity {
     msp: Arc<Msp>,
-    /// In its low-S form.
+    /// The certificate, with its signature normalised to low-S form.
     certificate: Certificate,
     id: String,
-    standing: OnceLock<Standing>,
+    validation: OnceLock<CertValidation>,
 }
 
 impl Identity {
@@ -36,35 +38,36 @@ impl Identity {
             msp,
             certificate,
             id,
-            standing: OnceLock::new(),
+            validation: OnceLock::new(),
         }
     }
 
-    /// The ID of its MSP.
+    /// Returns the ID of the identity's MSP.
     #[must_use]
     pub fn msp_id(&self) -> &str {
         self.msp.id()
     }
 
-    /// The hash of its certificate, by which it is recognised within the MSP; lower-case hexadecimal.
+    /// Returns the identifier of the identity within its MSP: the hash of its certificate, in
+    /// lower-case hexadecimal.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Its certificate, with the low form of the issuer's signature.
+    /// Returns the identity's certificate, with the issuer's signature normalised to low-S form.
     #[must_use]
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
     }
 
-    /// The last second of its certificate.
+    /// Returns the last second at which the identity's certificate is valid.
     #[must_use]
     pub fn expires_at(&self) -> UnixTime {
         self.certificate.not_after()
     }
 
-    /// Its `SerializedIdentity` in the form in which Fabric writes it.
+    /// Encodes the identity as a `SerializedIdentity`, as Fabric does.
     #[must_use]
     pub fn serialized(&self) -> Vec<u8> {
         SerializedIdentity {
@@ -74,35 +77,40 @@ impl Identity {
         .encode_to_vec()
     }
 
-    /// Whether the MSP accepts it: chain, revocation, organisational units. Not whether it has expired.
+    /// Checks that the MSP accepts the identity's certificate chain, revocation status and
+    /// organisational units. Does not check expiry.
     ///
     /// # Errors
-    /// [`IdentityError::Refused`] if not.
+    /// Returns [`IdentityError::Rejected`] if the MSP does not accept the identity.
     pub fn validate(&self) -> Result<(), IdentityError> {
-        self.standing().verdict.clone()
+        self.validation().result.clone()
     }
 
-    /// Whether an authority of the MSP issued its certificate.
+    /// Returns whether a CA of the MSP issued the identity's certificate.
     pub(super) fn has_chain(&self) -> bool {
-        self.standing().certifiers.is_some()
+        self.validation().certifiers.is_some()
     }
 
-    fn standing(&self) -> &Standing {
-        self.standing
-            .get_or_init(|| self.msp.standing(&self.certificate))
+    fn validation(&self) -> &CertValidation {
+        self.validation
+            .get_or_init(|| self.msp.validate_certificate(&self.certificate))
     }
 
-    /// Checks a signature (DER, low S) over the hash of `message`: SHA-256, unless the MSP says otherwise.
+    /// Verifies a DER-encoded low-S signature over the hash of `message`. The hash is SHA-256
+    /// unless the MSP configures another hash family.
     ///
     /// # Errors
-    /// [`IdentityError::Signature`] if the signature is not this identity's.
+    /// Returns [`IdentityError::Signature`] if the signature was not made by this identity.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<(), IdentityError> {
         let key = self.certificate.public_key();
         let verified = match self.msp.signature_hash() {
             "SHA2" => key.verify(message, signature),
             "SHA3" => {
                 let hash = digest::digest(&digest::SHA3_256, message);
-                let hash = hash.as_ref().try_into().expect("a SHA3-256 has 32 bytes");
+                let hash = hash
+                    .as_ref()
+                    .try_into()
+                    .expect("a SHA3-256 digest has 32 bytes");
                 key.verify_hash(hash, signature)
             }
             other => {
@@ -119,25 +127,29 @@ impl Identity {
         })
     }
 
-    /// Whether it is what the principal asks for, validity included.
+    /// Checks that the identity is valid and satisfies a policy principal.
     ///
     /// # Errors
-    /// [`IdentityError::Refused`] if not.
+    /// Returns [`IdentityError::Rejected`] if the identity does not satisfy the principal.
     pub fn satisfies(&self, principal: &MspPrincipal) -> Result<(), IdentityError> {
-        self.judge(&Principal::read(principal))
-            .map_err(|refusal| IdentityError::Refused(refusal.to_string()))
+        self.check_principal(&Principal::read(principal))
+            .map_err(|mismatch| IdentityError::Rejected(mismatch.to_string()))
     }
 
-    /// Like [`Identity::satisfies`], with a principal that was read before.
-    pub(crate) fn is(&self, principal: &Principal) -> bool {
-        self.judge(principal).is_ok()
+    /// Returns whether the identity satisfies an already parsed principal, like
+    /// [`Identity::satisfies`].
+    pub(crate) fn matches(&self, principal: &Principal) -> bool {
+        self.check_principal(principal).is_ok()
     }
 
-    fn judge<'a>(&'a self, principal: &'a Principal) -> Result<(), Refusal<'a>> {
+    fn check_principal<'a>(
+        &'a self,
+        principal: &'a Principal,
+    ) -> Result<(), PrincipalMismatch<'a>> {
         match principal {
             Principal::Role { msp_id, role } => {
                 self.check_msp(msp_id)?;
-                self.judge_role(*role)
+                self.check_role(*role)
             }
             Principal::Unit {
                 msp_id,
@@ -145,108 +157,115 @@ impl Identity {
                 certifiers,
             } => {
                 self.check_msp(msp_id)?;
-                let standing = self.valid()?;
-                let matches = standing.certifiers.as_deref() == Some(certifiers)
+                let validation = self.require_valid()?;
+                let matches = validation.certifiers.as_deref() == Some(certifiers)
                     && self.certificate.units().contains(name);
-                matches.then_some(()).ok_or(Refusal::OtherIdentity)
+                matches
+                    .then_some(())
+                    .ok_or(PrincipalMismatch::OtherIdentity)
             }
-            Principal::Identity(serialized) => self.judge_identity(serialized),
-            Principal::Anonymity(wanted) => {
+            Principal::Identity(serialized) => self.check_identity(serialized),
+            Principal::Anonymity(expected) => {
                 if self.msp.version() < MspVersion::V1_3 {
-                    return Err(Refusal::Classification(Classification::Anonymity as i32));
+                    return Err(PrincipalMismatch::Classification(
+                        Classification::Anonymity as i32,
+                    ));
                 }
-                match MspIdentityAnonymityType::try_from(*wanted) {
+                match MspIdentityAnonymityType::try_from(*expected) {
                     Ok(MspIdentityAnonymityType::Nominal) => Ok(()),
-                    Ok(MspIdentityAnonymityType::Anonymous) => Err(Refusal::NotAnonymous),
-                    Err(_) => Err(Refusal::Anonymity(*wanted)),
+                    Ok(MspIdentityAnonymityType::Anonymous) => Err(PrincipalMismatch::NotAnonymous),
+                    Err(_) => Err(PrincipalMismatch::Anonymity(*expected)),
                 }
             }
             Principal::Combined(principals) => {
                 if self.msp.version() < MspVersion::V1_3 {
-                    return Err(Refusal::Classification(Classification::Combined as i32));
+                    return Err(PrincipalMismatch::Classification(
+                        Classification::Combined as i32,
+                    ));
                 }
                 principals
                     .iter()
-                    .try_for_each(|principal| self.judge(principal))
+                    .try_for_each(|principal| self.check_principal(principal))
             }
-            Principal::Unreadable(why) => Err(Refusal::Unreadable(why)),
+            Principal::Unreadable(reason) => Err(PrincipalMismatch::Unreadable(reason)),
         }
     }
 
-    fn judge_role(&self, number: i32) -> Result<(), Refusal<'_>> {
-        let current = self.msp.version() >= MspVersion::V1_4_3;
+    fn check_role(&self, number: i32) -> Result<(), PrincipalMismatch<'_>> {
+        let has_latest_rules = self.msp.version() >= MspVersion::V1_4_3;
         let role = match MspRoleType::try_from(number) {
             Ok(role) => role,
-            Err(_) => return Err(Refusal::Role(number)),
+            Err(_) => return Err(PrincipalMismatch::Role(number)),
         };
         match role {
-            MspRoleType::Member => self.valid().map(|_| ()),
-            // Those who are named need not be valid now: they were when the definition was accepted.
+            MspRoleType::Member => self.require_valid().map(|_| ()),
+            // Explicitly listed admins are not validated again, because they were validated with
+            // the MSP definition.
             MspRoleType::Admin if self.msp.is_listed_admin(&self.certificate) => Ok(()),
-            MspRoleType::Admin if !(current && self.msp.enforces_node_units()) => {
-                Err(Refusal::NotListedAdmin)
+            MspRoleType::Admin if !(has_latest_rules && self.msp.enforces_node_units()) => {
+                Err(PrincipalMismatch::NotListedAdmin)
             }
-            MspRoleType::Orderer if !(current && self.msp.enforces_node_units()) => {
-                Err(Refusal::Role(number))
+            MspRoleType::Orderer if !(has_latest_rules && self.msp.enforces_node_units()) => {
+                Err(PrincipalMismatch::Role(number))
             }
             MspRoleType::Client | MspRoleType::Peer | MspRoleType::Admin | MspRoleType::Orderer => {
-                let standing = self.standing();
-                if let Err(why) = &standing.verdict {
-                    return Err(Refusal::InvalidHere(self, why));
+                let validation = self.validation();
+                if let Err(reason) = &validation.result {
+                    return Err(PrincipalMismatch::InvalidInMsp(self, reason));
                 }
-                if self.msp.has_role(&self.certificate, standing, role) {
+                if self.msp.has_role(&self.certificate, validation, role) {
                     Ok(())
                 } else {
-                    Err(Refusal::NotInRole(self, role))
+                    Err(PrincipalMismatch::NotInRole(self, role))
                 }
             }
         }
     }
 
-    fn judge_identity(&self, serialized: &[u8]) -> Result<(), Refusal<'_>> {
-        let unreadable = |why: String| {
-            Refusal::Text(format!(
-                "invalid identity principal, not a certificate: {why}"
+    fn check_identity(&self, serialized: &[u8]) -> Result<(), PrincipalMismatch<'_>> {
+        let unreadable = |reason: String| {
+            PrincipalMismatch::Text(format!(
+                "invalid identity principal, not a certificate: {reason}"
             ))
         };
-        let wanted = SerializedIdentity::decode(serialized).map_err(|_| {
+        let expected = SerializedIdentity::decode(serialized).map_err(|_| {
             unreadable(format!(
                 "could not deserialize a SerializedIdentity: {GO_PROTO_MALFORMED}"
             ))
         })?;
-        if wanted.mspid != self.msp_id() {
+        if expected.mspid != self.msp_id() {
             return Err(unreadable(format!(
                 "expected MSP ID {}, received {}",
                 self.msp_id(),
-                wanted.mspid
+                expected.mspid
             )));
         }
-        let wanted = self
+        let expected = self
             .msp
-            .identity(&wanted.id_bytes)
+            .identity(&expected.id_bytes)
             .map_err(|error| unreadable(error.to_string()))?;
-        if wanted.certificate != self.certificate {
-            return Err(Refusal::OtherIdentity);
+        if expected.certificate != self.certificate {
+            return Err(PrincipalMismatch::OtherIdentity);
         }
-        self.valid().map(|_| ())
+        self.require_valid().map(|_| ())
     }
 
-    fn check_msp<'a>(&'a self, wanted: &'a str) -> Result<(), Refusal<'a>> {
-        if wanted == self.msp_id() {
+    fn check_msp<'a>(&'a self, expected: &'a str) -> Result<(), PrincipalMismatch<'a>> {
+        if expected == self.msp_id() {
             Ok(())
         } else {
-            Err(Refusal::OtherMsp {
-                wanted,
-                own: self.msp_id(),
+            Err(PrincipalMismatch::OtherMsp {
+                expected,
+                actual: self.msp_id(),
             })
         }
     }
 
-    fn valid(&self) -> Result<&Standing, Refusal<'_>> {
-        let standing = self.standing();
-        match &standing.verdict {
-            Ok(()) => Ok(standing),
-            Err(why) => Err(Refusal::Invalid(why)),
+    fn require_valid(&self) -> Result<&CertValidation, PrincipalMismatch<'_>> {
+        let validation = self.validation();
+        match &validation.result {
+            Ok(()) => Ok(validation),
+            Err(reason) => Err(PrincipalMismatch::Invalid(reason)),
         }
     }
 }
@@ -262,13 +281,13 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// Why an identity is not what a principal asks for. The words are put together only when somebody wants to read them:
-/// policies ask much more often than anybody reads.
-enum Refusal<'a> {
-    OtherMsp { wanted: &'a str, own: &'a str },
+/// The reason why an identity does not satisfy a principal. The message is formatted lazily,
+/// because most policy evaluations never display it.
+enum PrincipalMismatch<'a> {
+    OtherMsp { expected: &'a str, actual: &'a str },
     OtherIdentity,
     Invalid(&'a IdentityError),
-    InvalidHere(&'a Identity, &'a IdentityError),
+    InvalidInMsp(&'a Identity, &'a IdentityError),
     NotInRole(&'a Identity, MspRoleType),
     NotListedAdmin,
     NotAnonymous,
@@ -279,18 +298,18 @@ enum Refusal<'a> {
     Text(String),
 }
 
-impl fmt::Display for Refusal<'_> {
+impl fmt::Display for PrincipalMismatch<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::OtherMsp { wanted, own } => write!(
+            Self::OtherMsp { expected, actual } => write!(
                 f,
-                "the identity is a member of a different MSP (expected {wanted}, got {own})"
+                "the identity is a member of a different MSP (expected {expected}, got {actual})"
             ),
             Self::OtherIdentity => f.write_str("The identities do not match"),
-            Self::Invalid(why) => write!(f, "{why}"),
-            Self::InvalidHere(identity, why) => write!(
+            Self::Invalid(reason) => write!(f, "{reason}"),
+            Self::InvalidInMsp(identity, reason) => write!(
                 f,
-                "The identity is not valid under this MSP [{}]: {why}",
+                "The identity is not valid under this MSP [{}]: {reason}",
                 identity.msp_id()
             ),
             Self::NotInRole(identity, role) => {
@@ -305,10 +324,10 @@ impl fmt::Display for Refusal<'_> {
                 )?;
                 match identity
                     .msp
-                    .check_role(&identity.certificate, identity.standing(), *role)
+                    .check_role(&identity.certificate, identity.validation(), *role)
                 {
                     Ok(()) => Ok(()),
-                    Err(why) => write!(f, ": {why}"),
+                    Err(reason) => write!(f, ": {reason}"),
                 }
             }
             Self::NotListedAdmin => f.write_str("This identity is not an admin"),
@@ -318,13 +337,13 @@ impl fmt::Display for Refusal<'_> {
             Self::Role(number) => write!(f, "invalid MSP role type {number}"),
             Self::Classification(number) => write!(f, "invalid principal type {number}"),
             Self::Anonymity(number) => write!(f, "Unknown principal anonymity type: {number}"),
-            Self::Unreadable(why) => f.write_str(why),
+            Self::Unreadable(reason) => f.write_str(reason),
             Self::Text(text) => f.write_str(text),
         }
     }
 }
 
-/// A principal, read once. What cannot be read is satisfied by nobody.
+/// A parsed policy principal. No identity satisfies a principal that cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Principal {
     Role {
@@ -342,31 +361,31 @@ pub(crate) enum Principal {
     Unreadable(String),
 }
 
-/// As policies are written: `OrdererMSP.admin`.
+/// Formats the principal in policy syntax where possible, such as `OrdererMSP.admin`.
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Role { msp_id, role } => match MspRoleType::try_from(*role) {
                 Ok(role) => write!(f, "{msp_id}.{}", role.as_str_name().to_lowercase()),
-                Err(_) => write!(f, "{msp_id} in the unknown role {role}"),
+                Err(_) => write!(f, "{msp_id} with unknown role {role}"),
             },
-            Self::Unit { msp_id, name, .. } => write!(f, "a member of unit {name} of {msp_id}"),
+            Self::Unit { msp_id, name, .. } => write!(f, "a member of OU {name} of {msp_id}"),
             Self::Identity(serialized) => match SerializedIdentity::decode(&serialized[..]) {
                 Ok(identity) => match Certificate::from_pem(&identity.id_bytes) {
                     Ok(certificate) => write!(f, "{}: {}", identity.mspid, certificate.subject()),
-                    Err(_) => write!(f, "one identity of {}", identity.mspid),
+                    Err(_) => write!(f, "a specific identity of {}", identity.mspid),
                 },
-                Err(_) => f.write_str("an identity that cannot be read"),
+                Err(_) => f.write_str("an identity that cannot be decoded"),
             },
-            Self::Anonymity(_) => f.write_str("anybody who is named"),
+            Self::Anonymity(_) => f.write_str("any non-anonymous identity"),
             Self::Combined(principals) => {
                 for (index, principal) in principals.iter().enumerate() {
-                    let and = if index == 0 { "" } else { " and also " };
-                    write!(f, "{and}{principal}")?;
+                    let separator = if index == 0 { "" } else { " and also " };
+                    write!(f, "{separator}{principal}")?;
                 }
                 Ok(())
             }
-            Self::Unreadable(why) => write!(f, "nobody, for the principal cannot be read ({why})"),
+            Self::Unreadable(reason) => write!(f, "an invalid principal ({reason})"),
         }
     }
 }
@@ -407,7 +426,8 @@ impl Principal {
             Ok(Classification::Combined) => {
                 if depth == MAX_PRINCIPAL_DEPTH {
                     return Err(format!(
-                        "combined principals are nested more than {MAX_PRINCIPAL_DEPTH} deep"
+                        "combined principals are nested more than {MAX_PRINCIPAL_DEPTH} \
+                         levels deep"
                     ));
                 }
                 let combined =

@@ -1,4 +1,4 @@
-//! All MSPs of a channel, and the identities that were met lately.
+//! The set of MSPs of a channel, with a cache of recently used identities.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
@@ -12,25 +12,26 @@ use quorate_identity::x509::Certificate;
 use super::{GO_PROTO_MALFORMED, Identity, IdentityError, Msp};
 use crate::proto::msp::SerializedIdentity;
 
-/// The most identities that a channel's membership remembers.
+/// The maximum number of identities in a channel's identity cache.
 pub const MAX_CACHED_IDENTITIES: usize = 1024;
 
-/// Serialized identities longer than this, in bytes, are read anew every time: they are not worth their memory.
+/// The maximum size of a cached serialised identity, in bytes. Larger identities are parsed on
+/// every use to save memory.
 const MAX_CACHED_BYTES: usize = 8 * 1024;
 
 /// All MSPs of a channel.
 ///
-/// Identities that could be read are remembered with their parsed keys and what their MSP says of them, so that a message
-/// by somebody known costs a look-up and one verification. Only identities with a certificate that an authority of the
-/// channel issued are remembered, so that strangers cannot push them out.
+/// Identities are cached with their parsed keys and validation results, so a message from a known
+/// sender costs one lookup and one signature verification. Only identities issued by a CA of the
+/// channel are cached, so that non-members cannot evict members.
 #[derive(Default)]
 pub struct Membership {
     msps: BTreeMap<String, Arc<Msp>>,
-    cache: RwLock<Cache>,
+    cache: RwLock<IdentityCache>,
 }
 
 impl Membership {
-    /// The membership of these organisations. Of two with one ID the later counts.
+    /// Creates a membership from the given MSPs. If two have the same ID, the later one wins.
     #[must_use]
     pub fn new(msps: impl IntoIterator<Item = Arc<Msp>>) -> Self {
         Self {
@@ -42,32 +43,33 @@ impl Membership {
         }
     }
 
-    /// The MSPs, ordered by ID.
+    /// Returns the channel's MSPs, ordered by ID.
     pub fn msps(&self) -> impl Iterator<Item = &Arc<Msp>> {
         self.msps.values()
     }
 
-    /// The MSP with this ID.
+    /// Returns the MSP with the given ID, if the channel has one.
     #[must_use]
     pub fn msp(&self, id: &str) -> Option<&Arc<Msp>> {
         self.msps.get(id)
     }
 
-    /// The identity in a `SerializedIdentity`. It need not be valid: see [`Identity::validate`].
+    /// Resolves an encoded `SerializedIdentity` to an identity. The identity may be invalid: see
+    /// [`Identity::validate`].
     ///
     /// # Errors
-    /// [`IdentityError`] if the bytes are malformed or name an unknown MSP.
+    /// Returns an error if the bytes are malformed or name an unknown MSP.
     pub fn identity(&self, serialized: &[u8]) -> Result<Arc<Identity>, IdentityError> {
-        // A panic while the lock was held cannot have left the cache in a state that matters.
-        let known = self
+        // Lock poisoning is ignored, because a panic cannot leave the cache in a harmful state.
+        let cached = self
             .cache
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .get(serialized);
-        if let Some(identity) = known {
+        if let Some(identity) = cached {
             return Ok(identity);
         }
-        let identity = Arc::new(self.read(serialized)?);
+        let identity = Arc::new(self.parse_identity(serialized)?);
         if serialized.len() <= MAX_CACHED_BYTES && identity.has_chain() {
             self.cache
                 .write()
@@ -77,8 +79,9 @@ impl Membership {
         Ok(identity)
     }
 
-    /// The last second of the certificate in a `SerializedIdentity`, of whatever MSP it is. `None` if there is none to be
-    /// read: Fabric then makes no decision about expiry, and the policy has the last word.
+    /// Returns the last second at which the certificate in a `SerializedIdentity` is valid,
+    /// regardless of its MSP. Returns `None` if the certificate cannot be parsed. In that case
+    /// Fabric skips the expiry check and leaves the decision to the policy.
     #[must_use]
     pub fn expires_at(&self, serialized: &[u8]) -> Option<UnixTime> {
         if let Ok(identity) = self.identity(serialized) {
@@ -89,7 +92,7 @@ impl Membership {
         Some(certificate.not_after())
     }
 
-    fn read(&self, serialized: &[u8]) -> Result<Identity, IdentityError> {
+    fn parse_identity(&self, serialized: &[u8]) -> Result<Identity, IdentityError> {
         let parts = SerializedIdentity::decode(serialized).map_err(|_| {
             IdentityError::Malformed(format!(
                 "could not deserialize a SerializedIdentity: {GO_PROTO_MALFORMED}"
@@ -112,24 +115,25 @@ impl fmt::Debug for Membership {
     }
 }
 
-/// Identities by their serialized form. Those that were not asked for since the hand last came by go first.
+/// A cache of identities, keyed by their serialised form. Uses CLOCK eviction.
 #[derive(Default)]
-struct Cache {
-    entries: HashMap<Arc<[u8]>, Entry>,
+struct IdentityCache {
+    entries: HashMap<Arc<[u8]>, CacheEntry>,
     queue: VecDeque<Arc<[u8]>>,
 }
 
-struct Entry {
+struct CacheEntry {
     identity: Arc<Identity>,
-    used: AtomicBool,
+    referenced: AtomicBool,
 }
 
-impl Cache {
+impl IdentityCache {
     fn get(&self, serialized: &[u8]) -> Option<Arc<Identity>> {
         let entry = self.entries.get(serialized)?;
-        // Written only when it changes: many threads read the same entry.
-        if !entry.used.load(Ordering::Relaxed) {
-            entry.used.store(true, Ordering::Relaxed);
+        // The flag is only written when it changes, to avoid contention between threads that read
+        // the same entry.
+        if !entry.referenced.load(Ordering::Relaxed) {
+            entry.referenced.store(true, Ordering::Relaxed);
         }
         Some(entry.identity.clone())
     }
@@ -143,7 +147,7 @@ impl Cache {
                 break;
             };
             match self.entries.get(&oldest) {
-                Some(entry) if entry.used.swap(false, Ordering::Relaxed) => {
+                Some(entry) if entry.referenced.swap(false, Ordering::Relaxed) => {
                     self.queue.push_back(oldest);
                 }
                 _ => {
@@ -155,9 +159,9 @@ impl Cache {
         self.queue.push_back(key.clone());
         self.entries.insert(
             key,
-            Entry {
+            CacheEntry {
                 identity,
-                used: AtomicBool::new(false),
+                referenced: AtomicBool::new(false),
             },
         );
     }

@@ -1,71 +1,71 @@
-//! What an MSP says of one certificate: its chain, its revocation, its organisational units.
+//! Validates a certificate against an MSP: its chain, its revocation status and its organisational
+//! units.
 
 use std::time::Duration;
 
 use aws_lc_rs::digest;
 use quorate_identity::x509::{
-    Certificate, ChainOptions, ExtendedUsage, Pool, X509Error, chains,
-    name_constraints_without_names,
+    Certificate, ChainOptions, ExtendedUsage, Pool, X509Error, build_chains,
+    has_name_constraints_without_san,
 };
 
 use super::definition::Msp;
 use super::{IdentityError, MspVersion, go_bytes};
 use crate::proto::common::msp_role::MspRoleType;
 
-/// How clients, peers, admins and orderers are told apart.
+/// The node OUs by which an MSP distinguishes clients, peers, admins and orderers.
 #[derive(Default)]
-pub(super) struct NodeUnits {
+pub(super) struct NodeOus {
     pub(super) enforced: bool,
-    pub(super) client: Option<Unit>,
-    pub(super) peer: Option<Unit>,
-    pub(super) admin: Option<Unit>,
-    pub(super) orderer: Option<Unit>,
+    pub(super) client: Option<NodeOu>,
+    pub(super) peer: Option<NodeOu>,
+    pub(super) admin: Option<NodeOu>,
+    pub(super) orderer: Option<NodeOu>,
 }
 
-pub(super) struct Unit {
+pub(super) struct NodeOu {
     pub(super) name: String,
-    /// The identifier of the authorities that may certify it; empty: any.
+    /// The identifier of the CA chain that may certify this OU. If empty, any CA of the MSP may.
     pub(super) certifiers: Vec<u8>,
 }
 
-/// What an MSP says of a certificate. It never changes.
-pub(super) struct Standing {
-    pub(super) verdict: Result<(), IdentityError>,
-    /// The identifier of the authorities above the certificate; `None` if there is no chain.
+/// The result of validating a certificate against an MSP. It does not depend on the time, so it can
+/// be cached.
+pub(super) struct CertValidation {
+    pub(super) result: Result<(), IdentityError>,
+    /// The identifier of the CA chain that issued the certificate, or `None` if there is no valid
+    /// chain.
     pub(super) certifiers: Option<Vec<u8>>,
 }
 
 impl Msp {
-    /// What this MSP says of a certificate in its low-S form.
-    pub(super) fn standing(&self, certificate: &Certificate) -> Standing {
-        let refused =
-            |what: &str, error: String| IdentityError::Refused(format!("{what}: {error}"));
+    /// Validates a certificate, which must be in low-S form, against this MSP.
+    pub(super) fn validate_certificate(&self, certificate: &Certificate) -> CertValidation {
+        let rejected =
+            |what: &str, error: String| IdentityError::Rejected(format!("{what}: {error}"));
         let chain = match self.member_chain(certificate) {
             Ok(chain) => chain,
             Err(error) => {
-                return Standing {
-                    verdict: Err(refused("could not obtain certification chain", error)),
+                return CertValidation {
+                    result: Err(rejected("could not obtain certification chain", error)),
                     certifiers: None,
                 };
             }
         };
         let certifiers = self.hash_chain(&chain[1..]).ok();
-        let verdict = self
+        let result = self
             .check_revocation(certificate, &chain)
             .map_err(|error| {
-                refused(
+                rejected(
                     "could not validate identity against certification chain",
                     error,
                 )
             })
             .and_then(|()| {
                 self.check_units(certificate, certifiers.as_deref())
-                    .map_err(|error| refused("could not validate identity's OUs", error))
+                    .map_err(|error| rejected("could not validate identity's OUs", error))
             });
-        Standing {
-            verdict,
-            certifiers,
-        }
+        CertValidation { result, certifiers }
     }
 
     fn member_chain(&self, certificate: &Certificate) -> Result<Vec<Certificate>, String> {
@@ -77,14 +77,15 @@ impl Msp {
         self.validation_chain(certificate, 1)
     }
 
-    /// The one chain, of two certificates at least; the certificate at `parent` must have no authorities below it.
+    /// Returns the unique chain of a certificate, which must contain at least two certificates. The
+    /// CA at index `parent` must have no subordinate CAs.
     pub(super) fn validation_chain(
         &self,
         certificate: &Certificate,
         parent: usize,
     ) -> Result<Vec<Certificate>, String> {
         let chain = self
-            .one_chain(certificate)
+            .unique_chain(certificate)
             .map_err(|error| format!("failed getting validation chain: {error}"))?;
         if chain.len() < 2 {
             return Err(format!(
@@ -101,30 +102,33 @@ impl Msp {
         Ok(chain)
     }
 
-    pub(super) fn one_chain(&self, certificate: &Certificate) -> Result<Vec<Certificate>, String> {
-        one_chain(certificate, &self.roots, &self.intermediates)
+    pub(super) fn unique_chain(
+        &self,
+        certificate: &Certificate,
+    ) -> Result<Vec<Certificate>, String> {
+        unique_chain(certificate, &self.roots, &self.intermediates)
     }
 
-    /// The certificate with the low form of its signature. Of the two forms only one may be known, or one certificate
-    /// would count as two identities.
+    /// Returns the certificate with its ECDSA signature normalised to low-S form. Otherwise the two
+    /// forms of one certificate would count as two identities.
     pub(super) fn sanitise(&self, certificate: &Certificate) -> Result<Certificate, String> {
         if !certificate.signature_algorithm().is_ecdsa() {
             return Ok(certificate.clone());
         }
         if certificate.is_ca() && certificate.verify_signed_by(certificate).is_ok() {
-            let lowered = lowered(certificate, certificate)?;
-            let itself: Pool = std::iter::once(lowered.clone()).collect();
-            one_chain(&lowered, &itself, &self.intermediates)?;
-            return Ok(lowered);
+            let low_s = to_low_s(certificate, certificate)?;
+            let self_pool: Pool = std::iter::once(low_s.clone()).collect();
+            unique_chain(&low_s, &self_pool, &self.intermediates)?;
+            return Ok(low_s);
         }
-        let chain = self.one_chain(certificate)?;
+        let chain = self.unique_chain(certificate)?;
         let Some(parent) = chain.get(1) else {
             return Err(format!(
                 "failed to traverse certificate verification chain for leaf or intermediate certificate, with subject {}",
                 certificate.subject()
             ));
         };
-        lowered(certificate, parent)
+        to_low_s(certificate, parent)
     }
 
     pub(super) fn check_revocation(
@@ -132,10 +136,10 @@ impl Msp {
         certificate: &Certificate,
         chain: &[Certificate],
     ) -> Result<(), String> {
-        let Some(authority) = chain.get(1) else {
+        let Some(issuer) = chain.get(1) else {
             return Ok(());
         };
-        let Some(key_id) = authority.subject_key_id() else {
+        let Some(key_id) = issuer.subject_key_id() else {
             return Err(
                 "could not obtain Subject Key Identifier for signer cert: subjectKeyIdentifier not found in certificate"
                     .to_owned(),
@@ -148,10 +152,10 @@ impl Msp {
                         .to_owned(),
                 );
             };
-            // A list that the authority did not sign says nothing about its certificates.
+            // A CRL only applies if the certificate's issuer signed it.
             if list_key_id == key_id
-                && list.lists(certificate)
-                && list.verify_signed_by(authority).is_ok()
+                && list.contains(certificate)
+                && list.verify_signed_by(issuer).is_ok()
             {
                 return Err("The certificate has been revoked".to_owned());
             }
@@ -164,7 +168,7 @@ impl Msp {
         certificate: &Certificate,
         certifiers: Option<&[u8]>,
     ) -> Result<(), String> {
-        // Without their certifiers, the units do not count.
+        // The OUs of a certificate are ignored if its certifiers identifier is unknown.
         let names = certifiers.map_or(&[][..], |_| certificate.units());
         let certifiers = certifiers.unwrap_or_default();
         if !self.node_units.enforced {
@@ -203,7 +207,7 @@ impl Msp {
         let listed = |name: &String| {
             self.units
                 .get(name)
-                .is_some_and(|known| known.iter().any(|one| one == certifiers))
+                .is_some_and(|known| known.iter().any(|candidate| candidate == certifiers))
         };
         if self.units.is_empty() || names.iter().any(listed) {
             return Ok(());
@@ -219,24 +223,25 @@ impl Msp {
         })
     }
 
-    /// Whether a certificate has the node OU of a role. That it is valid is for the caller to see.
+    /// Checks that a certificate has the node OU of `role`. The caller must check that the
+    /// certificate is valid.
     pub(super) fn check_role(
         &self,
         certificate: &Certificate,
-        standing: &Standing,
+        validate_certificate: &CertValidation,
         role: MspRoleType,
     ) -> Result<(), String> {
         if !self.node_units.enforced {
             return Err("NodeOUs not activated. Cannot tell apart identities.".to_owned());
         }
-        let Some(unit) = self.node_units.of(role) else {
+        let Some(unit) = self.node_units.for_role(role) else {
             return Err(format!(
                 "cannot test for classification, node ou for type [{}], not defined, msp: [{}]",
                 role.as_str_name(),
                 self.id
             ));
         };
-        if standing.certifiers.is_some() && certificate.units().contains(&unit.name) {
+        if validate_certificate.certifiers.is_some() && certificate.units().contains(&unit.name) {
             return Ok(());
         }
         Err(format!(
@@ -246,32 +251,32 @@ impl Msp {
         ))
     }
 
-    /// Like [`Msp::check_role`], for those who do not want to know why not.
+    /// Like [`Msp::check_role`], but returns a boolean and does not build an error message.
     pub(super) fn has_role(
         &self,
         certificate: &Certificate,
-        standing: &Standing,
+        validate_certificate: &CertValidation,
         role: MspRoleType,
     ) -> bool {
         self.node_units.enforced
-            && standing.certifiers.is_some()
+            && validate_certificate.certifiers.is_some()
             && self
                 .node_units
-                .of(role)
+                .for_role(role)
                 .is_some_and(|unit| certificate.units().contains(&unit.name))
     }
 
-    /// Whether node OUs tell roles apart.
+    /// Returns whether the MSP uses node OUs to distinguish roles.
     pub(super) fn enforces_node_units(&self) -> bool {
         self.node_units.enforced
     }
 
-    /// Whether the certificate is one of the admins' by name.
+    /// Returns whether the certificate is explicitly listed as an admin of the MSP.
     pub(super) fn is_listed_admin(&self, certificate: &Certificate) -> bool {
         self.admins.contains(certificate)
     }
 
-    /// The name of the hash that signatures are over.
+    /// Returns the name of the hash family that the MSP's signatures use.
     pub(super) fn signature_hash(&self) -> &str {
         &self.signature_hash
     }
@@ -296,15 +301,16 @@ impl Msp {
     }
 }
 
-impl NodeUnits {
-    pub(super) fn all(&self) -> impl Iterator<Item = &Unit> {
-        // Of two units with one name Fabric keeps the last of these.
+impl NodeOus {
+    pub(super) fn all(&self) -> impl Iterator<Item = &NodeOu> {
+        // If two node OUs have the same name, Fabric uses the last of client, peer, admin and
+        // orderer, hence the reverse order.
         [&self.orderer, &self.admin, &self.peer, &self.client]
             .into_iter()
             .flatten()
     }
 
-    fn of(&self, role: MspRoleType) -> Option<&Unit> {
+    fn for_role(&self, role: MspRoleType) -> Option<&NodeOu> {
         match role {
             MspRoleType::Client => self.client.as_ref(),
             MspRoleType::Peer => self.peer.as_ref(),
@@ -315,8 +321,9 @@ impl NodeUnits {
     }
 }
 
-/// The one chain from a certificate to a root, at the beginning of the certificate's own validity.
-pub(super) fn one_chain(
+/// Returns the only chain from a certificate to a root, validated at the start of the certificate's
+/// own validity. Fails if there are several chains.
+pub(super) fn unique_chain(
     certificate: &Certificate,
     roots: &Pool,
     intermediates: &Pool,
@@ -329,9 +336,9 @@ pub(super) fn one_chain(
         grace: Duration::ZERO,
         usage: ExtendedUsage::Server,
     };
-    let mut found = chains(certificate, &options).map_err(not_valid)?;
+    let mut found = build_chains(certificate, &options).map_err(not_valid)?;
     match (found.pop(), found.len()) {
-        (Some(chain), 0) if name_constraints_without_names(&chain) => {
+        (Some(chain), 0) if has_name_constraints_without_san(&chain) => {
             Err(not_valid(X509Error::NameConstraintsWithoutNames))
         }
         (Some(chain), 0) => Ok(chain),
@@ -342,11 +349,11 @@ pub(super) fn one_chain(
     }
 }
 
-fn lowered(certificate: &Certificate, parent: &Certificate) -> Result<Certificate, String> {
+fn to_low_s(certificate: &Certificate, parent: &Certificate) -> Result<Certificate, String> {
     let text = |error: X509Error| error.to_string();
     match parent
         .public_key()
-        .lowered(certificate.signature())
+        .to_low_s(certificate.signature())
         .map_err(text)?
     {
         None => Ok(certificate.clone()),
@@ -354,7 +361,7 @@ fn lowered(certificate: &Certificate, parent: &Certificate) -> Result<Certificat
     }
 }
 
-/// Units as Fabric prints them: each with the beginning of its certifiers' identifier.
+/// Formats OUs as Fabric does, each followed by a prefix of its certifiers identifier.
 fn units_text(names: &[String], certifiers: &[u8]) -> String {
     let short = hex::encode_upper(certifiers.get(..8).unwrap_or(certifiers));
     let units: Vec<String> = names

@@ -1,82 +1,86 @@
-//! What a policy asks for, as a tree that people can read, with what is there already.
+//! Describes a policy as a human-readable tree that shows which required signatures are present.
 
 use std::fmt;
 use std::sync::Arc;
 
-use super::Node;
+use super::PolicyNode;
 use crate::msp::Identity;
 
-/// A policy, a gate within one, or one signature, and whether it is there.
+/// A policy, a gate within a policy, or a single required signature, and whether it is satisfied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Requirement {
-    /// The path of the policy (`/Channel/Orderer/Admins`), or whose signature (`OrdererMSP.admin`); empty for a gate
-    /// within a policy.
+    /// The policy path (`/Channel/Orderer/Admins`) or the principal that must sign
+    /// (`OrdererMSP.admin`). Empty for a gate within a policy.
     pub name: String,
-    /// How many of the parts it takes.
+    /// The number of `parts` that must be satisfied.
     pub required: usize,
-    /// What it is made of; nothing if it is one signature.
+    /// The nested requirements. Empty for a single signature.
     pub parts: Vec<Requirement>,
-    /// Whether the signatures that there are suffice.
-    pub met: bool,
+    /// Whether the available signatures satisfy this requirement.
+    pub satisfied: bool,
 }
 
 impl Requirement {
-    pub(super) fn signature_of(name: String, met: bool) -> Self {
+    pub(super) fn signature_of(name: String, satisfied: bool) -> Self {
         Self {
             name,
             required: 1,
             parts: Vec::new(),
-            met,
+            satisfied,
         }
     }
 
     pub(super) fn out_of(name: String, required: usize, parts: Vec<Self>) -> Self {
-        let met = parts.iter().filter(|part| part.met).count() >= required;
+        let satisfied = parts.iter().filter(|part| part.satisfied).count() >= required;
         Self {
             name,
             required,
             parts,
-            met,
+            satisfied,
         }
     }
 
     fn write(&self, f: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Result {
-        let mark = if self.met { '+' } else { '-' };
+        let mark = if self.satisfied { '+' } else { '-' };
         let indent = 2 * depth;
         write!(f, "{:indent$}{mark} {}", "", self.name)?;
-        // A gate over one signature is that signature.
+        // A gate with a single required signature is shown as that signature.
         if let [only] = &self.parts[..]
             && only.parts.is_empty()
             && self.required == 1
         {
-            let gap = if self.name.is_empty() { "" } else { ": " };
-            return writeln!(f, "{gap}a signature of {}", only.name);
+            let separator = if self.name.is_empty() { "" } else { ": " };
+            return writeln!(f, "{separator}a signature of {}", only.name);
         }
         if self.parts.is_empty() {
             return f.write_str("\n");
         }
-        let gap = if self.name.is_empty() { "" } else { ": " };
-        let met = self.parts.iter().filter(|part| part.met).count();
+        let separator = if self.name.is_empty() { "" } else { ": " };
+        let satisfied = self.parts.iter().filter(|part| part.satisfied).count();
         let (required, parts) = (self.required, self.parts.len());
-        writeln!(f, "{gap}{required} of {parts}, there are {met}")?;
+        writeln!(
+            f,
+            "{separator}{required} of {parts} required, {satisfied} satisfied"
+        )?;
         self.parts
             .iter()
             .try_for_each(|part| part.write(f, depth + 1))
     }
 }
 
-/// One line for each part, `+` where it is met and `-` where it is not, parts indented below what they are parts of.
+/// Writes one line per requirement, marked `+` if it is satisfied and `-` if not, with nested
+/// requirements indented.
 impl fmt::Display for Requirement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write(f, 0)
     }
 }
 
-impl Node {
+impl PolicyNode {
     pub(super) fn requirement(&self, name: String, signers: &[Arc<Identity>]) -> Requirement {
         match self {
             Self::Signature(policy) => policy.requirement(name, signers),
-            Self::Implicit(policy) => {
+            Self::ImplicitMeta(policy) => {
                 let parts = policy
                     .parts
                     .iter()

@@ -1,4 +1,4 @@
-//! Signature policies: n out of several signers, each named by a principal.
+//! Signature policies, which require signatures from n out of several principals.
 
 use std::sync::Arc;
 
@@ -17,9 +17,10 @@ pub(super) struct SignaturePolicy {
 
 #[derive(Debug)]
 enum Rule {
-    /// Signed by the principal at this place.
+    /// Requires a signature from the principal at this index.
     SignedBy(usize),
-    /// At least so many of these, where no signature counts for two.
+    /// Requires at least the given number of sub-rules to be satisfied. No signature counts for two
+    /// sub-rules.
     OutOf(i32, Vec<Rule>),
 }
 
@@ -42,10 +43,10 @@ impl SignaturePolicy {
 
     pub(super) fn is_satisfied(&self, signers: &[Arc<Identity>]) -> bool {
         let mut used = vec![false; signers.len()];
-        self.is_met(&self.rule, signers, &mut used)
+        self.is_rule_satisfied(&self.rule, signers, &mut used)
     }
 
-    /// What it asks for, and how much of it these signers give.
+    /// Describes which signatures the policy requires and which of them `signers` provide.
     pub(super) fn requirement(&self, name: String, signers: &[Arc<Identity>]) -> Requirement {
         let mut used = vec![false; signers.len()];
         Requirement {
@@ -63,9 +64,10 @@ impl SignaturePolicy {
         match rule {
             Rule::SignedBy(index) => {
                 let principal = &self.principals[*index];
-                let found = (0..signers.len()).find(|at| !used[*at] && signers[*at].is(principal));
-                if let Some(at) = found {
-                    used[at] = true;
+                let found = (0..signers.len())
+                    .find(|position| !used[*position] && signers[*position].matches(principal));
+                if let Some(position) = found {
+                    used[position] = true;
                 }
                 Requirement::signature_of(principal.to_string(), found.is_some())
             }
@@ -73,10 +75,10 @@ impl SignaturePolicy {
                 let parts = rules
                     .iter()
                     .map(|rule| {
-                        let mut tried = used.clone();
-                        let part = self.rule_requirement(rule, signers, &mut tried);
-                        if part.met {
-                            *used = tried;
+                        let mut tentative = used.clone();
+                        let part = self.rule_requirement(rule, signers, &mut tentative);
+                        if part.satisfied {
+                            *used = tentative;
                         }
                         part
                     })
@@ -87,16 +89,22 @@ impl SignaturePolicy {
         }
     }
 
-    /// A signer is taken by the first rule that asks for him, as Fabric does it: the order of the rules matters, and a
-    /// choice that turns out unlucky is not reconsidered. Signers taken by a rule that is not met in the end are free again.
-    fn is_met(&self, rule: &Rule, signers: &[Arc<Identity>], used: &mut Vec<bool>) -> bool {
+    /// Evaluates a rule greedily, as Fabric does. Each signer is consumed by the first rule that
+    /// matches it, without backtracking, so the order of the rules matters. Signers consumed by a
+    /// rule that ends up unsatisfied are released.
+    fn is_rule_satisfied(
+        &self,
+        rule: &Rule,
+        signers: &[Arc<Identity>],
+        used: &mut Vec<bool>,
+    ) -> bool {
         match rule {
             Rule::SignedBy(principal) => {
                 let principal = &self.principals[*principal];
                 let found = signers
                     .iter()
                     .zip(used.iter_mut())
-                    .find(|(signer, used)| !**used && signer.is(principal));
+                    .find(|(signer, used)| !**used && signer.matches(principal));
                 match found {
                     Some((_, used)) => {
                         *used = true;
@@ -106,15 +114,15 @@ impl SignaturePolicy {
                 }
             }
             Rule::OutOf(required, rules) => {
-                let mut met = 0;
+                let mut satisfied = 0;
                 for rule in rules {
-                    let mut tried = used.clone();
-                    if self.is_met(rule, signers, &mut tried) {
-                        met += 1;
-                        *used = tried;
+                    let mut tentative = used.clone();
+                    if self.is_rule_satisfied(rule, signers, &mut tentative) {
+                        satisfied += 1;
+                        *used = tentative;
                     }
                 }
-                met >= *required
+                satisfied >= *required
             }
         }
     }

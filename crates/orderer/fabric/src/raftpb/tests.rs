@@ -1,4 +1,4 @@
-//! Recorded and synthetic messages, and the ones that must be refused.
+//! Tests the Raft codec with captured, synthetic and invalid messages.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -11,35 +11,36 @@ use serde_json::Value as Json;
 use super::*;
 use crate::proto::orderer::{StepRequest, step_request::Payload};
 
-fn folder() -> PathBuf {
+fn fixture_dir() -> PathBuf {
     PathBuf::from(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../../fixtures/fabric/raftpb"
     ))
 }
 
-fn list(name: &str) -> Vec<Json> {
-    let bytes = std::fs::read(folder().join(name)).unwrap();
+fn load_cases(name: &str) -> Vec<Json> {
+    let bytes = std::fs::read(fixture_dir().join(name)).unwrap();
     serde_json::from_slice(&bytes).unwrap()
 }
 
-/// The bytes of a synthetic message.
+/// Returns the encoded bytes of a synthetic test case.
 fn synthetic(case: &Json) -> Bytes {
     match case["hex"].as_str() {
         Some(hex) => hex::decode(hex).unwrap().into(),
         None => {
             let file = case["file"].as_str().unwrap();
-            std::fs::read(folder().join(file)).unwrap().into()
+            std::fs::read(fixture_dir().join(file)).unwrap().into()
         }
     }
 }
 
 fn synthetic_named(name: &str) -> Bytes {
-    let cases = list("synthetic.json");
+    let cases = load_cases("synthetic.json");
     synthetic(cases.iter().find(|case| case["name"] == name).unwrap())
 }
 
-/// What the two libraries agree about, in the fixtures' words.
+/// Describes the message fields that etcd and the `raft` crate have in common, in the JSON format
+/// of the fixtures.
 fn describe(message: &Message) -> Json {
     let bytes = |bytes: &Bytes| match bytes.is_empty() {
         true => Json::Null,
@@ -73,8 +74,8 @@ fn describe(message: &Message) -> Json {
     })
 }
 
-/// The fixture's description, cut down to what [`describe`] says.
-fn described(fields: &Json) -> Json {
+/// Reduces a fixture's description to the fields that [`describe`] produces.
+fn expected_description(fields: &Json) -> Json {
     let mut out = serde_json::Map::new();
     for name in [
         "type_number",
@@ -110,53 +111,62 @@ fn described(fields: &Json) -> Json {
 }
 
 #[test]
-fn captured_messages_are_read_and_written_again() {
+fn captured_messages_round_trip() {
     let mut messages = 0;
-    for case in list("captured.json") {
+    for case in load_cases("captured.json") {
         let file = case["step_request"].as_str().unwrap();
-        let request = Bytes::from(std::fs::read(folder().join(file)).unwrap());
+        let request = Bytes::from(std::fs::read(fixture_dir().join(file)).unwrap());
         let Some(Payload::ConsensusRequest(request)) =
             StepRequest::decode(request).unwrap().payload
         else {
             continue;
         };
         let message = decode_message(&request.payload).unwrap_or_else(|e| panic!("{file}: {e}"));
-        assert_eq!(describe(&message), described(&case["fields"]), "{file}");
+        assert_eq!(
+            describe(&message),
+            expected_description(&case["fields"]),
+            "{file}"
+        );
         assert_eq!(encode_message(&message), request.payload, "{file}");
-        let beats = [MessageType::MsgHeartbeat, MessageType::MsgHeartbeatResponse];
-        let is_one = beats.contains(&message.msg_type);
-        assert_eq!(is_heartbeat(&request.payload), is_one, "{file}");
+        let heartbeat_types = [MessageType::MsgHeartbeat, MessageType::MsgHeartbeatResponse];
+        let expect_heartbeat = heartbeat_types.contains(&message.msg_type);
+        assert_eq!(is_heartbeat(&request.payload), expect_heartbeat, "{file}");
         messages += 1;
     }
     assert_eq!(messages, 40);
 }
 
 #[test]
-fn synthetic_messages_are_read_and_written_again() {
-    // Two say with other bytes what others say, and one comes from a newer library.
-    let other_bytes = ["app-noop-empty-data", "heartbeat-with-empty-snapshot"];
-    for case in list("synthetic.json") {
+fn synthetic_messages_round_trip() {
+    // Two cases are non-canonical encodings of other cases, and `forget-leader` comes from a newer
+    // library.
+    let non_canonical = ["app-noop-empty-data", "heartbeat-with-empty-snapshot"];
+    for case in load_cases("synthetic.json") {
         let name = case["name"].as_str().unwrap();
         let encoded = synthetic(&case);
-        let again = match case["message"].as_str().unwrap() {
+        let reencoded = match case["message"].as_str().unwrap() {
             "raftpb.Message" if name == "forget-leader" => {
-                let refusal = decode_message(&encoded).unwrap_err().to_string();
-                assert!(refusal.contains("unknown type 23"), "{refusal}");
+                let error = decode_message(&encoded).unwrap_err().to_string();
+                assert!(error.contains("unknown type 23"), "{error}");
                 continue;
             }
             "raftpb.Message" => {
                 let message = read_message(&encoded).unwrap_or_else(|e| panic!("{name}: {e}"));
-                if !other_bytes.contains(&name) {
-                    assert_eq!(describe(&message), described(&case["fields"]), "{name}");
+                if !non_canonical.contains(&name) {
+                    assert_eq!(
+                        describe(&message),
+                        expected_description(&case["fields"]),
+                        "{name}"
+                    );
                 }
                 encode_message(&message)
             }
             "raftpb.Entry" => {
-                let mut again = Vec::new();
+                let mut reencoded = Vec::new();
                 let entry = decode_entry(&encoded).unwrap();
-                put_before_data(&mut again, &entry);
-                again.extend_from_slice(&entry.data);
-                again
+                put_entry_header(&mut reencoded, &entry);
+                reencoded.extend_from_slice(&entry.data);
+                reencoded
             }
             "raftpb.ConfState" => encode_conf_state(&decode_conf_state(&encoded).unwrap()),
             _ => continue,
@@ -166,12 +176,12 @@ fn synthetic_messages_are_read_and_written_again() {
             "heartbeat-with-empty-snapshot" => synthetic_named("heartbeat"),
             _ => encoded,
         };
-        assert_eq!(again, expected, "{name}");
+        assert_eq!(reencoded, expected, "{name}");
     }
 }
 
 #[test]
-fn messages_of_older_orderers_mean_the_same() {
+fn empty_snapshot_from_older_orderer_is_ignored() {
     let older = decode_message(&synthetic_named("heartbeat-with-empty-snapshot")).unwrap();
     assert_eq!(
         older,
@@ -180,7 +190,7 @@ fn messages_of_older_orderers_mean_the_same() {
 }
 
 #[test]
-fn what_never_leaves_a_process_is_refused() {
+fn local_messages_are_rejected() {
     let local = [
         "empty",
         "hup",
@@ -193,13 +203,13 @@ fn what_never_leaves_a_process_is_refused() {
         "read-index-resp",
     ];
     for name in local {
-        let refusal = decode_message(&synthetic_named(name)).unwrap_err();
+        let error = decode_message(&synthetic_named(name)).unwrap_err();
         assert!(
-            matches!(refusal, RaftpbError::Unacceptable { .. }),
-            "{name}: {refusal}"
+            matches!(error, RaftpbError::Unacceptable { .. }),
+            "{name}: {error}"
         );
     }
-    for case in list("synthetic.json") {
+    for case in load_cases("synthetic.json") {
         let name = case["name"].as_str().unwrap();
         if case["message"] == "raftpb.Message" && !local.contains(&name) && name != "forget-leader"
         {
@@ -208,8 +218,9 @@ fn what_never_leaves_a_process_is_refused() {
     }
 }
 
-/// What `decode_message` says about a good message after a change.
-fn after(name: &str, change: impl FnOnce(&mut Message)) -> String {
+/// Applies `change` to a valid message and returns the error that `decode_message` reports for the
+/// result.
+fn error_after(name: &str, change: impl FnOnce(&mut Message)) -> String {
     let mut message = decode_message(&synthetic_named(name)).unwrap();
     change(&mut message);
     decode_message(&encode_message(&message).into())
@@ -218,60 +229,66 @@ fn after(name: &str, change: impl FnOnce(&mut Message)) -> String {
 }
 
 #[test]
-fn what_the_raft_library_would_stumble_over_is_refused() {
-    let says = |refusal: String, text: &str| assert!(refusal.contains(text), "{refusal}");
-    says(after("app-several", |m| m.index += 1), "where 22 belongs");
-    says(
-        after("app-several", |m| {
+fn invalid_messages_are_rejected() {
+    let assert_contains = |error: String, text: &str| assert!(error.contains(text), "{error}");
+    assert_contains(
+        error_after("app-several", |m| m.index += 1),
+        "expected entry 22",
+    );
+    assert_contains(
+        error_after("app-several", |m| {
             m.entries.remove(1);
         }),
-        "where 22 belongs",
+        "expected entry 22",
     );
-    says(after("app-several", |m| m.entries[1].term = 3), "after 4");
-    says(after("app-several", |m| m.term = 4), "of term 5");
-    says(after("heartbeat", |m| m.term = 0), "without a term");
-    says(after("heartbeat", |m| m.from = 0), "without a sender");
-    says(after("heartbeat", |m| m.commit = u64::MAX), "number");
-    says(
-        after("heartbeat", |m| m.entries.push(Entry::default())),
+    assert_contains(
+        error_after("app-several", |m| m.entries[1].term = 3),
+        "after term 4",
+    );
+    assert_contains(error_after("app-several", |m| m.term = 4), "invalid term 5");
+    assert_contains(error_after("heartbeat", |m| m.term = 0), "without a term");
+    assert_contains(error_after("heartbeat", |m| m.from = 0), "without a sender");
+    assert_contains(error_after("heartbeat", |m| m.commit = u64::MAX), "number");
+    assert_contains(
+        error_after("heartbeat", |m| m.entries.push(Entry::default())),
         "with entries",
     );
-    says(
-        after("heartbeat", |m| m.mut_snapshot().data = Bytes::from("x")),
+    assert_contains(
+        error_after("heartbeat", |m| m.mut_snapshot().data = Bytes::from("x")),
         "with a snapshot",
     );
-    says(
-        after("snap", |m| {
+    assert_contains(
+        error_after("snap", |m| {
             m.take_snapshot();
         }),
         "without a snapshot",
     );
     let members = |change: fn(&mut ConfState)| {
-        after("snap", |m| {
+        error_after("snap", |m| {
             change(m.mut_snapshot().mut_metadata().mut_conf_state())
         })
     };
-    says(members(|m| m.voters.clear()), "impossible membership");
-    says(members(|m| m.voters.push(1)), "impossible membership");
-    says(members(|m| m.voters.push(0)), "impossible membership");
-    says(members(|m| m.learners.push(9)), "learners");
-    says(members(|m| m.auto_leave = true), "joint");
-    says(
-        after("snap", |m| m.mut_snapshot().mut_metadata().term = 9),
+    assert_contains(members(|m| m.voters.clear()), "invalid voter set");
+    assert_contains(members(|m| m.voters.push(1)), "invalid voter set");
+    assert_contains(members(|m| m.voters.push(0)), "invalid voter set");
+    assert_contains(members(|m| m.learners.push(9)), "learners");
+    assert_contains(members(|m| m.auto_leave = true), "joint");
+    assert_contains(
+        error_after("snap", |m| m.mut_snapshot().mut_metadata().term = 9),
         "ahead",
     );
-    says(
-        after("app-add-node", |m| {
+    assert_contains(
+        error_after("app-add-node", |m| {
             m.entries[0].data = Bytes::from_static(&[0x08, 0, 0x10, 2, 0x18, 4])
         }),
         "ConfChange: type 2",
     );
-    says(
-        after("app-add-node", |m| m.entries[0].data = Bytes::new()),
-        "no node",
+    assert_contains(
+        error_after("app-add-node", |m| m.entries[0].data = Bytes::new()),
+        "missing node ID",
     );
-    says(
-        after("app-add-node", |m| {
+    assert_contains(
+        error_after("app-add-node", |m| {
             m.entries[0].entry_type = EntryType::EntryConfChangeV2
         }),
         "joint",
@@ -279,7 +296,7 @@ fn what_the_raft_library_would_stumble_over_is_refused() {
 }
 
 #[test]
-fn entries_share_the_received_bytes() {
+fn entry_data_is_not_copied() {
     let encoded = synthetic_named("app-block");
     let message = decode_message(&encoded).unwrap();
     let data = &message.entries[0].data;
@@ -294,17 +311,18 @@ proptest! {
         let _ = (decode_conf_state(&bytes), decode_conf_change(&bytes));
     }
 
-    /// Damaged messages get much further than noise does.
+    /// Corrupted valid messages exercise much more of the decoder than random bytes do.
     #[test]
     fn damage_never_panics(
         name in prop::sample::select(vec!["app-several", "snap", "app-add-node", "vote-transfer"]),
         flips in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
         let mut bytes = synthetic_named(name).to_vec();
-        // The interesting places are in front; the blocks' inside is not looked at.
-        let reach = bytes.len().min(64);
-        for (place, value) in flips {
-            bytes[place.index(reach)] = value;
+        // Only the first bytes are corrupted, because the decoder does not inspect the block data
+        // after them.
+        let prefix_len = bytes.len().min(64);
+        for (position, value) in flips {
+            bytes[position.index(prefix_len)] = value;
         }
         if let Ok(message) = decode_message(&bytes.into()) {
             prop_assert_eq!(&decode_message(&encode_message(&message).into()).unwrap(), &message);

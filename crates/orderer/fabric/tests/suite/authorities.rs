@@ -1,4 +1,5 @@
-//! Organisations with authorities that Fabric's tools do not make: intermediates, restricted ones, lists that revoke.
+//! MSP validation with CA setups that Fabric's tools do not generate: intermediate CAs, constrained
+//! CAs and CRLs.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ use rcgen::{
 
 const ID: &str = "OrgMSP";
 
-type Authority = CertifiedIssuer<'static, KeyPair>;
+type Ca = CertifiedIssuer<'static, KeyPair>;
 
 fn params(name: &str, units: &[&str]) -> CertificateParams {
     let mut params = CertificateParams::default();
@@ -36,7 +37,7 @@ fn params(name: &str, units: &[&str]) -> CertificateParams {
     params
 }
 
-fn authority_params(name: &str) -> CertificateParams {
+fn ca_params(name: &str) -> CertificateParams {
     let mut params = params(name, &[]);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -47,27 +48,24 @@ fn key() -> KeyPair {
     KeyPair::generate().unwrap()
 }
 
-fn root(name: &str) -> Authority {
-    CertifiedIssuer::self_signed(authority_params(name), key()).unwrap()
+fn root(name: &str) -> Ca {
+    CertifiedIssuer::self_signed(ca_params(name), key()).unwrap()
 }
 
-fn below(parent: &Authority, name: &str) -> Authority {
-    CertifiedIssuer::signed_by(authority_params(name), key(), parent).unwrap()
+fn intermediate(parent: &Ca, name: &str) -> Ca {
+    CertifiedIssuer::signed_by(ca_params(name), key(), parent).unwrap()
 }
 
 fn member(issuer: &Issuer<'_, KeyPair>, params: &CertificateParams) -> String {
     params.signed_by(&key(), issuer).unwrap().pem()
 }
 
-fn pems(authorities: &[&Authority]) -> Vec<Vec<u8>> {
-    authorities
-        .iter()
-        .map(|authority| authority.pem().into_bytes())
-        .collect()
+fn pems(cas: &[&Ca]) -> Vec<Vec<u8>> {
+    cas.iter().map(|ca| ca.pem().into_bytes()).collect()
 }
 
-/// A definition with node OUs for which any authority will do.
-fn definition(roots: &[&Authority], intermediates: &[&Authority]) -> FabricMspConfig {
+/// Returns an MSP definition whose node OUs are not bound to a particular CA.
+fn definition(roots: &[&Ca], intermediates: &[&Ca]) -> FabricMspConfig {
     FabricMspConfig {
         name: ID.to_owned(),
         root_certs: pems(roots),
@@ -83,9 +81,9 @@ fn definition(roots: &[&Authority], intermediates: &[&Authority]) -> FabricMspCo
     }
 }
 
-fn unit(name: &str, certificate: Option<&Authority>) -> FabricOuIdentifier {
+fn unit(name: &str, certificate: Option<&Ca>) -> FabricOuIdentifier {
     FabricOuIdentifier {
-        certificate: certificate.map_or_else(Vec::new, |authority| authority.pem().into_bytes()),
+        certificate: certificate.map_or_else(Vec::new, |ca| ca.pem().into_bytes()),
         organizational_unit_identifier: name.to_owned(),
     }
 }
@@ -99,7 +97,7 @@ fn read_as(definition: &FabricMspConfig, version: MspVersion) -> Result<Arc<Msp>
         r#type: 0,
         config: definition.encode_to_vec(),
     };
-    Msp::from_config_as(&config, version)
+    Msp::from_config_with_version(&config, version)
         .map(Arc::new)
         .map_err(|error| error.to_string())
 }
@@ -114,7 +112,7 @@ fn validate(msp: &Arc<Msp>, pem: &str) -> Result<Identity, String> {
     }
 }
 
-fn is(identity: &Identity, role: MspRoleType) -> bool {
+fn has_role(identity: &Identity, role: MspRoleType) -> bool {
     let principal = MspPrincipal {
         principal_classification: Classification::Role as i32,
         principal: MspRole {
@@ -127,14 +125,14 @@ fn is(identity: &Identity, role: MspRoleType) -> bool {
 }
 
 #[test]
-fn members_come_from_the_leaves_of_the_tree_of_authorities() {
+fn only_leaf_cas_issue_identities() {
     let top = root("top");
-    let middle = below(&top, "middle");
-    let low = below(&middle, "low");
+    let middle = intermediate(&top, "middle");
+    let low = intermediate(&middle, "low");
     let client = params("c", &["client"]);
     let msp = read(&definition(&[&top], &[&middle, &low])).unwrap();
     let identity = validate(&msp, &member(&low, &client)).unwrap();
-    assert!(is(&identity, MspRoleType::Client));
+    assert!(has_role(&identity, MspRoleType::Client));
     for inner in [&top, &middle] {
         let error = validate(&msp, &member(inner, &client)).unwrap_err();
         assert!(
@@ -142,7 +140,8 @@ fn members_come_from_the_leaves_of_the_tree_of_authorities() {
             "{error}"
         );
     }
-    // Without the intermediates in its definition, the organisation knows the root's members only.
+    // If the definition omits the intermediate CAs, only identities issued by the root CA are
+    // valid.
     let msp = read(&definition(&[&top], &[])).unwrap();
     validate(&msp, &member(&top, &client)).unwrap();
     let error = validate(&msp, &member(&middle, &client)).unwrap_err();
@@ -153,12 +152,12 @@ fn members_come_from_the_leaves_of_the_tree_of_authorities() {
 }
 
 #[test]
-fn an_identity_has_one_chain_only() {
+fn identity_with_two_chains_is_rejected() {
     let first = root("first");
     let second = root("second");
     let shared = key().serialize_pem();
     let shared = || KeyPair::from_pem(&shared).unwrap();
-    let params = authority_params("twice");
+    let params = ca_params("twice");
     let one = CertifiedIssuer::signed_by(params.clone(), shared(), &first).unwrap();
     let two = CertifiedIssuer::signed_by(params, shared(), &second).unwrap();
     let msp = read(&definition(&[&first, &second], &[&one, &two])).unwrap();
@@ -170,8 +169,8 @@ fn an_identity_has_one_chain_only() {
 }
 
 #[test]
-fn the_chain_is_judged_at_the_beginning_of_the_certificates_own_validity() {
-    let mut short = authority_params("short");
+fn chain_is_validated_at_certificate_not_before() {
+    let mut short = ca_params("short");
     short.not_after = date_time_ymd(2025, 1, 1);
     let short = CertifiedIssuer::self_signed(short, key()).unwrap();
     let msp = read(&definition(&[&short], &[])).unwrap();
@@ -186,14 +185,14 @@ fn the_chain_is_judged_at_the_beginning_of_the_certificates_own_validity() {
 }
 
 #[test]
-fn authorities_are_bound_by_what_they_may_do() {
+fn ca_constraints_are_enforced() {
     let top = root("top");
     let client = params("peer0.org.test", &["client"]);
 
-    let mut no_length = authority_params("no length");
+    let mut no_length = ca_params("no length");
     no_length.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     let no_length = CertifiedIssuer::signed_by(no_length, key(), &top).unwrap();
-    let deeper = below(&no_length, "deeper");
+    let deeper = intermediate(&no_length, "deeper");
     let msp = read(&definition(&[&top], &[&no_length, &deeper])).unwrap();
     let error = validate(&msp, &member(&deeper, &client)).unwrap_err();
     assert!(
@@ -201,20 +200,20 @@ fn authorities_are_bound_by_what_they_may_do() {
         "{error}"
     );
 
-    let mut not_for_servers = authority_params("for clients");
+    let mut not_for_servers = ca_params("for clients");
     not_for_servers.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let not_for_servers = CertifiedIssuer::self_signed(not_for_servers, key()).unwrap();
     let error = read(&definition(&[&not_for_servers], &[])).unwrap_err();
     assert!(error.contains("incompatible key usage"), "{error}");
 
-    let mut no_signer = authority_params("no signer");
+    let mut no_signer = ca_params("no signer");
     no_signer.key_usages = vec![KeyUsagePurpose::CrlSign];
     let no_signer = CertifiedIssuer::signed_by(no_signer, key(), &top).unwrap();
     let msp = read(&definition(&[&top], &[&no_signer])).unwrap();
     let error = validate(&msp, &member(&no_signer, &client)).unwrap_err();
     assert!(error.contains("signed by unknown authority (possibly because of \"x509: invalid signature: parent certificate cannot sign this kind of certificate\" while trying to verify candidate authority certificate \"no signer\")"), "{error}");
 
-    let mut named = authority_params("named");
+    let mut named = ca_params("named");
     named.name_constraints = Some(NameConstraints {
         permitted_subtrees: vec![GeneralSubtree::DnsName("org.test".to_owned())],
         excluded_subtrees: vec![],
@@ -254,30 +253,30 @@ fn authorities_are_bound_by_what_they_may_do() {
 }
 
 #[test]
-fn definitions_with_useless_authorities_are_refused() {
+fn unusable_cas_are_rejected() {
     let top = root("top");
-    let mut without_id = authority_params("without id");
+    let mut without_id = ca_params("without id");
     without_id.key_identifier_method = KeyIdMethod::PreSpecified(vec![1, 2, 3]);
     let with_id = CertifiedIssuer::self_signed(without_id, key()).unwrap();
     read(&definition(&[&with_id], &[])).unwrap();
 
     let ed25519 = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-    let ed25519 = CertifiedIssuer::self_signed(authority_params("ed25519"), ed25519).unwrap();
+    let ed25519 = CertifiedIssuer::self_signed(ca_params("ed25519"), ed25519).unwrap();
     assert!(
         read(&definition(&[&ed25519], &[]))
             .unwrap_err()
             .ends_with("Supported keys: [ECDSA, RSA]")
     );
 
-    // Its root is missing.
-    let stray = below(&root("elsewhere"), "stray");
+    // An intermediate CA whose root is missing.
+    let stray = intermediate(&root("elsewhere"), "stray");
     let error = read(&definition(&[&top], &[&stray])).unwrap_err();
     assert_eq!(
         error,
         "the supplied identity is not valid: x509: certificate signed by unknown authority"
     );
 
-    // TLS authorities may have any key, and no stray intermediates.
+    // TLS CAs may use any key type, but every TLS intermediate must chain to a TLS root.
     let mut tls = definition(&[&top], &[]);
     tls.tls_root_certs = pems(&[&ed25519]);
     assert_eq!(read(&tls).unwrap().tls_roots().len(), 1);
@@ -311,9 +310,9 @@ fn definitions_with_useless_authorities_are_refused() {
 }
 
 #[test]
-fn node_units_may_be_bound_to_an_authority() {
+fn node_ou_can_be_bound_to_a_ca() {
     let top = root("top");
-    let (left, right) = (below(&top, "left"), below(&top, "right"));
+    let (left, right) = (intermediate(&top, "left"), intermediate(&top, "right"));
     let mut bound = definition(&[&top], &[&left, &right]);
     let units = bound.fabric_node_ous.as_mut().unwrap();
     units.client_ou_identifier = Some(unit("client", Some(&left)));
@@ -328,7 +327,7 @@ fn node_units_may_be_bound_to_an_authority() {
     validate(&msp, &member(&right, &params("p", &["peer"]))).unwrap();
 
     let units = bound.fabric_node_ous.as_mut().unwrap();
-    units.client_ou_identifier = Some(unit("client", Some(&root("stranger"))));
+    units.client_ou_identifier = Some(unit("client", Some(&root("stranger")))); // terms: allow
     assert!(
         read(&bound)
             .unwrap_err()
@@ -337,7 +336,7 @@ fn node_units_may_be_bound_to_an_authority() {
 }
 
 #[test]
-fn without_node_units_listed_units_are_wanted() {
+fn listed_ous_are_required_without_node_ous() {
     let top = root("top");
     let admin = member(&top, &params("a", &["sales"]));
     let mut listed = definition(&[&top], &[]);
@@ -351,7 +350,7 @@ fn without_node_units_listed_units_are_wanted() {
         vec![unit("sales", Some(&top)), unit("sales", Some(&top))];
     let msp = read(&listed).unwrap();
     let identity = validate(&msp, &admin).unwrap();
-    assert!(is(&identity, MspRoleType::Admin) && is(&identity, MspRoleType::Member));
+    assert!(has_role(&identity, MspRoleType::Admin) && has_role(&identity, MspRoleType::Member));
     validate(&msp, &member(&top, &params("x", &["other", "sales"]))).unwrap();
     let error = validate(&msp, &member(&top, &params("x", &["other"]))).unwrap_err();
     assert!(
@@ -373,23 +372,24 @@ fn without_node_units_listed_units_are_wanted() {
 }
 
 #[test]
-fn admins_may_be_named_and_carry_a_unit() {
+fn admins_are_recognised_by_certificate_or_ou() {
     let top = root("top");
     let mut both = definition(&[&top], &[]);
     let named = member(&top, &params("a", &["client"]));
     both.admins = vec![named.clone().into_bytes()];
     let msp = read(&both).unwrap();
     let named = validate(&msp, &named).unwrap();
-    assert!(is(&named, MspRoleType::Admin) && is(&named, MspRoleType::Client));
+    assert!(has_role(&named, MspRoleType::Admin) && has_role(&named, MspRoleType::Client));
     let by_unit = validate(&msp, &member(&top, &params("a", &["admin"]))).unwrap();
-    assert!(is(&by_unit, MspRoleType::Admin) && !is(&by_unit, MspRoleType::Client));
+    assert!(has_role(&by_unit, MspRoleType::Admin) && !has_role(&by_unit, MspRoleType::Client));
 
     both.admins = vec![member(&top, &params("a", &["peer"])).into_bytes()];
     assert_eq!(
         read(&both).unwrap_err(),
         "admin 0 is invalid [The identity does not contain OU [CLIENT], MSP: [OrgMSP],The identity does not contain OU [ADMIN], MSP: [OrgMSP]]"
     );
-    // The second edition wants admins to be clients, and both units to be there.
+    // MSP version 1.1 requires admins to be clients, and requires both the client OU and the peer
+    // OU.
     assert_eq!(
         read_as(&both, MspVersion::V1_1).unwrap_err(),
         "admin 0 is invalid: The identity is not a [CLIENT] under this MSP [OrgMSP]: The identity does not contain OU [CLIENT], MSP: [OrgMSP]"
@@ -402,7 +402,7 @@ fn admins_may_be_named_and_carry_a_unit() {
 }
 
 #[test]
-fn node_units_without_any_unit_are_not_enforced() {
+fn empty_node_ous_are_not_enforced() {
     let top = root("top");
     let mut none = definition(&[&top], &[]);
     none.fabric_node_ous = Some(FabricNodeOUs {
@@ -414,7 +414,7 @@ fn node_units_without_any_unit_are_not_enforced() {
     validate(&msp, &member(&top, &params("x", &[]))).unwrap();
 }
 
-fn list(issuer: &Authority, serials: &[u64]) -> Vec<u8> {
+fn crl(issuer: &Ca, serials: &[u64]) -> Vec<u8> {
     let revoked = |serial: &u64| RevokedCertParams {
         serial_number: SerialNumber::from(*serial),
         revocation_time: date_time_ymd(2024, 6, 1),
@@ -437,17 +437,17 @@ fn list(issuer: &Authority, serials: &[u64]) -> Vec<u8> {
 }
 
 #[test]
-fn a_list_revokes_for_the_authority_that_signed_it() {
+fn crl_applies_only_to_its_issuer() {
     let top = root("top");
-    let (left, right) = (below(&top, "left"), below(&top, "right"));
+    let (left, right) = (intermediate(&top, "left"), intermediate(&top, "right"));
     let numbered = |serial: u64| {
         let mut params = params("c", &["client"]);
         params.serial_number = Some(SerialNumber::from(serial));
         params
     };
     let mut revoking = definition(&[&top], &[&left, &right]);
-    // Old lists count as well as new ones: their dates are not looked at.
-    revoking.revocation_list = vec![list(&left, &[7, 200])];
+    // CRL dates are not checked, so an outdated CRL still applies.
+    revoking.revocation_list = vec![crl(&left, &[7, 200])];
     let msp = read(&revoking).unwrap();
     for serial in [7, 200] {
         let error = validate(&msp, &member(&left, &numbered(serial))).unwrap_err();
@@ -459,8 +459,8 @@ fn a_list_revokes_for_the_authority_that_signed_it() {
     validate(&msp, &member(&left, &numbered(8))).unwrap();
     validate(&msp, &member(&right, &numbered(7))).unwrap();
 
-    // A list that says it is the authority's, signed by another key, is passed over.
-    let mut forged = authority_params("left");
+    // A CRL that names the CA but is signed by another key is ignored.
+    let mut forged = ca_params("left");
     forged.key_identifier_method = KeyIdMethod::PreSpecified(
         Certificate::from_pem(left.pem().as_bytes())
             .unwrap()
@@ -469,17 +469,17 @@ fn a_list_revokes_for_the_authority_that_signed_it() {
             .to_vec(),
     );
     let forger = CertifiedIssuer::self_signed(forged, key()).unwrap();
-    revoking.revocation_list = vec![list(&forger, &[7])];
+    revoking.revocation_list = vec![crl(&forger, &[7])];
     let msp = read(&revoking).unwrap();
     validate(&msp, &member(&left, &numbered(7))).unwrap();
 
-    // A revoked intermediate makes the definition unacceptable.
+    // A revoked intermediate CA invalidates the MSP definition.
     let serial = Certificate::from_pem(left.pem().as_bytes()).unwrap();
-    let mut own = authority_params("left");
+    let mut own = ca_params("left");
     own.serial_number = Some(SerialNumber::from(42_u64));
     let left = CertifiedIssuer::signed_by(own, key(), &top).unwrap();
     let mut revoking = definition(&[&top], &[&left]);
-    revoking.revocation_list = vec![list(&top, &[42])];
+    revoking.revocation_list = vec![crl(&top, &[42])];
     assert_eq!(
         read(&revoking).unwrap_err(),
         "CA Certificate is not valid, (SN: 42): The certificate has been revoked"

@@ -1,4 +1,5 @@
-//! The recorded chain: hashes, metadata and signatures of its blocks, in every orderer's copy.
+//! Checks block hashes, metadata and signatures against each orderer's copy of a chain recorded
+//! from Fabric.
 
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -16,26 +17,26 @@ use quorate_fabric::proto::common::{Block, BlockHeader, BlockMetadataIndex};
 use quorate_fabric::proto::etcdraft;
 use serde_json::Value as Json;
 
-fn folder() -> PathBuf {
+fn fixture_dir() -> PathBuf {
     PathBuf::from(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../../fixtures/fabric/chain"
     ))
 }
 
-/// What is recorded about each block, and the block.
+/// Returns each recorded block with its entry in `chain.json`.
 fn chain() -> Vec<(Json, Block)> {
     let index: Json =
-        serde_json::from_slice(&std::fs::read(folder().join("chain.json")).unwrap()).unwrap();
+        serde_json::from_slice(&std::fs::read(fixture_dir().join("chain.json")).unwrap()).unwrap();
     let blocks = index["blocks"].as_array().unwrap().iter().map(|recorded| {
         let file = recorded["file"].as_str().unwrap();
-        let bytes = std::fs::read(folder().join(file)).unwrap();
+        let bytes = std::fs::read(fixture_dir().join(file)).unwrap();
         (recorded.clone(), Block::decode(&bytes[..]).unwrap())
     });
     blocks.collect()
 }
 
-/// The block with the metadata of each orderer's copy.
+/// Returns each orderer's copy of the block. The copies differ only in their metadata.
 fn copies<'a>(recorded: &'a Json, block: &'a Block) -> impl Iterator<Item = (&'a Json, Block)> {
     recorded["copies"]
         .as_object()
@@ -95,7 +96,7 @@ fn headers_hash_as_recorded() {
 }
 
 #[test]
-fn every_copy_says_where_the_configuration_is_and_what_raft_knew() {
+fn last_config_and_raft_metadata_match_recording() {
     for (recorded, block) in &chain() {
         for (copy, block) in copies(recorded, block) {
             assert_eq!(copy["last_config"], block::last_config(&block).unwrap());
@@ -107,26 +108,26 @@ fn every_copy_says_where_the_configuration_is_and_what_raft_knew() {
     }
 }
 
-/// Answers with a recorded signature and remembers what it was asked to sign.
-struct Recorded {
+/// A signer that returns a recorded signature and stores the message it was given.
+struct RecordedSigner {
     creator: Bytes,
     signature: Vec<u8>,
-    asked: Mutex<Vec<u8>>,
+    signed_message: Mutex<Vec<u8>>,
 }
 
-impl Signer for Recorded {
+impl Signer for RecordedSigner {
     fn creator(&self) -> Bytes {
         self.creator.clone()
     }
 
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, SignError> {
-        message.clone_into(&mut self.asked.lock().unwrap());
+        message.clone_into(&mut self.signed_message.lock().unwrap());
         Ok(self.signature.clone())
     }
 }
 
 #[test]
-fn we_make_the_blocks_that_the_orderers_made() {
+fn built_blocks_match_fabric() {
     let chain = chain();
     let mut signatures = 0;
     for pair in chain.windows(2) {
@@ -135,28 +136,28 @@ fn we_make_the_blocks_that_the_orderers_made() {
         for (copy, stored) in copies(recorded, stored) {
             let envelopes = stored.data.clone().unwrap().data;
             let number = stored.header.as_ref().unwrap().number;
-            let mut made = block::new_block(number, &previous, envelopes);
+            let mut built = block::new_block(number, &previous, envelopes);
             assert_eq!(
-                made.metadata.as_ref().unwrap().metadata.len(),
+                built.metadata.as_ref().unwrap().metadata.len(),
                 block::METADATA_ENTRIES
             );
 
             let recorded = &copy["signatures"][0];
             let [given] = &block::signatures(&stored).unwrap().collect::<Vec<_>>()[..] else {
-                panic!("one signature")
+                panic!("expected exactly one signature")
             };
-            let signer = Recorded {
+            let signer = RecordedSigner {
                 creator: given.identity.clone(),
                 signature: hex::decode(recorded["signature"].as_str().unwrap()).unwrap(),
-                asked: Mutex::default(),
+                signed_message: Mutex::default(),
             };
             let nonce = hex::decode(recorded["nonce"].as_str().unwrap()).unwrap();
             let last_config = copy["last_config"].as_u64().unwrap();
             let raft = raft_metadata(copy).unwrap();
-            block::sign(&mut made, last_config, &raft, &nonce, &signer).unwrap();
+            block::sign(&mut built, last_config, &raft, &nonce, &signer).unwrap();
 
-            assert_eq!(made.encode_to_vec(), stored.encode_to_vec(), "{number}");
-            assert_eq!(signer.asked.into_inner().unwrap(), given.data);
+            assert_eq!(built.encode_to_vec(), stored.encode_to_vec(), "{number}");
+            assert_eq!(signer.signed_message.into_inner().unwrap(), given.data);
             assert_eq!(given.signature, signer.signature);
             verify(&given.identity, &given.data, &given.signature);
             signatures += 1;
@@ -165,7 +166,7 @@ fn we_make_the_blocks_that_the_orderers_made() {
     assert!(signatures > 31);
 }
 
-/// Verifies with nothing of ours: the signature is over the bytes that were compared.
+/// Verifies the signature with third-party code only, to confirm that it covers the compared bytes.
 fn verify(serialized: &[u8], message: &[u8], signature: &[u8]) {
     let identity = quorate_fabric::proto::msp::SerializedIdentity::decode(serialized).unwrap();
     let (_, pem) = x509_parser::pem::parse_x509_pem(&identity.id_bytes).unwrap();
@@ -180,14 +181,14 @@ fn verify(serialized: &[u8], message: &[u8], signature: &[u8]) {
 }
 
 #[test]
-fn every_copy_is_signed_as_its_channel_demands() {
+fn every_copy_satisfies_block_validation_policy() {
     let mut rule: Option<Policy> = None;
     for (recorded, block) in &chain() {
         if let Some(rule) = &rule {
             for (_, mut copy) in copies(recorded, block) {
                 block::verify_signatures(&copy, rule).unwrap();
 
-                // Neither the header nor what is signed beside it may be another.
+                // Changing the header or the signed metadata invalidates the signature.
                 let stored = copy.clone();
                 copy.header.as_mut().unwrap().number += 1;
                 assert!(matches!(
@@ -202,12 +203,12 @@ fn every_copy_is_signed_as_its_channel_demands() {
                 assert!(block::verify_signatures(&copy, rule).is_err());
             }
         }
-        // A configuration block is judged by the configuration before it.
+        // A configuration block is validated against the preceding configuration.
         if block::is_config(block) {
             let config = ChannelConfig::from_block(block).unwrap();
             rule = config.policies().get("/Channel/Orderer/BlockValidation");
             assert!(rule.is_some());
-            // A genesis block is signed by nobody.
+            // Genesis blocks are unsigned.
             let genesis = block.header.as_ref().unwrap().number == 0;
             assert_eq!(block::signatures(block).unwrap().count() == 0, genesis);
         }
@@ -220,7 +221,7 @@ proptest! {
         number in 0usize..32,
         flips in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..10),
     ) {
-        let mut bytes = std::fs::read(folder().join(format!("{number:02}.block"))).unwrap();
+        let mut bytes = std::fs::read(fixture_dir().join(format!("{number:02}.block"))).unwrap();
         for (place, value) in flips {
             let length = bytes.len();
             bytes[place.index(length)] = value;
@@ -235,7 +236,7 @@ proptest! {
 }
 
 #[test]
-fn numbers_of_every_size_are_shortest_der() {
+fn header_uses_minimal_der_encoding() {
     let der = |number| {
         hex::encode(block::header_bytes(&BlockHeader {
             number,
@@ -262,26 +263,26 @@ fn numbers_of_every_size_are_shortest_der() {
 }
 
 #[test]
-fn blocks_that_do_not_fit_are_refused() {
+fn invalid_blocks_are_rejected() {
     let chain = chain();
     let (genesis, first, second) = (&chain[0].1, &chain[1].1, &chain[2].1);
     let header = |block: &Block| block.header.clone().unwrap();
 
-    let refusal = block::check_link(&header(genesis), second).unwrap_err();
+    let error = block::check_link(&header(genesis), second).unwrap_err();
     assert_eq!(
-        refusal.to_string(),
+        error.to_string(),
         "sequences 0 and 2 were received consecutively"
     );
 
     let mut forged = first.clone();
     forged.header.as_mut().unwrap().previous_hash = Bytes::from(vec![0; 32]);
-    let refusal = block::check_link(&header(genesis), &forged).unwrap_err();
+    let error = block::check_link(&header(genesis), &forged).unwrap_err();
     let expected = format!(
         "block [0]'s hash ({}) mismatches block [1]'s prev block hash ({})",
         chain[0].0["header_hash"].as_str().unwrap(),
         "00".repeat(32)
     );
-    assert_eq!(refusal.to_string(), expected);
+    assert_eq!(error.to_string(), expected);
 
     let mut forged = first.clone();
     forged.data.as_mut().unwrap().data.push(Bytes::from("more"));
@@ -307,8 +308,8 @@ fn blocks_that_do_not_fit_are_refused() {
 
     let mut cut = first.clone();
     cut.metadata.as_mut().unwrap().metadata.clear();
-    let refusal = block::signatures(&cut).err().unwrap();
-    assert_eq!(refusal.to_string(), "no metadata at index [SIGNATURES]");
+    let error = block::signatures(&cut).err().unwrap();
+    assert_eq!(error.to_string(), "no metadata at index [SIGNATURES]");
     block::set_metadata(
         &mut cut,
         BlockMetadataIndex::Signatures,

@@ -1,4 +1,4 @@
-//! Channel creation through the recorded system channel, and configurations that a channel cannot be joined with.
+//! Channel creation through the recorded system channel, and rejection of invalid join blocks.
 
 use std::path::PathBuf;
 
@@ -32,7 +32,8 @@ fn first_envelope(block: &Block) -> RawEnvelope {
     RawEnvelope::decode(block.data.as_ref().unwrap().data[0].clone()).unwrap()
 }
 
-/// The requests of the setup `system-channel` that ask for a channel, with the recorded answers.
+/// Returns the channel creation requests of the `system-channel` setup, with Fabric's recorded
+/// responses.
 fn requests() -> Vec<(String, RawEnvelope, String)> {
     let path = fixtures().join("statuses/statuses.json");
     let statuses: Json = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
@@ -60,7 +61,7 @@ fn create(request: &RawEnvelope) -> Result<ProposedUpdate, ConfigError> {
 }
 
 #[test]
-fn a_system_channel_creates_what_was_recorded_and_refuses_the_rest() {
+fn creation_results_match_fabric() {
     let requests = requests();
     assert_eq!(requests.len(), 12);
     for (name, request, info) in requests {
@@ -72,23 +73,23 @@ fn a_system_channel_creates_what_was_recorded_and_refuses_the_rest() {
                 let inner = RawEnvelope::decode(data(first_envelope(&block))).unwrap();
                 let recorded = ConfigEnvelope::decode(&data(inner)[..]).unwrap();
                 assert_eq!(proposed.envelope, recorded);
-                // The new channel's first block is made of the CONFIG message inside.
+                // The new channel's genesis block contains the nested CONFIG message.
                 let inner = data(first_envelope(&block));
                 let genesis = read_block("statuses/system-channel/fixturetx-genesis.block");
-                let made = block::new_block(0, &[], vec![inner]);
-                assert_eq!(made.header, genesis.header);
-                assert_eq!(made.data, genesis.data);
+                let built = block::new_block(0, &[], vec![inner]);
+                assert_eq!(built.header, genesis.header);
+                assert_eq!(built.data, genesis.data);
                 assert_eq!(proposed.next.channel_id(), "fixturetx");
                 assert_eq!(proposed.next.sequence(), 1);
             }
-            // By then it is an update of an existing channel.
+            // The repeated request is treated as an update of an existing channel.
             "sys-create-again" => {
                 let genesis = read_block("statuses/system-channel/fixturetx-genesis.block");
                 let channel = ChannelConfig::from_block(&genesis).unwrap();
-                let refused = channel.propose_update(&request).unwrap_err();
-                let refused =
-                    refused.within("error applying config update to existing channel 'fixturetx'");
-                assert_eq!(refused.to_string(), info);
+                let rejection = channel.propose_update(&request).unwrap_err();
+                let rejection = rejection
+                    .with_context("error applying config update to existing channel 'fixturetx'");
+                assert_eq!(rejection.to_string(), info);
             }
             _ => assert_eq!(create(&request).unwrap_err().to_string(), info, "{name}"),
         }
@@ -106,21 +107,21 @@ fn system_with(key: &str, value: &impl prost::Message) -> ChannelConfig {
 }
 
 #[test]
-fn a_channel_is_created_only_where_there_is_room_and_no_maintenance() {
+fn creation_preconditions_are_enforced() {
     let request = requests()
         .into_iter()
         .find_map(|(name, request, _)| (name == "sys-create").then_some(request))
         .unwrap();
-    let refused = |system: &ChannelConfig, channels| {
+    let rejection = |system: &ChannelConfig, channels| {
         let proposed = system.propose_channel(&request).unwrap();
-        let judged = system.check_creation(&proposed, channels, NOW);
-        judged.err().map(|error| error.to_string())
+        let result = system.check_creation(&proposed, channels, NOW);
+        result.err().map(|error| error.to_string())
     };
 
     let two = system_with("ChannelRestrictions", &ChannelRestrictions { max_count: 2 });
-    assert_eq!(refused(&two, 2), None);
+    assert_eq!(rejection(&two, 2), None);
     assert_eq!(
-        refused(&two, 3).unwrap(),
+        rejection(&two, 3).unwrap(),
         "channel creation would exceed maximimum number of channels: 2"
     );
 
@@ -131,11 +132,11 @@ fn a_channel_is_created_only_where_there_is_room_and_no_maintenance() {
         state: 1,
     };
     assert_eq!(
-        refused(&system_with("ConsensusType", &consensus), 1).unwrap(),
+        rejection(&system_with("ConsensusType", &consensus), 1).unwrap(),
         "channel creation is not permitted: maintenance mode"
     );
 
-    // The system channel's own consenters have changed since the new channel's were chosen.
+    // The system channel's consenters changed after the new channel was proposed.
     consensus.state = 0;
     let mut metadata = normal.raft_metadata().clone();
     metadata.consenters[0].client_tls_cert.push(b'\n');
@@ -161,7 +162,7 @@ fn a_channel_is_created_only_where_there_is_room_and_no_maintenance() {
 }
 
 #[test]
-fn join_blocks_are_refused_as_recorded() {
+fn invalid_join_blocks_are_rejected_like_fabric() {
     for (name, incompatible, text) in [
         (
             "no-orderer-group",
@@ -185,11 +186,11 @@ fn join_blocks_are_refused_as_recorded() {
         ),
     ] {
         let block = read_block(&format!("participation/blocks/join-{name}.block"));
-        let refused = ChannelConfig::from_block(&block).unwrap_err();
-        // One or the other space follows Go's `proto:`.
-        let refused_text = refused.to_string().replace('\u{a0}', " ");
-        assert_eq!(refused_text, text, "{name}");
-        assert_eq!(refused.is_incompatible(), incompatible, "{name}");
+        let rejection = ChannelConfig::from_block(&block).unwrap_err();
+        // Go prints either a space or a no-break space after `proto:`.
+        let error_text = rejection.to_string().replace('\u{a0}', " ");
+        assert_eq!(error_text, text, "{name}");
+        assert_eq!(rejection.is_incompatible(), incompatible, "{name}");
     }
     let other = read_block("participation/blocks/join-unknown-consensus-type.block");
     let other = ChannelConfig::from_block(&other).unwrap();
@@ -198,7 +199,7 @@ fn join_blocks_are_refused_as_recorded() {
     let bare = read_block("participation/blocks/join-no-groups.block");
     let bare = ChannelConfig::from_block(&bare).unwrap();
     assert!(bare.application().is_none() && bare.consortiums().is_none());
-    // A block that creates a channel is not that channel's configuration.
+    // A channel creation block is not a configuration block.
     let creating = read_block("statuses/system-channel/syschannel-orderer-transaction.block");
     ChannelConfig::from_block(&creating).unwrap_err();
     ChannelConfig::from_block(&Block::default()).unwrap_err();

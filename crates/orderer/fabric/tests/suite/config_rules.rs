@@ -1,5 +1,5 @@
-//! Rules of configurations and their updates that were not recorded: updates made and signed here, with the recorded
-//! organisations' keys.
+//! Configuration rules that have no recorded Fabric response. The tests build their own updates and
+//! sign them with the fixture organisations' keys.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -39,8 +39,8 @@ fn config(path: &str) -> ChannelConfig {
 }
 
 fn admin(org: &str, domain: &str, msp_id: &str) -> LocalMsp {
-    let folder = fixtures().join(format!("crypto/{org}/{domain}/users/Admin@{domain}/msp"));
-    LocalMsp::load(&folder, msp_id).unwrap()
+    let dir = fixtures().join(format!("crypto/{org}/{domain}/users/Admin@{domain}/msp"));
+    LocalMsp::load(&dir, msp_id).unwrap()
 }
 
 fn channel(config: &mut Config) -> &mut ConfigGroup {
@@ -78,7 +78,8 @@ fn consensus(config: &ChannelConfig, change: impl FnOnce(&mut ConfigMetadata)) -
     }
 }
 
-/// The update that makes this change, signed by all admins there are.
+/// Returns an update that applies `change`, signed by the admins of both orderer organisations and
+/// Org1.
 fn update(config: &ChannelConfig, change: impl FnOnce(&mut Config)) -> RawEnvelope {
     let mut next = config.proto().clone();
     change(&mut next);
@@ -112,12 +113,12 @@ fn propose(
     config.propose_update(&update(config, change))
 }
 
-fn refusal(config: &ChannelConfig, change: impl FnOnce(&mut Config)) -> String {
+fn update_error(config: &ChannelConfig, change: impl FnOnce(&mut Config)) -> String {
     propose(config, change).unwrap_err().to_string()
 }
 
-/// A configuration that nobody proposed.
-fn made(
+/// Builds a changed configuration directly, bypassing update validation.
+fn build_config(
     config: &ChannelConfig,
     change: impl FnOnce(&mut Config),
 ) -> Result<ChannelConfig, ConfigError> {
@@ -127,7 +128,7 @@ fn made(
 }
 
 #[test]
-fn an_update_made_here_is_accepted_like_a_recorded_one() {
+fn computed_update_is_accepted() {
     let base = base();
     let proposed = propose(&base, |config| {
         let addresses = OrdererAddresses {
@@ -139,7 +140,7 @@ fn an_update_made_here_is_accepted_like_a_recorded_one() {
     assert_eq!(proposed.next.sequence(), 1);
     assert_eq!(proposed.next.orderer_addresses(), ["127.0.0.1:1"]);
     base.validate(&proposed.envelope).unwrap();
-    // The same update does not fit twice.
+    // The same update cannot be applied twice.
     let again = update(&base, |config| {
         channel(config).mod_policy = "Writers".to_owned()
     });
@@ -150,18 +151,18 @@ fn an_update_made_here_is_accepted_like_a_recorded_one() {
 #[test]
 fn channel_names_are_checked() {
     let proto = base().proto().clone();
-    let refused = ChannelConfig::new("Fixture", proto.clone()).unwrap_err();
+    let rejection = ChannelConfig::new("Fixture", proto.clone()).unwrap_err();
     assert_eq!(
-        refused.to_string(),
+        rejection.to_string(),
         "initializing configtx manager failed: bad channel ID: 'Fixture' contains illegal characters"
     );
     ChannelConfig::new("fixture", Config::default()).unwrap_err();
 }
 
 #[test]
-fn an_organisation_keeps_its_msp_id_wherever_it_stands() {
+fn msp_id_cannot_change() {
     let two = config("config-updates/25-add-orderer-org2.block");
-    let refused = refusal(&two, |config| {
+    let rejection = update_error(&two, |config| {
         let orgs = &mut group(config, "Orderer").groups;
         let other = orgs["OrdererOrg2"].values["MSP"].clone();
         orgs.get_mut("OrdererOrg")
@@ -170,13 +171,13 @@ fn an_organisation_keeps_its_msp_id_wherever_it_stands() {
             .insert("MSP".to_owned(), other);
     });
     assert_eq!(
-        refused,
+        rejection,
         "orderer org OrdererOrg attempted to change MSP ID from OrdererOrgMSP to OrdererOrg2MSP"
     );
 }
 
 #[test]
-fn an_orderer_organisation_may_share_its_authorities_and_have_no_policies() {
+fn orderer_org_may_share_cas_and_omit_policies() {
     let base = base();
     let proposed = propose(&base, |config| {
         let orgs = &mut group(config, "Orderer").groups;
@@ -196,7 +197,7 @@ fn an_orderer_organisation_may_share_its_authorities_and_have_no_policies() {
     .unwrap();
     check_change(&base, &proposed.next, &[1, 2, 3], &[1, 2, 3], NOW).unwrap();
     base.validate(&proposed.envelope).unwrap();
-    // Whoever has a certificate of theirs is a member of the one that it names.
+    // A certificate from the shared CA is valid in whichever MSP the identity names.
     for msp_id in ["OrdererOrgMSP", "TwinMSP"] {
         let member = admin("ordererOrganizations", "orderer.test", msp_id);
         let membership = proposed.next.membership();
@@ -207,16 +208,17 @@ fn an_orderer_organisation_may_share_its_authorities_and_have_no_policies() {
 }
 
 #[test]
-fn capabilities_begin_with_the_orderers() {
-    let refused = |change: &dyn Fn(&mut Config)| made(&base(), change).unwrap_err().to_string();
+fn capabilities_require_orderer_support() {
+    let rejection =
+        |change: &dyn Fn(&mut Config)| build_config(&base(), change).unwrap_err().to_string();
     assert_eq!(
-        refused(&|config| {
+        rejection(&|config| {
             group(config, "Orderer").values.remove("Capabilities");
         }),
         "cannot enable channel capabilities without orderer support first"
     );
     assert_eq!(
-        refused(&|config| {
+        rejection(&|config| {
             group(config, "Orderer").values.remove("Capabilities");
             channel(config).values.remove("Capabilities");
         }),
@@ -225,7 +227,7 @@ fn capabilities_begin_with_the_orderers() {
 }
 
 #[test]
-fn without_the_newer_channel_capabilities_addresses_are_the_channels() {
+fn v1_3_channel_requires_addresses_and_fixed_consensus_type() {
     let old = |config: &mut Config| {
         set(channel(config), "Capabilities", &capabilities(&["V1_3"]));
         let orgs = &mut group(config, "Orderer").groups;
@@ -234,9 +236,9 @@ fn without_the_newer_channel_capabilities_addresses_are_the_channels() {
             .values
             .remove("Endpoints");
     };
-    let older = made(&base(), old).unwrap();
+    let older = build_config(&base(), old).unwrap();
     assert!(!older.capabilities().consensus_type_migration());
-    let refused = made(&older, |config| {
+    let rejection = build_config(&older, |config| {
         set(
             channel(config),
             "OrdererAddresses",
@@ -244,11 +246,11 @@ fn without_the_newer_channel_capabilities_addresses_are_the_channels() {
         );
     });
     assert_eq!(
-        refused.unwrap_err().to_string(),
+        rejection.unwrap_err().to_string(),
         "initializing channelconfig failed: Must set some OrdererAddresses"
     );
-    // Nor may the consensus type ever change.
-    let refused = refusal(&older, |config| {
+    // The consensus type cannot change either.
+    let rejection = update_error(&older, |config| {
         let solo = ConsensusType {
             r#type: "solo".to_owned(),
             ..ConsensusType::default()
@@ -256,14 +258,14 @@ fn without_the_newer_channel_capabilities_addresses_are_the_channels() {
         set(group(config, "Orderer"), "ConsensusType", &solo);
     });
     assert_eq!(
-        refused,
+        rejection,
         "attempted to change consensus type from etcdraft to solo"
     );
 }
 
 #[test]
-fn without_the_capability_there_is_no_maintenance() {
-    let older = made(&base(), |config| {
+fn maintenance_mode_requires_capability() {
+    let older = build_config(&base(), |config| {
         set(
             group(config, "Orderer"),
             "Capabilities",
@@ -280,8 +282,8 @@ fn without_the_capability_there_is_no_maintenance() {
         let proposed = propose(config, |next| {
             set(group(next, "Orderer"), "ConsensusType", &value);
         });
-        let judged = config.check_maintenance(&proposed.unwrap());
-        judged.err().map(|error| error.to_string())
+        let result = config.check_maintenance(&proposed.unwrap());
+        result.err().map(|error| error.to_string())
     };
     assert_eq!(
         maintain(&older, 1, "etcdraft").unwrap(),
@@ -292,7 +294,7 @@ fn without_the_capability_there_is_no_maintenance() {
         "config transaction inspection failed: next config attempted to change ConsensusType.Type from etcdraft to solo, but capability is disabled"
     );
     assert_eq!(maintain(&base(), 1, "etcdraft"), None);
-    // Nobody here could serve the channel after that.
+    // Migration to solo is rejected because this orderer could no longer serve the channel.
     let maintained = config("config-updates/11-maintenance-on.block");
     assert_eq!(
         maintain(&maintained, 1, "solo").unwrap(),
@@ -301,12 +303,12 @@ fn without_the_capability_there_is_no_maintenance() {
 }
 
 #[test]
-fn brokers_of_a_channel_that_came_from_kafka_are_looked_at() {
+fn kafka_brokers_are_validated() {
     let with = |broker: &str| {
         let brokers = KafkaBrokers {
             brokers: vec![broker.to_owned()],
         };
-        made(&base(), |config| {
+        build_config(&base(), |config| {
             set(group(config, "Orderer"), "KafkaBrokers", &brokers)
         })
     };
@@ -332,19 +334,19 @@ fn brokers_of_a_channel_that_came_from_kafka_are_looked_at() {
 }
 
 #[test]
-fn a_mod_policy_that_does_not_exist_protects_for_ever() {
-    let base = made(&base(), |config| {
+fn missing_mod_policy_blocks_updates() {
+    let base = build_config(&base(), |config| {
         let orderer = group(config, "Orderer");
         orderer.values.get_mut("BatchSize").unwrap().mod_policy = "Nobody".to_owned();
     })
     .unwrap();
-    let refused = refusal(&base, |config| {
+    let rejection = update_error(&base, |config| {
         let orderer = group(config, "Orderer");
         orderer.values.get_mut("BatchSize").unwrap().mod_policy = "Admins".to_owned();
     });
     assert!(
-        refused.starts_with("error authorizing update: error validating DeltaSet: unexpected missing policy Nobody for item [Value]  /Channel/Orderer/BatchSize"),
-        "{refused}"
+        rejection.starts_with("error authorizing update: error validating DeltaSet: unexpected missing policy Nobody for item [Value]  /Channel/Orderer/BatchSize"),
+        "{rejection}"
     );
 }
 
@@ -352,8 +354,8 @@ fn certificate(path: &str) -> Vec<u8> {
     std::fs::read(fixtures().join("crypto").join(path)).unwrap()
 }
 
-/// Judges an update of the consenters, with all nodes active.
-fn judge_consenters(
+/// Validates a change of the Raft metadata, assuming that all consenters are active.
+fn check_consenters(
     config: &ChannelConfig,
     change: impl FnOnce(&mut ConfigMetadata),
 ) -> Result<(), String> {
@@ -367,9 +369,9 @@ fn judge_consenters(
 }
 
 #[test]
-fn expired_certificates_stay_but_do_not_come() {
+fn expired_consenter_certificate_may_remain_but_not_be_added() {
     let expired = certificate("special/orderer4-tls-expired/server.crt");
-    let with_expired = made(&base(), |config| {
+    let with_expired = build_config(&base(), |config| {
         let value = consensus(&base(), |metadata| {
             metadata.consenters[0].client_tls_cert.clone_from(&expired);
             metadata.consenters[0].server_tls_cert.clone_from(&expired);
@@ -378,18 +380,18 @@ fn expired_certificates_stay_but_do_not_come() {
     })
     .unwrap();
     check(&with_expired, NOW).unwrap();
-    // The way out: it is replaced.
+    // The expired certificate can be replaced.
     let fresh = certificate(
         "ordererOrganizations/orderer.test/orderers/orderer4.orderer.test/tls/server.crt",
     );
-    judge_consenters(&with_expired, |metadata| {
+    check_consenters(&with_expired, |metadata| {
         metadata.consenters[0].client_tls_cert.clone_from(&fresh);
         metadata.consenters[0].server_tls_cert.clone_from(&fresh);
     })
     .unwrap();
-    // Everything else about the channel can go on too.
-    judge_consenters(&with_expired, |metadata| metadata.consenters[1].port += 1).unwrap();
-    // Before its time was over it was welcome.
+    // Unrelated changes are still accepted.
+    check_consenters(&with_expired, |metadata| metadata.consenters[1].port += 1).unwrap();
+    // Adding the certificate also fails before its validity period starts.
     let before = UnixTime(NOW.0 - 7 * 24 * 3600);
     let error = check_change(&base(), &with_expired, &[1, 2, 3], &[1, 2, 3], before).unwrap_err();
     assert!(
@@ -417,7 +419,7 @@ fn consensus_metadata_cannot_be_emptied() {
         "consensus metadata update for channel config update is invalid: invalid new config metadata: nil Raft config metadata options"
     );
     assert!(
-        judge_consenters(&base, |metadata| {
+        check_consenters(&base, |metadata| {
             metadata.options.as_mut().unwrap().tick_interval = "-1s".to_owned();
         })
         .unwrap_err()
@@ -426,7 +428,7 @@ fn consensus_metadata_cannot_be_emptied() {
 }
 
 #[test]
-fn block_metadata_of_another_configuration_is_noticed() {
+fn mismatched_block_metadata_is_rejected() {
     let base = base();
     let consenters = &base.raft_metadata().consenters;
     let metadata = BlockMetadata {

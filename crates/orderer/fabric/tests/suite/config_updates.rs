@@ -1,5 +1,5 @@
-//! The recorded config updates: each is judged on the configuration that was current, and what is accepted leads to
-//! the recorded next one.
+//! Replays config updates recorded from Fabric. Each update is validated against its base
+//! configuration, and an accepted update must produce the recorded next configuration.
 
 use std::path::PathBuf;
 
@@ -8,11 +8,11 @@ use prost::Message as _;
 use quorate_fabric::block;
 use quorate_fabric::config::raft_config::{self, check_change, membership_change};
 use quorate_fabric::config::{
-    ChannelConfig, ConfigError, ConsensusState, Wanted, compute_update, merge_signatures,
-    open_config_update,
+    ChannelConfig, ConfigError, ConsensusState, DesiredConfig, compute_update, merge_signatures,
+    parse_config_update,
 };
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
-use quorate_fabric::genesis::BesideConfigtx;
+use quorate_fabric::genesis::DiskFiles;
 use quorate_fabric::inspect::{config_difference, config_update};
 use quorate_fabric::proto::common::{
     Block, Config, ConfigEnvelope, ConfigUpdate, ConfigUpdateEnvelope,
@@ -21,7 +21,7 @@ use quorate_fabric::proto::etcdraft::BlockMetadata;
 use quorate_identity::UnixTime;
 use serde_json::Value as Json;
 
-/// When the updates were recorded, as the text of `consenter-expired-cert` says: 2026-11-20T14:09:27Z.
+/// The recording time, 2026-11-20T14:09:27Z, taken from the error text of `consenter-expired-cert`.
 const NOW: UnixTime = UnixTime(1_795_183_767);
 
 fn fixtures() -> PathBuf {
@@ -43,13 +43,13 @@ fn envelope(path: &str) -> RawEnvelope {
     RawEnvelope::decode(std::fs::read(fixtures().join(path)).unwrap().into()).unwrap()
 }
 
-/// The data of a CONFIG block's message.
+/// Returns the config envelope in a CONFIG block.
 fn config_of(block: &Block) -> ConfigEnvelope {
     let envelope = RawEnvelope::decode(block.data.as_ref().unwrap().data[0].clone()).unwrap();
     ConfigEnvelope::decode(&EnvelopeParts::parse(&envelope).unwrap().data[..]).unwrap()
 }
 
-/// The Raft ids after a block, 1, 2, … after the genesis block.
+/// Returns the Raft ids in effect after a block. For a genesis block they are 1, 2, and so on.
 fn raft_ids(block: &Block, config: &ChannelConfig) -> BlockMetadata {
     let consenters = config.raft_metadata().consenters.len() as u64;
     block::consenter_metadata(block)
@@ -66,12 +66,12 @@ fn context(context: &str) -> impl Fn(ConfigError) -> String {
     move |error| format!("{context}: {error}")
 }
 
-/// Go's protobuf library puts one or the other space after its name, depending on the build.
-fn as_go_says(text: &str) -> String {
+/// Normalises the no-break space that some builds of Go's protobuf library print after `proto:`.
+fn normalise_go_text(text: &str) -> String {
     text.replace("proto:\u{a0}", "proto: ")
 }
 
-/// What the sender of an envelope must be.
+/// Checks that the envelope's sender has not expired and satisfies the Writers policy.
 fn check_sender(config: &ChannelConfig, envelope: &RawEnvelope) -> Result<(), String> {
     let signed = EnvelopeParts::parse(envelope)
         .unwrap()
@@ -94,8 +94,8 @@ fn check_sender(config: &ChannelConfig, envelope: &RawEnvelope) -> Result<(), St
         .map_err(|error| format!("{error}: permission denied"))
 }
 
-/// What an orderer does with an update, in its order.
-fn judge(
+/// Runs an orderer's checks on an update, in the same order as the orderer.
+fn validate_update(
     config: &ChannelConfig,
     ids: &BlockMetadata,
     active: &[u64],
@@ -118,7 +118,7 @@ fn judge(
 }
 
 #[test]
-fn every_recorded_update_gets_the_recorded_answer() {
+fn update_results_match_fabric() {
     let updates = json("config-updates/updates.json");
     let updates = updates.as_array().unwrap();
     assert_eq!(updates.len(), 125);
@@ -129,7 +129,7 @@ fn every_recorded_update_gets_the_recorded_answer() {
         let config = ChannelConfig::from_block(&base).unwrap();
         assert_eq!(config.sequence(), case["base_sequence"].as_u64().unwrap());
         let ids = raft_ids(&base, &config);
-        // Where the cluster's state decided, it was orderer2 that was down.
+        // In the cases that depend on cluster state, orderer2 was down.
         let active: Vec<u64> = if case["accepted"] == true || case["depends_on"] == "config" {
             ids.consenter_ids.clone()
         } else {
@@ -140,9 +140,9 @@ fn every_recorded_update_gets_the_recorded_answer() {
                 .collect()
         };
         let update = envelope(&format!("config-updates/{}", text("file")));
-        let recorded = &as_go_says(case["answer"]["info"].as_str().unwrap());
-        match judge(&config, &ids, &active, &update) {
-            Err(found) if as_go_says(&found) == *recorded => {}
+        let recorded = &normalise_go_text(case["answer"]["info"].as_str().unwrap());
+        match validate_update(&config, &ids, &active, &update) {
+            Err(found) if normalise_go_text(&found) == *recorded => {}
             Err(found) => wrong.push(format!("{}:\n  {found}\n  {recorded}", text("name"))),
             Ok(_) if case["accepted"] == false => {
                 wrong.push(format!("{}: accepted\n  {recorded}", text("name")));
@@ -151,7 +151,10 @@ fn every_recorded_update_gets_the_recorded_answer() {
                 let next = read_block(&format!("config-updates/{}", text("block")));
                 let expected = config_of(&next);
                 if envelope.config != expected.config {
-                    wrong.push(format!("{}: leads elsewhere", text("name")));
+                    wrong.push(format!(
+                        "{}: produces a different configuration",
+                        text("name")
+                    ));
                 }
                 assert_eq!(
                     envelope.last_update,
@@ -189,7 +192,7 @@ fn every_recorded_update_gets_the_recorded_answer() {
 }
 
 #[test]
-fn the_configurations_of_a_recorded_chain_follow_each_other() {
+fn recorded_config_blocks_are_valid_successors() {
     let index = json("chain/chain.json");
     let mut current: Option<(ChannelConfig, BlockMetadata)> = None;
     let mut seen = 0;
@@ -218,7 +221,7 @@ fn the_configurations_of_a_recorded_chain_follow_each_other() {
     assert!(seen > 5, "{seen}");
 }
 
-/// Accepted updates, each with the configurations before and after it.
+/// Returns the accepted updates, each with the configurations before and after it.
 fn accepted() -> Vec<(String, Config, Config, ConfigUpdate)> {
     let updates = json("config-updates/updates.json");
     let cases = updates.as_array().unwrap().iter();
@@ -244,7 +247,7 @@ fn accepted() -> Vec<(String, Config, Config, ConfigUpdate)> {
 }
 
 #[test]
-fn computed_updates_are_those_of_configtxlator() {
+fn computed_updates_match_configtxlator() {
     let accepted = accepted();
     assert_eq!(accepted.len(), 29);
     let mut other = Vec::new();
@@ -257,8 +260,8 @@ fn computed_updates_are_those_of_configtxlator() {
     assert_eq!(other, Vec::<String>::new());
 }
 
-/// What an operator would write for each of the accepted updates.
-fn as_operators_write() -> [(&'static str, &'static str); 29] {
+/// Returns the YAML that an operator would write for each accepted update.
+fn operator_yaml() -> [(&'static str, &'static str); 29] {
     [
         ("01-batch-size", "Orderer: {BatchSize: {MaxMessageCount: 12}}"),
         ("02-batch-timeout-by-org1-client", "Orderer: {BatchTimeout: 250ms}"),
@@ -341,31 +344,31 @@ fn as_operators_write() -> [(&'static str, &'static str); 29] {
 }
 
 #[test]
-fn what_operators_write_becomes_the_recorded_updates() {
-    let files = BesideConfigtx(fixtures());
-    for ((name, before, after, recorded), (same, wanted)) in
-        accepted().into_iter().zip(as_operators_write())
+fn operator_yaml_produces_recorded_updates() {
+    let files = DiskFiles(fixtures());
+    for ((name, before, after, recorded), (same, desired)) in
+        accepted().into_iter().zip(operator_yaml())
     {
         assert_eq!(name, same);
-        let wanted = Wanted::read(wanted).unwrap();
+        let desired = DesiredConfig::from_yaml(desired).unwrap();
         let current = ChannelConfig::new("fixture", before).unwrap();
-        let reached = wanted.apply(&current, &files).unwrap();
+        let reached = desired.apply(&current, &files).unwrap();
         let computed = compute_update("fixture", current.proto(), &reached).unwrap();
-        // A map's encoding has no order, so what stands in the bytes is compared.
+        // Map encoding has no fixed order, so compare the decoded content.
         assert_eq!(config_update(&computed), config_update(&recorded), "{name}");
-        // Once it is so there is nothing more to do.
+        // Applying the same YAML again changes nothing.
         let after = ChannelConfig::new("fixture", after).unwrap();
-        let again = wanted.apply(&after, &files).unwrap();
+        let again = desired.apply(&after, &files).unwrap();
         assert!(again == *after.proto(), "{name} again");
     }
 }
 
 #[test]
-fn what_cannot_be_wanted_is_refused_by_name() {
+fn invalid_yaml_error_names_the_setting() {
     let block = read_block("genesis/fixture.block");
     let current = ChannelConfig::from_block(&block).unwrap();
-    let files = BesideConfigtx(fixtures());
-    for (wanted, reason) in [
+    let files = DiskFiles(fixtures());
+    for (desired, reason) in [
         ("Orderer: {BatchSizes: {}}", "BatchSizes"),
         (
             "Orderer: {BatchSize: {MaxMessageCount: many}}",
@@ -375,21 +378,24 @@ fn what_cannot_be_wanted_is_refused_by_name() {
         ("Orderer: {State: broken}", "broken"),
         (
             "Orderer: {EtcdRaft: {Consenters: {nowhere: ~}}}",
-            "\"nowhere\" is not host:port",
+            "\"nowhere\" is not of the form host:port",
         ),
         (
             "Orderer: {EtcdRaft: {Consenters: {'a:1': {ClientTLSCert: none, ServerTLSCert: none}}}}",
             "consenter a:1 from none",
         ),
-        ("Orderer: {Addresses: ['a:0']}", "\"a:0\" is not host:port"),
-        ("Orderer: {Organizations: {New: {}}}", "needs ID and MSPDir"),
+        (
+            "Orderer: {Addresses: ['a:0']}",
+            "\"a:0\" is not of the form host:port",
+        ),
+        ("Orderer: {Organizations: {New: {}}}", "set ID and MSPDir"),
         (
             "Orderer: {Organizations: {OrdererOrg: {AnchorPeers: []}}}",
-            "AnchorPeers belong",
+            "AnchorPeers can only be set",
         ),
         (
             "Application: {Organizations: {Org1: {OrdererEndpoints: []}}}",
-            "OrdererEndpoints belong",
+            "OrdererEndpoints can only be set",
         ),
         (
             "Application: {Organizations: {Org1: {MSPDir: nothing}}}",
@@ -400,28 +406,28 @@ fn what_cannot_be_wanted_is_refused_by_name() {
             "unknown rule type 'SOME'",
         ),
     ] {
-        let refused = match Wanted::read(wanted) {
+        let rejection = match DesiredConfig::from_yaml(desired) {
             Err(error) => error.to_string(),
             Ok(read) => read.apply(&current, &files).unwrap_err().to_string(),
         };
-        assert!(refused.contains(reason), "{wanted}: {refused}");
+        assert!(rejection.contains(reason), "{desired}: {rejection}");
     }
 }
 
 #[test]
-fn a_private_key_does_not_get_into_a_configuration() {
+fn private_key_in_certificate_file_is_rejected() {
     let current = ChannelConfig::from_block(&read_block("genesis/fixture.block")).unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let here = folder.path();
+    let dir = tempfile::tempdir().unwrap();
+    let here = dir.path();
     let read = |path: &str| std::fs::read(fixtures().join("crypto").join(path)).unwrap();
-    // As other servers want to have them, in one file.
+    // Certificate and key in one file, as some other servers require.
     let tls = "ordererOrganizations/orderer.test/orderers/orderer3.orderer.test/tls";
     let certificate = read(&format!("{tls}/server.crt"));
     let both = [&certificate[..], &read(&format!("{tls}/server.key"))[..]].concat();
     std::fs::write(here.join("server.crt"), certificate).unwrap();
     std::fs::write(here.join("server.pem"), both).unwrap();
-    let authority = "special/org1-ca";
-    let both = ["cert.pem", "key.pem"].map(|file| read(&format!("{authority}/{file}")));
+    let ca = "special/org1-ca";
+    let both = ["cert.pem", "key.pem"].map(|file| read(&format!("{ca}/{file}")));
     std::fs::create_dir_all(here.join("msp/cacerts")).unwrap();
     std::fs::write(here.join("msp/cacerts/ca.pem"), both.concat()).unwrap();
 
@@ -431,21 +437,25 @@ fn a_private_key_does_not_get_into_a_configuration() {
         )
     };
     let organization = "Application: {Organizations: {Org9: {ID: Org9MSP, MSPDir: msp}}}";
-    let files = BesideConfigtx(here.to_owned());
-    let apply = |wanted: &str| Wanted::read(wanted).unwrap().apply(&current, &files);
+    let files = DiskFiles(here.to_owned());
+    let apply = |desired: &str| {
+        DesiredConfig::from_yaml(desired)
+            .unwrap()
+            .apply(&current, &files)
+    };
     apply(&consenter("server.crt", "server.crt")).unwrap();
-    for wanted in [
+    for desired in [
         consenter("server.pem", "server.crt"),
         consenter("server.crt", "server.pem"),
         organization.to_owned(),
     ] {
-        let refused = format!("{:?}", apply(&wanted).unwrap_err());
-        assert!(refused.contains("a private key in it"), "{refused}");
+        let rejection = format!("{:?}", apply(&desired).unwrap_err());
+        assert!(rejection.contains("contains a private key"), "{rejection}");
     }
 }
 
 #[test]
-fn an_update_is_in_force_until_something_else_is_said_of_the_same() {
+fn update_is_in_effect_until_overwritten() {
     let accepted = accepted();
     let holds = |config: &Config, update: &ConfigUpdate| {
         let signed = ConfigUpdateEnvelope {
@@ -453,7 +463,7 @@ fn an_update_is_in_force_until_something_else_is_said_of_the_same() {
             signatures: Vec::new(),
         };
         let config = ChannelConfig::new("fixture", config.clone()).unwrap();
-        config.holds(&signed).unwrap()
+        config.is_update_applied(&signed).unwrap()
     };
     for (name, before, after, update) in &accepted {
         assert!(!holds(before, update), "{name}");
@@ -461,13 +471,13 @@ fn an_update_is_in_force_until_something_else_is_said_of_the_same() {
     }
     let (_, _, _, batch_size) = &accepted[0];
     for (name, _, after, _) in &accepted {
-        // Number 12 changes it again.
+        // Update 12 changes the batch size again.
         assert_eq!(holds(after, batch_size), name.as_str() < "12", "{name}");
     }
 }
 
 #[test]
-fn a_review_says_what_an_orderer_will_say() {
+fn review_agrees_with_orderer() {
     let updates = json("config-updates/updates.json");
     let mut unauthorised = 0;
     for case in updates.as_array().unwrap() {
@@ -475,11 +485,11 @@ fn a_review_says_what_an_orderer_will_say() {
         let base = read_block(&format!("config-updates/{}", text("base")));
         let config = ChannelConfig::from_block(&base).unwrap();
         let envelope = envelope(&format!("config-updates/{}", text("file")));
-        let judged = config.propose_update(&envelope);
-        let Ok((_, signed)) = open_config_update(&envelope) else {
+        let checked = config.propose_update(&envelope);
+        let Ok((_, signed)) = parse_config_update(&envelope) else {
             continue;
         };
-        match (config.review(&signed), judged) {
+        match (config.review(&signed), checked) {
             (Ok(review), Ok(proposed)) => {
                 assert!(review.is_authorised(), "{}", text("name"));
                 assert_eq!(review.next.proto(), proposed.next.proto());
@@ -490,11 +500,11 @@ fn a_review_says_what_an_orderer_will_say() {
                 assert!(!review.is_authorised(), "{}: {error}", text("name"));
                 unauthorised += 1;
             }
-            // What an orderer says about where it was, and about signatures, comes before or not at all.
-            (Err(error), Err(refused)) => assert!(
-                refused.to_string().contains(&error.to_string())
-                    || refused.to_string().contains("not satisfied"),
-                "{}: {error}, but {refused}",
+            // The orderer adds context to the error, or fails earlier on the signatures.
+            (Err(error), Err(rejection)) => assert!(
+                rejection.to_string().contains(&error.to_string())
+                    || rejection.to_string().contains("not satisfied"),
+                "{}: {error}, but {rejection}",
                 text("name")
             ),
             (Err(error), Ok(_)) => panic!("{}: {error}", text("name")),
@@ -504,7 +514,7 @@ fn a_review_says_what_an_orderer_will_say() {
 }
 
 #[test]
-fn a_review_tells_people_who_must_sign_and_what_changes() {
+fn review_lists_required_signers_and_changes() {
     let case = accepted()
         .into_iter()
         .find(|(name, ..)| name.starts_with("21"));
@@ -515,7 +525,7 @@ fn a_review_tells_people_who_must_sign_and_what_changes() {
         signatures: Vec::new(),
     };
     let (_, all) =
-        open_config_update(&envelope("config-updates/21-channel-capability.pb")).unwrap();
+        parse_config_update(&envelope("config-updates/21-channel-capability.pb")).unwrap();
     let with = |signatures: &[usize]| ConfigUpdateEnvelope {
         signatures: signatures
             .iter()
@@ -525,27 +535,24 @@ fn a_review_tells_people_who_must_sign_and_what_changes() {
     };
     let shown = |signed: &ConfigUpdateEnvelope| {
         let review = config.review(signed).unwrap();
-        let judgements = review.judgements.iter();
-        judgements
-            .map(|judged| judged.requirement.to_string())
+        let policy_results = review.policy_checks.iter();
+        policy_results
+            .map(|checked| checked.requirement.to_string())
             .collect::<String>()
     };
-    let requirement = "\
-- /Channel/Admins: 2 of 2, there are 0
-  - /Channel/Application/Admins: 2 of 2, there are 0
-    - /Channel/Application/Org1/Admins: a signature of Org1MSP.admin
-    - /Channel/Application/Org2/Admins: a signature of Org2MSP.admin
-  - /Channel/Orderer/Admins: 1 of 1, there are 0
-    - /Channel/Orderer/OrdererOrg/Admins: a signature of OrdererOrgMSP.admin
-";
+    let requirement = "- /Channel/Admins: 2 of 2 required, 0 satisfied\n  - /Channel/Application/Admins: 2 \
+         of 2 required, 0 satisfied\n    - /Channel/Application/Org1/Admins: a signature of \
+         Org1MSP.admin\n    - /Channel/Application/Org2/Admins: a signature of \
+         Org2MSP.admin\n  - /Channel/Orderer/Admins: 1 of 1 required, 0 satisfied\n    - \
+         /Channel/Orderer/OrdererOrg/Admins: a signature of OrdererOrgMSP.admin\n";
     assert_eq!(shown(&unsigned), requirement);
     let signed = shown(&with(&[0, 1]));
     for line in [
-        "- /Channel/Admins: 2 of 2, there are 1",
-        "  - /Channel/Application/Admins: 2 of 2, there are 1",
+        "- /Channel/Admins: 2 of 2 required, 1 satisfied",
+        "  - /Channel/Application/Admins: 2 of 2 required, 1 satisfied",
         "    + /Channel/Application/Org1/Admins: a signature of Org1MSP.admin",
         "    - /Channel/Application/Org2/Admins: a signature of Org2MSP.admin",
-        "  + /Channel/Orderer/Admins: 1 of 1, there are 1",
+        "  + /Channel/Orderer/Admins: 1 of 1 required, 1 satisfied",
     ] {
         assert!(signed.contains(line), "{line}: {signed}");
     }
@@ -556,7 +563,7 @@ fn a_review_tells_people_who_must_sign_and_what_changes() {
     let signers: Vec<_> = review
         .signers
         .iter()
-        .map(|signer| (&signer.msp_id[..], &signer.flaw))
+        .map(|signer| (&signer.msp_id[..], &signer.rejection_reason))
         .collect();
     assert_eq!(
         signers,
@@ -575,8 +582,8 @@ fn a_review_tells_people_who_must_sign_and_what_changes() {
 }
 
 #[test]
-fn differences_are_told_as_people_ask_for_them() {
-    let told = |number: &str| {
+fn config_diff_is_readable() {
+    let diff = |number: &str| {
         let case = accepted()
             .into_iter()
             .find(|(name, ..)| name.starts_with(number));
@@ -584,10 +591,10 @@ fn differences_are_told_as_people_ask_for_them() {
         config_difference(&before, &after)
     };
     assert_eq!(
-        told("01"),
+        diff("01"),
         "Orderer\n  BatchSize\n    max_message_count: 10 -> 12\n"
     );
-    let added = told("04");
+    let added = diff("04");
     assert!(
         added.starts_with(
             "Orderer\n  ConsensusType\n    metadata\n      consenters\n        + 127.0.0.1:21080, C=US"
@@ -596,16 +603,16 @@ fn differences_are_told_as_people_ask_for_them() {
             && added.lines().count() == 5,
         "{added}"
     );
-    let rotated = told("08");
+    let rotated = diff("08");
     assert!(
         rotated.contains("- 127.0.0.1:21070, ") && rotated.contains("+ 127.0.0.1:21070, "),
         "{rotated}"
     );
     assert_eq!(
-        told("23"),
+        diff("23"),
         "Application\n  Org1\n    Writers\n      OR('Org1MSP.admin', 'Org1MSP.client') -> AND('Org1MSP.admin', 'Org1MSP.client')\n"
     );
-    let organisation = told("19");
+    let organisation = diff("19");
     assert!(
         organisation.starts_with("Application\n  + Org2\n    + MSP: ")
             && organisation.contains("    + Admins: OR('Org2MSP.admin')\n"),
@@ -614,12 +621,12 @@ fn differences_are_told_as_people_ask_for_them() {
 }
 
 #[test]
-fn orderers_are_reached_at_their_organisations_endpoints_or_at_the_channels_addresses() {
+fn org_endpoints_fall_back_to_channel_addresses() {
     let endpoints = |config: &ChannelConfig| -> Vec<(String, usize)> {
         let endpoints = config.orderer_endpoints();
         let described = endpoints.into_iter();
         described
-            .map(|endpoint| (endpoint.address, endpoint.authorities.len()))
+            .map(|endpoint| (endpoint.address, endpoint.tls_cas.len()))
             .collect()
     };
     let config =
@@ -678,7 +685,7 @@ proptest! {
         let update = envelope("config-updates/01-batch-size.pb");
         let payload = damage(update.payload());
         if let Ok(proposed) = base.propose_update(&RawEnvelope::new(&payload, update.signature())) {
-            // What the config signatures cover has not been touched.
+            // The update was accepted, so the signed bytes must be intact.
             let good = config_of(&read_block("config-updates/01-batch-size.block"));
             prop_assert_eq!(proposed.envelope.config, good.config);
         }
@@ -686,21 +693,21 @@ proptest! {
 }
 
 #[test]
-fn a_config_message_that_is_not_what_its_update_makes_is_refused() {
+fn config_must_match_its_last_update() {
     let base = ChannelConfig::from_block(&read_block("genesis/fixture.block")).unwrap();
     let good = config_of(&read_block("config-updates/01-batch-size.block"));
     base.validate(&good).unwrap();
-    let refused = |change: &dyn Fn(&mut ConfigEnvelope)| {
+    let rejection = |change: &dyn Fn(&mut ConfigEnvelope)| {
         let mut envelope = good.clone();
         change(&mut envelope);
         base.validate(&envelope).unwrap_err().to_string()
     };
     assert_eq!(
-        refused(&|envelope| envelope.config.as_mut().unwrap().sequence = 3),
+        rejection(&|envelope| envelope.config.as_mut().unwrap().sequence = 3),
         "config currently at sequence 0, cannot validate config at sequence 3"
     );
     assert_eq!(
-        refused(&|envelope| {
+        rejection(&|envelope| {
             let group = envelope
                 .config
                 .as_mut()
@@ -713,24 +720,24 @@ fn a_config_message_that_is_not_what_its_update_makes_is_refused() {
         "ConfigEnvelope LastUpdate did not produce the supplied config result"
     );
     assert_eq!(
-        refused(&|envelope| envelope.config = None),
+        rejection(&|envelope| envelope.config = None),
         "config envelope has nil config"
     );
     assert_eq!(
-        refused(&|envelope| envelope.last_update = None),
-        "config envelope has no last update to judge it by"
+        rejection(&|envelope| envelope.last_update = None),
+        "config envelope has no last update to validate against"
     );
 }
 
 #[test]
-fn broadcast_updates_get_the_recorded_answer() {
+fn broadcast_update_errors_match_fabric() {
     let statuses = json("statuses/statuses.json");
     let config = ChannelConfig::from_block(&read_block("genesis/fixture1.block")).unwrap();
     let ids = raft_ids(&read_block("genesis/fixture1.block"), &config);
-    let mut judged = 0;
+    let mut checked = 0;
     for case in statuses["broadcast"].as_array().unwrap() {
         let name = case["name"].as_str().unwrap();
-        // What the resulting message weighs, and which channel it is for, is for the orderer to look at.
+        // The orderer, not this crate, checks the message size and that the channel exists.
         let ours = name.starts_with("config-update-")
             && ![
                 "config-update-grows-too-large",
@@ -744,10 +751,14 @@ fn broadcast_updates_get_the_recorded_answer() {
             "statuses/{}",
             case["requests"][0].as_str().unwrap()
         ));
-        let refused = judge(&config, &ids, &ids.consenter_ids, &request).unwrap_err();
+        let rejection = validate_update(&config, &ids, &ids.consenter_ids, &request).unwrap_err();
         let recorded = case["answers"][0]["info"].as_str().unwrap();
-        assert_eq!(as_go_says(&refused), as_go_says(recorded), "{name}");
-        judged += 1;
+        assert_eq!(
+            normalise_go_text(&rejection),
+            normalise_go_text(recorded),
+            "{name}"
+        );
+        checked += 1;
     }
-    assert_eq!(judged, 7);
+    assert_eq!(checked, 7);
 }

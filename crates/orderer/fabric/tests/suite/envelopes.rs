@@ -1,4 +1,4 @@
-//! Envelopes as clients sent them and as Fabric stored them, and what Fabric says about those that it cannot read.
+//! Compares envelope decoding, stored bytes and error texts with those recorded from Fabric.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use quorate_fabric::msp::{SignError, Signer};
 use quorate_fabric::proto::common;
 use serde_json::Value as Json;
 
-fn folder() -> PathBuf {
+fn fixture_dir() -> PathBuf {
     PathBuf::from(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../../fixtures/fabric/statuses"
@@ -20,7 +20,7 @@ fn folder() -> PathBuf {
 }
 
 fn file(name: &str) -> Bytes {
-    std::fs::read(folder().join(name)).unwrap().into()
+    std::fs::read(fixture_dir().join(name)).unwrap().into()
 }
 
 fn broadcasts() -> Vec<Json> {
@@ -33,13 +33,13 @@ fn requests(case: &Json) -> impl Iterator<Item = Bytes> {
     names.iter().map(|name| file(name.as_str().unwrap()))
 }
 
-/// Go puts an ordinary or a no-break space behind `proto:`, depending on the build.
-fn plain(text: &str) -> String {
+/// Normalises the no-break space that some Go builds print after `proto:`.
+fn normalise_go_text(text: &str) -> String {
     text.replace('\u{a0}', " ")
 }
 
 #[test]
-fn what_is_stored_is_what_fabric_stores() {
+fn stored_bytes_match_fabric() {
     let mut checked = 0;
     for case in broadcasts() {
         let Some(stored) = case["stored_envelope"].as_str() else {
@@ -70,7 +70,7 @@ fn what_is_stored_is_what_fabric_stores() {
 }
 
 #[test]
-fn undecodable_parts_are_named_in_fabrics_words() {
+fn decode_errors_match_fabric() {
     let mut checked = 0;
     for case in broadcasts() {
         let Some(info) = case["answers"][0]["info"].as_str() else {
@@ -84,7 +84,7 @@ fn undecodable_parts_are_named_in_fabrics_words() {
         if let Some(reason) = info.strip_prefix("could not determine channel ID: ") {
             assert_eq!(
                 parts.unwrap_err().to_string(),
-                plain(reason),
+                normalise_go_text(reason),
                 "{}",
                 case["name"]
             );
@@ -97,22 +97,22 @@ fn undecodable_parts_are_named_in_fabrics_words() {
         }
         let signed = parts.signed_data(&envelope);
         if let Some(reason) = info.strip_prefix("could not convert message to signedData: ") {
-            assert_eq!(signed.unwrap_err().to_string(), plain(reason));
+            assert_eq!(signed.unwrap_err().to_string(), normalise_go_text(reason));
             checked += 1;
         } else {
             assert_eq!(signed.unwrap().data, envelope.payload());
         }
     }
     assert_eq!(checked, 11);
-    let refusal = RawEnvelope::decode(file("requests/b-malformed-envelope.pb")).unwrap_err();
+    let error = RawEnvelope::decode(file("requests/b-malformed-envelope.pb")).unwrap_err();
     assert_eq!(
-        refusal.to_string(),
+        error.to_string(),
         "proto: cannot parse invalid wire-format data"
     );
 }
 
 #[test]
-fn headers_say_what_the_generated_types_say() {
+fn headers_match_prost_decoding() {
     for case in broadcasts() {
         for received in requests(&case) {
             let Ok(envelope) = RawEnvelope::decode(received) else {
@@ -146,19 +146,19 @@ fn headers_say_what_the_generated_types_say() {
     }
 }
 
-/// Envelopes of every shape, and how Fabric stores them.
+/// Non-canonical envelopes are re-encoded as Fabric stores them.
 #[test]
-fn unusual_envelopes_are_put_in_order() {
+fn non_canonical_envelopes_are_normalised() {
     let stored = |received: &[u8]| {
         let envelope = RawEnvelope::decode(Bytes::copy_from_slice(received)).unwrap();
         hex::encode(envelope.encoded())
     };
-    // Usual ones.
+    // Canonical encodings are unchanged.
     assert_eq!(stored(&[]), "");
     assert_eq!(stored(&[0x0a, 1, 7, 0x12, 1, 8]), "0a0107120108");
     assert_eq!(stored(&[0x12, 1, 8]), "120108");
     assert_eq!(stored(&[0x0a, 1, 7, 0x78, 1]), "0a01077801");
-    // Order, repetition, emptiness, wasteful numbers.
+    // Reordered, duplicate and empty fields, and overlong varints.
     assert_eq!(stored(&[0x12, 1, 8, 0x0a, 1, 7]), "0a0107120108");
     assert_eq!(stored(&[0x0a, 1, 6, 0x0a, 1, 7]), "0a0107");
     assert_eq!(stored(&[0x0a, 0, 0x12, 1, 8]), "120108");
@@ -166,7 +166,8 @@ fn unusual_envelopes_are_put_in_order() {
     assert_eq!(stored(&[0x0a, 1, 7, 0x0a, 0]), "");
     assert_eq!(stored(&[0x8a, 0, 1, 7]), "0a0107");
     assert_eq!(stored(&[0x0a, 0x81, 0, 7]), "0a0107");
-    // Unknown fields go to the end as they are, also those with a known number and an unknown kind.
+    // Unknown fields move to the end unchanged, including known field numbers with an unexpected
+    // wire type.
     assert_eq!(stored(&[0x78, 1, 0x0a, 1, 7]), "0a01077801");
     assert_eq!(
         stored(&[0x0a, 1, 7, 0x78, 1, 0x12, 1, 8]),
@@ -177,7 +178,7 @@ fn unusual_envelopes_are_put_in_order() {
 }
 
 #[test]
-fn a_second_header_adds_to_the_first() {
+fn repeated_headers_are_merged() {
     let first = common::Payload {
         header: Some(common::Header {
             channel_header: common::ChannelHeader {
@@ -203,24 +204,24 @@ fn a_second_header_adds_to_the_first() {
 }
 
 #[test]
-fn channel_names_are_judged_in_fabrics_words() {
+fn channel_name_errors_match_fabric() {
     for good in ["a", "fixture1", "my-channel.test", &"a".repeat(249)] {
         assert_eq!(good.parse::<ChannelId>().unwrap().as_str(), good);
     }
-    let refusal = |name: &str| ChannelId::new(name).unwrap_err().to_string();
-    assert_eq!(refusal(""), "channel ID illegal, cannot be empty");
+    let error = |name: &str| ChannelId::new(name).unwrap_err().to_string();
+    assert_eq!(error(""), "channel ID illegal, cannot be empty");
     assert_eq!(
-        refusal(&"a".repeat(250)),
+        error(&"a".repeat(250)),
         "channel ID illegal, cannot be longer than 249"
     );
     for bad in ["Illegal_Name", "1a", ".", "-a", "a_b", "a/b", "é", "a\n"] {
-        assert_eq!(refusal(bad), format!("'{bad}' contains illegal characters"));
+        assert_eq!(error(bad), format!("'{bad}' contains illegal characters"));
     }
 }
 
-struct Reversing;
+struct ReversingSigner;
 
-impl Signer for Reversing {
+impl Signer for ReversingSigner {
     fn creator(&self) -> Bytes {
         Bytes::from("somebody")
     }
@@ -231,28 +232,28 @@ impl Signer for Reversing {
 }
 
 #[test]
-fn made_envelopes_are_read_again() {
+fn signed_envelope_round_trips() {
     let header = common::ChannelHeader {
         r#type: common::HeaderType::EndorserTransaction as i32,
         channel_id: "fixture".to_owned(),
         tx_id: envelope::tx_id(b"nonce", b"somebody"),
         ..Default::default()
     };
-    let made = envelope::sign(&header, b"data".to_vec(), b"nonce", &Reversing).unwrap();
-    let received = RawEnvelope::decode(made.encoded().clone()).unwrap();
-    assert_eq!(received, made);
+    let built = envelope::sign(&header, b"data".to_vec(), b"nonce", &ReversingSigner).unwrap();
+    let received = RawEnvelope::decode(built.encoded().clone()).unwrap();
+    assert_eq!(received, built);
     let parts = EnvelopeParts::parse(&received).unwrap();
     assert!(
         parts
             .channel_header
-            .is(common::HeaderType::EndorserTransaction)
+            .has_type(common::HeaderType::EndorserTransaction)
     );
     assert_eq!(parts.channel_header.tx_id, header.tx_id);
     assert_eq!(parts.data, "data");
     let signed = parts.signed_data(&received).unwrap();
     assert_eq!(signed.identity, "somebody");
     assert!(signed.signature.iter().eq(signed.data.iter().rev()));
-    assert_eq!(RawEnvelope::from(&received.to_proto()), made);
+    assert_eq!(RawEnvelope::from(&received.to_proto()), built);
 }
 
 proptest! {
@@ -262,7 +263,7 @@ proptest! {
         let _ = (ChannelHeader::decode(&bytes), SignatureHeader::decode(&bytes));
         let _ = EnvelopeParts::parse(&RawEnvelope::new(&bytes, &[]));
         if let Ok(envelope) = RawEnvelope::decode(bytes) {
-            // Once in order, an envelope stays as it is.
+            // Normalisation is idempotent.
             let again = RawEnvelope::decode(envelope.encoded().clone()).unwrap();
             prop_assert_eq!(&again, &envelope);
             prop_assert_eq!(again.encoded().as_ptr(), envelope.encoded().as_ptr());

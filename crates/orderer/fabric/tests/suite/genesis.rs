@@ -1,15 +1,15 @@
-//! Genesis blocks from the recorded `configtx.yaml`, compared with those that `configtxgen` made from it.
+//! Compares genesis blocks built from the fixture `configtx.yaml` with `configtxgen`'s output.
 
 use std::path::PathBuf;
 
 use prost::Message as _;
 use quorate_fabric::block;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
-use quorate_fabric::genesis::{BesideConfigtx, GenesisError, Profile};
+use quorate_fabric::genesis::{DiskFiles, GenesisError, Profile};
 use quorate_fabric::inspect;
 use quorate_fabric::proto::common::{Block, ConfigEnvelope, ConfigGroup};
 
-fn folder() -> PathBuf {
+fn fixture_dir() -> PathBuf {
     PathBuf::from(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../../fixtures/fabric"
@@ -17,17 +17,17 @@ fn folder() -> PathBuf {
 }
 
 fn configtx() -> String {
-    std::fs::read_to_string(folder().join("configtx.yaml")).unwrap()
+    std::fs::read_to_string(fixture_dir().join("configtx.yaml")).unwrap()
 }
 
-fn make(profile: &str, configtx: &str) -> Result<Block, GenesisError> {
-    let files = BesideConfigtx(folder());
+fn build_genesis(profile: &str, configtx: &str) -> Result<Block, GenesisError> {
+    let files = DiskFiles(fixture_dir());
     let channel = "fixture".parse().unwrap();
-    Profile::read(configtx, profile)?.genesis_block(&channel, &files, 0, b"nonce")
+    Profile::from_yaml(configtx, profile)?.genesis_block(&channel, &files, 0, b"nonce")
 }
 
-/// A recorded block's envelope, opened.
-fn opened(block: &Block) -> (EnvelopeParts, ConfigEnvelope) {
+/// Decodes the config envelope of a block.
+fn decode_config(block: &Block) -> (EnvelopeParts, ConfigEnvelope) {
     let envelope = block.data.as_ref().unwrap().data[0].clone();
     let parts = EnvelopeParts::parse(&RawEnvelope::decode(envelope).unwrap()).unwrap();
     let config = ConfigEnvelope::decode(parts.data.clone()).unwrap();
@@ -35,73 +35,73 @@ fn opened(block: &Block) -> (EnvelopeParts, ConfigEnvelope) {
 }
 
 #[test]
-fn blocks_are_those_of_configtxgen() {
+fn blocks_match_configtxgen() {
     for (profile, channel) in [
         ("Fixture1", "fixture1"),
         ("Fixture3", "fixture"),
         ("FixtureCRL", "fixturecrl"),
         ("FixtureSystem", "syschannel"),
     ] {
-        let file = folder().join(format!("genesis/{channel}.block"));
+        let file = fixture_dir().join(format!("genesis/{channel}.block"));
         let recorded = Block::decode(&std::fs::read(file).unwrap()[..]).unwrap();
-        let (parts, config) = opened(&recorded);
-        let made = Profile::read(&configtx(), profile)
+        let (parts, config) = decode_config(&recorded);
+        let built = Profile::from_yaml(&configtx(), profile)
             .unwrap()
             .genesis_block(
                 &channel.parse().unwrap(),
-                &BesideConfigtx(folder()),
+                &DiskFiles(fixture_dir()),
                 parts.channel_header.timestamp.unwrap().seconds,
                 &parts.signature_header().unwrap().nonce,
             )
             .unwrap_or_else(|e| panic!("{profile}: {e:?}"));
 
-        let (made_parts, made_config) = opened(&made);
-        assert_eq!(made_parts.channel_header, parts.channel_header);
-        assert_eq!(made_parts.signature_header, parts.signature_header);
-        // Readable, should it ever differ; then everything.
+        let (built_parts, built_config) = decode_config(&built);
+        assert_eq!(built_parts.channel_header, parts.channel_header);
+        assert_eq!(built_parts.signature_header, parts.signature_header);
+        // Compare the text form first for a readable failure, then the full structure.
         let shown = |config: &ConfigEnvelope| inspect::config_text(config.config.as_ref().unwrap());
-        assert_eq!(shown(&made_config), shown(&config), "{profile}");
+        assert_eq!(shown(&built_config), shown(&config), "{profile}");
         let root = |config: &ConfigEnvelope| config.config.clone().unwrap().channel_group.unwrap();
-        same("Channel", &root(&made_config), &root(&config));
-        assert!(made_config == config, "{profile}");
-        assert_eq!(made.metadata, recorded.metadata);
-        // The order of maps is random over there, so the bytes may differ, but not how many there are.
-        assert_eq!(made.encoded_len(), recorded.encoded_len());
-        block::check_data_hash(&made).unwrap();
-        assert!(block::is_config(&made));
+        assert_same_group("Channel", &root(&built_config), &root(&config));
+        assert!(built_config == config, "{profile}");
+        assert_eq!(built.metadata, recorded.metadata);
+        // Go encodes maps in random order, so only the encoded lengths can be compared.
+        assert_eq!(built.encoded_len(), recorded.encoded_len());
+        block::check_data_hash(&built).unwrap();
+        assert!(block::is_config(&built));
     }
 }
 
-/// Compares group by group, so that a difference is named by its path.
-fn same(path: &str, made: &ConfigGroup, recorded: &ConfigGroup) {
+/// Compares two config groups recursively, so that a failure names the path that differs.
+fn assert_same_group(path: &str, built: &ConfigGroup, recorded: &ConfigGroup) {
     for (name, value) in &recorded.values {
-        assert_eq!(made.values.get(name), Some(value), "{path}/{name}");
+        assert_eq!(built.values.get(name), Some(value), "{path}/{name}");
     }
     for (name, policy) in &recorded.policies {
-        assert_eq!(made.policies.get(name), Some(policy), "{path}/{name}");
+        assert_eq!(built.policies.get(name), Some(policy), "{path}/{name}");
     }
     for (name, group) in &recorded.groups {
-        same(&format!("{path}/{name}"), &made.groups[name], group);
+        assert_same_group(&format!("{path}/{name}"), &built.groups[name], group);
     }
 }
 
 #[test]
-fn the_same_input_gives_the_same_bytes() {
-    let block = make("Fixture3", &configtx()).unwrap();
-    let again = make("Fixture3", &configtx()).unwrap();
+fn output_is_deterministic() {
+    let block = build_genesis("Fixture3", &configtx()).unwrap();
+    let again = build_genesis("Fixture3", &configtx()).unwrap();
     assert_eq!(block.encode_to_vec(), again.encode_to_vec());
 }
 
-/// The recorded file with a change to its profile `Fixture1`.
-fn changed(from: &str, to: &str) -> String {
+/// Returns the fixture `configtx.yaml` with the first occurrence of `from` replaced by `to`.
+fn configtx_with(from: &str, to: &str) -> String {
     let text = configtx();
     assert!(text.contains(from), "{from}");
     text.replacen(from, to, 1)
 }
 
 #[test]
-fn defaults_are_those_of_configtxgen() {
-    let text = changed("  BatchTimeout: 200ms\n", "  BatchTimeout: 90s\n");
+fn defaults_match_configtxgen() {
+    let text = configtx_with("  BatchTimeout: 200ms\n", "  BatchTimeout: 90s\n");
     let text = text.replacen("    MaxMessageCount: 10\n", "", 1);
     let text = text.replacen(
         "    AbsoluteMaxBytes: 64 KB\n",
@@ -110,8 +110,8 @@ fn defaults_are_those_of_configtxgen() {
     );
     let text = text.replacen("      ElectionTick: 10\n", "", 1);
     let text = text.replacen("      SnapshotIntervalSize: 16 MB\n", "", 1);
-    let block = make("Fixture1", &text).unwrap();
-    let (_, config) = opened(&block);
+    let block = build_genesis("Fixture1", &text).unwrap();
+    let (_, config) = decode_config(&block);
     let shown = inspect::config_text(&config.config.unwrap());
     for line in [
         "timeout: 1m30s",
@@ -126,9 +126,9 @@ fn defaults_are_those_of_configtxgen() {
 }
 
 #[test]
-fn refusals_name_the_setting() {
-    let refusal = |from: &str, to: &str| {
-        let error = make("Fixture1", &changed(from, to)).unwrap_err();
+fn errors_name_the_setting() {
+    let message = |from: &str, to: &str| {
+        let error = build_genesis("Fixture1", &configtx_with(from, to)).unwrap_err();
         let source = std::error::Error::source(&error).map(ToString::to_string);
         format!("{error} {}", source.unwrap_or_default())
     };
@@ -190,17 +190,18 @@ fn refusals_name_the_setting() {
             "for org OrdererOrg from nowhere",
         ),
     ] {
-        let refusal = refusal(from, to);
-        assert!(refusal.contains(expected), "{expected:?} in {refusal:?}");
+        let message = message(from, to);
+        assert!(message.contains(expected), "{expected:?} in {message:?}");
     }
-    let error = make("Fixture9", &configtx()).unwrap_err().to_string();
+    let error = build_genesis("Fixture9", &configtx())
+        .unwrap_err()
+        .to_string();
     assert!(
-        error.contains("could not find profile: Fixture9; the file has Fixture1, "),
+        error.contains("could not find profile: Fixture9; available profiles: Fixture1, "),
         "{error}"
     );
-    let error = make("Fixture1", "Profiles: [").unwrap_err().to_string();
-    assert!(
-        error.starts_with("configtx.yaml cannot be read: "),
-        "{error}"
-    );
+    let error = build_genesis("Fixture1", "Profiles: [")
+        .unwrap_err()
+        .to_string();
+    assert!(error.starts_with("cannot read configtx.yaml: "), "{error}");
 }

@@ -1,4 +1,4 @@
-//! Bytes from anywhere: nothing panics, and what is not what it was is not taken for it.
+//! Property tests: random or corrupt input never causes a panic and is never accepted as authentic.
 
 use std::sync::{Arc, LazyLock};
 
@@ -20,7 +20,7 @@ static GROUP: LazyLock<ConfigGroup> = LazyLock::new(|| genesis("fixturecrl"));
 static MEMBERSHIP: LazyLock<Arc<Membership>> = LazyLock::new(|| membership(&GROUP));
 static USER: LazyLock<quorate_fabric::msp::LocalMsp> = LazyLock::new(org1_user);
 
-/// A change of a few bytes: places are taken modulo the length.
+/// Generates one to three byte overwrites. Offsets are taken modulo the input length.
 fn damage() -> impl Strategy<Value = Vec<(usize, u8)>> {
     prop::collection::vec((any::<usize>(), any::<u8>()), 1..4)
 }
@@ -65,7 +65,8 @@ proptest! {
         let _ = SigningKey::from_pem(text.as_bytes());
     }
 
-    /// A certificate with changed bytes is unreadable, without a chain, or the very same.
+    /// A corrupted certificate either fails to parse, fails chain validation or normalises to the
+    /// original.
     #[test]
     fn a_damaged_certificate_is_no_other_member(damage in damage()) {
         let whole = USER.identity().certificate().der();
@@ -80,13 +81,14 @@ proptest! {
     #[test]
     fn a_damaged_list_or_key_is_no_reason_to_panic(damage in damage()) {
         let crl = pem::first(&read("crypto/special/org1-crl/crl.pem")).unwrap().0.bytes;
-        let authority = Certificate::from_pem(
+        let ca = Certificate::from_pem(
             &read("crypto/peerOrganizations/org1.test/ca/ca.org1.test-cert.pem")).unwrap();
-        RevocationList::read(&crl).unwrap().verify_signed_by(&authority).unwrap();
+        RevocationList::read(&crl).unwrap().verify_signed_by(&ca).unwrap();
         let other = damaged(&crl, &damage);
         if other != crl && let Ok(list) = RevocationList::read(&other) {
-            // What is outside of the signed part has one form only, except an ECDSA signature's numbers.
-            let _ = list.verify_signed_by(&authority);
+            // Outside the signed part, only the ECDSA signature values have more than one valid
+            // form.
+            let _ = list.verify_signed_by(&ca);
         }
         let (_, _, key) = special("org1-p384");
         let key = pem::first(&key).unwrap().0.bytes;
@@ -98,7 +100,7 @@ proptest! {
         for (_, definition) in definitions(&GROUP) {
             let config = damaged(&definition.config, &damage);
             let _ = Msp::from_config(&MspConfig { r#type: 0, config });
-            // Inside the certificates, behind the base64.
+            // Also corrupt the DER inside the PEM certificates.
             let mut inner = FabricMspConfig::decode(&definition.config[..]).unwrap();
             for root in &mut inner.root_certs {
                 let der = pem::first(root).unwrap().0.bytes;
@@ -108,12 +110,13 @@ proptest! {
         }
     }
 
-    /// Only the message that was signed has the signature, whatever is done to it, bytes after it aside.
+    /// Any change to a signature invalidates it, except for appended bytes.
     #[test]
     fn a_damaged_signature_is_none(damage in damage(), tail in prop::collection::vec(any::<u8>(), 0..4)) {
         let signature = USER.sign(b"message").unwrap();
         let other = damaged(&signature, &damage);
-        // A sequence that is said to be longer takes bytes of the tail in: the same numbers still.
+        // Skip changes to the length byte alone: a longer sequence absorbs the tail and leaves R
+        // and S unchanged.
         prop_assume!(other[..1] != signature[..1] || other[2..] != signature[2..]);
         let accepted = USER.identity().verify(b"message", &[other, tail.clone()].concat());
         prop_assert!(accepted.is_err());
@@ -137,7 +140,7 @@ proptest! {
         }
     }
 
-    /// Any tree of rules agrees with a plain account of Fabric's way through it.
+    /// Evaluation of any rule tree agrees with a simple model of Fabric's algorithm.
     #[test]
     fn signature_policies_take_signers_as_fabric_does(rule in rule(), chosen in prop::collection::vec(0..4_usize, 0..4)) {
         let principals: Vec<_> = SIGNERS.iter().map(|signer| MspPrincipal {
@@ -160,7 +163,7 @@ proptest! {
         for at in &chosen {
             free[*at] = true;
         }
-        let expected = plain(&rule, &mut free);
+        let expected = evaluate_model(&rule, &mut free);
         prop_assert_eq!(policies.get("/Channel/P").unwrap().evaluate(&signatures).is_ok(), expected);
     }
 }
@@ -204,15 +207,16 @@ fn rule() -> impl Strategy<Value = SignaturePolicy> {
     })
 }
 
-/// Who is there is free until a rule that is met takes him. Every principal here is one signer.
-fn plain(rule: &SignaturePolicy, free: &mut [bool; 4]) -> bool {
+/// Models Fabric's policy evaluation: a satisfied rule consumes the signers that it uses. Each
+/// principal matches one signer.
+fn evaluate_model(rule: &SignaturePolicy, free: &mut [bool; 4]) -> bool {
     match rule.r#type.as_ref().unwrap() {
         Type::SignedBy(at) => std::mem::take(&mut free[usize::try_from(*at).unwrap()]),
         Type::NOutOf(out_of) => {
             let mut met = 0;
             for rule in &out_of.rules {
                 let before = *free;
-                if plain(rule, free) {
+                if evaluate_model(rule, free) {
                     met += 1;
                 } else {
                     *free = before;

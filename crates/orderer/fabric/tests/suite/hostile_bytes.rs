@@ -1,6 +1,7 @@
-//! Forgeries of everything that is read from the network, from a disk or from an operator: thousands of them for each reader.
+//! Fuzzes the parsers of input from the network, from disk or from an operator by mutating recorded
+//! samples.
 //!
-//! The samples are the recorded ones. A failure prints the mutated input and the seed that repeats it.
+//! A failure prints the mutated input and the seed that reproduces it.
 
 use std::sync::{Arc, LazyLock};
 
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_fabric::config::{ChannelConfig, compute_update, raft_config};
 use quorate_fabric::envelope::{ChannelId, EnvelopeParts, RawEnvelope};
-use quorate_fabric::genesis::{BesideConfigtx, Profile};
+use quorate_fabric::genesis::{DiskFiles, Profile};
 use quorate_fabric::inspect;
 use quorate_fabric::msp::{LocalMsp, Msp, Signer as _};
 use quorate_fabric::policy::{Policies, SignedData};
@@ -21,8 +22,8 @@ use quorate_fabric::proto::msp::MspConfig;
 use quorate_fabric::{block, crypto_material, envelope, raftpb};
 use quorate_identity::UnixTime;
 use quorate_identity::x509::{Certificate, PublicKey, RevocationList, SigningKey, pem};
-use quorate_testkit::folder;
-use quorate_testkit::hostile::{Shape, resident_kib, torment};
+use quorate_testkit::directory;
+use quorate_testkit::hostile::{InputFormat, fuzz, peak_resident_kib};
 use time::OffsetDateTime;
 
 const NOW: UnixTime = UnixTime(1_795_200_000);
@@ -30,12 +31,12 @@ const NOW: UnixTime = UnixTime(1_795_200_000);
 /// A profile of the recorded `configtx.yaml`.
 const PROFILE: &str = "Fixture3";
 
-/// The files of a folder of fixtures with this ending.
-fn samples(folder: &str, ending: &str) -> Vec<Vec<u8>> {
-    let mut paths: Vec<_> = std::fs::read_dir(fixtures().join(folder))
+/// Reads the files in a fixture directory whose names end with `suffix`.
+fn samples(dir: &str, suffix: &str) -> Vec<Vec<u8>> {
+    let mut paths: Vec<_> = std::fs::read_dir(fixtures().join(dir))
         .unwrap()
         .map(|entry| entry.unwrap().path())
-        .filter(|path| path.to_str().unwrap().ends_with(ending))
+        .filter(|path| path.to_str().unwrap().ends_with(suffix))
         .collect();
     paths.sort();
     assert!(!paths.is_empty());
@@ -59,27 +60,33 @@ static CHANNEL: LazyLock<ChannelConfig> = LazyLock::new(|| {
 #[test]
 fn envelopes() {
     let requests = samples("statuses/requests", ".pb");
-    torment("envelope", Shape::Protobuf, &requests, 6_000, |bytes| {
-        let Ok(envelope) = RawEnvelope::decode(Bytes::copy_from_slice(bytes)) else {
-            return;
-        };
-        // What goes into a block is read again as the same.
-        let again = RawEnvelope::decode(envelope.encoded().clone()).unwrap();
-        assert_eq!(again.encoded(), envelope.encoded());
-        assert_eq!(
-            (again.payload(), again.signature()),
-            (envelope.payload(), envelope.signature())
-        );
-        let _ = inspect::envelope(envelope.encoded());
-        if let Ok(parts) = EnvelopeParts::parse(&envelope) {
-            let _ = ChannelId::new(&parts.channel_header.channel_id);
-            let _ = parts.signature_header();
-            if let Ok(signed) = parts.signed_data(&envelope) {
-                let writers = CHANNEL.policies().get("/Channel/Writers").unwrap();
-                let _ = writers.evaluate(&[signed]);
+    fuzz(
+        "envelope",
+        InputFormat::Protobuf,
+        &requests,
+        6_000,
+        |bytes| {
+            let Ok(envelope) = RawEnvelope::decode(Bytes::copy_from_slice(bytes)) else {
+                return;
+            };
+            // The encoding stored in a block decodes to the same envelope.
+            let again = RawEnvelope::decode(envelope.encoded().clone()).unwrap();
+            assert_eq!(again.encoded(), envelope.encoded());
+            assert_eq!(
+                (again.payload(), again.signature()),
+                (envelope.payload(), envelope.signature())
+            );
+            let _ = inspect::envelope(envelope.encoded());
+            if let Ok(parts) = EnvelopeParts::parse(&envelope) {
+                let _ = ChannelId::new(&parts.channel_header.channel_id);
+                let _ = parts.signature_header();
+                if let Ok(signed) = parts.signed_data(&envelope) {
+                    let writers = CHANNEL.policies().get("/Channel/Writers").unwrap();
+                    let _ = writers.evaluate(&[signed]);
+                }
             }
-        }
-    });
+        },
+    );
 }
 
 #[test]
@@ -94,9 +101,9 @@ fn raft_messages() {
             }
         })
         .collect();
-    torment(
+    fuzz(
         "raft message",
-        Shape::Protobuf,
+        InputFormat::Protobuf,
         &payloads,
         10_000,
         |bytes| {
@@ -110,12 +117,12 @@ fn raft_messages() {
 }
 
 #[test]
-fn blocks_of_a_chain() {
+fn chain_blocks() {
     let rule = CHANNEL
         .policies()
         .get("/Channel/Orderer/BlockValidation")
         .unwrap();
-    torment("block", Shape::Protobuf, &blocks(), 400, |bytes| {
+    fuzz("block", InputFormat::Protobuf, &blocks(), 400, |bytes| {
         let Ok(read) = Block::decode(bytes) else {
             return;
         };
@@ -133,9 +140,9 @@ fn blocks_of_a_chain() {
 #[test]
 fn configuration_blocks() {
     let genesis = samples("genesis", ".block");
-    torment(
+    fuzz(
         "configuration block",
-        Shape::Protobuf,
+        InputFormat::Protobuf,
         &genesis,
         500,
         |bytes| {
@@ -159,12 +166,12 @@ fn configuration_blocks() {
 #[test]
 fn configuration_updates() {
     let mut updates = samples("config-updates", ".pb");
-    // Those that are good for this configuration get furthest.
+    // Weight the samples towards a valid update, which reaches the most code.
     let good = read("config-updates/01-batch-size.pb");
     updates.extend(std::iter::repeat_n(good, updates.len()));
-    torment(
+    fuzz(
         "configuration update",
-        Shape::Protobuf,
+        InputFormat::Protobuf,
         &updates,
         1_500,
         |bytes| {
@@ -185,7 +192,7 @@ fn membership_definitions() {
         .flat_map(|name| definitions(&genesis(name)))
         .map(|(_, definition)| definition.encode_to_vec())
         .collect();
-    torment("MSP", Shape::Protobuf, &definitions, 4_000, |bytes| {
+    fuzz("MSP", InputFormat::Protobuf, &definitions, 4_000, |bytes| {
         if let Ok(definition) = MspConfig::decode(bytes) {
             let _ = Msp::from_config(&definition);
         }
@@ -193,7 +200,7 @@ fn membership_definitions() {
 }
 
 #[test]
-fn policies_of_a_channel() {
+fn channel_policies() {
     let group = genesis("fixture");
     let mut found = Vec::new();
     collect_policies(&group, &mut found);
@@ -204,7 +211,7 @@ fn policies_of_a_channel() {
         identity: user.creator(),
         signature: user.sign(b"message").unwrap().into(),
     };
-    torment("policy", Shape::Protobuf, &found, 6_000, |bytes| {
+    fuzz("policy", InputFormat::Protobuf, &found, 6_000, |bytes| {
         let Ok(policy) = Policy::decode(bytes) else {
             return;
         };
@@ -214,10 +221,10 @@ fn policies_of_a_channel() {
             ..ConfigPolicy::default()
         };
         group.policies.insert("P".to_owned(), policy.clone());
-        let mut around = ConfigGroup::default();
-        around.policies.insert("P".to_owned(), policy);
-        around.groups.insert("inner".to_owned(), group);
-        if let Ok(policies) = Policies::new("Channel", &around, membership.clone()) {
+        let mut parent = ConfigGroup::default();
+        parent.policies.insert("P".to_owned(), policy);
+        parent.groups.insert("inner".to_owned(), group);
+        if let Ok(policies) = Policies::new("Channel", &parent, membership.clone()) {
             let _ = policies
                 .get("P")
                 .unwrap()
@@ -233,11 +240,17 @@ fn policies_of_a_channel() {
             .encode_to_vec()
         })
         .collect();
-    torment("principal", Shape::Protobuf, &principals, 6_000, |bytes| {
-        if let Ok(principal) = MspPrincipal::decode(bytes) {
-            let _ = user.identity().satisfies(&principal);
-        }
-    });
+    fuzz(
+        "principal",
+        InputFormat::Protobuf,
+        &principals,
+        6_000,
+        |bytes| {
+            if let Ok(principal) = MspPrincipal::decode(bytes) {
+                let _ = user.identity().satisfies(&principal);
+            }
+        },
+    );
 }
 
 fn collect_policies(group: &ConfigGroup, found: &mut Vec<Vec<u8>>) {
@@ -259,9 +272,9 @@ fn der(path: &str) -> Vec<u8> {
 
 #[test]
 fn certificates() {
-    let authority = "crypto/peerOrganizations/org1.test/ca/ca.org1.test-cert.pem";
-    let parent = Certificate::from_pem(&read(authority)).unwrap();
-    let mut certificates = vec![der(authority)];
+    let ca = "crypto/peerOrganizations/org1.test/ca/ca.org1.test-cert.pem";
+    let parent = Certificate::from_pem(&read(ca)).unwrap();
+    let mut certificates = vec![der(ca)];
     for name in ["org1-p384", "org1-rsa", "org1-ed25519", "org1-expired"] {
         let path = format!("crypto/special/{name}/cert.pem");
         if fixtures().join(&path).exists() {
@@ -273,47 +286,65 @@ fn certificates() {
     ));
     assert!(certificates.len() > 3);
     let membership = membership(&genesis("fixturecrl"));
-    torment("certificate", Shape::Der, &certificates, 2_000, |bytes| {
-        if let Ok(certificate) = Certificate::from_der(bytes) {
-            let _ = certificate.verify_signed_by(&parent);
-            let _ = certificate.serial_decimal();
-            let _ = (
-                certificate.dns_names().count(),
-                certificate.ip_addresses().count(),
-            );
-        }
-        let pem = pem::encode("CERTIFICATE", bytes);
-        let creator = serialized("Org1MSP", pem.as_bytes());
-        if let Ok(identity) = membership.identity(&creator) {
-            let _ = identity.validate();
-        }
-        let _ = PublicKey::from_spki_der(bytes);
-    });
+    fuzz(
+        "certificate",
+        InputFormat::Der,
+        &certificates,
+        2_000,
+        |bytes| {
+            if let Ok(certificate) = Certificate::from_der(bytes) {
+                let _ = certificate.verify_signed_by(&parent);
+                let _ = certificate.serial_decimal();
+                let _ = (
+                    certificate.dns_names().count(),
+                    certificate.ip_addresses().count(),
+                );
+            }
+            let pem = pem::encode("CERTIFICATE", bytes);
+            let creator = serialized("Org1MSP", pem.as_bytes());
+            if let Ok(identity) = membership.identity(&creator) {
+                let _ = identity.validate();
+            }
+            let _ = PublicKey::from_spki_der(bytes);
+        },
+    );
     let lists = [der("crypto/special/org1-crl/crl.pem")];
-    torment("revocation list", Shape::Der, &lists, 3_000, |bytes| {
-        if let Ok(list) = RevocationList::read(bytes) {
-            let _ = list.verify_signed_by(&parent);
-            let _ = list.lists(&parent);
-        }
-    });
+    fuzz(
+        "revocation list",
+        InputFormat::Der,
+        &lists,
+        3_000,
+        |bytes| {
+            if let Ok(list) = RevocationList::read(bytes) {
+                let _ = list.verify_signed_by(&parent);
+                let _ = list.contains(&parent);
+            }
+        },
+    );
     let keys: Vec<Vec<u8>> = ["org1-p384", "org1-expired"]
         .iter()
         .map(|name| pem::first(&special(name).2).unwrap().0.bytes)
         .collect();
-    torment("private key", Shape::Der, &keys, 6_000, |bytes| {
+    fuzz("private key", InputFormat::Der, &keys, 6_000, |bytes| {
         let _ = SigningKey::from_der(bytes);
     });
-    let texts = [read(authority), special("org1-p384").2];
-    torment("PEM", Shape::Text, &texts, 2_000, |bytes| {
+    let texts = [read(ca), special("org1-p384").2];
+    fuzz("PEM", InputFormat::Text, &texts, 2_000, |bytes| {
         let _ = pem::all(bytes).count();
         let _ = Certificate::from_pem(bytes);
         let _ = SigningKey::from_pem(bytes);
     });
-    // A signature of a long number.
+    // DER-encoded ECDSA signatures.
     let signature = org1_user().sign(b"message").unwrap();
-    torment("signature", Shape::Der, &[signature], 2_000, |bytes| {
-        let _ = org1_user_identity().verify(b"message", bytes);
-    });
+    fuzz(
+        "signature",
+        InputFormat::Der,
+        &[signature],
+        2_000,
+        |bytes| {
+            let _ = org1_user_identity().verify(b"message", bytes);
+        },
+    );
 }
 
 fn org1_user_identity() -> &'static quorate_fabric::msp::Identity {
@@ -322,15 +353,15 @@ fn org1_user_identity() -> &'static quorate_fabric::msp::Identity {
 }
 
 #[test]
-fn files_of_an_operator() {
+fn operator_files() {
     let configtx = vec![read("configtx.yaml")];
-    let files = BesideConfigtx(fixtures());
+    let files = DiskFiles(fixtures());
     let channel = ChannelId::new("fixture").unwrap();
-    torment("configtx.yaml", Shape::Text, &configtx, 40, |bytes| {
+    fuzz("configtx.yaml", InputFormat::Text, &configtx, 40, |bytes| {
         let Ok(text) = std::str::from_utf8(bytes) else {
             return;
         };
-        if let Ok(profile) = Profile::read(text, PROFILE)
+        if let Ok(profile) = Profile::from_yaml(text, PROFILE)
             && let Ok(block) = profile.genesis_block(&channel, &files, 1_795_200_000, &[7; 24])
         {
             let _ = ChannelConfig::from_block(&block);
@@ -338,28 +369,41 @@ fn files_of_an_operator() {
     });
     let crypto = vec![read("crypto/crypto-config.yaml")];
     let now = OffsetDateTime::from_unix_timestamp(1_795_200_000).unwrap();
-    torment("crypto-config.yaml", Shape::Text, &crypto, 30, |bytes| {
-        if let Ok(text) = std::str::from_utf8(bytes) {
-            let _ = crypto_material::generate(text, now);
-        }
-    });
-    let folder = tempfile::tempdir().unwrap();
+    fuzz(
+        "crypto-config.yaml",
+        InputFormat::Text,
+        &crypto,
+        30,
+        |bytes| {
+            if let Ok(text) = std::str::from_utf8(bytes) {
+                let _ = crypto_material::generate(text, now);
+            }
+        },
+    );
+    let dir = tempfile::tempdir().unwrap();
     let own = "crypto/peerOrganizations/org1.test/users/User1@org1.test/msp";
-    folder::copy(&fixtures().join(own), folder.path()).unwrap();
+    directory::copy(&fixtures().join(own), dir.path()).unwrap();
     let units = vec![read(format!("{own}/config.yaml"))];
-    torment("MSP's config.yaml", Shape::Text, &units, 150, |bytes| {
-        std::fs::write(folder.path().join("config.yaml"), bytes).unwrap();
-        let _ = LocalMsp::load(folder.path(), "Org1MSP");
-    });
+    fuzz(
+        "MSP's config.yaml",
+        InputFormat::Text,
+        &units,
+        150,
+        |bytes| {
+            std::fs::write(dir.path().join("config.yaml"), bytes).unwrap();
+            let _ = LocalMsp::load(dir.path(), "Org1MSP");
+        },
+    );
 }
 
-/// An update whose many signatures are each over all of it: what they sign is a thousand times as long as the message.
+/// Each signature covers the whole update, so copying the signed bytes for every signature would
+/// use gigabytes.
 #[test]
-fn many_signatures_of_a_long_update_cost_no_memory() {
+fn many_signatures_use_limited_memory() {
     let good = RawEnvelope::decode(read("config-updates/01-batch-size.pb").into()).unwrap();
     let parts = EnvelopeParts::parse(&good).unwrap();
     let mut update = ConfigUpdateEnvelope::decode(&parts.data[..]).unwrap();
-    // A field that nobody knows makes it long.
+    // Pad the update with an unknown field.
     update.config_update.extend([0xfa, 0x7d]);
     prost::encoding::encode_varint(2 << 20, &mut update.config_update);
     update.config_update.extend(vec![7; 2 << 20]);
@@ -381,27 +425,27 @@ fn many_signatures_of_a_long_update_cost_no_memory() {
         ..ChannelHeader::default()
     };
     let message = envelope::sign(&header, update.encode_to_vec(), &[1; 24], &user).unwrap();
-    let before = resident_kib();
-    let refusal = CHANNEL.propose_update(&message).unwrap_err();
-    assert!(refusal.to_string().contains("not satisfied"), "{refusal}");
-    let grown = resident_kib() - before;
+    let before = peak_resident_kib();
+    let error = CHANNEL.propose_update(&message).unwrap_err();
+    assert!(error.to_string().contains("not satisfied"), "{error}");
+    let grown = peak_resident_kib() - before;
     assert!(grown < 200 * 1024, "{grown} KiB");
 }
 
-/// Groups in groups with long names: what is kept of them grows with the message, not with its square.
+/// Memory use for nested groups with long names is linear in the message size, not quadratic.
 #[test]
-fn deep_trees_of_long_names_cost_no_memory() {
+fn deep_config_trees_use_limited_memory() {
     let policy = genesis("fixture").policies["Readers"].clone();
     let mut group = ConfigGroup::default();
     for number in 0..2_000 {
         group.policies.insert(format!("p{number}"), policy.clone());
     }
     for _ in 0..40 {
-        let mut around = ConfigGroup::default();
-        around.groups.insert("g".repeat(249), group);
-        group = around;
+        let mut parent = ConfigGroup::default();
+        parent.groups.insert("g".repeat(249), group);
+        group = parent;
     }
-    let before = resident_kib();
+    let before = peak_resident_kib();
     let policies = Policies::new("Channel", &group, membership(&genesis("fixture"))).unwrap();
     assert!(policies.get("p1").is_none());
     let config = Config {
@@ -409,14 +453,14 @@ fn deep_trees_of_long_names_cost_no_memory() {
         channel_group: Some(group),
     };
     assert!(ChannelConfig::new("fixture", config).is_err());
-    let grown = resident_kib() - before;
+    let grown = peak_resident_kib() - before;
     assert!(grown < 300 * 1024, "{grown} KiB");
 }
 
-/// Nesting is bounded wherever it is read by a function that calls itself.
+/// Every recursive parser limits its nesting depth.
 #[test]
-fn nesting_without_end_is_refused() {
-    // Messages within messages, as bytes that each level decodes anew.
+fn nesting_depth_is_limited() {
+    // Nested principals, where each level is decoded separately from bytes.
     let user = org1_user();
     let mut principal = MspPrincipal {
         principal_classification: 4,
@@ -432,7 +476,7 @@ fn nesting_without_end_is_refused() {
     }
     assert!(user.identity().satisfies(&principal).is_err());
 
-    // The last update of a configuration holds an envelope that holds a configuration …
+    // Config envelopes nested through `last_update`.
     let mut data = read("config-updates/01-batch-size.pb");
     for _ in 0..2_000 {
         let header = Header {
@@ -456,7 +500,7 @@ fn nesting_without_end_is_refused() {
     }
     let _ = inspect::envelope(&data);
 
-    // Rules in rules.
+    // Nested policy rules.
     let deep = format!(
         "{}'OrdererOrgMSP.member'{}",
         "OR(".repeat(50_000),
@@ -465,13 +509,13 @@ fn nesting_without_end_is_refused() {
     let configtx = String::from_utf8(read("configtx.yaml")).unwrap();
     let configtx = configtx.replacen("OR('OrdererOrgMSP.member')", &deep, 1);
     let channel = ChannelId::new("fixture").unwrap();
-    if let Ok(profile) = Profile::read(&configtx, PROFILE) {
-        let _ = profile.genesis_block(&channel, &BesideConfigtx(fixtures()), 0, &[]);
+    if let Ok(profile) = Profile::from_yaml(&configtx, PROFILE) {
+        let _ = profile.genesis_block(&channel, &DiskFiles(fixtures()), 0, &[]);
     }
 }
 
 #[test]
-fn a_member_with_many_wrong_signatures_is_still_heard_once() {
+fn signer_counts_once_despite_invalid_signatures() {
     let membership = membership(&genesis("fixture"));
     let user = org1_user();
     let wrong = SignedData {
@@ -483,9 +527,12 @@ fn a_member_with_many_wrong_signatures_is_still_heard_once() {
         signature: user.sign(b"message").unwrap().into(),
         ..wrong.clone()
     };
-    let heard = |signatures: Vec<SignedData>| {
+    let count_verified = |signatures: Vec<SignedData>| {
         quorate_fabric::policy::verified_identities(&Arc::clone(&membership), signatures).len()
     };
-    assert_eq!(heard(vec![wrong.clone(), good.clone(), good.clone()]), 1);
-    assert_eq!(heard(vec![wrong; 100_000]), 0);
+    assert_eq!(
+        count_verified(vec![wrong.clone(), good.clone(), good.clone()]),
+        1
+    );
+    assert_eq!(count_verified(vec![wrong; 100_000]), 0);
 }

@@ -1,4 +1,5 @@
-//! What is shown of blocks and envelopes, compared with what Fabric's own tool shows.
+//! Tests the JSON and text rendering of blocks and envelopes. The JSON is compared with
+//! `configtxlator`'s output.
 
 use std::path::PathBuf;
 
@@ -12,15 +13,15 @@ use quorate_testkit::tier;
 use serde_json::Value as Json;
 
 fn file(name: &str) -> Vec<u8> {
-    let folder = PathBuf::from(concat!(
+    let dir = PathBuf::from(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../../fixtures/fabric"
     ));
-    std::fs::read(folder.join(name)).unwrap()
+    std::fs::read(dir.join(name)).unwrap()
 }
 
 #[test]
-fn blocks_are_shown_as_configtxlator_shows_them() {
+fn block_json_matches_configtxlator() {
     for name in ["fixture", "fixture1", "fixturecrl", "syschannel"] {
         let block = Block::decode(&file(&format!("genesis/{name}.block"))[..]).unwrap();
         let expected: Json =
@@ -30,7 +31,7 @@ fn blocks_are_shown_as_configtxlator_shows_them() {
 }
 
 #[test]
-fn config_updates_are_shown_as_configtxlator_shows_them() {
+fn update_json_matches_configtxlator() {
     let expected: Json = serde_json::from_slice(&file("genesis/fixturetx.json")).unwrap();
     assert_eq!(inspect::envelope(&file("genesis/fixturetx.pb")), expected);
 }
@@ -50,7 +51,7 @@ fn signed_updates_name_their_signers() {
         &payload["data"]["config_update"]["write_set"]["groups"]["Orderer"]["values"]["BatchSize"];
     assert!(size["value"]["max_message_count"].is_u64(), "{size}");
 
-    // The same stands in the block that it led to.
+    // The resulting config block contains the same update.
     let block = Block::decode(&file("config-updates/01-batch-size.block")[..]).unwrap();
     let block = inspect::block(&block);
     let last_update = &block["data"]["data"][0]["payload"]["data"]["last_update"];
@@ -58,7 +59,7 @@ fn signed_updates_name_their_signers() {
 }
 
 #[test]
-fn what_cannot_be_decoded_stays_as_it_is() {
+fn undecodable_bytes_are_shown_as_base64() {
     assert_eq!(inspect::envelope(&[0xff, 0xff]), "//8=");
     let envelope = Envelope {
         payload: vec![0xff, 0xff].into(),
@@ -70,11 +71,11 @@ fn what_cannot_be_decoded_stays_as_it_is() {
 }
 
 #[test]
-fn envelopes_in_envelopes_come_to_an_end() {
-    // A hostile block could nest them a hundred thousand times.
+fn envelope_nesting_is_limited() {
+    // A malicious block could nest envelopes deeply enough to overflow the stack.
     let mut encoded = Vec::new();
     for _ in 0..20_000 {
-        encoded = made(HeaderType::OrdererTransaction, encoded);
+        encoded = encode_envelope(HeaderType::OrdererTransaction, encoded);
     }
     let mut shown = &inspect::envelope(&encoded);
     let mut depth = 0;
@@ -86,8 +87,8 @@ fn envelopes_in_envelopes_come_to_an_end() {
     assert!(shown.is_string());
 }
 
-/// An encoded envelope of the given type.
-fn made(header_type: HeaderType, data: Vec<u8>) -> Vec<u8> {
+/// Returns an encoded envelope of the given type.
+fn encode_envelope(header_type: HeaderType, data: Vec<u8>) -> Vec<u8> {
     let channel_header = ChannelHeader {
         r#type: header_type as i32,
         ..Default::default()
@@ -107,7 +108,7 @@ fn made(header_type: HeaderType, data: Vec<u8>) -> Vec<u8> {
 }
 
 #[test]
-fn people_see_policies_and_certificates() {
+fn text_shows_policies_and_certificates() {
     let block = Block::decode(&file("genesis/fixture1.block")[..]).unwrap();
     let text = inspect::block_text(&block);
     for line in [
@@ -135,7 +136,7 @@ fn people_see_policies_and_certificates() {
 }
 
 #[test]
-fn people_see_who_signed_a_block() {
+fn text_shows_block_signer() {
     let block = Block::decode(&file("chain/05.block")[..]).unwrap();
     let text = inspect::block_text(&block);
     assert!(text.contains("    raft: index "), "{text}");

@@ -1,9 +1,10 @@
-//! Fabric's formats and rules, judged by what Fabric's own tools wrote and answered.
+//! Checks Fabric's formats and validation rules against output recorded from Fabric's own tools and
+//! orderer.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "all of this is tests, their helpers included"
+    reason = "tests and their helpers may panic"
 )]
 
 mod authorities;

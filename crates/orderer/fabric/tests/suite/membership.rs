@@ -1,4 +1,4 @@
-//! Membership and policies against what Fabric's tools wrote and Fabric's orderer answered.
+//! Checks MSPs and policies against output recorded from Fabric's tools and orderer.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use quorate_fabric::block;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::msp::{
     IdentityError, LocalMsp, MAX_CACHED_IDENTITIES, Membership, Msp, MspError, MspVersion, Signer,
-    SigningIdentity, msp_config_from_folder,
+    SigningIdentity, msp_config_from_dir,
 };
 use quorate_fabric::policy::{Policies, PolicyError, SignedData, verified_identities};
 use quorate_fabric::proto::common::msp_principal::Classification;
@@ -43,36 +43,36 @@ fn role(msp_id: &str, role: MspRoleType) -> MspPrincipal {
 }
 
 #[test]
-fn folders_give_the_definitions_that_configtxgen_made_of_them() {
-    let folder_of = |channel: &str, organisation: &str| match (channel, organisation) {
+fn msp_definitions_match_configtxgen() {
+    let msp_dir = |channel: &str, organisation: &str| match (channel, organisation) {
         ("fixturecrl", "Org1") => "special/org1-msp-with-crl",
         (_, "Org1") => "peerOrganizations/org1.test/msp",
         (_, "Org2") => "peerOrganizations/org2.test/msp",
         (_, "OrdererOrg") => "ordererOrganizations/orderer.test/msp",
-        other => panic!("an organisation that is not listed here: {other:?}"),
+        other => panic!("unexpected organisation: {other:?}"),
     };
     let mut seen = BTreeSet::new();
     for channel in ["fixture1", "fixture", "fixturecrl", "syschannel"] {
         for (organisation, recorded) in definitions(&genesis(channel)) {
-            let folder = folder_of(channel, &organisation);
-            let path = fixtures().join("crypto").join(folder);
-            let ours = msp_config_from_folder(&path, &format!("{organisation}MSP")).unwrap();
+            let dir = msp_dir(channel, &organisation);
+            let path = fixtures().join("crypto").join(dir);
+            let ours = msp_config_from_dir(&path, &format!("{organisation}MSP")).unwrap();
             assert_eq!(
                 FabricMspConfig::decode(&ours.config[..]).unwrap(),
                 FabricMspConfig::decode(&recorded.config[..]).unwrap(),
                 "{channel} {organisation}"
             );
             assert_eq!(ours, recorded, "{channel} {organisation}: byte for byte");
-            seen.insert(folder);
+            seen.insert(dir);
         }
     }
     assert!(seen.len() >= 3, "{seen:?}");
 }
 
 #[test]
-fn an_organisation_without_node_units_has_admins_by_name() {
+fn admins_are_listed_without_node_ous() {
     let path = fixtures().join("crypto/peerOrganizations/org2.test/msp");
-    let definition = msp_config_from_folder(&path, "Org2MSP").unwrap();
+    let definition = msp_config_from_dir(&path, "Org2MSP").unwrap();
     let org2 = Arc::new(Msp::from_config(&definition).unwrap());
     let membership = Membership::new([org2]);
     let admin = membership.identity(&org2_admin().creator()).unwrap();
@@ -112,15 +112,15 @@ fn an_organisation_without_node_units_has_admins_by_name() {
     );
 }
 
-/// Every Broadcast request of the orderer that was alone: what `/Channel/Writers` says of it.
+/// Evaluates `/Channel/Writers` for every Broadcast request recorded from the single-orderer setup.
 #[test]
-fn writers_are_judged_as_recorded() {
+fn writers_policy_matches_fabric() {
     let channels = [
         ("fixture1", policies(&genesis("fixture1"))),
         ("fixturecrl", policies(&genesis("fixturecrl"))),
     ];
     let statuses = json("statuses/statuses.json");
-    let mut judged = 0;
+    let mut checked = 0;
     for case in statuses["broadcast"].as_array().unwrap() {
         let Some((_, policies)) = channels
             .iter()
@@ -128,17 +128,17 @@ fn writers_are_judged_as_recorded() {
         else {
             continue;
         };
-        let answers = case["answers"].as_array().unwrap();
-        for (request, answer) in case["requests"].as_array().unwrap().iter().zip(answers) {
-            let info = answer["info"].as_str().unwrap();
-            let expected = match (answer["status"].as_u64().unwrap(), info) {
+        let responses = case["answers"].as_array().unwrap();
+        for (request, result) in case["requests"].as_array().unwrap().iter().zip(responses) {
+            let info = result["info"].as_str().unwrap();
+            let expected = match (result["status"].as_u64().unwrap(), info) {
                 (200, _) => Ok(()),
                 (403, _) => Err(info
                     .trim_start_matches(
                         "config update for existing channel did not pass initial checks: ",
                     )
                     .trim_end_matches(": permission denied")),
-                // Expired identities are members none the less; other checks come before the policy.
+                // Expired identities still satisfy the policy. An earlier check rejects them.
                 (400, "broadcast client identity expired")
                     if case["name"] != "expired-and-bad-signature" =>
                 {
@@ -152,28 +152,29 @@ fn writers_are_judged_as_recorded() {
                 .unwrap()
                 .signed_data(&envelope)
                 .unwrap();
-            let answer = policies
+            let result = policies
                 .get("/Channel/Writers")
                 .unwrap()
                 .evaluate(&[signed]);
             assert_eq!(
-                answer.map_err(|error| error.to_string()),
+                result.map_err(|error| error.to_string()),
                 expected.map_err(str::to_owned),
                 "{}: {}",
                 case["name"],
                 case["what"]
             );
-            judged += 1;
+            checked += 1;
         }
     }
-    assert!(judged > 70, "only {judged} cases were judged");
+    assert!(checked > 70, "only {checked} cases were checked");
 }
 
 #[test]
-fn odd_identities_are_accepted_or_refused_as_recorded() {
+fn unusual_identities_match_fabric() {
     let membership = membership(&genesis("fixture1"));
     let no_single_unit = "could not validate identity's OUs: the identity must be a client, a peer, an orderer or an admin identity to be valid, not a combination of them. OUs: [";
-    // What is wrong with a member, or with a client; nothing if both are satisfied.
+    // The expected errors for the member role and the client role, or `None` if the role is
+    // satisfied.
     for (name, member, client) in [
         ("org1-expired", None, None),
         ("org1-future", None, None),
@@ -215,13 +216,13 @@ fn odd_identities_are_accepted_or_refused_as_recorded() {
             .identity(&serialized(&msp_id, &certificate))
             .unwrap();
         let check = |kind, expected: Option<&str>| {
-            let answer = identity.satisfies(&role("Org1MSP", kind));
-            match (answer, expected) {
+            let result = identity.satisfies(&role("Org1MSP", kind));
+            match (result, expected) {
                 (Ok(()), None) => {}
                 (Err(error), Some(expected)) => {
                     assert!(error.to_string().starts_with(expected), "{name}: {error}");
                 }
-                (answer, _) => panic!("{name} as {kind:?}: {answer:?}"),
+                (result, _) => panic!("{name} as {kind:?}: {result:?}"),
             }
         };
         check(MspRoleType::Member, member);
@@ -234,12 +235,12 @@ fn odd_identities_are_accepted_or_refused_as_recorded() {
             "failed to import certificate's public key: Failed importing key with opts [&{true}]: Certificate's public key type not recognized. Supported keys: [ECDSA, RSA]",
         ),
         (
-            "stranger-as-org1",
+            "stranger-as-org1", // terms: allow
             "the supplied identity is not valid: x509: certificate signed by unknown authority",
         ),
         (
-            "stranger-unknown-msp",
-            "MSP StrangerMSP is not defined on channel",
+            "stranger-unknown-msp",                      // terms: allow
+            "MSP StrangerMSP is not defined on channel", // terms: allow
         ),
     ] {
         let (msp_id, certificate, _) = special(name);
@@ -251,7 +252,7 @@ fn odd_identities_are_accepted_or_refused_as_recorded() {
 }
 
 #[test]
-fn expiry_is_told_and_not_judged() {
+fn expiry_is_reported_but_not_enforced() {
     let membership = membership(&genesis("fixture1"));
     let (msp_id, certificate, _) = special("org1-expired");
     let identity = membership
@@ -261,7 +262,7 @@ fn expiry_is_told_and_not_judged() {
     assert_eq!(identity.expires_at(), UnixTime(1_795_180_140));
     identity.validate().unwrap();
 
-    // Whether it has expired can be said of anybody's certificate.
+    // The expiry time is available even if the MSP is unknown.
     for (msp_id, expected) in [
         ("Org1MSP", Some(UnixTime(1_795_180_140))),
         ("UnknownMSP", Some(UnixTime(1_795_180_140))),
@@ -279,7 +280,7 @@ fn expiry_is_told_and_not_judged() {
 }
 
 #[test]
-fn revocation_counts_where_the_list_is() {
+fn revocation_applies_only_in_channel_with_crl() {
     for (channel, revoked) in [("fixture1", false), ("fixturecrl", true)] {
         let membership = membership(&genesis(channel));
         for name in ["org1-revoked", "org1-admin-revoked"] {
@@ -287,10 +288,10 @@ fn revocation_counts_where_the_list_is() {
             let identity = membership
                 .identity(&serialized(&msp_id, &certificate))
                 .unwrap();
-            let answer = identity.validate().map_err(|error| error.to_string());
+            let result = identity.validate().map_err(|error| error.to_string());
             let expected = "could not validate identity against certification chain: The certificate has been revoked";
             assert_eq!(
-                answer,
+                result,
                 if revoked {
                     Err(expected.to_owned())
                 } else {
@@ -308,7 +309,7 @@ fn revocation_counts_where_the_list_is() {
 }
 
 #[test]
-fn roles_go_by_unit() {
+fn roles_follow_node_ous() {
     let membership = membership(&genesis("fixture1"));
     let peer = local(
         "Org1MSP",
@@ -359,14 +360,14 @@ fn principals_of_all_kinds() {
         principal_classification: kind as i32,
         principal: bytes,
     };
-    let answer = |principal: &MspPrincipal| {
+    let result = |principal: &MspPrincipal| {
         identity
             .satisfies(principal)
             .map_err(|error| error.to_string())
     };
     let text = |text: &str| Err(text.to_owned());
 
-    // The certifiers of a unit: the hash of the authorities above. Here that is one.
+    // An OU's certifiers identifier is the hash of its CA chain, which here is only the root.
     let root = membership.msp("Org1MSP").unwrap().roots()[0].clone();
     let certifiers = root.fingerprint().as_bytes().to_vec();
     let unit = |msp_id: &str, name: &str, certifiers: &[u8]| {
@@ -380,34 +381,34 @@ fn principals_of_all_kinds() {
             .encode_to_vec(),
         )
     };
-    assert_eq!(answer(&unit("Org1MSP", "client", &certifiers)), Ok(()));
+    assert_eq!(result(&unit("Org1MSP", "client", &certifiers)), Ok(()));
     assert_eq!(
-        answer(&unit("Org1MSP", "client", &[])),
+        result(&unit("Org1MSP", "client", &[])),
         text("The identities do not match")
     );
     assert_eq!(
-        answer(&unit("Org1MSP", "peer", &certifiers)),
+        result(&unit("Org1MSP", "peer", &certifiers)),
         text("The identities do not match")
     );
     assert_eq!(
-        answer(&unit("Org2MSP", "client", &certifiers)),
+        result(&unit("Org2MSP", "client", &certifiers)),
         text("the identity is a member of a different MSP (expected Org2MSP, got Org1MSP)")
     );
 
     let one = |bytes: &[u8]| principal(Classification::Identity, bytes.to_vec());
-    assert_eq!(answer(&one(&org1_user().creator())), Ok(()));
+    assert_eq!(result(&one(&org1_user().creator())), Ok(()));
     assert_eq!(
-        answer(&one(&org1_admin().creator())),
+        result(&one(&org1_admin().creator())),
         text("The identities do not match")
     );
     assert_eq!(
-        answer(&one(&orderer0().creator())),
+        result(&one(&orderer0().creator())),
         text(
             "invalid identity principal, not a certificate: expected MSP ID Org1MSP, received OrdererOrgMSP"
         )
     );
     assert!(
-        answer(&one(&[0xff]))
+        result(&one(&[0xff]))
             .unwrap_err()
             .starts_with("invalid identity principal, not a certificate: ")
     );
@@ -418,13 +419,13 @@ fn principals_of_all_kinds() {
             MspIdentityAnonymity { anonymity_type }.encode_to_vec(),
         )
     };
-    assert_eq!(answer(&anonymity(0)), Ok(()));
+    assert_eq!(result(&anonymity(0)), Ok(()));
     assert_eq!(
-        answer(&anonymity(1)),
+        result(&anonymity(1)),
         text("Principal is anonymous, but X.509 MSP does not support anonymous identities")
     );
     assert_eq!(
-        answer(&anonymity(7)),
+        result(&anonymity(7)),
         text("Unknown principal anonymity type: 7")
     );
 
@@ -438,43 +439,43 @@ fn principals_of_all_kinds() {
     let client = role("Org1MSP", MspRoleType::Client);
     let peer = role("Org1MSP", MspRoleType::Peer);
     assert_eq!(
-        answer(&combined(vec![member.clone(), client.clone()])),
+        result(&combined(vec![member.clone(), client.clone()])),
         Ok(())
     );
     assert_eq!(
-        answer(&combined(vec![
+        result(&combined(vec![
             member.clone(),
             combined(vec![client.clone(), anonymity(0)])
         ])),
         Ok(())
     );
-    assert!(answer(&combined(vec![member.clone(), peer])).is_err());
+    assert!(result(&combined(vec![member.clone(), peer])).is_err());
     assert_eq!(
-        answer(&combined(vec![])),
+        result(&combined(vec![])),
         text("No principals in CombinedPrincipal")
     );
     let deep = (0..100).fold(client, |inner, _| combined(vec![inner]));
-    assert!(answer(&deep).unwrap_err().contains("nested"));
+    assert!(result(&deep).unwrap_err().contains("nested"));
 
     let unknown = MspPrincipal {
         principal_classification: 9,
         principal: Vec::new(),
     };
-    assert_eq!(answer(&unknown), text("invalid principal type 9"));
+    assert_eq!(result(&unknown), text("invalid principal type 9"));
     let garbage = principal(Classification::Role, vec![0xff]);
     assert!(
-        answer(&garbage)
+        result(&garbage)
             .unwrap_err()
             .starts_with("could not unmarshal MSPRole from principal: ")
     );
 
-    // Older editions of the rules know less.
+    // Older MSP versions support fewer principal types.
     let (_, definition) = definitions(&group)
         .into_iter()
         .find(|(name, _)| name == "Org1")
         .unwrap();
     let old = |version| {
-        let msp = Arc::new(Msp::from_config_as(&definition, version).unwrap());
+        let msp = Arc::new(Msp::from_config_with_version(&definition, version).unwrap());
         msp.identity(org1_user().identity().certificate().to_pem().as_bytes())
             .unwrap()
     };
@@ -501,9 +502,9 @@ fn principals_of_all_kinds() {
     );
 }
 
-/// The definitions and policies in config updates that Fabric refused, and its words.
+/// Invalid MSP definitions and policies in recorded updates produce Fabric's error texts.
 #[test]
-fn broken_definitions_are_refused_in_fabrics_words() {
+fn invalid_definition_errors_match_fabric() {
     let updates = json("config-updates/updates.json");
     let mut seen = 0;
     for update in updates.as_array().unwrap() {
@@ -520,7 +521,7 @@ fn broken_definitions_are_refused_in_fabrics_words() {
         };
         if let Some((_, text)) = info.split_once("setting up the MSP manager failed: ") {
             let group = bytes();
-            // A removed definition is an empty one.
+            // A removed MSP definition is treated as empty.
             let definition = definitions(&group)
                 .pop()
                 .map_or_else(MspConfig::default, |(_, definition)| definition);
@@ -539,7 +540,7 @@ fn broken_definitions_are_refused_in_fabrics_words() {
 }
 
 #[test]
-fn the_signatures_of_fabrics_blocks_satisfy_its_policy() {
+fn recorded_blocks_satisfy_validation_policy() {
     let mut rule = None;
     let mut verified = 0;
     for number in 0..32 {
@@ -560,11 +561,11 @@ fn the_signatures_of_fabrics_blocks_satisfy_its_policy() {
 }
 
 #[test]
-fn one_certificate_is_one_identity_however_it_is_written() {
+fn certificate_encodings_count_as_one_identity() {
     let membership = membership(&genesis("fixture1"));
     let user = org1_user();
     let plain = user.identity().certificate().clone();
-    // The other form of the issuer's signature, which every X.509 library takes.
+    // The high-S form of the issuer's signature, which X.509 libraries also accept.
     let low = p256::ecdsa::Signature::from_der(plain.signature()).unwrap();
     let (r, s) = low.split_scalars();
     let high = p256::ecdsa::Signature::from_scalars(r.to_bytes(), (-s).to_bytes()).unwrap();
@@ -603,7 +604,7 @@ fn signatures_of_every_curve_are_low_and_verify() {
         for number in 0..40_u8 {
             let message = [number; 100];
             let signature = signer.sign(&message).unwrap();
-            // A signature with the larger S would be refused.
+            // Verification would reject a high-S signature.
             identity.verify(&message, &signature).unwrap();
             let mut longer = signature.clone();
             longer.push(0);
@@ -619,7 +620,7 @@ fn signatures_of_every_curve_are_low_and_verify() {
 }
 
 #[test]
-fn keys_of_another_kind_or_certificate_are_told_apart() {
+fn key_errors_are_distinct() {
     let (msp_id, certificate, _) = special("org1-future");
     let (_, _, other) = special("org1-p384");
     let (_, _, rsa) = special("org1-rsa");
@@ -628,17 +629,15 @@ fn keys_of_another_kind_or_certificate_are_told_apart() {
         let source = std::error::Error::source(&error).map(ToString::to_string);
         format!("{error}: {}", source.unwrap_or_default())
     };
-    assert!(
-        text(&other).starts_with("the private key does not belong to the certificate of Org1MSP")
-    );
-    assert!(text(&rsa).contains("not ECDSA"));
+    assert!(text(&other).starts_with("the private key does not match the certificate of Org1MSP"));
+    assert!(text(&rsa).contains("expected an ECDSA key"));
     assert!(text(b"nothing").contains("no PEM block"));
 }
 
 #[test]
-fn keys_in_sec1_with_their_parameters_in_front_are_read() {
+fn sec1_key_with_leading_parameters_parses() {
     let key = SigningKey::generate();
-    let number = key.secret_number();
+    let number = key.private_scalar();
     // ECPrivateKey ::= SEQUENCE { 1, OCTET STRING, [0] prime256v1 }
     let mut der = vec![0x30, 0x31, 0x02, 0x01, 0x01, 0x04, 0x20];
     der.extend_from_slice(&number);
@@ -653,7 +652,7 @@ fn keys_in_sec1_with_their_parameters_in_front_are_read() {
 }
 
 #[test]
-fn a_node_signs_with_what_is_in_its_folder() {
+fn local_msp_signature_verifies() {
     let node = orderer0();
     let membership = membership(&genesis("fixture1"));
     let identity = membership.identity(&node.creator()).unwrap();
@@ -666,21 +665,21 @@ fn a_node_signs_with_what_is_in_its_folder() {
 }
 
 #[test]
-fn a_folder_that_lacks_something_says_what() {
+fn incomplete_msp_directory_names_missing_part() {
     let source = fixtures()
         .join("crypto/ordererOrganizations/orderer.test/orderers/orderer0.orderer.test/msp");
     let directory = tempfile::tempdir().unwrap();
-    let folder = directory.path();
+    let dir = directory.path();
     let load = || {
-        LocalMsp::load(folder, "OrdererOrgMSP")
+        LocalMsp::load(dir, "OrdererOrgMSP")
             .map(|_| ())
             .map_err(|error| error.to_string())
     };
     let copy = |name: &str| {
-        std::fs::create_dir_all(folder.join(name)).unwrap();
+        std::fs::create_dir_all(dir.join(name)).unwrap();
         for entry in std::fs::read_dir(source.join(name)).unwrap() {
             let entry = entry.unwrap();
-            std::fs::copy(entry.path(), folder.join(name).join(entry.file_name())).unwrap();
+            std::fs::copy(entry.path(), dir.join(name).join(entry.file_name())).unwrap();
         }
     };
     assert!(
@@ -694,24 +693,24 @@ fn a_folder_that_lacks_something_says_what() {
             .unwrap_err()
             .starts_with("could not read ca certificate at ")
     );
-    std::fs::create_dir(folder.join("cacerts")).unwrap();
-    std::fs::write(folder.join("cacerts/readme.txt"), "not a certificate").unwrap();
-    assert!(load().unwrap_err().contains("no PEM file in it"));
+    std::fs::create_dir(dir.join("cacerts")).unwrap();
+    std::fs::write(dir.join("cacerts/readme.txt"), "not a certificate").unwrap();
+    assert!(load().unwrap_err().contains("it contains no PEM file"));
     copy("cacerts");
     assert!(
         load()
             .unwrap_err()
             .starts_with("could not read key store at ")
     );
-    std::fs::create_dir(folder.join("keystore")).unwrap();
+    std::fs::create_dir(dir.join("keystore")).unwrap();
     assert!(
         load()
             .unwrap_err()
-            .contains("holds the private key of the certificate CN=orderer0.orderer.test")
+            .contains("contains the private key of the certificate CN=orderer0.orderer.test")
     );
     copy("keystore");
     load().unwrap();
-    std::fs::write(folder.join("config.yaml"), "NodeOUs: [").unwrap();
+    std::fs::write(dir.join("config.yaml"), "NodeOUs: [").unwrap();
     assert!(
         load()
             .unwrap_err()
@@ -720,7 +719,7 @@ fn a_folder_that_lacks_something_says_what() {
 }
 
 #[test]
-fn paths_lead_to_policies() {
+fn policy_paths_resolve() {
     let policies = policies(&genesis("fixture1"));
     for path in [
         "/Channel/Writers",
@@ -752,7 +751,7 @@ fn paths_lead_to_policies() {
 }
 
 #[test]
-fn majority_wants_more_than_half_and_says_how_many_there_were() {
+fn majority_requires_more_than_half() {
     let policies = policies(&genesis("fixture1"));
     let admins = policies.get("/Channel/Admins").unwrap();
     let org1 = signed(&org1_admin(), b"update");
@@ -770,10 +769,10 @@ fn majority_wants_more_than_half_and_says_how_many_there_were() {
             .to_string(),
         "implicit policy evaluation failed - 1 sub-policies were satisfied, but this policy requires 2 of the 'Admins' sub-policies to be satisfied"
     );
-    // The same one twice is one.
+    // A duplicate signature counts once.
     assert!(admins.evaluate(&[org1.clone(), org1.clone()]).is_err());
     admins.evaluate(&[org1.clone(), orderer.clone()]).unwrap();
-    // A broken one does not hurt.
+    // An additional invalid signature is ignored.
     let broken = SignedData {
         signature: Bytes::from_static(b"broken"),
         ..signed(&org1_user(), b"update")
@@ -789,7 +788,7 @@ fn majority_wants_more_than_half_and_says_how_many_there_were() {
 }
 
 #[test]
-fn the_cache_is_bounded_and_keeps_who_is_active() {
+fn identity_cache_keeps_active_entries() {
     let membership = membership(&genesis("fixture1"));
     let user = org1_user();
     let active = membership.identity(&user.creator()).unwrap();
@@ -809,17 +808,17 @@ fn the_cache_is_bounded_and_keeps_who_is_active() {
     let first = serialized("Org1MSP", format!("0\n{pem}").as_bytes());
     let again = membership.identity(&first).unwrap();
     assert!(Arc::ptr_eq(&again, &membership.identity(&first).unwrap()));
-    // Who has no chain is not remembered.
+    // Identities without a valid chain are not cached.
     let (msp_id, certificate, _) = special("org1-ca");
-    let authority = serialized(&msp_id, &certificate);
+    let ca = serialized(&msp_id, &certificate);
     assert!(!Arc::ptr_eq(
-        &membership.identity(&authority).unwrap(),
-        &membership.identity(&authority).unwrap()
+        &membership.identity(&ca).unwrap(),
+        &membership.identity(&ca).unwrap()
     ));
 }
 
 #[test]
-fn many_threads_judge_at_once() {
+fn policies_evaluate_concurrently() {
     let policies = policies(&genesis("fixture1"));
     let writers = policies.get("/Channel/Writers").unwrap();
     let signers: Vec<Box<dyn Signer>> = vec![
@@ -851,7 +850,7 @@ fn many_threads_judge_at_once() {
 }
 
 #[test]
-fn an_organisation_with_anonymous_credentials_is_there_and_silent() {
+fn idemix_msp_loads_but_rejects_identities() {
     #[derive(Clone, PartialEq, prost::Message)]
     struct Idemix {
         #[prost(string, tag = "1")]
@@ -886,17 +885,17 @@ fn an_organisation_with_anonymous_credentials_is_there_and_silent() {
 }
 
 #[test]
-fn channels_with_the_same_organisation_share_its_definition() {
+fn identical_msps_are_shared() {
     let path = fixtures().join("crypto/peerOrganizations/org2.test/msp");
-    let definition = msp_config_from_folder(&path, "Org2MSP").unwrap();
+    let definition = msp_config_from_dir(&path, "Org2MSP").unwrap();
     let org2 = Msp::shared(&definition).unwrap();
     assert!(Arc::ptr_eq(&org2, &Msp::shared(&definition).unwrap()));
-    let other = msp_config_from_folder(&path, "OtherMSP").unwrap();
+    let other = msp_config_from_dir(&path, "OtherMSP").unwrap();
     assert_eq!(Msp::shared(&other).unwrap().id(), "OtherMSP");
 }
 
 #[test]
-fn a_certificate_tells_its_facts() {
+fn certificate_fields_are_parsed() {
     let certificate = org1_user().identity().certificate().clone();
     assert_eq!(
         certificate.subject(),

@@ -1,4 +1,4 @@
-//! The recorded identities, configurations and what they say about themselves.
+//! Helpers that load the identities and configurations recorded from Fabric.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub(crate) fn genesis(name: &str) -> ConfigGroup {
     channel_group(&block)
 }
 
-/// All organisations' definitions in a group and below it, by the name of the organisation.
+/// Returns the MSP definitions in a group and its descendants, with their organisation names.
 pub(crate) fn definitions(group: &ConfigGroup) -> Vec<(String, MspConfig)> {
     let mut found = Vec::new();
     for (name, group) in &group.groups {
@@ -69,7 +69,7 @@ pub(crate) fn serialized(msp_id: &str, id_bytes: &[u8]) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// A certificate and key of `crypto/special`, under the MSP ID that the index says.
+/// Returns the MSP ID, certificate and key of an identity in `crypto/special`.
 pub(crate) fn special(name: &str) -> (String, Vec<u8>, Vec<u8>) {
     let index = json("crypto/special/index.json");
     let entry = index
@@ -90,9 +90,9 @@ pub(crate) fn special_signer(name: &str) -> SigningIdentity {
     SigningIdentity::from_pem(&msp_id, &certificate, &key).unwrap()
 }
 
-/// A node or user of the recorded organisations.
-pub(crate) fn local(msp_id: &str, folder: &str) -> LocalMsp {
-    LocalMsp::load(&fixtures().join("crypto").join(folder).join("msp"), msp_id).unwrap()
+/// Loads the local MSP of a fixture node or user.
+pub(crate) fn local(msp_id: &str, dir: &str) -> LocalMsp {
+    LocalMsp::load(&fixtures().join("crypto").join(dir).join("msp"), msp_id).unwrap()
 }
 
 pub(crate) fn org1_user() -> LocalMsp {
@@ -123,7 +123,7 @@ pub(crate) fn orderer0() -> LocalMsp {
     )
 }
 
-/// Go puts a no-break space into its texts, or does not.
+/// Normalises the no-break spaces that some Go builds print in error texts.
 pub(crate) fn normalised(text: &str) -> String {
     text.replace('\u{a0}', " ")
 }

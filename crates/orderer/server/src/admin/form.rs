@@ -1,4 +1,5 @@
-//! The form of a join request: one file, named `config-block`. The texts are Fabric's and Go's.
+//! Parses the multipart form of a channel join request, which contains one file named
+//! `config-block`. The error messages match those of Fabric and Go.
 
 use std::convert::Infallible;
 
@@ -10,14 +11,15 @@ use hyper::header::{CONTENT_TYPE, HeaderMap};
 
 use crate::https::read_body;
 
-/// The name of the part with the block.
-const PART: &str = "config-block";
+/// The name of the form part that contains the config block.
+const BLOCK_PART_NAME: &str = "config-block";
 
-/// Parts looked at, at most; a second one is one too many.
+/// The number of unexpected form parts after which parsing stops. A single unexpected part already
+/// makes the form invalid.
 const MAX_PARTS: usize = 8;
 
-/// Whether the request claims to carry a form.
-pub(super) fn is_form(headers: &HeaderMap) -> Result<(), String> {
+/// Checks that the request's `Content-Type` is `multipart/form-data`.
+pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), String> {
     let types: Vec<String> = headers
         .get_all(CONTENT_TYPE)
         .iter()
@@ -25,7 +27,7 @@ pub(super) fn is_form(headers: &HeaderMap) -> Result<(), String> {
         .collect();
     if types
         .iter()
-        .any(|kind| kind.contains("multipart/form-data"))
+        .any(|content_type| content_type.contains("multipart/form-data"))
     {
         Ok(())
     } else {
@@ -33,53 +35,59 @@ pub(super) fn is_form(headers: &HeaderMap) -> Result<(), String> {
     }
 }
 
-/// The block that the request carries, in at most `max` bytes of body.
-pub(super) async fn config_block(request: Request<Body>, max: usize) -> Result<Bytes, String> {
+/// Extracts the config block from the request's form, reading at most `max_bytes` of the body.
+pub(super) async fn read_config_block(
+    request: Request<Body>,
+    max_bytes: usize,
+) -> Result<Bytes, String> {
     let (head, body) = request.into_parts();
-    let kind = head
+    let content_type = head
         .headers
         .get(CONTENT_TYPE)
         .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
         .unwrap_or_default();
-    let boundary = boundary(&kind)
+    let boundary = boundary(&content_type)
         .map_err(|reason| format!("cannot parse Mime media type: mime: {reason}"))?;
     let unreadable =
         |reason: &dyn std::fmt::Display| format!("cannot read form from request body: {reason}");
     if boundary.is_empty() {
         return Err(unreadable(&"multipart: boundary is empty"));
     }
-    let body = read_body(body, max)
+    let body = read_body(body, max_bytes)
         .await
         .map_err(|error| unreadable(&error))?;
-    let broken = |_| unreadable(&"multipart: NextPart: EOF");
+    let malformed = |_| unreadable(&"multipart: NextPart: EOF");
 
     let mut form = multer::Multipart::new(stream::iter([Ok::<_, Infallible>(body)]), boundary);
     let mut block = None;
-    let mut others = 0;
-    while let Some(part) = form.next_field().await.map_err(broken)? {
-        let is_block =
-            part.name() == Some(PART) && part.file_name().is_some_and(|name| !name.is_empty());
-        let content = part.bytes().await.map_err(broken)?;
+    let mut other_parts = 0;
+    while let Some(part) = form.next_field().await.map_err(malformed)? {
+        let is_block = part.name() == Some(BLOCK_PART_NAME)
+            && part.file_name().is_some_and(|name| !name.is_empty());
+        let content = part.bytes().await.map_err(malformed)?;
         if !is_block {
-            others += 1;
+            other_parts += 1;
         } else if block.is_none() {
-            // Of several files of that name Fabric takes the first.
+            // Like Fabric, use the first file if several have this name.
             block = Some(content);
         }
-        if others > MAX_PARTS {
+        if other_parts > MAX_PARTS {
             break;
         }
     }
     match block {
-        None => Err(format!("form does not contains part key: {PART}")),
-        Some(_) if others > 0 => Err("form contains too many parts".to_owned()),
+        None => Err(format!(
+            "form does not contains part key: {BLOCK_PART_NAME}"
+        )),
+        Some(_) if other_parts > 0 => Err("form contains too many parts".to_owned()),
         Some(block) => Ok(block),
     }
 }
 
-/// The parameter `boundary` of a content type, empty when there is none.
-fn boundary(kind: &str) -> Result<String, &'static str> {
-    let Some((_, mut rest)) = kind.split_once(';') else {
+/// Returns the `boundary` parameter of a `Content-Type` value, or an empty string if the parameter
+/// is absent.
+fn boundary(content_type: &str) -> Result<String, &'static str> {
+    let Some((_, mut rest)) = content_type.split_once(';') else {
         return Ok(String::new());
     };
     let invalid = "invalid media parameter";
@@ -91,30 +99,30 @@ fn boundary(kind: &str) -> Result<String, &'static str> {
         }
         let (name, after) = rest.split_once('=').ok_or(invalid)?;
         let name = name.trim();
-        let token = |text: &str| {
+        let is_token = |text: &str| {
             !text.is_empty()
                 && text
                     .chars()
                     .all(|c| c.is_ascii_graphic() && !"()<>@,;:\\\"/[]?=".contains(c))
         };
-        if !token(name) {
+        if !is_token(name) {
             return Err(invalid);
         }
         let value;
         if let Some(quoted) = after.strip_prefix('"') {
-            let (inner, behind) = quoted.split_once('"').ok_or(invalid)?;
-            (value, rest) = (inner, behind);
+            let (inner, remainder) = quoted.split_once('"').ok_or(invalid)?;
+            (value, rest) = (inner, remainder);
         } else {
             let end = after.find([';', ' ', '\t']).unwrap_or(after.len());
             (value, rest) = after.split_at(end);
-            if !token(value) {
+            if !is_token(value) {
                 return Err(invalid);
             }
         }
         if name.eq_ignore_ascii_case("boundary")
             && found
                 .replace(value.to_owned())
-                .is_some_and(|before| before != value)
+                .is_some_and(|previous| previous != value)
         {
             return Err("duplicate parameter name");
         }
@@ -126,8 +134,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn boundaries_are_found() {
-        for (kind, expected) in [
+    fn boundary_is_parsed_from_content_type() {
+        for (content_type, expected) in [
             ("multipart/form-data", Ok("")),
             ("multipart/form-data; boundary=abc", Ok("abc")),
             (
@@ -151,7 +159,11 @@ mod tests {
                 Err("duplicate parameter name"),
             ),
         ] {
-            assert_eq!(boundary(kind), expected.map(str::to_owned), "{kind}");
+            assert_eq!(
+                boundary(content_type),
+                expected.map(str::to_owned),
+                "{content_type}"
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
-//! The recorded exchanges, replayed against the router with a registrar that answers from a script.
+//! Replays HTTP exchanges recorded from Fabric against the admin router, using a scripted
+//! registrar.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -15,9 +16,9 @@ use super::*;
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric");
 const BOUNDARY: &str = "fixture-boundary-0123456789";
 
-/// Knows the answer to the next call, and what was asked.
+/// A fake registrar that returns preset results and records the arguments of join and remove calls.
 #[derive(Default)]
-struct Scripted {
+struct ScriptedRegistrar {
     list: ChannelList,
     info: Option<ChannelInfo>,
     join: Mutex<Option<Result<ChannelInfo, JoinError>>>,
@@ -26,7 +27,7 @@ struct Scripted {
     removed: Mutex<Option<String>>,
 }
 
-impl Participation for Scripted {
+impl Participation for ScriptedRegistrar {
     fn list(&self) -> ChannelList {
         self.list.clone()
     }
@@ -37,23 +38,23 @@ impl Participation for Scripted {
 
     fn join(&self, block: Bytes) -> BoxFuture<'_, Result<ChannelInfo, JoinError>> {
         *self.joined.lock().unwrap() = Some(block);
-        let answer = self.join.lock().unwrap().take();
-        Box::pin(async move { answer.expect("a join was expected") })
+        let response = self.join.lock().unwrap().take();
+        Box::pin(async move { response.expect("the script has a result for the join call") })
     }
 
     fn prune<'a>(
         &'a self,
         channel: &'a str,
         below: u64,
-    ) -> BoxFuture<'a, Result<Pruned, PruneError>> {
+    ) -> BoxFuture<'a, Result<PruneSummary, PruneError>> {
         Box::pin(async move {
             match channel {
-                "books" => Ok(Pruned {
+                "books" => Ok(PruneSummary {
                     first: below.min(40),
                     files: 2,
                     bytes: 1000,
                 }),
-                "broken" => Err(PruneError::Failed("the disk says no".to_owned())),
+                "broken" => Err(PruneError::Failed("disk failure".to_owned())),
                 _ => Err(PruneError::ChannelNotExist),
             }
         })
@@ -61,14 +62,15 @@ impl Participation for Scripted {
 
     fn remove<'a>(&'a self, channel: &'a str) -> BoxFuture<'a, Result<(), RemoveError>> {
         *self.removed.lock().unwrap() = Some(channel.to_owned());
-        let answer = self.remove.lock().unwrap().take();
-        Box::pin(async move { answer.expect("a removal was expected") })
+        let response = self.remove.lock().unwrap().take();
+        Box::pin(async move { response.expect("the script has a result for the remove call") })
     }
 }
 
-/// What the registrar must have said for the recorded answer to come out; `None` if it cannot have been asked.
-fn script(case: &Value) -> Scripted {
-    let mut script = Scripted::default();
+/// Builds a fake registrar whose results lead to the recorded response. No result is scripted for a
+/// request that is rejected before it reaches the registrar.
+fn scripted_registrar(case: &Value) -> ScriptedRegistrar {
+    let mut registrar = ScriptedRegistrar::default();
     let status = case["status"].as_u64().unwrap();
     let text = case["response_body"].as_str().unwrap();
     let body: Value = serde_json::from_str(text).unwrap_or_default();
@@ -89,15 +91,15 @@ fn script(case: &Value) -> Scripted {
         height: body["height"].as_u64().unwrap(),
     };
     let error = body["error"].as_str().unwrap_or_default();
-    let (after_join, after_remove) = (
+    let (join_reason, remove_reason) = (
         error.strip_prefix("cannot join: "),
         error.strip_prefix("cannot remove: "),
     );
     match case["method"].as_str().unwrap() {
-        "GET" if status == 200 && body.get("name").is_some() => script.info = Some(info()),
+        "GET" if status == 200 && body.get("name").is_some() => registrar.info = Some(info()),
         "GET" if status == 200 => {
             let name = |channel: &Value| channel["name"].as_str().map(str::to_owned);
-            script.list = ChannelList {
+            registrar.list = ChannelList {
                 system_channel: name(&body["systemChannel"]),
                 channels: body["channels"]
                     .as_array()
@@ -105,9 +107,9 @@ fn script(case: &Value) -> Scripted {
                     .unwrap_or_default(),
             };
         }
-        "POST" if status == 201 => *script.join.get_mut().unwrap() = Some(Ok(info())),
+        "POST" if status == 201 => *registrar.join.get_mut().unwrap() = Some(Ok(info())),
         "POST" => {
-            let refused = if let Some(reason) = after_join {
+            let rejection = if let Some(reason) = join_reason {
                 Some(match reason {
                     "channel already exists" => JoinError::ChannelExists,
                     "system channel exists" => JoinError::SystemChannelExists,
@@ -123,33 +125,34 @@ fn script(case: &Value) -> Scripted {
                     .strip_prefix("cannot unmarshal file part config-block into a block: ")
                     .map(|reason| JoinError::NotABlock(reason.to_owned()))
             };
-            *script.join.get_mut().unwrap() = refused.map(Err);
+            *registrar.join.get_mut().unwrap() = rejection.map(Err);
         }
-        "DELETE" if status == 204 => *script.remove.get_mut().unwrap() = Some(Ok(())),
+        "DELETE" if status == 204 => *registrar.remove.get_mut().unwrap() = Some(Ok(())),
         "DELETE" => {
-            let refused = after_remove.map(|reason| match reason {
+            let rejection = remove_reason.map(|reason| match reason {
                 "channel does not exist" => RemoveError::ChannelNotExist,
                 "system channel exists" => RemoveError::SystemChannelExists,
                 "channel pending removal" => RemoveError::PendingRemoval,
                 other => panic!("{other}"),
             });
-            *script.remove.get_mut().unwrap() = refused.map(Err);
+            *registrar.remove.get_mut().unwrap() = rejection.map(Err);
         }
         _ => {}
     }
-    script
+    registrar
 }
 
-/// The body as it is described in the recording, and the block in it.
+/// Builds the request body that a recorded case describes. Returns the body and the config block in
+/// it, if any.
 fn body(case: &Value) -> (Vec<u8>, Option<Bytes>) {
-    let described = case["request_body"].as_str().unwrap_or_default();
+    let description = case["request_body"].as_str().unwrap_or_default();
     let content_type = case["request_headers"]["Content-Type"].as_str();
-    if !content_type.is_some_and(|kind| kind.ends_with(BOUNDARY)) {
-        return (described.as_bytes().to_vec(), None);
+    if !content_type.is_some_and(|value| value.ends_with(BOUNDARY)) {
+        return (description.as_bytes().to_vec(), None);
     }
     let mut body = Vec::new();
     let mut block = None;
-    for part in described.split("; ") {
+    for part in description.split("; ") {
         let (name, content) = part.split_once(": ").unwrap();
         let content = match content {
             "zero bytes" => Vec::new(),
@@ -179,20 +182,21 @@ fn body(case: &Value) -> (Vec<u8>, Option<Bytes>) {
 }
 
 #[tokio::test]
-async fn the_recorded_exchanges_are_answered_as_recorded() {
+async fn responses_match_fabric_recordings() {
     let text =
         std::fs::read_to_string(format!("{FIXTURES}/participation/participation.json")).unwrap();
     let cases: Vec<Value> = serde_json::from_str(&text).unwrap();
     let mut replayed = 0;
     for case in &cases {
         let name = case["name"].as_str().unwrap();
-        // TLS itself, Fabric's panics, and what they leave behind.
+        // Skip the cases about TLS itself, and those in which Fabric panicked or was affected by an
+        // earlier panic.
         let status = case["status"].as_u64().unwrap();
         if status == 0 || name == "plain-http" {
             continue;
         }
-        let script = Arc::new(script(case));
-        let asked = script.join.lock().unwrap().is_some();
+        let registrar = Arc::new(scripted_registrar(case));
+        let expects_join = registrar.join.lock().unwrap().is_some();
         let (body, block) = body(case);
         let mut request = Request::builder()
             .method(case["method"].as_str().unwrap())
@@ -206,13 +210,13 @@ async fn the_recorded_exchanges_are_answered_as_recorded() {
             enabled: !name.starts_with("disabled"),
             ..ChannelParticipation::default()
         };
-        let router = router(&options, script.clone(), Entropy::seeded(1));
-        let answer = router
+        let router = router(&options, registrar.clone(), Entropy::seeded(1));
+        let response = router
             .oneshot(request.body(Body::from(body)).unwrap())
             .await
             .unwrap();
-        assert_eq!(u64::from(answer.status().as_u16()), status, "{name}");
-        let headers: BTreeMap<String, String> = answer
+        assert_eq!(u64::from(response.status().as_u16()), status, "{name}");
+        let headers: BTreeMap<String, String> = response
             .headers()
             .iter()
             .map(|(header, value)| (header.to_string(), value.to_str().unwrap().to_owned()))
@@ -223,17 +227,18 @@ async fn the_recorded_exchanges_are_answered_as_recorded() {
             .iter()
             .map(|(header, value)| (header.to_lowercase(), value.as_str().unwrap().to_owned()))
             .collect();
-        // The server counts the bytes when it writes them; without them the header says how many they were.
+        // The HTTP server adds `Content-Length` when it writes the body. Only a response to HEAD,
+        // which has no body, needs the header from the router.
         let length = expected.remove("content-length");
         let mut headers = headers;
-        let told = headers.remove("content-length");
-        // Random.
+        let declared_length = headers.remove("content-length");
+        // The request ID is random.
         if let Some(id) = expected.get_mut("x-request-id") {
             *id = headers.get("x-request-id").cloned().unwrap_or_default();
             assert_eq!(id.len(), 36, "{name}: {headers:?}");
         }
         assert_eq!(headers, expected, "{name}");
-        let bytes = to_bytes(answer.into_body(), 1 << 20).await.unwrap();
+        let bytes = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         if case["method"] != "HEAD" {
             assert_eq!(
                 std::str::from_utf8(&bytes).unwrap(),
@@ -242,16 +247,16 @@ async fn the_recorded_exchanges_are_answered_as_recorded() {
             );
         }
         if let Some(length) = length {
-            let counted = if case["method"] == "HEAD" {
-                told.unwrap_or_default()
+            let actual_length = if case["method"] == "HEAD" {
+                declared_length.unwrap_or_default()
             } else {
                 bytes.len().to_string()
             };
-            assert_eq!(counted, length, "{name}");
+            assert_eq!(actual_length, length, "{name}");
         }
-        assert!(script.join.lock().unwrap().is_none(), "{name}");
-        if asked {
-            assert_eq!(*script.joined.lock().unwrap(), block, "{name}");
+        assert!(registrar.join.lock().unwrap().is_none(), "{name}");
+        if expects_join {
+            assert_eq!(*registrar.joined.lock().unwrap(), block, "{name}");
         }
         replayed += 1;
     }
@@ -259,45 +264,45 @@ async fn the_recorded_exchanges_are_answered_as_recorded() {
 }
 
 #[tokio::test]
-async fn forms_that_are_broken_off_are_refused() {
-    let whole = {
+async fn truncated_form_is_rejected() {
+    let full_body = {
         let case = serde_json::json!({
             "request_body": "config-block: ff ff ff",
             "request_headers": {"Content-Type": format!("multipart/form-data; boundary={BOUNDARY}")},
         });
         body(&case).0
     };
-    for length in 0..whole.len() - 4 {
+    for length in 0..full_body.len() - 4 {
         let router = router(
             &ChannelParticipation {
                 enabled: true,
                 ..ChannelParticipation::default()
             },
-            Arc::new(Scripted::default()),
+            Arc::new(ScriptedRegistrar::default()),
             Entropy::seeded(1),
         );
         let request = Request::builder()
             .method("POST")
-            .uri(CHANNELS)
+            .uri(CHANNELS_PATH)
             .header(
                 "Content-Type",
                 format!("multipart/form-data; boundary={BOUNDARY}"),
             )
-            .body(Body::from(whole[..length].to_vec()))
+            .body(Body::from(full_body[..length].to_vec()))
             .unwrap();
-        let answer = router.oneshot(request).await.unwrap();
-        assert_eq!(answer.status(), StatusCode::BAD_REQUEST, "{length}");
+        let response = router.oneshot(request).await.unwrap();
+        assert_eq!(response.status(), StatusCode::BAD_REQUEST, "{length}");
     }
 }
 
 #[tokio::test]
-async fn pruning_is_asked_for_by_a_block() {
+async fn prune_endpoint_validates_requests() {
     let router = router(
         &ChannelParticipation {
             enabled: true,
             max_request_body_size: 1 << 20,
         },
-        Arc::new(Scripted::default()),
+        Arc::new(ScriptedRegistrar::default()),
         Entropy::seeded(1),
     );
     for (method, path, status, body) in [
@@ -317,7 +322,7 @@ async fn pruning_is_asked_for_by_a_block() {
             Method::POST,
             "/quorate/v1/channels/broken/prune?below=17",
             500,
-            "the disk says no",
+            "disk failure",
         ),
         (
             Method::POST,
@@ -350,11 +355,11 @@ async fn pruning_is_asked_for_by_a_block() {
             .uri(path)
             .body(Body::empty())
             .unwrap();
-        let answer = tower::ServiceExt::oneshot(router.clone(), request)
+        let response = tower::ServiceExt::oneshot(router.clone(), request)
             .await
             .unwrap();
-        assert_eq!(answer.status().as_u16(), status, "{path}");
-        let text = axum::body::to_bytes(answer.into_body(), 10_000)
+        assert_eq!(response.status().as_u16(), status, "{path}");
+        let text = axum::body::to_bytes(response.into_body(), 10_000)
             .await
             .unwrap();
         let text = String::from_utf8(text.to_vec()).unwrap();

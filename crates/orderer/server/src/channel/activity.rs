@@ -1,5 +1,7 @@
-//! Which consenters are heard of: counted by the leader, told to the others, asked by the check that a configuration
-//! update leaves a working cluster.
+//! Tracks which consenters of a channel are active.
+//!
+//! The leader computes the active set and sends it to the followers. Configuration validation uses
+//! the set to reject updates that would leave the cluster without a quorum.
 
 use std::collections::BTreeMap;
 
@@ -8,86 +10,96 @@ use prost::Message as _;
 use quorate_consensus::{GroupState, Status};
 use quorate_fabric::proto::etcdraft::ClusterMetadata;
 
-/// Ticks for which the number of active nodes must not change before it is told to others.
+/// Ticks for which the number of active nodes must stay unchanged before the leader sends the
+/// active set to its followers.
 const STABLE_TICKS: u32 = 3;
 
-/// Observations in a row that a node may miss before it counts as gone. Raft forgets once per election time-out whom it has
-/// heard of, and hears of those that live within a tick or two: without this, every such moment would look like the loss
-/// of everybody, and with a short time-out the number would never be stable.
-const FORGIVEN: u32 = 2;
+/// Consecutive observations that a node may miss before it counts as inactive.
+///
+/// Raft clears its `recent_active` flags once per election timeout, and live followers set them
+/// again within a tick or two. Without this tolerance every reset would look like the loss of all
+/// followers, and with a short timeout the count would never be stable.
+const MAX_MISSED_OBSERVATIONS: u32 = 2;
 
-/// A leader's observation of its followers, and everybody's knowledge of it.
+/// The set of active consenters, as observed by the leader or as received from the leader by a
+/// follower.
 #[derive(Debug, Default)]
-pub struct Activity {
+pub struct ActivityTracker {
     active: Vec<u64>,
-    stable_for: u32,
-    /// How many observations in a row each follower has missed.
+    stable_ticks: u32,
+    /// The number of consecutive observations that each follower has missed.
     missed: BTreeMap<u64, u32>,
-    /// Who is not counted, although it may be heard of.
-    uncounted: Vec<u64>,
-    /// What still has to ride on the next message to each destination.
-    due: BTreeMap<u64, Bytes>,
+    /// Raft IDs that do not count as active, even if those consenters respond.
+    excluded: Vec<u64>,
+    /// Encoded `ClusterMetadata` to attach to the next Raft message, by destination.
+    pending_metadata: BTreeMap<u64, Bytes>,
 }
 
-impl Activity {
-    /// The ids of the active nodes, as far as known; empty while there is no leader.
+impl ActivityTracker {
+    /// Returns the Raft IDs of the nodes known to be active. The result is empty while there is no
+    /// leader.
     pub fn active(&self) -> &[u64] {
         &self.active
     }
 
-    /// Does not count these from now on, whoever was not counted before. A consenter that still has its former certificates is
-    /// gone as soon as it is started again with them; Fabric's orderers do not hear of it any more either.
-    pub fn discount(&mut self, uncounted: Vec<u64>) {
-        self.uncounted = uncounted;
+    /// Replaces the set of consenters that do not count as active.
+    ///
+    /// A consenter that still runs with its certificates from before a rotation is lost as soon as
+    /// it restarts with them. Fabric's orderers no longer accept its messages either.
+    pub fn set_excluded(&mut self, excluded: Vec<u64>) {
+        self.excluded = excluded;
     }
 
-    /// Looks at the group after a tick. Answers the ids when they were stable for long enough to be told.
+    /// Updates the active set from the Raft status after a tick. Returns the active IDs when they
+    /// have been stable for long enough to be sent to the followers.
     pub fn observe(&mut self, status: &Status) -> Option<&[u64]> {
         if status.role.leader == 0 {
             self.active.clear();
-            self.due.clear();
+            self.pending_metadata.clear();
             self.missed.clear();
             return None;
         }
         if status.role.state != GroupState::Leader {
-            self.due.clear();
+            self.pending_metadata.clear();
             self.missed.clear();
             return None;
         }
         let mut current = vec![status.id];
         let mut missed = BTreeMap::new();
-        for member in status.members.iter().filter(|one| one.id != status.id) {
-            let before = self.missed.get(&member.id).copied();
-            let times = if member.recent_active {
+        for member in status.members.iter().filter(|other| other.id != status.id) {
+            let previously_missed = self.missed.get(&member.id).copied();
+            let misses = if member.recent_active {
                 0
             } else {
-                // Who was never heard of has nothing to be forgiven for.
-                before.map_or(FORGIVEN + 1, |times| times.saturating_add(1))
+                // The tolerance does not apply to a node that was never active.
+                previously_missed.map_or(MAX_MISSED_OBSERVATIONS + 1, |misses| {
+                    misses.saturating_add(1)
+                })
             };
-            if times <= FORGIVEN && !self.uncounted.contains(&member.id) {
+            if misses <= MAX_MISSED_OBSERVATIONS && !self.excluded.contains(&member.id) {
                 current.push(member.id);
             }
-            missed.insert(member.id, times);
+            missed.insert(member.id, misses);
         }
         self.missed = missed;
         let stable = current.len() == self.active.len();
         self.active = current;
         if !stable {
-            self.stable_for = 0;
+            self.stable_ticks = 0;
             return None;
         }
-        if self.stable_for < STABLE_TICKS {
-            self.stable_for += 1;
+        if self.stable_ticks < STABLE_TICKS {
+            self.stable_ticks += 1;
             return None;
         }
-        self.stable_for = 0;
+        self.stable_ticks = 0;
         let message = Bytes::from(
             ClusterMetadata {
                 active_nodes: self.active.clone(),
             }
             .encode_to_vec(),
         );
-        self.due = status
+        self.pending_metadata = status
             .members
             .iter()
             .filter(|member| member.id != status.id)
@@ -96,16 +108,17 @@ impl Activity {
         Some(&self.active)
     }
 
-    /// What rides on the message that is sent to `to` now; empty most of the time.
-    pub fn take(&mut self, to: u64) -> Bytes {
-        self.due.remove(&to).unwrap_or_default()
+    /// Takes the metadata to attach to the next Raft message for consenter `to`. The result is
+    /// usually empty.
+    pub fn take_metadata(&mut self, to: u64) -> Bytes {
+        self.pending_metadata.remove(&to).unwrap_or_default()
     }
 
-    /// What the leader says.
+    /// Replaces the active set with the one in the leader's metadata, and returns it.
     ///
     /// # Errors
-    /// The bytes are no `ClusterMetadata`.
-    pub fn learn(&mut self, metadata: &[u8]) -> Result<&[u64], prost::DecodeError> {
+    /// Returns an error if `metadata` is not an encoded `ClusterMetadata`.
+    pub fn update_from_leader(&mut self, metadata: &[u8]) -> Result<&[u64], prost::DecodeError> {
         self.active = ClusterMetadata::decode(metadata)?.active_nodes;
         Ok(&self.active)
     }
@@ -115,11 +128,11 @@ impl Activity {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::panic)]
 
-    use quorate_consensus::{Member, Role};
+    use quorate_consensus::{MemberProgress, Role};
 
     use super::*;
 
-    fn status(state: GroupState, leader: u64, heard: &[u64]) -> Status {
+    fn status(state: GroupState, leader: u64, active_ids: &[u64]) -> Status {
         Status {
             id: 2,
             role: Role { leader, state },
@@ -129,32 +142,33 @@ mod tests {
             first: 1,
             last: 1,
             members: (1..=3)
-                .map(|id| Member {
+                .map(|id| MemberProgress {
                     id,
                     matched: 1,
                     next: 2,
-                    recent_active: heard.contains(&id),
+                    recent_active: active_ids.contains(&id),
                 })
                 .collect(),
         }
     }
 
     #[test]
-    fn it_is_told_when_stable_and_rides_once_on_each_way() {
-        let mut activity = Activity::default();
-        let leading = |heard: &[u64]| status(GroupState::Leader, 2, heard);
-        // The first observation differs from nothing, three more make it stable, the fifth tells.
+    fn stable_active_set_is_sent_once_per_follower() {
+        let mut activity = ActivityTracker::default();
+        let leading = |active_ids: &[u64]| status(GroupState::Leader, 2, active_ids);
+        // The first observation changes the set, the next three make it stable, and the fifth sends
+        // it.
         for _ in 0..4 {
             assert_eq!(activity.observe(&leading(&[1, 3])), None);
         }
-        assert_eq!(activity.take(1), Bytes::new());
+        assert_eq!(activity.take_metadata(1), Bytes::new());
         assert_eq!(activity.observe(&leading(&[1, 3])), Some(&[2, 1, 3][..]));
-        let told = activity.take(1);
-        assert_eq!(activity.take(1), Bytes::new());
-        assert!(!activity.take(3).is_empty());
+        let metadata = activity.take_metadata(1);
+        assert_eq!(activity.take_metadata(1), Bytes::new());
+        assert!(!activity.take_metadata(3).is_empty());
 
-        let mut follower = Activity::default();
-        assert_eq!(follower.learn(&told).unwrap(), [2, 1, 3]);
+        let mut follower = ActivityTracker::default();
+        assert_eq!(follower.update_from_leader(&metadata).unwrap(), [2, 1, 3]);
         assert_eq!(
             follower.observe(&status(GroupState::Follower, 2, &[])),
             None
@@ -162,9 +176,10 @@ mod tests {
         assert_eq!(follower.active(), [2, 1, 3]);
         follower.observe(&status(GroupState::PreCandidate, 0, &[]));
         assert!(follower.active().is_empty());
-        assert!(follower.learn(b"\xff").is_err());
+        assert!(follower.update_from_leader(b"\xff").is_err());
 
-        // One falls silent: that is forgiven twice, then it is known here; told when stable.
+        // Node 1 goes silent. Two misses are tolerated, and the third removes it from the leader's
+        // active set.
         for _ in 0..2 {
             assert_eq!(activity.observe(&leading(&[3])), None);
             assert_eq!(activity.active(), [2, 1, 3]);
@@ -174,35 +189,37 @@ mod tests {
     }
 
     #[test]
-    fn who_was_rotated_does_not_count_until_it_shows_its_new_certificate() {
-        let mut activity = Activity::default();
+    fn rotated_consenter_is_excluded_until_it_presents_new_certificate() {
+        let mut activity = ActivityTracker::default();
         let leading = status(GroupState::Leader, 2, &[1, 3]);
-        // Neither do we count ourselves out: whoever reads this knows that we are here.
+        // The leader never excludes itself, because a node that receives the set knows that the
+        // leader is up.
         for (rotated, active) in [
             (vec![], &[2, 1, 3][..]),
             (vec![1], &[2, 3]),
             (vec![2], &[2, 1, 3]),
             (vec![], &[2, 1, 3]),
         ] {
-            activity.discount(rotated);
+            activity.set_excluded(rotated);
             activity.observe(&leading);
             assert_eq!(activity.active(), active);
         }
     }
 
-    /// With five ticks to an election Raft forgets everybody at every fifth.
+    /// With an election timeout of five ticks, Raft clears all `recent_active` flags on every fifth
+    /// tick.
     #[test]
-    fn a_short_memory_of_raft_is_no_loss_of_nodes() {
-        let mut activity = Activity::default();
-        let mut told = 0;
+    fn raft_activity_reset_does_not_mark_nodes_inactive() {
+        let mut activity = ActivityTracker::default();
+        let mut broadcasts = 0;
         for tick in 0..25 {
-            let heard: &[u64] = if tick % 5 == 0 { &[] } else { &[1, 3] };
-            let observed = activity.observe(&status(GroupState::Leader, 2, heard));
-            told += u32::from(observed.is_some());
+            let active_ids: &[u64] = if tick % 5 == 0 { &[] } else { &[1, 3] };
+            let observed = activity.observe(&status(GroupState::Leader, 2, active_ids));
+            broadcasts += u32::from(observed.is_some());
             if tick > 0 {
                 assert_eq!(activity.active(), [2, 1, 3], "at tick {tick}");
             }
         }
-        assert!(told > 3, "told {told} times");
+        assert!(broadcasts > 3, "the active set was sent {broadcasts} times");
     }
 }

@@ -1,72 +1,79 @@
-//! From a decided entry to a block in the chain, and to what a configuration block changes.
+//! Applies committed Raft entries: appends their blocks to the ledger and adopts configuration
+//! changes.
 //!
-//! Every orderer does the same here with the same entries, so that all chains have the same headers, data and
-//! consenter metadata. That includes a peculiarity of Fabric's: in a block whose update writes `ConsensusType` the
-//! metadata repeat the `raft_index` of the block before instead of naming the block's own.
+//! Every orderer applies the same entries in the same way, so all ledgers have identical headers,
+//! data and consenter metadata. This includes a quirk of Fabric: if a block's update writes
+//! `ConsensusType`, its metadata repeats the `raft_index` of the previous block instead of holding
+//! its own.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_consensus::{Committed, CommittedKind, Membership, Snapshot};
+use quorate_consensus::{CommittedEntry, CommittedKind, MembershipChange, Snapshot};
 use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, ConfigError, CreatedChannel, raft_config};
 use quorate_fabric::proto::common::{Block, BlockHeader, ConfigEnvelope, HeaderType};
 use tracing::{debug, info, warn};
 
 use super::consenters::{Consenters, last_update};
-use super::core::{Action, Channel, Halt, LOG, listed, out_of_step};
+use super::core::{Action, Channel, Halt, LOG, format_ids, timing_mismatch};
 use crate::assembly::{self, Tip};
 use crate::cluster::Member;
 use crate::store::StoredBlock;
 
-/// Decided entries kept while missing blocks are fetched. When more come, they are fetched as well.
-const MAX_HELD_ENTRIES: usize = 64;
+/// Maximum number of committed entries buffered while missing blocks are fetched. Beyond this limit
+/// the buffer is dropped and its blocks are fetched too.
+const MAX_BUFFERED_ENTRIES: usize = 64;
 
-/// Blocks are missing because a snapshot took the place of the entries that held them.
+/// The state of a catch-up, which fetches blocks whose Raft entries were replaced by a snapshot.
 #[derive(Debug)]
 pub(super) struct CatchUp {
-    /// The last block that has to be fetched.
+    /// The number of the last block to fetch.
     last: u64,
-    /// What was decided meanwhile.
-    pub(super) held: VecDeque<Committed>,
+    /// Entries that were committed during the catch-up and are not applied yet.
+    pub(super) buffered: VecDeque<CommittedEntry>,
 }
 
 impl CatchUp {
-    /// The last block that is missing, those in the entries that are kept included.
-    fn newest(&self) -> u64 {
-        let number = |entry: &Committed| match &entry.kind {
+    /// Returns the number of the last block that the ledger lacks, including the blocks in buffered
+    /// entries.
+    fn last_missing_block(&self) -> u64 {
+        let number = |entry: &CommittedEntry| match &entry.kind {
             CommittedKind::Data(data) => Some(Block::decode(data.clone()).ok()?.header?.number),
-            CommittedKind::Membership { .. } | CommittedKind::Empty => None,
+            CommittedKind::MembershipChange { .. } | CommittedKind::Empty => None,
         };
-        self.held
+        self.buffered
             .iter()
             .filter_map(number)
             .fold(self.last, u64::max)
     }
 }
 
-/// What a block does besides holding messages.
-enum Content {
-    /// Nothing.
+/// Classifies a block by its effect on the orderer.
+enum BlockContent {
+    /// The block holds only normal messages.
     Messages,
-    /// It changes the channel's configuration.
+    /// The block changes the channel's configuration.
     Config(ConfigEnvelope),
-    /// It brings another channel into being.
+    /// The block creates another channel.
     Creation(Box<CreatedChannel>),
 }
 
-impl Content {
-    fn of(block: &Block) -> Result<Self, ConfigError> {
-        let Some(parts) = block::only_message(block) else {
+impl BlockContent {
+    fn from_block(block: &Block) -> Result<Self, ConfigError> {
+        let Some(parts) = block::single_message(block) else {
             return Ok(Self::Messages);
         };
-        if parts.channel_header.is(HeaderType::Config) {
+        if parts.channel_header.has_type(HeaderType::Config) {
             let config = ConfigEnvelope::decode(parts.data);
             return Ok(config.map_or(Self::Messages, Self::Config));
         }
-        if parts.channel_header.is(HeaderType::OrdererTransaction) {
+        if parts
+            .channel_header
+            .has_type(HeaderType::OrdererTransaction)
+        {
             let created = CreatedChannel::from_parts(&parts)?;
             return Ok(Self::Creation(Box::new(created)));
         }
@@ -75,28 +82,29 @@ impl Content {
 }
 
 impl Channel {
-    /// Applies a decided entry.
-    pub(super) fn apply(&mut self, committed: Committed) {
-        let Committed { index, term, kind } = committed;
+    /// Applies a committed Raft entry.
+    pub(super) fn apply(&mut self, committed: CommittedEntry) {
+        let CommittedEntry { index, term, kind } = committed;
         match kind {
             CommittedKind::Empty => {}
             CommittedKind::Data(data) => self.apply_block(index, data),
-            CommittedKind::Membership { change, .. } => self.apply_membership(change),
+            CommittedKind::MembershipChange { change, .. } => self.apply_membership(change),
         }
         if self.halted {
             return;
         }
-        self.confirm(index);
-        self.entry_applied(term);
+        self.mark_applied(index);
+        self.on_entry_applied(term);
     }
 
-    fn confirm(&mut self, index: u64) {
-        // While blocks are fetched, changes of members are applied ahead of the entries before them.
-        let held = self
+    fn mark_applied(&mut self, index: u64) {
+        // During a catch-up, membership changes are applied ahead of earlier entries that are still
+        // buffered.
+        let has_buffered = self
             .catch_up
             .as_ref()
-            .is_some_and(|catch_up| !catch_up.held.is_empty());
-        if index > self.applied && !held {
+            .is_some_and(|catch_up| !catch_up.buffered.is_empty());
+        if index > self.applied && !has_buffered {
             self.applied = index;
             self.group.applied(index);
         }
@@ -107,13 +115,13 @@ impl Channel {
             Ok(block) => block,
             Err(error) => {
                 return self.fail(format!(
-                    "the Raft entry {index} that was decided is no block: {error}"
+                    "the committed Raft entry {index} is not a valid block: {error}"
                 ));
             }
         };
         let Some(header) = &block.header else {
             return self.fail(format!(
-                "the Raft entry {index} that was decided is a block without header"
+                "the block in the committed Raft entry {index} has no header"
             ));
         };
         let number = header.number;
@@ -121,45 +129,46 @@ impl Channel {
         if number < expected {
             debug!(target: LOG, channel = %self.name, node = self.raft_id,
                 "Got block [{number}], expect block [{expected}], this node was forced to catch up");
-            return self.decided_again(header);
+            return self.verify_existing_block(header);
         }
         if number > expected {
             return self.fail(format!(
-                "the block {number} that was decided does not follow block {} here",
+                "the committed block {number} does not follow block {}, the last block in \
+                 the local ledger",
                 self.tip.number
             ));
         }
         if header.previous_hash.as_ref() != self.tip.hash {
             let tip = self.tip;
-            return self.forked(tip.number, &tip.hash, &header.previous_hash);
+            return self.halt_on_fork(tip.number, &tip.hash, &header.previous_hash);
         }
         let envelopes = block
             .data
             .as_ref()
             .map(|data| data.data.clone())
             .unwrap_or_default();
-        let (step, created) = match self.content(&block) {
-            Ok(content) => content,
+        let (transition, created) = match self.block_effects(&block) {
+            Ok(effects) => effects,
             Err(reason) => {
                 return self.fail(format!(
-                    "the configuration block {number} cannot be applied: {reason}"
+                    "cannot apply the configuration block {number}: {reason}"
                 ));
             }
         };
-        match &step {
-            Some(step) => {
+        match &transition {
+            Some(transition) => {
                 self.last_config = number;
-                if !step.touches_consensus {
+                if !transition.writes_consensus_type {
                     self.raft_index = index;
                 }
             }
             None => self.raft_index = index,
         }
-        let consenters = step
+        let consenters = transition
             .as_ref()
-            .map_or(&self.consenters, |step| &step.consenters)
+            .map_or(&self.consenters, |transition| &transition.consenters)
             .metadata(self.raft_index);
-        let finished = assembly::finish(
+        let finished = assembly::finalise_block(
             block,
             self.last_config,
             &consenters,
@@ -169,101 +178,108 @@ impl Channel {
         let stored = match finished {
             Ok(stored) => stored,
             Err(error) => {
-                return self.fail(quorate_runtime::tasks::chain(&error));
+                return self.fail(quorate_runtime::tasks::error_chain(&error));
             }
         };
         info!(target: LOG, channel = %self.name, node = self.raft_id,
             "Writing block [{number}] (Raft index: {index}) to ledger");
-        self.tip = Tip::of(&stored);
-        self.decided = number;
-        let created = created.map(|created| self.create(created));
-        self.append(stored, step.as_ref());
+        self.tip = Tip::from_block(&stored);
+        self.last_committed_block = number;
+        let created = created.map(|created| self.request_channel_creation(created));
+        self.append(stored, transition.as_ref());
         let hash = self.tip.hash;
-        self.settle(number, &hash, &envelopes);
-        if let Some(step) = step {
-            self.adopt(step);
+        self.on_block_committed(number, &hash, &envelopes);
+        if let Some(transition) = transition {
+            self.adopt_config(transition);
         }
         if let Some(update) = created {
-            self.settle_update(&update);
+            self.on_update_committed(&update);
         }
-        self.snapshot_by_size(index, number, data);
+        self.snapshot_if_due(index, number, data);
     }
 
-    /// Has a block compared that was decided although the chain has one of its number already: after a restart the
-    /// chain reaches further than what the group has told. Should they differ, this orderer's clients read another
-    /// channel than those of the others.
-    fn decided_again(&mut self, header: &BlockHeader) {
-        // Of several blocks with one number the first one counts, here and everywhere.
-        if header.number <= self.decided {
+    /// Requests a comparison of a committed block with the ledger's existing block of the same
+    /// number.
+    ///
+    /// After a restart the ledger can be ahead of the entries that Raft has delivered. If the two
+    /// blocks differ, this orderer's clients see a different chain than the clients of the other
+    /// orderers.
+    fn verify_existing_block(&mut self, header: &BlockHeader) {
+        // If several committed blocks have the same number, every orderer uses the first.
+        if header.number <= self.last_committed_block {
             return;
         }
-        self.decided = header.number;
-        // The newest one speaks for all before it.
-        self.out
+        self.last_committed_block = header.number;
+        // Because of the hash chain, comparing the newest block also covers all earlier blocks.
+        self.pending_actions
             .pop_if(|action| matches!(action, Action::Compare { .. }));
-        self.out.push(Action::Compare {
+        self.pending_actions.push(Action::Compare {
             number: header.number,
             hash: block::header_hash(header),
         });
     }
 
-    /// Stops, since the chain has another block than the one that was decided.
-    pub(super) fn forked(&mut self, number: u64, stored: &[u8], decided: &[u8]) {
+    /// Halts the channel because a block in the ledger differs from the committed block of the same
+    /// number.
+    pub(super) fn halt_on_fork(&mut self, number: u64, stored: &[u8], committed: &[u8]) {
         self.fail(format!(
-            "block {number} has the hash {} in the ledger here, and {} as the channel's orderers have decided it: these \
-             are two forks. Back up this ledger, and find out which of them the channel's clients have seen. If it is \
-             that of the other orderers, `quorate channel remove` the channel here and join it again; if it is this \
-             one, all of them have to begin anew with it (`quorate orderer restore --begin-at`)",
+            "block {number} has hash {} in the local ledger, but the channel's orderers \
+             committed hash {}: these are two forks. Back up this ledger and find out which \
+             fork the channel's clients have seen. To keep the other orderers' fork, run \
+             `quorate channel remove` on this orderer and join the channel again. To keep \
+             this fork, restore it on all orderers with `quorate orderer restore --begin-at`",
             hex::encode(stored),
-            hex::encode(decided)
+            hex::encode(committed)
         ));
     }
 
-    /// Has a block appended, and before that what it makes of the configuration shown: whoever loses its right to read
-    /// by the block must not be given it.
-    fn append(&mut self, stored: StoredBlock, step: Option<&ConfigStep>) {
-        if let Some(step) = step {
-            let view = self.view(&step.config, &step.consenters);
-            self.out.push(Action::View(view));
+    /// Requests that a block is appended. A new configuration is published first, so that a client
+    /// that loses read access through this block does not receive the block.
+    fn append(&mut self, stored: StoredBlock, transition: Option<&ConfigTransition>) {
+        if let Some(transition) = transition {
+            let view = self.view(&transition.config, &transition.consenters);
+            self.pending_actions.push(Action::View(view));
         }
-        self.out.push(Action::Append(stored));
+        self.pending_actions.push(Action::Append(stored));
     }
 
-    /// What a block changes here, and the channel that it brings into being.
-    fn content(
+    /// Returns the configuration change that a block makes and the channel that it creates, if any.
+    fn block_effects(
         &self,
         block: &Block,
-    ) -> Result<(Option<ConfigStep>, Option<Box<CreatedChannel>>), String> {
-        match Content::of(block).map_err(|error| error.to_string())? {
-            Content::Config(config) => Ok((Some(self.next_config(&config)?), None)),
-            Content::Creation(created) if self.config.consortiums().is_some() => {
+    ) -> Result<(Option<ConfigTransition>, Option<Box<CreatedChannel>>), String> {
+        match BlockContent::from_block(block).map_err(|error| error.to_string())? {
+            BlockContent::Config(config) => Ok((Some(self.next_config(&config)?), None)),
+            BlockContent::Creation(created) if self.config.consortiums().is_some() => {
                 Ok((None, Some(created)))
             }
-            // To an application channel it is a message like any other.
-            Content::Creation(_) | Content::Messages => Ok((None, None)),
+            // In an application channel, a channel creation transaction is a normal message.
+            BlockContent::Creation(_) | BlockContent::Messages => Ok((None, None)),
         }
     }
 
-    /// Has a channel created before the block that says so is appended: should we die between the two, the block is
-    /// applied again, and finds the channel there. Answers what identifies the request.
-    fn create(&mut self, created: Box<CreatedChannel>) -> Vec<u8> {
+    /// Requests the creation of a channel and returns the bytes that identify the creation request.
+    ///
+    /// The channel is created before its creation block is appended. After a crash between the two
+    /// steps, the block is applied again and finds that the channel exists.
+    fn request_channel_creation(&mut self, created: Box<CreatedChannel>) -> Vec<u8> {
         let (update, _) = last_update(&created.config);
         self.channels.insert(created.channel_id.clone());
-        self.out.push(Action::CreateChannel(created));
+        self.pending_actions.push(Action::CreateChannel(created));
         update
     }
 
-    /// What the configuration in a block makes of the present one.
-    fn next_config(&self, envelope: &ConfigEnvelope) -> Result<ConfigStep, String> {
+    /// Computes the transition from the current configuration to the one in `envelope`.
+    fn next_config(&self, envelope: &ConfigEnvelope) -> Result<ConfigTransition, String> {
         let config = envelope
             .config
             .clone()
-            .ok_or_else(|| "it has no configuration".to_owned())?;
+            .ok_or_else(|| "the block contains no configuration".to_owned())?;
         let config = ChannelConfig::new(&self.name, config).map_err(|error| error.to_string())?;
         let options =
             raft_config::options(config.raft_metadata()).map_err(|error| error.to_string())?;
-        let (update, touches_consensus) = last_update(envelope);
-        let (consenters, membership, rotated) = if touches_consensus {
+        let (update, writes_consensus_type) = last_update(envelope);
+        let (consenters, membership, rotated) = if writes_consensus_type {
             let change = self
                 .consenters
                 .change(config.raft_metadata())
@@ -272,99 +288,107 @@ impl Channel {
         } else {
             (self.consenters.clone(), None, None)
         };
-        Ok(ConfigStep {
+        Ok(ConfigTransition {
             config: Arc::new(config),
             options,
             update,
-            touches_consensus,
+            writes_consensus_type,
             consenters,
             membership,
             rotated,
         })
     }
 
-    fn adopt(&mut self, step: ConfigStep) {
-        if step.options.snapshot_interval_size != self.options.snapshot_interval_size {
+    fn adopt_config(&mut self, transition: ConfigTransition) {
+        if transition.options.snapshot_interval_size != self.options.snapshot_interval_size {
             info!(target: LOG, channel = %self.name, node = self.raft_id,
                 "Update snapshot interval size to {} bytes (was {})",
-                step.options.snapshot_interval_size, self.options.snapshot_interval_size);
+                transition.options.snapshot_interval_size, self.options.snapshot_interval_size);
         }
-        let before = std::mem::replace(&mut self.consenters, step.consenters);
-        self.config = step.config;
-        // Fixed while a Raft group runs, until a restart: its timing, and how many messages are on their way to a follower.
-        self.options.snapshot_interval_size = step.options.snapshot_interval_size;
-        self.options.max_inflight_blocks = step.options.max_inflight_blocks;
-        if step.options != self.options {
-            let ours = raft_config::RaftOptions {
+        let previous = std::mem::replace(&mut self.consenters, transition.consenters);
+        self.config = transition.config;
+        // Only these options take effect at once. The tick settings and the limit on in-flight
+        // messages to a follower are fixed until the Raft group restarts.
+        self.options.snapshot_interval_size = transition.options.snapshot_interval_size;
+        self.options.max_inflight_blocks = transition.options.max_inflight_blocks;
+        if transition.options != self.options {
+            let running = raft_config::RaftOptions {
                 tick_interval: self.tick,
                 ..self.options
             };
-            if let Some(trouble) = out_of_step(&ours, &step.options) {
+            if let Some(mismatch) = timing_mismatch(&running, &transition.options) {
                 warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                    "When others have been started again, and this one has not, {trouble}");
+                    "If the other orderers restart before this one, {mismatch}");
             }
-            for danger in step.options.dangers() {
+            for danger in transition.options.warnings() {
                 warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                    "When the orderers are started again, {danger}. Give the channel other ticks before that");
+                    "After the orderers restart, {danger}. Change the channel's tick \
+                     settings before restarting them");
             }
         }
         self.ordering.set_limits(self.config.batch_size());
-        if let Some(id) = step.rotated {
+        if let Some(id) = transition.rotated {
             info!(target: LOG, channel = %self.name, node = self.raft_id,
                 "Config block [{}] rotates TLS certificate of node {id}", self.tip.number);
             if id == self.raft_id {
                 warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                    "That is this orderer: unless the new certificate is for the same key, give it the new one (General.TLS, \
-                     General.Cluster) and start it again");
+                    "The rotated certificate belongs to this orderer. Unless the new \
+                     certificate has the same key, install it (General.TLS, General.Cluster) \
+                     and restart this orderer");
             }
         }
         let mut members = self.consenters.members();
-        if let Some(Membership::Remove(id)) = step.membership {
-            // Its vote is still needed to decide that it goes.
+        if let Some(MembershipChange::Remove(id)) = transition.membership {
+            // Stay connected to the removed consenter, because its vote is still needed to commit
+            // its removal.
             members.extend(
-                before
+                previous
                     .members()
                     .into_iter()
                     .filter(|member| member.id == id),
             );
         }
-        if step.touches_consensus {
+        if transition.writes_consensus_type {
             self.connect(members);
         }
-        self.settle_update(&step.update);
-        if let Some(change) = step.membership {
-            let what = match change {
-                Membership::Add(id) => format!("adds node {id}"),
-                Membership::Remove(id) => format!("removes node {id}"),
+        self.on_update_committed(&transition.update);
+        if let Some(change) = transition.membership {
+            let description = match change {
+                MembershipChange::Add(id) => format!("adds node {id}"),
+                MembershipChange::Remove(id) => format!("removes node {id}"),
             };
             info!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Config block just committed {what}, pause accepting transactions till config change is applied");
-            self.change_members(change);
+                "Config block just committed {description}, pause accepting transactions till config change is applied");
+            self.start_membership_change(change);
         }
     }
 
     fn connect(&mut self, members: Vec<Member>) {
-        self.out.push(Action::Connect(members));
+        self.pending_actions.push(Action::Connect(members));
         self.watch_leader();
     }
 
-    fn apply_membership(&mut self, change: Membership) {
+    fn apply_membership(&mut self, change: MembershipChange) {
         let members = self.group.apply_membership(change);
         match change {
-            Membership::Add(id) => info!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Applied config change to add node {id}, current nodes in channel: {}", listed(&members)),
-            Membership::Remove(id) => info!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Applied config change to remove node {id}, current nodes in channel: {}", listed(&members)),
+            MembershipChange::Add(id) => {
+                info!(target: LOG, channel = %self.name, node = self.raft_id,
+                "Applied config change to add node {id}, current nodes in channel: {}", format_ids(&members))
+            }
+            MembershipChange::Remove(id) => {
+                info!(target: LOG, channel = %self.name, node = self.raft_id,
+                "Applied config change to remove node {id}, current nodes in channel: {}", format_ids(&members))
+            }
         }
-        if let Membership::Remove(id) = change
+        if let MembershipChange::Remove(id) = change
             && !self.consenters.contains(id)
         {
             self.connect(self.consenters.members());
         }
-        self.members_changed(change);
+        self.on_membership_applied(change);
     }
 
-    fn snapshot_by_size(&mut self, index: u64, number: u64, data: Bytes) {
+    fn snapshot_if_due(&mut self, index: u64, number: u64, data: Bytes) {
         self.bytes_since_snapshot += u64::try_from(data.len()).unwrap_or(u64::MAX);
         let limit = u64::from(self.options.snapshot_interval_size);
         if self.bytes_since_snapshot < limit {
@@ -372,18 +396,19 @@ impl Channel {
         }
         info!(target: LOG, channel = %self.name, node = self.raft_id,
             "Accumulated {} bytes since last snapshot, exceeding size limit ({limit} bytes), taking snapshot at block [{number}] (index: {index}), last snapshotted block number is {}, current nodes: {}",
-            self.bytes_since_snapshot, self.gauges.snapshot_block_number, listed(self.consenters.ids()));
-        self.confirm(index);
+            self.bytes_since_snapshot, self.gauges.snapshot_block_number, format_ids(self.consenters.ids()));
+        self.mark_applied(index);
         self.take_snapshot(index, number, data);
     }
 
-    /// Takes a snapshot before `SnapshotIntervalSize` asks for one: the log is shared, and has to be shorter.
-    pub(super) fn snapshot_now(&mut self, newest: &StoredBlock) {
-        if newest.number() != self.tip.number || !self.holds_more_than(0) {
+    /// Takes a snapshot before `SnapshotIntervalSize` is reached, so that the shared WAL can
+    /// shrink.
+    pub(super) fn force_snapshot(&mut self, newest: &StoredBlock) {
+        if newest.number() != self.tip.number || !self.wal_usage_exceeds(0) {
             return;
         }
         info!(target: LOG, channel = %self.name, node = self.raft_id,
-            "The consensus log is too long, taking snapshot at block [{}] (index: {}) after {} bytes",
+            "The WAL is too large, taking snapshot at block [{}] (index: {}) after {} bytes",
             self.tip.number, self.applied, self.bytes_since_snapshot);
         self.take_snapshot(self.applied, newest.number(), newest.encoded().clone());
     }
@@ -391,27 +416,30 @@ impl Channel {
     fn take_snapshot(&mut self, index: u64, number: u64, data: Bytes) {
         match self.group.take_snapshot(index, data) {
             Ok(write) => {
-                // What the log forgets must be in the chain.
-                self.out.push(Action::SyncBlocks);
-                self.out.push(Action::Persist {
+                // Blocks must be durable in the ledger before the WAL discards their entries.
+                self.pending_actions.push(Action::SyncBlocks);
+                self.pending_actions.push(Action::Persist {
                     number: None,
                     write,
                 });
                 if let Some(snapshot) = self.group.snapshot() {
-                    self.out.push(Action::SaveSnapshot(snapshot.clone()));
+                    self.pending_actions
+                        .push(Action::SaveSnapshot(snapshot.clone()));
                 }
                 self.bytes_since_snapshot = 0;
                 self.gauges.snapshot_block_number = number;
             }
             Err(error) => warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                "No snapshot was taken at block [{number}]: {error}"),
+                "Failed to take a snapshot at block [{number}]: {error}"),
         }
     }
 
-    // ---- catching up --------------------------------------------------------------------------------------------
+    // ---- catching up
+    // --------------------------------------------------------------------------------------------
 
-    /// A snapshot stands for blocks that we may not have.
-    pub(super) fn take_in(&mut self, snapshot: &Snapshot) {
+    /// Applies a Raft snapshot, and starts a catch-up if the ledger lacks blocks that the snapshot
+    /// covers.
+    pub(super) fn apply_snapshot(&mut self, snapshot: &Snapshot) {
         let header = match Block::decode(snapshot.data.clone()) {
             Ok(Block {
                 header: Some(header),
@@ -419,16 +447,18 @@ impl Channel {
             }) => header,
             _ => {
                 return self.fail(format!(
-                    "the snapshot at Raft index {} holds no block",
+                    "the snapshot at Raft index {} does not contain a valid block",
                     snapshot.index
                 ));
             }
         };
         let number = header.number;
         if let Some(catch_up) = &mut self.catch_up {
-            catch_up.held.retain(|held| held.index > snapshot.index);
+            catch_up
+                .buffered
+                .retain(|buffered| buffered.index > snapshot.index);
         }
-        self.entry_applied(snapshot.term);
+        self.on_entry_applied(snapshot.term);
         if snapshot.index > self.applied {
             self.applied = snapshot.index;
             self.group.applied(snapshot.index);
@@ -437,19 +467,20 @@ impl Channel {
         if number <= self.tip.number {
             debug!(target: LOG, channel = %self.name, node = self.raft_id,
                 "Snapshot is at block [{number}], local block number is {}, no sync needed", self.tip.number);
-            return self.decided_again(&header);
+            return self.verify_existing_block(&header);
         }
         self.bytes_since_snapshot = 0;
         self.fetch_up_to(number);
     }
 
-    /// Stops, since it is decided that we are no member any more.
-    pub(super) fn leave(&mut self) {
-        // Whoever hears that we were removed forgets what we have promised, and has us begin anew should our chain still name
-        // us. So the block that removes us comes first, if it is one of those that are missing.
+    /// Halts the channel after the removal of this orderer from the Raft group was committed.
+    pub(super) fn halt_after_removal(&mut self) {
+        // On `Halt::Removed` the registrar discards the Raft state, and it starts a fresh group if
+        // the ledger still lists this orderer as a consenter. So if the block that removes this
+        // orderer is among the missing blocks, it must be fetched first.
         let halt = match &self.catch_up {
             Some(catch_up) if self.consenters.contains(self.raft_id) => {
-                Halt::Evicted(catch_up.newest())
+                Halt::Evicted(catch_up.last_missing_block())
             }
             _ => Halt::Removed,
         };
@@ -457,48 +488,50 @@ impl Channel {
     }
 
     pub(super) fn fetch_up_to(&mut self, last: u64) {
-        let held = self
+        let buffered = self
             .catch_up
             .take()
-            .map(|catch_up| catch_up.held)
+            .map(|catch_up| catch_up.buffered)
             .unwrap_or_default();
-        self.catch_up = Some(CatchUp { last, held });
+        self.catch_up = Some(CatchUp { last, buffered });
         let first = self.tip.number + 1;
         info!(target: LOG, channel = %self.name, node = self.raft_id,
             "Catching up with snapshot taken at block [{last}], starting from block [{first}]");
-        self.out.push(Action::CatchUp { first, last });
+        self.pending_actions.push(Action::CatchUp { first, last });
     }
 
-    /// Keeps a decided entry until the blocks before it are here; too many of them are fetched with the others.
-    pub(super) fn hold(&mut self, committed: Committed) {
+    /// Applies a committed entry, or buffers it during a catch-up. If the buffer overflows, its
+    /// blocks are fetched with the other missing blocks instead.
+    pub(super) fn apply_or_buffer(&mut self, committed: CommittedEntry) {
         let Some(catch_up) = &mut self.catch_up else {
             return self.apply(committed);
         };
-        catch_up.held.push_back(committed);
-        if catch_up.held.len() <= MAX_HELD_ENTRIES {
+        catch_up.buffered.push_back(committed);
+        if catch_up.buffered.len() <= MAX_BUFFERED_ENTRIES {
             return;
         }
-        let last = catch_up.newest();
-        let held = std::mem::take(&mut catch_up.held);
-        if let Some(newest) = held.back() {
-            self.confirm(newest.index);
-            // It may be the first one of our own term, after which we serve.
-            self.entry_applied(newest.term);
+        let last = catch_up.last_missing_block();
+        let buffered = std::mem::take(&mut catch_up.buffered);
+        if let Some(newest) = buffered.back() {
+            self.mark_applied(newest.index);
+            // This may be the first entry of this leader's term, which must be applied before the
+            // leader accepts requests.
+            self.on_entry_applied(newest.term);
         }
         self.fetch_up_to(last);
     }
 
-    /// Blocks that other orderers have finished: taken over with their signatures.
-    pub(super) fn pulled(&mut self, blocks: Vec<StoredBlock>) {
+    /// Appends blocks that were pulled from other orderers, keeping those orderers' signatures.
+    pub(super) fn on_blocks_pulled(&mut self, blocks: Vec<StoredBlock>) {
         for block in blocks {
             let Some(catch_up) = &self.catch_up else {
                 return;
             };
             if block.number() <= self.tip.number || block.number() > catch_up.last {
-                // The answer to a question that has been asked again meanwhile.
+                // The block answers an earlier fetch that has been superseded.
                 continue;
             }
-            if let Err(reason) = self.take_over(block) {
+            if let Err(reason) = self.append_pulled_block(block) {
                 return self.fail(reason);
             }
         }
@@ -511,12 +544,12 @@ impl Channel {
         }
         info!(target: LOG, channel = %self.name, node = self.raft_id,
             "Finished syncing with cluster up to and including block [{}]", self.tip.number);
-        let held = self
+        let buffered = self
             .catch_up
             .take()
-            .map(|catch_up| catch_up.held)
+            .map(|catch_up| catch_up.buffered)
             .unwrap_or_default();
-        for committed in held {
+        for committed in buffered {
             if self.halted {
                 return;
             }
@@ -524,59 +557,61 @@ impl Channel {
         }
     }
 
-    fn take_over(&mut self, stored: StoredBlock) -> Result<(), String> {
+    fn append_pulled_block(&mut self, stored: StoredBlock) -> Result<(), String> {
         let number = stored.number();
         if number != self.tip.number + 1 || stored.header().previous_hash.as_ref() != self.tip.hash
         {
             return Err(format!(
-                "the block {number} that was fetched does not follow block {} here",
+                "the fetched block {number} does not follow block {}, the last block in the \
+                 local ledger",
                 self.tip.number
             ));
         }
         let block = stored.block();
         let metadata = block::consenter_metadata(&block).map_err(|error| {
-            format!("the metadata of the fetched block {number} cannot be read: {error}")
+            format!("cannot read the metadata of the fetched block {number}: {error}")
         })?;
-        let (mut step, created) = self.content(&block).map_err(|reason| {
-            format!("the fetched configuration block {number} cannot be applied: {reason}")
+        let (mut transition, created) = self.block_effects(&block).map_err(|reason| {
+            format!("cannot apply the fetched configuration block {number}: {reason}")
         })?;
-        if let Some(step) = &mut step {
-            if step.touches_consensus {
-                step.consenters = Consenters::new(metadata.as_ref(), step.config.raft_metadata())
-                    .map_err(|error| error.to_string())?;
+        if let Some(transition) = &mut transition {
+            if transition.writes_consensus_type {
+                transition.consenters =
+                    Consenters::new(metadata.as_ref(), transition.config.raft_metadata())
+                        .map_err(|error| error.to_string())?;
             }
-            // Raft has decided it long ago.
-            step.membership = None;
+            // Raft has already committed the membership change of this block.
+            transition.membership = None;
         }
-        self.tip = Tip::of(&stored);
-        let created = created.map(|created| self.create(created));
-        self.append(stored, step.as_ref());
+        self.tip = Tip::from_block(&stored);
+        let created = created.map(|created| self.request_channel_creation(created));
+        self.append(stored, transition.as_ref());
         if let Some(data) = &block.data {
             let hash = self.tip.hash;
-            self.settle(number, &hash, &data.data);
+            self.on_block_committed(number, &hash, &data.data);
         }
         if let Some(metadata) = &metadata {
             self.raft_index = metadata.raft_index;
         }
         if let Some(update) = created {
-            self.settle_update(&update);
+            self.on_update_committed(&update);
         }
-        if let Some(step) = step {
+        if let Some(transition) = transition {
             self.last_config = number;
-            self.adopt(step);
+            self.adopt_config(transition);
         }
         Ok(())
     }
 }
 
-/// What a configuration block changes.
-struct ConfigStep {
+/// The changes that a configuration block makes to a channel.
+struct ConfigTransition {
     config: Arc<ChannelConfig>,
     options: raft_config::RaftOptions,
-    /// What identifies the update.
+    /// The bytes that identify the configuration update.
     update: Vec<u8>,
-    touches_consensus: bool,
+    writes_consensus_type: bool,
     consenters: Consenters,
-    membership: Option<Membership>,
+    membership: Option<MembershipChange>,
     rotated: Option<u64>,
 }

@@ -1,11 +1,13 @@
-//! Who the consenters of a channel are, under which Raft ids, and how a configuration block changes that.
+//! The consenter set of a channel, its Raft IDs, and the changes that configuration blocks make to
+//! it.
 //!
-//! Raft ids are handed out in the order of the configuration, from 1, and never again. Which id belongs to which
-//! consenter is not in the configuration but in the metadata of every block: the ids in the order of the consenters.
+//! Raft IDs are assigned from 1 in configuration order and are never reused. The configuration does
+//! not contain them. Instead, the metadata of every block lists the IDs in the order of the
+//! consenters.
 
 use std::collections::BTreeMap;
 
-use quorate_consensus::Membership;
+use quorate_consensus::MembershipChange;
 use quorate_fabric::config::ConfigError;
 use quorate_fabric::config::raft_config::{self, ConsenterChange};
 use quorate_fabric::proto::common::{
@@ -18,50 +20,53 @@ use prost::Message as _;
 
 use crate::cluster::Member;
 
-/// The consenters of a channel by Raft id.
+/// The consenters of a channel, indexed by Raft ID.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Consenters {
-    /// In the order that block metadata has them.
+    /// The Raft IDs, in the order in which block metadata lists them.
     ids: Vec<u64>,
     next_id: u64,
     by_id: BTreeMap<u64, Consenter>,
 }
 
-/// What a configuration block makes of the consenters.
+/// The effect of a configuration block on the consenter set.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Change {
-    /// The consenters from now on.
+    /// The consenter set after the change.
     pub consenters: Consenters,
-    /// What the Raft group has to decide.
-    pub membership: Option<Membership>,
-    /// The one whose certificates were replaced: it keeps its id, no decision is needed.
+    /// The membership change that the Raft group must commit, if any.
+    pub membership: Option<MembershipChange>,
+    /// The Raft ID of the consenter whose certificates were replaced, if any. The consenter keeps
+    /// its ID, so no Raft membership change is needed.
     pub rotated: Option<u64>,
 }
 
-/// Why consenters make no sense.
+/// An error in deriving a channel's consenter set.
 #[derive(Debug, thiserror::Error)]
 pub enum ConsentersError {
-    /// The newest block and the configuration disagree.
+    /// The metadata of the newest block and the configuration disagree on the number of consenters.
     #[error(
-        "the block metadata name {ids} consenter ids, but the configuration has {consenters} consenters"
+        "the block metadata lists {ids} consenter IDs, but the configuration has \
+         {consenters} consenters"
     )]
     Count {
-        /// Ids in the metadata.
+        /// The number of Raft IDs in the block metadata.
         ids: usize,
-        /// Consenters in the configuration.
+        /// The number of consenters in the configuration.
         consenters: usize,
     },
-    /// A configuration block changes more than Raft can change at once.
-    #[error("the consenters of the configuration do not follow from those before")]
+    /// A configuration block changes more consenters than Raft can change in one step.
+    #[error("the new consenter set is not a valid change of the previous set")]
     Change(#[from] ConfigError),
 }
 
 impl Consenters {
-    /// The consenters of a channel whose newest block carries `metadata`; without any (a genesis block) the ids are
-    /// handed out anew.
+    /// Builds the consenter set from the configuration and the `metadata` of the newest block.
+    /// Without metadata, as in a genesis block, Raft IDs are assigned from 1.
     ///
     /// # Errors
-    /// [`ConsentersError::Count`].
+    /// Returns [`ConsentersError::Count`] if the metadata and the configuration disagree on the
+    /// number of consenters.
     pub fn new(
         metadata: Option<&BlockMetadata>,
         config: &ConfigMetadata,
@@ -94,30 +99,30 @@ impl Consenters {
         })
     }
 
-    /// The ids, in the order of the configuration.
+    /// Returns the Raft IDs in configuration order.
     pub fn ids(&self) -> &[u64] {
         &self.ids
     }
 
-    /// How many there are.
+    /// Returns the number of consenters.
     pub fn count(&self) -> usize {
         self.ids.len()
     }
 
-    /// Whether this id is one of them.
+    /// Returns whether a consenter has the Raft ID `id`.
     pub fn contains(&self, id: u64) -> bool {
         self.by_id.contains_key(&id)
     }
 
-    /// The id of the first consenter that `wanted` recognises.
-    pub fn find(&self, wanted: impl Fn(&Consenter) -> bool) -> Option<u64> {
+    /// Returns the Raft ID of the first consenter that matches `predicate`.
+    pub fn find(&self, predicate: impl Fn(&Consenter) -> bool) -> Option<u64> {
         self.ids
             .iter()
             .copied()
-            .find(|id| self.by_id.get(id).is_some_and(&wanted))
+            .find(|id| self.by_id.get(id).is_some_and(&predicate))
     }
 
-    /// What goes into the metadata of a block.
+    /// Builds the consenter metadata for a block committed at `raft_index`.
     pub fn metadata(&self, raft_index: u64) -> BlockMetadata {
         BlockMetadata {
             consenter_ids: self.ids.clone(),
@@ -126,7 +131,7 @@ impl Consenters {
         }
     }
 
-    /// Where they are reached, for the transport.
+    /// Returns the addresses and TLS certificates of the consenters, for the cluster transport.
     pub fn members(&self) -> Vec<Member> {
         self.by_id
             .iter()
@@ -140,24 +145,26 @@ impl Consenters {
             .collect()
     }
 
-    /// The consenters with the certificates that they had before the present ones, as far as `former` tells: the consenters
-    /// of earlier configurations, the newest first. `None` if nobody had others.
+    /// Returns the consenters with the certificates that they had before their latest rotation, or
+    /// `None` if no consenter was rotated. `history` holds the consenter sets of earlier
+    /// configurations, newest first.
     ///
-    /// Who was who is told by the Raft ids, not by the addresses. Where a certificate is exchanged in two steps (the new one
-    /// comes as another consenter, then the old one goes), two consenters have one address for a while, and each its own
-    /// key: what is sent to one must never reach an orderer that runs as the other. A certificate from another address does
-    /// not count either: it is another machine's.
-    pub fn before_rotation(&self, former: &[Self]) -> Option<Vec<Member>> {
+    /// Consenters are matched by Raft ID, not by address. When a certificate is replaced in two
+    /// steps (add a consenter with the new certificate, then remove the old one), two consenters
+    /// with different keys share an address for a while. Messages for one must never reach an
+    /// orderer that runs as the other. A previous certificate with a different address is ignored
+    /// too, because it belongs to another host.
+    pub fn before_rotation(&self, history: &[Self]) -> Option<Vec<Member>> {
         let mut members = self.members();
         let mut rotated = false;
-        for (member, (id, present)) in members.iter_mut().zip(&self.by_id) {
-            let mut earlier = former.iter().filter_map(|former| former.by_id.get(id));
-            let last = earlier.find(|one| {
-                one.client_tls_cert != present.client_tls_cert
-                    || one.server_tls_cert != present.server_tls_cert
+        for (member, (id, current)) in members.iter_mut().zip(&self.by_id) {
+            let mut earlier = history.iter().filter_map(|history| history.by_id.get(id));
+            let last = earlier.find(|candidate| {
+                candidate.client_tls_cert != current.client_tls_cert
+                    || candidate.server_tls_cert != current.server_tls_cert
             });
             if let Some(last) = last
-                && (&last.host, last.port) == (&present.host, present.port)
+                && (&last.host, last.port) == (&current.host, current.port)
             {
                 member.client_cert = last.client_tls_cert.clone().into();
                 member.server_cert = last.server_tls_cert.clone().into();
@@ -167,10 +174,11 @@ impl Consenters {
         rotated.then_some(members)
     }
 
-    /// What `new` makes of them. One who comes while another goes takes over its id.
+    /// Computes the change from this consenter set to the one in `new`. If one consenter is added
+    /// and another is removed, the new consenter takes over the Raft ID.
     ///
     /// # Errors
-    /// [`ConsentersError::Change`].
+    /// Returns [`ConsentersError::Change`] if the change is more than Raft can make in one step.
     pub fn change(&self, new: &ConfigMetadata) -> Result<Change, ConsentersError> {
         let old: Vec<Consenter> = self
             .ids
@@ -180,8 +188,8 @@ impl Consenters {
         let change = raft_config::membership_change(&self.metadata(0), &old, &new.consenters)?;
         let (membership, rotated) = match change.change {
             ConsenterChange::None => (None, None),
-            ConsenterChange::Added(id) => (Some(Membership::Add(id)), None),
-            ConsenterChange::Removed(id) => (Some(Membership::Remove(id)), None),
+            ConsenterChange::Added(id) => (Some(MembershipChange::Add(id)), None),
+            ConsenterChange::Removed(id) => (Some(MembershipChange::Remove(id)), None),
             ConsenterChange::Rotated(id) => (None, Some(id)),
         };
         let by_id = change
@@ -202,11 +210,12 @@ impl Consenters {
     }
 }
 
-/// The one of `count` consenters that stands for election first when a channel is born, so that its consenters do not
-/// compete. Fabric's rule: the same on orderers of both makes.
+/// Returns the Raft ID, from 1 to `count`, of the consenter that campaigns first in a new channel,
+/// which avoids split votes. This is Fabric's rule, so Quorate and Fabric orderers pick the same
+/// consenter.
 pub fn first_candidate(channel: &str, count: usize) -> u64 {
     let count = u64::try_from(count).unwrap_or(u64::MAX).max(1);
-    let hash = SecureHash::of(channel.as_bytes());
+    let hash = SecureHash::sha256(channel.as_bytes());
     let (mut number, mut shift) = (0_u64, 0_u32);
     for byte in hash.as_bytes().iter().skip(24) {
         number |= u64::from(byte & 0x7f) << shift;
@@ -215,12 +224,15 @@ pub fn first_candidate(channel: &str, count: usize) -> u64 {
         }
         shift += 7;
     }
-    // Eight bytes without an end are no number; Fabric's reader answers zero.
+    // The eight bytes are an unterminated varint, which Fabric decodes as zero.
     1
 }
 
-/// The update that led to a configuration, as bytes that identify it, and whether it writes `ConsensusType`: whether
-/// it gives it another version than the one it says it has read. (Without a read one that is 0.)
+/// Returns the bytes that identify the update that produced `config`, and whether that update
+/// writes `ConsensusType`.
+///
+/// An update writes `ConsensusType` if the version in its write set differs from the version in its
+/// read set, which defaults to 0.
 pub fn last_update(config: &ConfigEnvelope) -> (Vec<u8>, bool) {
     let Some(envelope) = &config.last_update else {
         return (Vec::new(), false);
@@ -228,7 +240,7 @@ pub fn last_update(config: &ConfigEnvelope) -> (Vec<u8>, bool) {
     let update = Payload::decode(envelope.payload.clone())
         .and_then(|payload| ConfigUpdateEnvelope::decode(payload.data.as_slice()))
         .and_then(|update| ConfigUpdate::decode(update.config_update.as_slice()));
-    let touches = update.is_ok_and(|update| {
+    let writes_consensus_type = update.is_ok_and(|update| {
         let version = |group: &Option<ConfigGroup>| {
             let orderer = group.as_ref()?.groups.get("Orderer")?;
             Some(orderer.values.get("ConsensusType")?.version)
@@ -236,7 +248,7 @@ pub fn last_update(config: &ConfigEnvelope) -> (Vec<u8>, bool) {
         let read = version(&update.read_set).unwrap_or(0);
         version(&update.write_set).is_some_and(|written| written != read)
     });
-    (envelope.encode_to_vec(), touches)
+    (envelope.encode_to_vec(), writes_consensus_type)
 }
 
 #[cfg(test)]
@@ -246,12 +258,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_candidate_is_fabrics() {
-        // Seen in the logs of Fabric's orderers.
+    fn first_candidate_matches_fabric() {
+        // Values taken from the logs of Fabric's orderers.
         assert_eq!(first_candidate("systemchannel", 3), 2);
         assert_eq!(first_candidate("testchannel", 3), 2);
         assert_eq!(first_candidate("participation-trophy", 3), 1);
-        // Both recorded traces of this channel begin with orderer1, Raft id 2.
+        // In both recorded traces of this channel, orderer1 (Raft ID 2) campaigns first.
         assert_eq!(first_candidate("fixture", 3), 2);
         assert_eq!(first_candidate("anything", 1), 1);
     }
@@ -273,28 +285,28 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_handed_out_once_and_a_replacement_keeps_its_predecessors() {
-        let born = Consenters::new(None, &config(&["a", "b", "c"])).unwrap();
-        assert_eq!(born.ids(), [1, 2, 3]);
+    fn ids_are_never_reused_and_rotation_keeps_the_id() {
+        let initial = Consenters::new(None, &config(&["a", "b", "c"])).unwrap();
+        assert_eq!(initial.ids(), [1, 2, 3]);
 
-        let grown = born.change(&config(&["a", "b", "c", "d"])).unwrap();
-        assert_eq!(grown.membership, Some(Membership::Add(4)));
+        let grown = initial.change(&config(&["a", "b", "c", "d"])).unwrap();
+        assert_eq!(grown.membership, Some(MembershipChange::Add(4)));
         assert_eq!(grown.consenters.ids(), [1, 2, 3, 4]);
 
         let shrunk = grown.consenters.change(&config(&["a", "c", "d"])).unwrap();
-        assert_eq!(shrunk.membership, Some(Membership::Remove(2)));
+        assert_eq!(shrunk.membership, Some(MembershipChange::Remove(2)));
         assert_eq!(shrunk.consenters.ids(), [1, 3, 4]);
 
-        let again = shrunk
+        let readded = shrunk
             .consenters
             .change(&config(&["a", "c", "d", "b"]))
             .unwrap();
-        assert_eq!(again.membership, Some(Membership::Add(5)));
-        let metadata = again.consenters.metadata(7);
+        assert_eq!(readded.membership, Some(MembershipChange::Add(5)));
+        let metadata = readded.consenters.metadata(7);
         assert_eq!(metadata.consenter_ids, [1, 3, 4, 5]);
         assert_eq!((metadata.next_consenter_id, metadata.raft_index), (6, 7));
 
-        let rotated = again
+        let rotated = readded
             .consenters
             .change(&config(&["a", "e", "d", "b"]))
             .unwrap();
@@ -305,7 +317,7 @@ mod tests {
             rotated.consenters.change(&config(&["a", "x", "y", "b"])),
             Err(ConsentersError::Change(_))
         ));
-        // Read back from a block.
+        // The set round-trips through block metadata.
         assert_eq!(
             Consenters::new(
                 Some(&rotated.consenters.metadata(9)),
@@ -317,13 +329,14 @@ mod tests {
         assert!(Consenters::new(Some(&metadata), &config(&["a"])).is_err());
     }
 
-    /// Who has another certificate before its present one, after these configurations: each names its consenters as
-    /// `address=certificate`, the answer as `id=certificate`.
+    /// Applies `configurations` in order and returns the certificates from before the latest
+    /// rotation as `id=certificate`. Each configuration lists its consenters as
+    /// `address=certificate`.
     fn before_rotation(configurations: &[&str]) -> Option<String> {
         let mut newest_first: Vec<Consenters> = Vec::new();
         for configuration in configurations {
-            let consenters = configuration.split(' ').map(|one| {
-                let (address, certificate) = one.split_once('=').unwrap();
+            let consenters = configuration.split(' ').map(|candidate| {
+                let (address, certificate) = candidate.split_once('=').unwrap();
                 Consenter {
                     host: address.to_owned(),
                     ..consenter(certificate)
@@ -339,9 +352,9 @@ mod tests {
             };
             newest_first.insert(0, next);
         }
-        let (present, former) = newest_first.split_first().unwrap();
-        let members = present.before_rotation(former)?;
-        let shown = members.iter().map(|member| {
+        let (current, history) = newest_first.split_first().unwrap();
+        let members = current.before_rotation(history)?;
+        let rendered = members.iter().map(|member| {
             assert_eq!(member.client_cert, member.server_cert);
             format!(
                 "{}={}",
@@ -349,24 +362,25 @@ mod tests {
                 String::from_utf8_lossy(&member.server_cert)
             )
         });
-        Some(shown.collect::<Vec<_>>().join(" "))
+        Some(rendered.collect::<Vec<_>>().join(" "))
     }
 
     #[test]
-    fn a_former_certificate_is_that_of_the_id_that_had_it() {
+    fn previous_certificates_are_matched_by_raft_id() {
         let cases: [(&[&str], Option<&str>); 9] = [
             (&["x=a y=b", "x=a y=b"], None),
-            // Exchanged by one update; then other things change, the order of the consenters among them.
+            // Rotation in one update, followed by other changes, including a reordering of the
+            // consenters.
             (&["x=a y=b", "x=c y=b"], Some("1=a 2=b")),
             (&["x=a y=b", "x=c y=b", "y=b x=c"], Some("1=a 2=b")),
             (&["x=a y=b", "x=c y=b", "x=c y=d"], Some("1=a 2=b")),
             (&["x=a y=b", "x=c y=b", "x=d y=b"], Some("1=c 2=b")),
-            // In two steps, after each of which something else changes.
+            // Replacement in two steps (add, then remove), each followed by an unrelated update.
             (&["x=a y=b", "x=a y=b x=c", "x=a y=b x=c"], None),
             (&["x=a y=b", "x=a y=b x=c", "y=b x=c", "y=b x=c"], None),
-            // The other way round.
+            // Replacement in two steps (remove, then add).
             (&["x=a y=b", "y=b", "y=b x=c"], None),
-            // Another machine takes the place.
+            // A consenter at another address takes over the Raft ID.
             (&["x=a y=b", "z=c y=b"], None),
         ];
         for (configurations, expected) in cases {

@@ -1,20 +1,22 @@
-//! The protocol of one channel as a value that reacts.
+//! The ordering protocol of one channel, as a deterministic state machine without I/O.
 //!
-//! A [`Channel`] is told what happened ([`Channel::handle`]), what time it is, and asked what is to be done
-//! ([`Channel::actions`]); it performs nothing itself, and the same events give the same actions. The driver carries
-//! out the actions *in order*, and none of a later call before those of an earlier one: a block is appended before
-//! its submitters hear of it, and blocks are made durable before the log forgets what they were made of.
+//! A [`Channel`] takes events ([`Channel::handle`]) and the current time, and returns actions
+//! ([`Channel::actions`]). The same events always produce the same actions. The driver must perform
+//! the actions *in order*, also across calls. This ensures that a block is appended before its
+//! submitters get a response, and that blocks are durable before the WAL discards their entries.
 //!
-//! The loop of a driver:
+//! A driver repeats these steps:
 //!
-//! 1. wait until something happens or [`Channel::deadline`] passes; offer submissions only while
-//!    [`Channel::accepts_submissions`];
-//! 2. [`Channel::handle`] for every event at hand, [`Channel::handle_time`] when time has passed;
-//! 3. [`Channel::actions`], and perform them; [`Event::Written`] follows when a write is durable.
+//! 1. Wait for an event or for [`Channel::deadline`]. Offer submissions only while
+//!    [`Channel::accepts_submissions`] is true.
+//! 2. Call [`Channel::handle`] for every available event, and [`Channel::handle_time`] when time
+//!    has passed.
+//! 3. Call [`Channel::actions`] and perform the result. Send [`Event::Written`] when a write is
+//!    durable.
 //!
-//! The chapters: this one has the state, time and the pump that turns what the Raft group is ready for into actions;
-//! `ordering` is the way from a submission to a proposal, `applying` the way from a decided entry to a block and to
-//! what a configuration block changes, `succession` what becomes of the leadership when the leader's process ends.
+//! This module holds the state, the timers and the loop that turns Raft's `Ready` into actions.
+//! Sibling modules turn submissions into proposals, apply committed entries, and hand over
+//! leadership when the leader's process exits.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,7 +24,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::{
-    Committed, CommittedKind, Group, GroupError, GroupState, Ready, Role, Snapshot, Write, eraftpb,
+    CommittedEntry, CommittedKind, Group, GroupError, GroupState, Ready, Role, Snapshot, WalWrite,
+    eraftpb,
 };
 use quorate_fabric::block;
 use quorate_fabric::config::raft_config::{self, RaftOptions};
@@ -33,270 +36,288 @@ use quorate_identity::UnixTime;
 use quorate_runtime::entropy::Entropy;
 use tracing::{debug, error, info, warn};
 
-use super::activity::Activity;
+use super::activity::ActivityTracker;
 use super::applying::CatchUp;
 use super::consenters::{Consenters, ConsentersError, first_candidate};
-use super::ordering::Ordering;
-use super::succession::Succession;
+use super::failover::FailoverState;
+use super::ordering::OrderingState;
 use super::{Submission, SubmitError};
 use crate::assembly::Tip;
-use crate::checks::Rules;
+use crate::checks::ValidationRules;
 use crate::cluster::{ForwardError, Member, Transaction};
 use crate::listener::go_duration;
 use crate::store::StoredBlock;
 
-/// The name under which operators know these log lines.
+/// The log target, which is the name of Fabric's logger for the same messages.
 pub(super) const LOG: &str = "orderer.consensus.etcdraft";
 
-/// A longer tick counts as this one, so that no number of ticks is too long for a clock.
-const LONGEST_TICK: Duration = Duration::from_secs(24 * 60 * 60);
+/// Upper limit on the tick interval, so that no multiple of a tick overflows the clock.
+const MAX_TICK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How often a suspicion of having been removed is repeated.
+/// Interval between repeated eviction checks while the channel has no leader.
 const SUSPICION_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Ticks that the others may take to answer whether they vote for us, before we suspect to have been removed.
-const VOTES_PATIENCE: u32 = 2;
+/// Ticks to wait for responses to a vote request before this orderer suspects its own eviction.
+const VOTE_TIMEOUT_TICKS: u32 = 2;
 
-/// Signs of life of a leader that may be missed before it is taken for gone, at least.
-const HEARTBEATS_OF_PATIENCE: u32 = 5;
+/// Minimum number of heartbeat intervals that must fit into a follower's election timeout for
+/// leadership to be stable.
+const MIN_HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 5;
 
-/// How often a lost consensus log is reported while it is not given back.
-const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between error logs about a lost WAL, until a leader has restored the entries.
+const WAL_LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What time it is.
+/// The current time, as passed to the state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
-    /// Since some moment in the past; never goes back.
+    /// Monotonic time since an arbitrary point in the past.
     pub monotonic: Duration,
-    /// For certificates.
+    /// Wall-clock time, used to check certificate validity.
     pub wall: UnixTime,
 }
 
-/// What identifies a submission towards whoever waits for its answer. Never used twice.
+/// Identifies a submission so that its response reaches the waiting submitter. Tickets are never
+/// reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// What identifies a transaction on its way to the leader.
+/// Identifies a transaction that is being forwarded to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ForwardId(pub u64);
 
-/// Something that happened.
+/// An input to the channel state machine.
 #[derive(Debug)]
 pub enum Event {
-    /// Somebody submits; only while [`Channel::accepts_submissions`].
+    /// New submissions. Send this event only while [`Channel::accepts_submissions`] is true.
     Submit(Vec<(Ticket, Submission)>),
     /// Another consenter sent a consensus message.
     Message {
-        /// Which, as the transport knows it.
+        /// The sender's Raft ID, as authenticated by the transport.
         from: u64,
-        /// The Raft message.
+        /// The encoded Raft message.
         payload: Bytes,
-        /// What rides on it.
+        /// The encoded `ClusterMetadata` attached to the message. May be empty.
         metadata: Bytes,
     },
-    /// The write of this number, and all before, are durable.
+    /// The WAL write with this number and all earlier writes are durable.
     Written(u64),
-    /// A forwarded transaction was taken over by the leader or given to its connection, or could not be.
+    /// The result of [`Action::Forward`]. Success means that the leader accepted the transaction
+    /// or, if the leader sends no responses, that the connection took it.
     Forwarded(ForwardId, Result<(), ForwardError>),
-    /// The blocks asked for by [`Action::CatchUp`], verified, in order, possibly a part of them.
+    /// Some or all of the blocks requested by [`Action::CatchUp`], verified and in order.
     Pulled(Vec<StoredBlock>),
-    /// The configuration block of this number, which others have, does not name us.
+    /// The other orderers have a configuration block, with this number, that does not list this
+    /// orderer as a consenter.
     Evicted(u64),
-    /// The newest configuration block that others have, of this number, names us.
-    Belongs(u64),
-    /// The consensus log has grown too long, and this channel holds more of it than it may. The newest block, for a
-    /// snapshot.
-    LogTooLong(Arc<StoredBlock>),
-    /// What [`Action::Watch`] asks for: there is no connection to this consenter, and none could be made.
-    Lost(u64),
-    /// Another consenter says that we are none. It may have blocks that we lack, or lack some that we have.
-    Disowned,
-    /// These consenters have other certificates than the channel has for them, and all others have theirs.
+    /// The newest configuration block of the other orderers has this number and lists this orderer
+    /// as a consenter.
+    StillMember(u64),
+    /// The shared WAL is too large and this channel uses more than its share. Carries the newest
+    /// block, from which the channel takes a snapshot.
+    WalTooLarge(Arc<StoredBlock>),
+    /// The result of [`Action::Watch`]: the consenter with this Raft ID is disconnected and
+    /// reconnecting failed.
+    PeerUnreachable(u64),
+    /// Another consenter rejected this orderer as a non-member of the channel. Either of the two
+    /// may be missing recent blocks.
+    RejectedAsNonMember,
+    /// The complete list of consenters that still present their certificates from before a
+    /// rotation.
     Rotated(Vec<u64>),
-    /// What [`Action::Compare`] asks for: the chain has another block of this number.
+    /// The result of [`Action::Compare`] if the ledger's block differs from the committed block.
     Forked {
-        /// The block.
+        /// The block number.
         number: u64,
-        /// Its header hash in the chain.
+        /// The header hash of the block in the ledger.
         stored: [u8; 32],
-        /// The header hash of the one that was decided.
-        decided: [u8; 32],
+        /// The header hash of the committed block.
+        committed: [u8; 32],
     },
-    /// This process is about to end, when [`Channel::has_resigned`]. Nothing new is taken from here on.
-    Resign,
+    /// The process is shutting down. The channel accepts no new submissions, and the process may
+    /// exit once [`Channel::is_ready_for_shutdown`] is true.
+    PrepareShutdown,
 }
 
-/// Something to be done.
+/// An output of the channel state machine, which the driver must perform.
 #[derive(Debug)]
 pub enum Action {
-    /// Append to the chain; readable at once.
+    /// Append the block to the ledger and make it readable at once.
     Append(StoredBlock),
-    /// Create a channel, before the block is appended that follows: its first block is durable, and it serves, when the
-    /// next action is performed. A channel that has blocks already is left alone: the action may come again after a
-    /// crash, and an orderer of another make may have ordered two requests for one channel.
+    /// Create a channel before its creation block is appended. The new channel must be running,
+    /// with a durable genesis block, before the next action is performed.
+    ///
+    /// A channel that already has blocks is left unchanged. The action may be repeated after a
+    /// crash, and another orderer implementation may have ordered two creation requests for one
+    /// channel.
     CreateChannel(Box<CreatedChannel>),
-    /// The Raft group has decided a block that the chain has already: [`Event::Forked`] if it is not the same one.
+    /// Compare a committed block with the ledger's existing block of the same number. Send
+    /// [`Event::Forked`] if they differ.
     Compare {
-        /// The block.
+        /// The block number.
         number: u64,
-        /// The header hash of the one that was decided.
+        /// The header hash of the committed block.
         hash: [u8; 32],
     },
-    /// Make all blocks appended so far durable, before the actions that follow.
+    /// Make all appended blocks durable before performing the following actions.
     SyncBlocks,
-    /// Give to the log. [`Event::Written`] with the number, if there is one, when it is durable.
+    /// Append to the WAL. If the write has a number, send [`Event::Written`] when it is durable.
     Persist {
-        /// The number to answer with.
+        /// The number to return in [`Event::Written`], or `None` if no event is expected.
         number: Option<u64>,
-        /// What to write.
-        write: Write,
+        /// The Raft state to write.
+        write: WalWrite,
     },
-    /// Keep as a file, for operators.
+    /// Save the snapshot as a file that operators can inspect.
     SaveSnapshot(Snapshot),
-    /// Send a consensus message, or lose it.
+    /// Send a consensus message. Delivery is best effort.
     Send {
-        /// To whom.
+        /// The recipient's Raft ID.
         to: u64,
-        /// The Raft message, in pieces.
+        /// The encoded Raft message, split into chunks.
         payload: Vec<Bytes>,
-        /// What rides on it.
+        /// The encoded `ClusterMetadata` to attach. May be empty.
         metadata: Bytes,
     },
-    /// Forward to the leader; [`Event::Forwarded`] must follow.
+    /// Forward a transaction to the leader, and report the result with [`Event::Forwarded`].
     Forward {
-        /// To answer with.
+        /// The ID to return in [`Event::Forwarded`].
         id: ForwardId,
-        /// The leader.
+        /// The leader's Raft ID.
         to: u64,
-        /// What.
+        /// The transaction to forward.
         transaction: Transaction,
     },
-    /// Answer a submission.
+    /// Send the response to a submission.
     Reply(Ticket, Result<(), SubmitError>),
-    /// Another leader, or none (0).
+    /// Publish the Raft ID of the new leader, or 0 if there is no leader.
     Leader(u64),
-    /// Keep a connection to the leader, and answer with [`Event::Lost`], once, when none could be had for as long as
-    /// `patience`. Takes the place of what was watched before.
+    /// Keep a connection to the leader, and send [`Event::PeerUnreachable`] once if connecting
+    /// fails for the whole `timeout`. Replaces any earlier watch.
     Watch {
-        /// Whose; none while there is no other orderer that leads.
+        /// The leader's Raft ID, or `None` if there is no leader or this orderer is the leader.
         leader: Option<u64>,
-        /// How long.
-        patience: Duration,
+        /// How long connection attempts must fail before the leader counts as unreachable.
+        timeout: Duration,
     },
-    /// What the checks of messages and of readers depend on has changed. Comes before the block that changes it.
+    /// Publish the new state against which messages and readers are validated. This action precedes
+    /// the block that changes the state.
     View(View),
-    /// The transport's members have changed.
+    /// Replace the channel's members in the cluster transport.
     Connect(Vec<Member>),
-    /// Fetch the blocks `first..=last` from other orderers, verify them, and hand them in with [`Event::Pulled`]; keep
-    /// trying.
+    /// Fetch the blocks `first..=last` from other orderers, verify them, and deliver them with
+    /// [`Event::Pulled`]. Retry until this succeeds.
     CatchUp {
-        /// The next block of our chain.
+        /// The number of the first block that the ledger lacks.
         first: u64,
-        /// The last one wanted.
+        /// The number of the last block to fetch.
         last: u64,
     },
-    /// There was no leader for so long: ask the other orderers whether we still belong. [`Event::Evicted`] or
-    /// [`Event::Belongs`] follows, if anybody knows.
+    /// The channel has had no leader for this duration. Ask the other orderers whether this orderer
+    /// is still a consenter, and send [`Event::Evicted`] or [`Event::StillMember`] if one of them
+    /// knows.
     SuspectEviction(Duration),
-    /// Stop: no further event is taken.
+    /// Stop the channel. It ignores all further events.
     Halt(Halt),
 }
 
-/// Why a channel stops.
+/// The reason why a channel stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Halt {
     /// This orderer is no longer a consenter.
     Removed,
-    /// The same, as others say, or as its Raft group does while blocks are missing: it is written in one of those up to this
-    /// number.
+    /// This orderer was removed by a block that its ledger lacks, at or below this block number.
+    /// Other orderers reported the removal, or the Raft group committed it during a catch-up.
     Evicted(u64),
-    /// Others call it by another Raft id: it missed that it was removed and came back.
+    /// Another consenter addressed this orderer by this different Raft ID. This happens if the
+    /// orderer missed being removed and added again.
     WrongId(u64),
-    /// Something that an operator has to look at.
+    /// A failure that needs an operator's attention.
     Failed(String),
 }
 
-/// What the checks of messages need to know of a channel.
+/// The channel state against which messages are validated.
 #[derive(Debug, Clone)]
 pub struct View {
-    /// The current configuration.
+    /// The current channel configuration.
     pub config: Arc<ChannelConfig>,
-    /// The consenters' Raft ids, in the configuration's order.
+    /// The consenters' Raft IDs, in configuration order.
     pub consenters: Arc<[u64]>,
-    /// Those heard of.
+    /// The Raft IDs of the active consenters.
     pub active: Arc<[u64]>,
 }
 
-/// What operators see of a channel; changes with every turn.
+/// The current values of a channel's metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Gauges {
-    /// How many consenters there are.
+    /// The number of consenters.
     pub cluster_size: u64,
-    /// Whether we lead.
+    /// Whether this orderer is the leader.
     pub is_leader: bool,
-    /// How many consenters are heard of.
+    /// The number of active consenters.
     pub active_nodes: u64,
-    /// The newest block's number.
+    /// The number of the newest block.
     pub committed_block_number: u64,
-    /// The block of the newest snapshot.
+    /// The block number of the newest snapshot.
     pub snapshot_block_number: u64,
-    /// Changes of leader since the start.
+    /// The number of leader changes since the channel started.
     pub leader_changes: u64,
-    /// Messages that could not be ordered, since the start.
+    /// The number of messages that could not be ordered since the channel started.
     pub proposal_failures: u64,
-    /// Normal messages taken from clients or other orderers, since the start.
+    /// The number of normal messages received from clients or other orderers since the channel
+    /// started.
     pub normal_proposals_received: u64,
-    /// Configuration updates taken, since the start.
+    /// The number of configuration updates received since the channel started.
     pub config_proposals_received: u64,
 }
 
-/// With what a channel begins.
-pub struct Setup {
-    /// Our Raft id.
+/// The initial state and the dependencies of a [`Channel`].
+pub struct ChannelSetup {
+    /// This orderer's Raft ID.
     pub raft_id: u64,
-    /// The configuration in force at the chain's end.
+    /// The channel configuration in effect at the newest block.
     pub config: Arc<ChannelConfig>,
-    /// The newest block.
+    /// The newest block in the ledger.
     pub newest: Arc<StoredBlock>,
-    /// The number of the configuration block in force.
+    /// The number of the current configuration block.
     pub last_config: u64,
-    /// Bytes of the entries after the newest snapshot.
+    /// The total size in bytes of the Raft entries after the newest snapshot.
     pub bytes_since_snapshot: u64,
-    /// The block of the newest snapshot, 0 if none.
+    /// The block number of the newest snapshot, or 0 if there is none.
     pub snapshot_block: u64,
-    /// The Raft group: created, recovered or about to join.
+    /// The Raft group, which is newly created, recovered from the WAL, or about to join.
     pub group: Group,
-    /// Whether the group is born now, rather than recovered or joined.
-    pub born: bool,
+    /// Whether the Raft group is newly created, rather than recovered or joining.
+    pub is_new_group: bool,
     /// Signs blocks and configuration envelopes.
     pub signer: Arc<dyn Signer>,
-    /// Nonces and jitter.
+    /// The source of nonces and jitter.
     pub entropy: Entropy,
-    /// How messages are checked again.
-    pub rules: Rules,
-    /// `Consensus.TickIntervalOverride`.
+    /// The rules with which messages are revalidated.
+    pub rules: ValidationRules,
+    /// The value of `Consensus.TickIntervalOverride`, which replaces the channel's tick interval.
     pub tick_override: Option<Duration>,
-    /// `Consensus.EvictionSuspicion`.
+    /// The value of `Consensus.EvictionSuspicion`: how long the channel may be leaderless before
+    /// this orderer checks whether it was evicted.
     pub eviction_suspicion: Duration,
-    /// Of a system channel: the channels that exist, which nobody can ask it for any more.
+    /// For a system channel, the names of the existing channels, which cannot be created again.
     pub channels: BTreeSet<String>,
 }
 
-/// Why a channel cannot begin.
+/// An error in constructing a [`Channel`].
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// The configuration's Raft options are of no use.
-    #[error("the Raft options of the channel's configuration cannot be used")]
+    /// The Raft options in the channel configuration are invalid.
+    #[error("the channel configuration has invalid Raft options")]
     Options(#[from] ConfigError),
-    /// Block metadata and configuration disagree.
-    #[error("the consenters of the channel cannot be told")]
+    /// The block metadata and the configuration disagree on the consenters.
+    #[error("cannot determine the channel's consenter set")]
     Consenters(#[from] ConsentersError),
-    /// The newest block's metadata cannot be read.
-    #[error("the metadata of the newest block cannot be read")]
+    /// The metadata of the newest block cannot be decoded.
+    #[error("cannot read the metadata of the newest block")]
     Metadata(#[from] block::BlockError),
 }
 
-/// One channel of a consenter.
+/// The state machine of one channel on a consenter.
 pub struct Channel {
     pub(super) name: String,
     pub(super) raft_id: u64,
@@ -306,57 +327,66 @@ pub struct Channel {
     pub(super) group: Group,
     pub(super) signer: Arc<dyn Signer>,
     pub(super) entropy: Entropy,
-    pub(super) rules: Rules,
+    pub(super) rules: ValidationRules,
 
     pub(super) tip: Tip,
     pub(super) last_config: u64,
-    /// What the newest block's metadata call `raft_index`; see `applying` for why it is not always its index.
+    /// The `raft_index` in the newest block's metadata. As in Fabric, a block that writes
+    /// `ConsensusType` repeats the index of the previous block.
     pub(super) raft_index: u64,
     pub(super) applied: u64,
-    /// The newest block that the group was seen to decide since the start. The chain may reach further.
-    pub(super) decided: u64,
+    /// The number of the newest block that Raft has delivered as committed since the channel
+    /// started. The ledger may be ahead of it.
+    pub(super) last_committed_block: u64,
     pub(super) bytes_since_snapshot: u64,
     pub(super) catch_up: Option<CatchUp>,
-    /// Messages that promise what a write contains, until it is durable.
-    promises: VecDeque<(u64, Vec<eraftpb::Message>)>,
+    /// Votes and acknowledgements that must not be sent until the WAL write with the given number
+    /// is durable.
+    send_after_write: VecDeque<(u64, Vec<eraftpb::Message>)>,
 
     pub(super) role: Role,
-    pub(super) ordering: Ordering,
-    pub(super) activity: Activity,
-    pub(super) succession: Succession,
+    pub(super) ordering: OrderingState,
+    pub(super) activity: ActivityTracker,
+    pub(super) failover: FailoverState,
 
     pub(super) now: Now,
     pub(super) tick: Duration,
     next_tick: Duration,
-    calm: bool,
-    /// Ticks until this member stands for election, while it is the one picked at the birth of the group.
+    quiescent: bool,
+    /// Ticks until this member campaigns. Set only for the first candidate of a new group or the
+    /// sole member, until a leader is known.
     campaign_in: Option<u32>,
-    /// When a lost log may be spoken of again: each heartbeat tells of it.
+    /// The earliest time of the next log message about a lost WAL, which every heartbeat would
+    /// otherwise trigger.
     next_loss_report: Duration,
-    /// The same for waiting to be taken in.
-    next_waiting_report: Duration,
+    /// The earliest time of the next log message about waiting for admission to the Raft group.
+    next_admission_report: Duration,
     leaderless_since: Option<Duration>,
     next_suspicion: Duration,
-    /// Whether others were asked for their votes since there is no leader, before we suspect to have been removed.
-    has_asked_for_votes: bool,
+    /// Whether this member has campaigned during the current leaderless period. It does so once
+    /// before suspecting its eviction.
+    has_requested_votes: bool,
     eviction_suspicion: Duration,
 
-    /// Of a system channel: the channels that existed at the start, and those that its blocks have created since.
+    /// For a system channel, the channels that existed at startup and those that its blocks have
+    /// created since.
     pub(super) channels: BTreeSet<String>,
 
     pub(super) gauges: Gauges,
     pub(super) halted: bool,
-    /// Decided, and left for later by [`Channel::urgent_actions`].
-    unapplied: Vec<Committed>,
-    pub(super) out: Vec<Action>,
+    /// Committed entries whose application [`Channel::urgent_actions`] has deferred.
+    unapplied: Vec<CommittedEntry>,
+    pub(super) pending_actions: Vec<Action>,
 }
 
 impl Channel {
-    /// Begins at `now`. The first [`Channel::actions`] tell the transport and the checks what they need.
+    /// Creates the state machine at time `now`. The first [`Channel::actions`] configure the
+    /// transport and publish the initial [`View`].
     ///
     /// # Errors
-    /// [`SetupError`].
-    pub fn new(setup: Setup, now: Now) -> Result<Self, SetupError> {
+    /// Returns an error if the Raft options are invalid, or if the consenter set cannot be derived
+    /// from the newest block.
+    pub fn new(setup: ChannelSetup, now: Now) -> Result<Self, SetupError> {
         let config = setup.config;
         let options = raft_config::options(config.raft_metadata())?;
         let newest = setup.newest.block();
@@ -365,61 +395,63 @@ impl Channel {
         let raft_index = metadata.map_or(0, |metadata| metadata.raft_index);
         let name = config.channel_id().to_owned();
         let tick = setup.tick_override.unwrap_or(options.tick_interval);
-        let tick = tick.min(LONGEST_TICK);
-        let in_force = RaftOptions {
+        let tick = tick.min(MAX_TICK_INTERVAL);
+        let effective = RaftOptions {
             tick_interval: tick,
             ..options
         };
         if setup.tick_override.is_some() {
             info!(target: LOG, channel = %name, node = setup.raft_id,
                 "TickIntervalOverride is set, overriding channel configuration tick interval to {}", go_duration(tick));
-            if let Some(trouble) = out_of_step(&in_force, &options) {
+            if let Some(mismatch) = timing_mismatch(&effective, &options) {
                 warn!(target: LOG, channel = %name, node = setup.raft_id,
-                    "With Consensus.TickIntervalOverride {trouble}. Set it on all orderers alike, or on none");
+                    "With Consensus.TickIntervalOverride, {mismatch}. Set the same override \
+                     on all orderers, or on none");
             }
         }
-        for danger in in_force.dangers() {
+        for danger in effective.warnings() {
             warn!(target: LOG, channel = %name, node = setup.raft_id, "In this channel {danger}");
         }
-        let picked = setup.born && first_candidate(&name, consenters.count()) == setup.raft_id;
-        if picked {
+        let is_first_candidate =
+            setup.is_new_group && first_candidate(&name, consenters.count()) == setup.raft_id;
+        if is_first_candidate {
             info!(target: LOG, channel = %name, node = setup.raft_id, "This node is picked to start campaign");
         }
         let mut group = setup.group;
         let status = group.status();
-        // Nobody else can lead, so there is nobody to wait for.
-        let alone = matches!(&status.members[..], [only] if only.id == setup.raft_id);
-        if alone {
+        // A sole member need not wait for an election timeout.
+        let is_sole_member = matches!(&status.members[..], [only] if only.id == setup.raft_id);
+        if is_sole_member {
             group.campaign();
         }
         let mut channel = Self {
             raft_id: setup.raft_id,
-            tip: Tip::of(&setup.newest),
+            tip: Tip::from_block(&setup.newest),
             last_config: setup.last_config,
             raft_index,
             applied: status.applied,
-            decided: 0,
+            last_committed_block: 0,
             bytes_since_snapshot: setup.bytes_since_snapshot,
             catch_up: None,
-            promises: VecDeque::new(),
+            send_after_write: VecDeque::new(),
             role: Role {
                 leader: 0,
                 state: GroupState::Follower,
             },
-            ordering: Ordering::new(config.batch_size()),
-            activity: Activity::default(),
-            succession: Succession::default(),
+            ordering: OrderingState::new(config.batch_size()),
+            activity: ActivityTracker::default(),
+            failover: FailoverState::default(),
             now,
             tick,
             next_tick: next_tick(now.monotonic, tick),
-            calm: false,
-            campaign_in: (picked || alone)
+            quiescent: false,
+            campaign_in: (is_first_candidate || is_sole_member)
                 .then_some(options.heartbeat_tick.saturating_mul(2).max(1)),
             next_loss_report: Duration::ZERO,
-            next_waiting_report: Duration::ZERO,
+            next_admission_report: Duration::ZERO,
             leaderless_since: Some(now.monotonic),
             next_suspicion: now.monotonic + setup.eviction_suspicion,
-            has_asked_for_votes: false,
+            has_requested_votes: false,
             eviction_suspicion: setup.eviction_suspicion,
             channels: setup.channels,
             gauges: Gauges {
@@ -429,7 +461,7 @@ impl Channel {
             },
             halted: false,
             unapplied: Vec::new(),
-            out: Vec::new(),
+            pending_actions: Vec::new(),
             name,
             config,
             options,
@@ -440,37 +472,39 @@ impl Channel {
             rules: setup.rules,
         };
         channel
-            .out
+            .pending_actions
             .push(Action::Connect(channel.consenters.members()));
         channel.publish_view();
-        // A snapshot may have been taken in before the blocks that it stands for.
+        // The WAL may hold a snapshot whose blocks were not fetched before the last shutdown.
         if let Some(snapshot) = channel.group.snapshot().cloned() {
-            channel.take_in(&snapshot);
+            channel.apply_snapshot(&snapshot);
         }
         Ok(channel)
     }
 
-    /// Our Raft id.
+    /// Returns this orderer's Raft ID.
     pub fn raft_id(&self) -> u64 {
         self.raft_id
     }
 
-    /// The leader's Raft id, 0 if none is known.
+    /// Returns the leader's Raft ID, or 0 if no leader is known.
     pub fn leader(&self) -> u64 {
         self.role.leader
     }
 
-    /// The chain's end, as decided and handed out for appending.
+    /// Returns the number and hash of the newest block that was committed and passed to the driver
+    /// for appending.
     pub fn tip(&self) -> Tip {
         self.tip
     }
 
-    /// Whether our consensus log is lost, and no leader has given it back yet.
-    pub fn has_forgotten(&self) -> bool {
-        self.group.has_forgotten()
+    /// Returns whether this orderer lost the channel's WAL and no leader has restored the entries
+    /// yet.
+    pub fn is_recovering(&self) -> bool {
+        self.group.is_recovering()
     }
 
-    /// What operators see.
+    /// Returns the current values of the channel's metrics.
     pub fn gauges(&self) -> Gauges {
         Gauges {
             cluster_size: u64::try_from(self.consenters.count()).unwrap_or(u64::MAX),
@@ -481,31 +515,31 @@ impl Channel {
         }
     }
 
-    /// Whether a snapshot would free more than so many bytes of the consensus log.
-    pub fn holds_more_than(&self, bytes: u64) -> bool {
+    /// Returns whether a snapshot would free more than `bytes` bytes of the WAL.
+    pub fn wal_usage_exceeds(&self, bytes: u64) -> bool {
         let covered = self.group.snapshot().map_or(0, |snapshot| snapshot.index);
         self.bytes_since_snapshot > bytes && self.catch_up.is_none() && self.applied > covered
     }
 
-    /// Whether it has stopped.
+    /// Returns whether the channel has stopped.
     pub fn is_halted(&self) -> bool {
         self.halted
     }
 
-    /// Whether heartbeats have nothing to tell but that their senders live: at the last tick there was a leader, and everybody
-    /// was known to have everything. They need not be heard before the next tick then.
-    pub fn is_calm(&self) -> bool {
-        self.calm && self.role.leader != 0
+    /// Returns whether the channel has a leader and, at the last tick, no member was known to lag.
+    /// Heartbeats then only prove liveness, so they can wait until the next tick.
+    pub fn is_quiescent(&self) -> bool {
+        self.quiescent && self.role.leader != 0
     }
 
-    /// When to call [`Channel::handle_time`] at the latest.
+    /// Returns the monotonic time by which [`Channel::handle_time`] must be called.
     pub fn deadline(&self) -> Duration {
-        let others = [self.ordering.batch_deadline, self.succession.deadline()];
+        let others = [self.ordering.batch_deadline, self.failover.deadline()];
         others.into_iter().flatten().fold(self.next_tick, Ord::min)
     }
 
-    /// Takes an event. Nothing is done before [`Channel::actions`] says so. One that had to wait may be told with the time at
-    /// which it came.
+    /// Processes an event. Its effects are returned by [`Channel::actions`]. For a deferred event,
+    /// `now` may be its arrival time.
     pub fn handle(&mut self, now: Now, event: Event) {
         self.now = Now {
             monotonic: now.monotonic.max(self.now.monotonic),
@@ -526,42 +560,44 @@ impl Channel {
                 metadata,
             } => self.step(from, &payload, &metadata),
             Event::Written(number) => {
-                self.group.written(number);
+                self.group.persisted(number);
                 while self
-                    .promises
+                    .send_after_write
                     .front()
-                    .is_some_and(|(promised, _)| *promised <= number)
+                    .is_some_and(|(write_number, _)| *write_number <= number)
                 {
-                    if let Some((_, messages)) = self.promises.pop_front() {
+                    if let Some((_, messages)) = self.send_after_write.pop_front() {
                         self.send(messages);
                     }
                 }
             }
-            Event::Forwarded(id, result) => self.forwarded(id, result),
-            Event::Pulled(blocks) => self.pulled(blocks),
+            Event::Forwarded(id, result) => self.on_forward_result(id, result),
+            Event::Pulled(blocks) => self.on_blocks_pulled(blocks),
             Event::Evicted(number) => {
-                // A leader may have been found while the others were asked.
+                // Ignore the result if a leader appeared while the other orderers were being
+                // queried.
                 if self.role.leader == 0 {
                     warn!(target: LOG, channel = %self.name, node = self.raft_id,
                         "Detected our own eviction from the channel in block [{number}]");
                     self.halt(Halt::Evicted(number));
                 }
             }
-            Event::Belongs(number) => self.belongs(number),
-            Event::LogTooLong(newest) => self.snapshot_now(&newest),
-            Event::Lost(consenter) => self.leader_lost(consenter),
-            Event::Disowned => self.disowned(),
-            Event::Rotated(ids) => self.activity.discount(ids),
+            Event::StillMember(number) => self.on_membership_confirmed(number),
+            Event::WalTooLarge(newest) => self.force_snapshot(&newest),
+            Event::PeerUnreachable(consenter) => self.on_leader_unreachable(consenter),
+            Event::RejectedAsNonMember => self.on_rejected_as_non_member(),
+            Event::Rotated(ids) => self.activity.set_excluded(ids),
             Event::Forked {
                 number,
                 stored,
-                decided,
-            } => self.forked(number, &stored, &decided),
-            Event::Resign => self.resign(),
+                committed,
+            } => self.halt_on_fork(number, &stored, &committed),
+            Event::PrepareShutdown => self.prepare_shutdown(),
         }
     }
 
-    /// Lets time pass: ticks, batches whose time is up. Harmless when called early.
+    /// Advances time, which runs Raft ticks and batch timeouts that are due. Calling this early is
+    /// harmless.
     pub fn handle_time(&mut self, now: Now) {
         self.now = now;
         if self.halted {
@@ -572,31 +608,32 @@ impl Channel {
             .batch_deadline
             .is_some_and(|deadline| deadline <= now.monotonic)
         {
-            self.batch_timeout();
+            self.on_batch_timeout();
         }
-        self.succeed();
+        self.run_failover_timers();
         if self.next_tick <= now.monotonic {
-            // Those that were missed while the process was held up are not made up for: together they would look like
-            // a silent leader to a member that has its messages still unread.
+            // Skip the ticks that were missed while the process was stalled. Running them all at
+            // once would make the leader look silent although its messages are merely unread.
             self.next_tick = next_tick(now.monotonic, self.tick);
             self.on_tick();
         }
     }
 
-    /// Everything that is to be done now, in order.
+    /// Returns all actions that are due, in the order in which they must be performed.
     pub fn actions(&mut self) -> Vec<Action> {
         self.pump();
         while self.has_more_actions() {
             self.pump();
         }
-        std::mem::take(&mut self.out)
+        std::mem::take(&mut self.pending_actions)
     }
 
-    /// Those of [`Channel::actions`] that are known before decided blocks are signed: network and disk can work on them
-    /// meanwhile. If the channel [has more](Channel::has_more_actions), they are to be fetched before more is submitted.
+    /// Returns the actions that are known before committed blocks are signed, so that network and
+    /// disk I/O can overlap with signing. If [`Channel::has_more_actions`] is then true, call
+    /// [`Channel::actions`] before submitting more.
     pub(super) fn urgent_actions(&mut self) -> Vec<Action> {
         self.pump();
-        std::mem::take(&mut self.out)
+        std::mem::take(&mut self.pending_actions)
     }
 
     pub(super) fn has_more_actions(&self) -> bool {
@@ -605,76 +642,82 @@ impl Channel {
 
     fn on_tick(&mut self) {
         self.group.tick();
-        if let Some(left) = self.campaign_in {
-            self.campaign_in = match (self.role.leader, left) {
+        if let Some(ticks_left) = self.campaign_in {
+            self.campaign_in = match (self.role.leader, ticks_left) {
                 (0, 1) => {
                     self.group.campaign();
                     Some(self.options.heartbeat_tick.saturating_mul(2).max(1))
                 }
-                (0, left) => Some(left - 1),
+                (0, ticks_left) => Some(ticks_left - 1),
                 _ => None,
             };
         }
         let status = self.group.status();
-        let leads = status.role.state == GroupState::Leader;
+        let is_leader = status.role.state == GroupState::Leader;
         let lagging = status
             .members
             .iter()
             .any(|member| member.id != status.id && member.matched < status.last);
-        self.calm = status.applied == status.last && !(leads && lagging);
-        let asked = self.group.ask_for_term(self.consenters.ids()).to_vec();
-        if !asked.is_empty() {
-            // They may be consenters no longer, by blocks that we lack.
+        self.quiescent = status.applied == status.last && !(is_leader && lagging);
+        let awaited = self.group.probe_term(self.consenters.ids()).to_vec();
+        if !awaited.is_empty() {
+            // The awaited members may have been removed by blocks that this ledger lacks.
             self.next_suspicion = self
                 .next_suspicion
                 .min(self.now.monotonic + SUSPICION_INTERVAL);
         }
-        if !asked.is_empty() || status.members.is_empty() {
-            self.report_left_out(&asked);
+        if !awaited.is_empty() || status.members.is_empty() {
+            self.report_not_admitted(&awaited);
         }
-        let before = self.activity.active().to_vec();
+        let previous = self.activity.active().to_vec();
         if let Some(active) = self.activity.observe(&status) {
             debug!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Current active nodes in cluster are: {}", listed(active));
+                "Current active nodes in cluster are: {}", format_ids(active));
         }
-        if before != self.activity.active() {
+        if previous != self.activity.active() {
             self.publish_view();
         }
-        self.suspect();
+        self.check_eviction_suspicion();
         self.ordering_tick();
     }
 
-    /// A consenter without a log waits until those that it has `asked` tell the term, and a leader takes it in. If all have
-    /// come without one, as when Fabric's orderers are replaced all at once, they wait for ever.
-    fn report_left_out(&mut self, asked: &[u64]) {
+    /// Logs an error if this consenter has waited too long to be admitted to the Raft group.
+    ///
+    /// A consenter without a WAL waits until the `awaited` members report their term and a leader
+    /// admits it. If no consenter has a WAL, as when all Fabric orderers are replaced at once, they
+    /// all wait forever.
+    fn report_not_admitted(&mut self, awaited: &[u64]) {
         let now = self.now.monotonic;
-        let patience = if asked.is_empty() {
-            LOSS_REPORT_INTERVAL
+        let timeout = if awaited.is_empty() {
+            WAL_LOSS_REPORT_INTERVAL
         } else {
             SUSPICION_INTERVAL
         };
-        let waits = self
+        let is_overdue = self
             .leaderless_since
-            .is_some_and(|since| now.saturating_sub(since) >= patience);
-        if !waits || now < self.next_waiting_report {
+            .is_some_and(|since| now.saturating_sub(since) >= timeout);
+        if !is_overdue || now < self.next_admission_report {
             return;
         }
-        self.next_waiting_report = now + LOSS_REPORT_INTERVAL;
-        let reason = match asked {
+        self.next_admission_report = now + WAL_LOSS_REPORT_INTERVAL;
+        let reason = match awaited {
             [] => String::new(),
             _ => format!(
-                ": without its log it follows none before half of the consenters have said which term it is, and {} have not",
-                listed(asked)
+                ": without its WAL, it follows no leader until half of the consenters have \
+                 reported their term, and consenters {} have not",
+                format_ids(awaited)
             ),
         };
         error!(target: LOG, channel = %self.name, node = self.raft_id,
-            "No leader has taken this orderer into the Raft group of channel {}{reason}. Start those orderers that have ordered the \
-             channel until now. If that was Fabric's program everywhere, its log is not read here: let all of them begin a new \
-             group with `quorate orderer restore --begin-at`", self.name);
+            "No leader has admitted this orderer to the Raft group of channel {}{reason}. \
+             Start the orderers that have served the channel until now. If all of them ran \
+             Fabric, whose WAL Quorate does not read, start a new Raft group on all of them \
+             with `quorate orderer restore --begin-at`", self.name);
     }
 
-    /// Whether so long a time without a leader means that we were removed and nobody could tell us.
-    fn suspect(&mut self) {
+    /// Starts an eviction check if the channel has been leaderless for so long that this orderer
+    /// may have been removed without being notified.
+    fn check_eviction_suspicion(&mut self) {
         let Some(since) = self.leaderless_since else {
             return;
         };
@@ -682,28 +725,34 @@ impl Channel {
         if now < self.next_suspicion {
             return;
         }
-        if !self.has_asked_for_votes {
-            // Those who have removed us refuse us, and say so in their logs. Without this nobody might have heard of us yet.
-            self.has_asked_for_votes = true;
+        if !self.has_requested_votes {
+            // Campaign first, so that the other consenters see at least one message from this
+            // orderer. If they have removed it, they reject the message and log the rejection.
+            self.has_requested_votes = true;
             self.group.campaign();
-            self.next_suspicion = now + self.tick.saturating_mul(VOTES_PATIENCE);
+            self.next_suspicion = now + self.tick.saturating_mul(VOTE_TIMEOUT_TICKS);
             return;
         }
         let leaderless = now.saturating_sub(since);
         self.next_suspicion = now + SUSPICION_INTERVAL.min(self.eviction_suspicion);
         info!(target: LOG, channel = %self.name, node = self.raft_id,
             "Suspecting our own eviction from the channel for {}", go_duration(leaderless));
-        self.out.push(Action::SuspectEviction(leaderless));
+        self.pending_actions
+            .push(Action::SuspectEviction(leaderless));
     }
 
-    /// While there is a leader for us, we are told what is decided. Without one, a consenter that does not know us says why:
-    /// we need not wait until the time without a leader is suspicious.
-    fn disowned(&mut self) {
+    /// Handles another consenter's rejection of this orderer as a non-member.
+    ///
+    /// While there is a leader, the rejection is ignored, because the leader replicates all
+    /// changes. Without a leader, the eviction check runs at once instead of after
+    /// `Consensus.EvictionSuspicion`.
+    fn on_rejected_as_non_member(&mut self) {
         if self.role.leader != 0 {
             return;
         }
         if !self.consenters.contains(self.raft_id) {
-            // We have the block that removes us; that the others act by it shows that the change of members is decided.
+            // The ledger has the block that removes this orderer, and the rejection shows that the
+            // membership change is committed.
             info!(target: LOG, channel = %self.name, node = self.raft_id,
                 "This node is being removed from replica set");
             self.halt(Halt::Removed);
@@ -715,9 +764,12 @@ impl Channel {
         }
     }
 
-    /// We belong to the channel; whether those who lead it know us and are known to us is another question. If they came
-    /// while we were away, their messages are refused until we have the blocks that name them.
-    fn belongs(&mut self, number: u64) {
+    /// Handles the confirmation that configuration block `number` lists this orderer, and fetches
+    /// that block if the ledger lacks it.
+    ///
+    /// Consenters may have been added while this orderer was down. Their messages are rejected
+    /// until the ledger has the blocks that list them.
+    fn on_membership_confirmed(&mut self, number: u64) {
         if self.role.leader != 0 {
             return;
         }
@@ -733,13 +785,14 @@ impl Channel {
             Ok(message) => message,
             Err(error) => {
                 warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                    "Refused a consensus message from {from}: {error}");
+                    "Rejected a consensus message from node {from}: {error}");
                 return;
             }
         };
         if message.from != from {
             warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Refused a consensus message of {} that {from} sent", message.from);
+                "Rejected a consensus message that claims to be from node {} but was sent by \
+                 node {from}", message.from);
             return;
         }
         if message.to != self.raft_id {
@@ -748,51 +801,53 @@ impl Channel {
             self.halt(Halt::WrongId(message.to));
             return;
         }
-        self.overhear(&message);
+        self.observe_message(&message);
         match self.group.step(message) {
             Ok(()) => {}
-            Err(lost @ GroupError::LogLost { .. }) => {
+            Err(lost @ GroupError::WalLost { .. }) => {
                 if self.now.monotonic >= self.next_loss_report {
-                    self.next_loss_report = self.now.monotonic + LOSS_REPORT_INTERVAL;
+                    self.next_loss_report = self.now.monotonic + WAL_LOSS_REPORT_INTERVAL;
                     error!(target: LOG, channel = %self.name, node = self.raft_id,
-                        "The consensus log of channel {} in Consensus.WALDir is not what it was: {lost}", self.name);
+                        "The WAL of channel {} in Consensus.WALDir is not what it was when \
+                         this orderer acknowledged entries: {lost}", self.name);
                 }
             }
             Err(error) => debug!(target: LOG, channel = %self.name, node = self.raft_id,
-                "A consensus message from {from} was not taken: {error}"),
+                "Dropped a consensus message from node {from}: {error}"),
         }
         if !metadata.is_empty() && from == self.role.leader {
-            let before = self.activity.active().to_vec();
-            match self.activity.learn(metadata) {
-                // The leader repeats itself every few ticks.
-                Ok(active) if *active == before => {}
+            let previous = self.activity.active().to_vec();
+            match self.activity.update_from_leader(metadata) {
+                // The leader resends an unchanged active set every few ticks.
+                Ok(active) if *active == previous => {}
                 Ok(_) => self.publish_view(),
                 Err(error) => warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                    "The leader's cluster metadata cannot be read: {error}"),
+                    "Cannot decode the leader's cluster metadata: {error}"),
             }
         }
     }
 
-    /// Applies what was left for later, and turns what the group is ready for into actions, until it is ready for nothing more
-    /// or something is decided. A leader then proposes once more.
+    /// Applies deferred entries, then turns Raft's `Ready` into actions until there is no more work
+    /// or an entry is committed. After a commit, a leader proposes once more.
     fn pump(&mut self) {
-        self.apply_decided();
-        while self.unapplied.is_empty() && self.turn() {}
-        if self.decided_blocks() > 0 && self.is_open() {
-            // Their places in flight are free already.
-            self.turn();
+        self.apply_committed();
+        while self.unapplied.is_empty() && self.process_ready() {}
+        if self.unapplied_block_count() > 0 && self.can_order() {
+            // The committed blocks no longer count against `MaxInflightBlocks`.
+            self.process_ready();
         }
     }
 
-    /// Whether the group was ready for something.
-    fn turn(&mut self) -> bool {
+    /// Processes waiting messages and one `Ready` of the Raft group. Returns whether there was a
+    /// `Ready`.
+    fn process_ready(&mut self) -> bool {
         if self.halted {
             return false;
         }
-        self.order_what_waits();
+        self.process_pending();
         match self.group.ready() {
             Ok(Some(ready)) => {
-                self.react(ready);
+                self.handle_ready(ready);
                 true
             }
             Ok(None) => false,
@@ -803,60 +858,61 @@ impl Channel {
         }
     }
 
-    /// Blocks that are decided and not applied yet.
-    pub(super) fn decided_blocks(&self) -> usize {
-        let is_block = |entry: &&Committed| matches!(entry.kind, CommittedKind::Data(_));
+    /// Returns the number of blocks that are committed but not yet applied.
+    pub(super) fn unapplied_block_count(&self) -> usize {
+        let is_block = |entry: &&CommittedEntry| matches!(entry.kind, CommittedKind::Data(_));
         self.unapplied.iter().filter(is_block).count()
     }
 
-    fn react(&mut self, ready: Ready) {
+    fn handle_ready(&mut self, ready: Ready) {
         if let Some(role) = ready.role {
             self.change_role(role);
         }
         self.send(ready.send);
         if let Some(snapshot) = &ready.snapshot {
-            self.out.push(Action::SaveSnapshot(snapshot.clone()));
+            self.pending_actions
+                .push(Action::SaveSnapshot(snapshot.clone()));
         }
         if let Some(write) = ready.write {
-            self.out.push(Action::Persist {
+            self.pending_actions.push(Action::Persist {
                 number: Some(ready.number),
                 write,
             });
-            self.promises
+            self.send_after_write
                 .push_back((ready.number, ready.send_after_write));
         } else {
             self.send(ready.send_after_write);
         }
         if let Some(snapshot) = ready.snapshot {
-            self.take_in(&snapshot);
+            self.apply_snapshot(&snapshot);
         }
         self.unapplied.extend(ready.committed);
     }
 
-    fn apply_decided(&mut self) {
+    fn apply_committed(&mut self) {
         for committed in std::mem::take(&mut self.unapplied) {
             if self.halted {
                 return;
             }
-            // Later blocks cannot be written before the missing ones. Changes of members cannot wait: Raft counts on
-            // them from here on.
+            // During a catch-up, blocks must wait for the missing blocks before them. Membership
+            // changes cannot wait, because Raft relies on them from this point.
             match committed.kind {
-                CommittedKind::Membership { .. } => self.apply(committed),
-                CommittedKind::Data(_) | CommittedKind::Empty => self.hold(committed),
+                CommittedKind::MembershipChange { .. } => self.apply(committed),
+                CommittedKind::Data(_) | CommittedKind::Empty => self.apply_or_buffer(committed),
             }
         }
     }
 
     fn change_role(&mut self, role: Role) {
-        let before = std::mem::replace(&mut self.role, role);
-        if before.leader != role.leader {
+        let previous = std::mem::replace(&mut self.role, role);
+        if previous.leader != role.leader {
             info!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Raft leader changed: {} -> {}", before.leader, role.leader);
+                "Raft leader changed: {} -> {}", previous.leader, role.leader);
             self.gauges.leader_changes += 1;
-            self.out.push(Action::Leader(role.leader));
-            self.leader_succeeded();
+            self.pending_actions.push(Action::Leader(role.leader));
+            self.reset_failover();
             if role.leader != 0 {
-                self.hasten_waiting();
+                self.shorten_waits_after_election();
             }
         }
         if role.leader == 0 {
@@ -870,19 +926,19 @@ impl Channel {
             }
         } else {
             self.leaderless_since = None;
-            self.has_asked_for_votes = false;
+            self.has_requested_votes = false;
             self.campaign_in = None;
         }
-        let led = before.state == GroupState::Leader;
-        let leads = role.state == GroupState::Leader;
-        if led && !leads {
+        let was_leader = previous.state == GroupState::Leader;
+        let is_leader = role.state == GroupState::Leader;
+        if was_leader && !is_leader {
             self.stop_leading();
         }
-        if leads && !led {
+        if is_leader && !was_leader {
             self.start_leading();
         }
-        if before.leader != role.leader {
-            self.leader_changed();
+        if previous.leader != role.leader {
+            self.resume_forwarding();
         }
     }
 
@@ -890,16 +946,16 @@ impl Channel {
         for message in messages {
             let to = message.to;
             let snapshot = message.msg_type == eraftpb::MessageType::MsgSnapshot;
-            let payload = raftpb::message_pieces(&message);
-            let metadata = self.activity.take(to);
-            self.out.push(Action::Send {
+            let payload = raftpb::encode_message_chunks(&message);
+            let metadata = self.activity.take_metadata(to);
+            self.pending_actions.push(Action::Send {
                 to,
                 payload,
                 metadata,
             });
             if snapshot {
-                // The transport never says whether something arrived. If it did not, the follower refuses what
-                // comes next, and a snapshot is sent again.
+                // The transport does not confirm delivery, so report success. If the snapshot was
+                // lost, the follower rejects the next append and Raft sends a snapshot again.
                 self.group.report_snapshot(to, true);
             }
         }
@@ -907,10 +963,10 @@ impl Channel {
 
     fn publish_view(&mut self) {
         let view = self.view(&self.config, &self.consenters);
-        self.out.push(Action::View(view));
+        self.pending_actions.push(Action::View(view));
     }
 
-    /// What others see while this is the configuration.
+    /// Builds the [`View`] for the given configuration and consenter set.
     pub(super) fn view(&self, config: &Arc<ChannelConfig>, consenters: &Consenters) -> View {
         View {
             config: config.clone(),
@@ -924,67 +980,73 @@ impl Channel {
             return;
         }
         self.halted = true;
-        self.fail_everything();
-        self.out.push(Action::Halt(halt));
+        self.fail_all_pending();
+        self.pending_actions.push(Action::Halt(halt));
     }
 
     pub(super) fn fail(&mut self, reason: String) {
-        error!(target: LOG, channel = %self.name, node = self.raft_id, "The channel stops: {reason}");
+        error!(target: LOG, channel = %self.name, node = self.raft_id, "Stopping the channel: {reason}");
         self.halt(Halt::Failed(reason));
     }
 
     fn group_failed(&mut self, error: &GroupError) {
-        self.fail(format!("the Raft group cannot go on: {error}"));
+        self.fail(format!("the Raft group failed: {error}"));
     }
 }
 
-/// When the next tick is. All channels of a process tick at the same moments, so that a thousand of them wake it, and write
-/// to each other orderer, twice a second and not two thousand times.
+/// Returns the time of the next tick, aligned to a multiple of `tick`.
+///
+/// All channels of a process thus tick together. With a thousand channels, the process wakes up and
+/// writes to each peer twice per second instead of two thousand times.
 fn next_tick(now: Duration, tick: Duration) -> Duration {
     let since = now.as_nanos().checked_rem(tick.as_nanos()).unwrap_or(0);
     now + tick.saturating_sub(Duration::from_nanos(u64::try_from(since).unwrap_or(0)))
 }
 
-/// Why no leader would last while this orderer ticks as `ours` says, and the others as `theirs` does.
-pub(super) fn out_of_step(ours: &RaftOptions, theirs: &RaftOptions) -> Option<String> {
-    let ticks = |of: &RaftOptions, count: u32| {
-        let tick = of.tick_interval.min(LONGEST_TICK);
+/// Describes why leadership would be unstable if this orderer uses the tick settings `ours` and the
+/// other orderers use `theirs`. Returns `None` if the settings are compatible.
+pub(super) fn timing_mismatch(ours: &RaftOptions, theirs: &RaftOptions) -> Option<String> {
+    let ticks = |options: &RaftOptions, count: u32| {
+        let tick = options.tick_interval.min(MAX_TICK_INTERVAL);
         tick.saturating_mul(count)
     };
-    let patience = |of: &RaftOptions| ticks(of, of.election_tick);
-    let heartbeat = |of: &RaftOptions| ticks(of, of.heartbeat_tick);
-    let lasts = |follower: &RaftOptions, leader: &RaftOptions| {
-        patience(follower) >= heartbeat(leader).saturating_mul(HEARTBEATS_OF_PATIENCE)
+    let election_timeout = |options: &RaftOptions| ticks(options, options.election_tick);
+    let heartbeat = |options: &RaftOptions| ticks(options, options.heartbeat_tick);
+    let is_stable = |follower: &RaftOptions, leader: &RaftOptions| {
+        election_timeout(follower)
+            >= heartbeat(leader).saturating_mul(MIN_HEARTBEATS_PER_ELECTION_TIMEOUT)
     };
-    if !lasts(ours, theirs) {
+    if !is_stable(ours, theirs) {
         Some(format!(
-            "this orderer takes a leader for gone after {}, and the others give a sign of life every {}: no leader would last",
-            go_duration(patience(ours)),
+            "this orderer's election timeout is {}, but the other orderers send a heartbeat \
+             every {}, so leadership would be unstable",
+            go_duration(election_timeout(ours)),
             go_duration(heartbeat(theirs))
         ))
-    } else if !lasts(theirs, ours) {
+    } else if !is_stable(theirs, ours) {
         Some(format!(
-            "this orderer gives a sign of life every {} as a leader, and the others take it for gone after {}: it could not \
-             lead for long",
+            "this orderer sends a heartbeat every {} as leader, but the other orderers' \
+             election timeout is {}, so it could not stay leader",
             go_duration(heartbeat(ours)),
-            go_duration(patience(theirs))
+            go_duration(election_timeout(theirs))
         ))
     } else {
         None
     }
 }
 
-/// Ids as Fabric's log lines have them: `[1 2 3]`.
-pub(super) fn listed(ids: &[u64]) -> String {
+/// Formats Raft IDs as Fabric's log messages do: `[1 2 3]`.
+pub(super) fn format_ids(ids: &[u64]) -> String {
     let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
     format!("[{}]", ids.join(" "))
 }
 
-/// The last Raft index whose effects a chain with this newest block certainly has: where a recovered group goes on.
-/// Some entries behind it may have been applied, too; they are recognised when they are given again.
+/// Returns the last Raft index that is certainly applied to a ledger that ends with block `newest`.
+/// A recovered group resumes after this index. Later entries may have been applied too, and are
+/// skipped when Raft delivers them again.
 ///
 /// # Errors
-/// The block's metadata cannot be read.
+/// Returns an error if the block's metadata cannot be decoded.
 pub fn applied_index(newest: &StoredBlock) -> Result<u64, block::BlockError> {
     Ok(block::consenter_metadata(&newest.block())?.map_or(0, |metadata| metadata.raft_index))
 }
@@ -994,7 +1056,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_orderer_that_ticks_much_faster_or_slower_than_the_others_is_warned() {
+    fn large_tick_mismatch_is_reported() {
         let options = RaftOptions {
             tick_interval: Duration::from_millis(500),
             election_tick: 10,
@@ -1002,21 +1064,21 @@ mod tests {
             max_inflight_blocks: 5,
             snapshot_interval_size: 16 << 20,
         };
-        for (millis, trouble) in [
-            (20, Some("takes a leader for gone after 200ms")),
+        for (millis, mismatch) in [
+            (20, Some("this orderer's election timeout is 200ms")),
             (250, None),
             (500, None),
             (1_000, None),
-            (5_000, Some("every 5s as a leader")),
+            (5_000, Some("every 5s as leader")),
         ] {
             let ours = RaftOptions {
                 tick_interval: Duration::from_millis(millis),
                 ..options
             };
-            let found = out_of_step(&ours, &options);
-            match (found, trouble) {
+            let found = timing_mismatch(&ours, &options);
+            match (found, mismatch) {
                 (None, None) => {}
-                (Some(found), Some(words)) => assert!(found.contains(words), "{found}"),
+                (Some(found), Some(expected)) => assert!(found.contains(expected), "{found}"),
                 (found, _) => unreachable!("{millis} ms: {found:?}"),
             }
         }

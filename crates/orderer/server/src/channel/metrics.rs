@@ -1,11 +1,11 @@
-//! What operators see of channels, under Fabric's names.
+//! Exports per-channel metrics under Fabric's metric names.
 
 use super::core::Gauges;
 use crate::metrics::{
     Blockcutter, Counters, Etcd, Etcdraft, Gauges as Family, OrdererMetrics, Replication,
 };
 
-/// The metrics of all channels; cheap to clone.
+/// The metric families that channels update. Cheap to clone.
 #[derive(Clone)]
 pub struct ChannelMetrics {
     pub(super) etcdraft: Etcdraft,
@@ -15,8 +15,8 @@ pub struct ChannelMetrics {
 }
 
 impl ChannelMetrics {
-    /// Those of the orderer that channels feed.
-    pub fn of(metrics: &OrdererMetrics) -> Self {
+    /// Selects the channel-related families from the orderer's metrics.
+    pub fn new(metrics: &OrdererMetrics) -> Self {
         Self {
             etcdraft: metrics.etcdraft.clone(),
             blockcutter: metrics.blockcutter.clone(),
@@ -25,9 +25,10 @@ impl ChannelMetrics {
         }
     }
 
-    /// Shows where a channel stands, and counts what has come since `before`.
-    pub(super) fn show(&self, channel: &str, before: &Gauges, now: &Gauges) {
-        if before == now {
+    /// Sets a channel's gauges to `current` and increments its counters by the difference from
+    /// `previous`.
+    pub(super) fn record(&self, channel: &str, previous: &Gauges, current: &Gauges) {
+        if previous == current {
             return;
         }
         let label = [channel];
@@ -37,38 +38,44 @@ impl ChannelMetrics {
                 .with(label)
                 .set(i64::try_from(value).unwrap_or(i64::MAX));
         };
-        set(&etcdraft.cluster_size, now.cluster_size);
-        set(&etcdraft.is_leader, u64::from(now.is_leader));
-        set(&etcdraft.active_nodes, now.active_nodes);
-        set(&etcdraft.committed_block_number, now.committed_block_number);
-        set(&etcdraft.snapshot_block_number, now.snapshot_block_number);
-        let count = |family: &Counters<1>, before: u64, now: u64| {
-            family.with(label).inc_by(now.saturating_sub(before));
+        set(&etcdraft.cluster_size, current.cluster_size);
+        set(&etcdraft.is_leader, u64::from(current.is_leader));
+        set(&etcdraft.active_nodes, current.active_nodes);
+        set(
+            &etcdraft.committed_block_number,
+            current.committed_block_number,
+        );
+        set(
+            &etcdraft.snapshot_block_number,
+            current.snapshot_block_number,
+        );
+        let count = |family: &Counters<1>, previous: u64, current: u64| {
+            family.with(label).inc_by(current.saturating_sub(previous));
         };
         count(
             &etcdraft.leader_changes,
-            before.leader_changes,
-            now.leader_changes,
+            previous.leader_changes,
+            current.leader_changes,
         );
         count(
             &etcdraft.proposal_failures,
-            before.proposal_failures,
-            now.proposal_failures,
+            previous.proposal_failures,
+            current.proposal_failures,
         );
         count(
             &etcdraft.normal_proposals_received,
-            before.normal_proposals_received,
-            now.normal_proposals_received,
+            previous.normal_proposals_received,
+            current.normal_proposals_received,
         );
         count(
             &etcdraft.config_proposals_received,
-            before.config_proposals_received,
-            now.config_proposals_received,
+            previous.config_proposals_received,
+            current.config_proposals_received,
         );
     }
 
-    /// Forgets a channel.
-    pub(super) fn forget(&self, channel: &str) {
+    /// Removes a channel's gauges.
+    pub(super) fn remove(&self, channel: &str) {
         let etcdraft = &self.etcdraft;
         let label = [channel];
         for family in [
@@ -78,8 +85,8 @@ impl ChannelMetrics {
             &etcdraft.committed_block_number,
             &etcdraft.snapshot_block_number,
         ] {
-            family.forget(label);
+            family.remove(label);
         }
-        self.replication.show(channel, None);
+        self.replication.set_progress(channel, None);
     }
 }

@@ -1,17 +1,19 @@
-//! From a submission to a proposal: forwarding, batches, blocks in flight, and what happens to all of them when the
-//! leader changes.
+//! Turns submissions into Raft proposals: forwarding, batching, in-flight blocks, and retries after
+//! a leader change.
 //!
-//! A leader serves only when its log is applied to the end, its predecessor's change of members is finished, and no
-//! more than `MaxInflightBlocks` are proposed and undecided. Otherwise submissions wait in their queue.
+//! A leader orders messages only when it has applied its whole log, any membership change of the
+//! previous leader is complete, and fewer than `MaxInflightBlocks` proposals are uncommitted.
+//! Otherwise submissions wait in their queue.
 //!
-//! What was taken over is not dropped when the office is lost, as Fabric does. Proposals in flight are decided one
-//! way or the other: a block of that number appears, and it is ours or it is not. If it is not, no later one of ours
-//! can appear any more, so that their messages may be given to the next leader without being ordered twice. A
-//! configuration update may even be given to several leaders: the second attempt no longer fits the configuration.
-//! What a follower has kept ([`Submission::term`]) is the exception: it looks after that itself.
+//! Unlike Fabric, a leader that loses leadership does not drop the messages it has accepted. Each
+//! in-flight proposal is resolved when a block with its number commits. If that is a different
+//! block, none of the later proposals can commit either, so their messages can go to the next
+//! leader without being ordered twice. A configuration update may even go to several leaders,
+//! because a second attempt no longer matches the configuration version. Messages that a follower
+//! retains ([`Submission::term`]) are the exception: the follower retries them itself.
 //!
-//! This page is the leader's; `forwarding` is a follower's, and `updates` has the way of configuration updates in both
-//! offices.
+//! This module implements the leader's side. Its submodules implement forwarding by followers and
+//! the handling of configuration updates.
 
 mod forwarding;
 mod updates;
@@ -21,123 +23,131 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_consensus::{GroupError, GroupState, Membership};
+use quorate_consensus::{GroupError, GroupState, MembershipChange};
 use quorate_fabric::config::BatchSize;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Block;
 use tracing::{debug, info, warn};
 
-use self::forwarding::{Forwarding, Waiting};
-use self::updates::{ConfigUpdate, Handover, Stage};
+use self::forwarding::{CommitWaiters, PendingForward};
+use self::updates::{LeadershipTransfer, PendingUpdate, UpdateStage};
 use super::core::{Action, Channel, ForwardId, LOG, Ticket};
 use super::{Ack, Submission, SubmitError};
 use crate::assembly::Tip;
-use crate::checks::{self, Kind};
-use crate::cutter::Cutter;
+use crate::checks::{self, MessageKind};
+use crate::cutter::BlockCutter;
 
-/// Transactions on their way to the leader at any moment. More wait in the queue of submissions.
+/// Maximum number of transactions being forwarded to the leader at once. Further submissions wait
+/// in their queue.
 pub const MAX_FORWARDS: usize = 1024;
 
-/// Forwarded messages whose submitters wait for the block.
+/// Maximum number of forwarded messages whose submitters are waiting for the block to commit.
 pub const MAX_WAITING: usize = 65_536;
 
-/// Configuration updates that wait for their block.
+/// Maximum number of configuration updates waiting for their block to commit.
 pub const MAX_CONFIG_UPDATES: usize = 32;
 
-/// How long a message that was taken over looks for its place in the chain before its submitter is told that its fate
-/// is unknown, and the attempt is given up.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// How long an accepted message is retried. After this time the orderer gives up and reports an
+/// unknown outcome to the submitter.
+pub const ORDERING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a message that was forwarded to a former leader may still turn up in a block of the next one.
-pub const AFTER_ELECTION: Duration = Duration::from_secs(2);
+/// How long a submitter keeps waiting after an election, in case a message forwarded to the
+/// previous leader appears in a block of the new leader.
+pub const ELECTION_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// What Fabric says when there is no leader.
+/// Fabric's error text for a channel without a leader.
 pub const NO_LEADER: &str = "no Raft leader";
 
-/// What Fabric says of a channel that has stopped.
+/// Fabric's error text for a stopped channel.
 pub(super) const STOPPED: &str = "chain is stopped";
 
-/// How long a message whose way to the leader broke may still turn up in a block, while that leader goes on leading.
-pub const AFTER_LOSS: Duration = Duration::from_secs(2);
+/// How long a submitter keeps waiting after forwarding failed, in case the same leader did receive
+/// the message and orders it.
+pub const FORWARD_FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// Why a message that is for another term is not taken.
-const OTHER_TERM: &str = "this orderer does not lead in the term that the message is for";
+/// The error text for a message that is restricted to another Raft term.
+const WRONG_TERM: &str =
+    "this orderer is not the leader of the Raft term to which the message is restricted";
 
-const UNKNOWN: &str = "the message was handed over for ordering but no block with it has appeared: its fate is unknown";
+const OUTCOME_UNKNOWN: &str = "the message was submitted for ordering but has not appeared in a block: its outcome is \
+     unknown";
 
-/// A normal message that was taken over.
+/// A normal (non-configuration) message that the channel has accepted for ordering.
 #[derive(Debug)]
-struct Item {
+struct AcceptedMessage {
     envelope: RawEnvelope,
-    /// None: nobody has verified it yet.
+    /// The configuration sequence at which the message was validated, or `None` if it is not yet
+    /// validated.
     validated_at: Option<u64>,
-    /// Somebody else keeps it, and we may order it in this term only.
+    /// The only term in which the message may be ordered. Set if a follower retains the message and
+    /// retries it itself.
     term: Option<u64>,
     ack: Ack,
-    /// Whom to answer; nobody, once answered.
+    /// The submitter's ticket, or `None` once the response has been sent.
     ticket: Option<Ticket>,
     deadline: Duration,
 }
 
-/// A proposed block.
+/// A block that this orderer has proposed and not yet seen committed.
 #[derive(Debug)]
-struct InFlight {
-    /// In which we proposed it.
+struct InFlightBlock {
+    /// The term in which the block was proposed.
     term: u64,
     number: u64,
     hash: [u8; 32],
-    items: Vec<Item>,
+    items: Vec<AcceptedMessage>,
 }
 
 #[derive(Debug)]
-struct Leading {
+struct LeaderState {
     term: u64,
-    /// The first entry of our term is applied, and so is everything before.
-    settled: bool,
-    /// Where the next proposal goes; none while we do not serve yet.
+    /// Whether the first entry of this term, and therefore every earlier entry, has been applied.
+    term_applied: bool,
+    /// The block that the next proposal follows, or `None` until the leader accepts requests.
     tip: Option<Tip>,
     config_in_flight: bool,
-    membership: Option<Membership>,
-    /// Until when the member that goes may take to hear of it.
-    farewell: Option<Duration>,
-    handover: Option<Handover>,
-    /// A proposal was not taken: try again at the next tick.
-    pause: bool,
+    membership: Option<MembershipChange>,
+    /// How long to delay a removal so that the removed member can receive the configuration block,
+    /// as a monotonic deadline.
+    removal_deadline: Option<Duration>,
+    handover: Option<LeadershipTransfer>,
+    /// Whether Raft dropped a proposal. Proposing resumes at the next tick.
+    paused: bool,
 }
 
-/// The ordering side of a channel's state.
+/// The state of all messages that a channel is batching, proposing or forwarding.
 #[derive(Debug)]
-pub(super) struct Ordering {
-    cutter: Cutter<Item>,
+pub(super) struct OrderingState {
+    cutter: BlockCutter<AcceptedMessage>,
     pub(super) batch_deadline: Option<Duration>,
-    /// When the first message of the waiting batch came.
+    /// The arrival time of the first message in the pending batch.
     batch_since: Option<Duration>,
-    /// How long batches took to fill, until somebody asks.
+    /// The fill durations of recent batches, until the driver collects them.
     fill_durations: Vec<Duration>,
-    /// The batch's time is up but no more blocks may be in flight.
+    /// Whether the batch timeout expired while no more blocks could be proposed.
     batch_due: bool,
-    leading: Option<Leading>,
-    in_flight: VecDeque<InFlight>,
-    /// Taken from the queue when the channel had to pause.
+    leading: Option<LeaderState>,
+    in_flight: VecDeque<InFlightBlock>,
+    /// Submissions that were already dequeued when the channel had to pause.
     parked: VecDeque<(Ticket, Submission)>,
-    /// The newest term of which an entry was applied, with all entries before it.
+    /// The newest term of which an entry has been applied, together with all earlier entries.
     applied_term: u64,
-    /// Taken over, and without a place since.
-    orphans: VecDeque<Item>,
-    orphans_wait: bool,
-    updates: Vec<ConfigUpdate>,
+    /// Accepted messages that must be ordered or forwarded again.
+    retries: VecDeque<AcceptedMessage>,
+    retries_paused: bool,
+    updates: Vec<PendingUpdate>,
     next_update: u64,
-    forwards: BTreeMap<ForwardId, Forwarding>,
+    forwards: BTreeMap<ForwardId, PendingForward>,
     next_forward: u64,
-    waiting: Waiting,
-    /// We lead a group that we no longer belong to, for so many ticks.
-    leaving: Option<u32>,
+    waiting: CommitWaiters,
+    /// Ticks left before a leader that was removed from the group halts.
+    step_down_ticks: Option<u32>,
 }
 
-impl Ordering {
+impl OrderingState {
     pub(super) fn new(limits: BatchSize) -> Self {
         Self {
-            cutter: Cutter::new(limits),
+            cutter: BlockCutter::new(limits),
             batch_deadline: None,
             batch_since: None,
             fill_durations: Vec::new(),
@@ -146,14 +156,14 @@ impl Ordering {
             in_flight: VecDeque::new(),
             parked: VecDeque::new(),
             applied_term: 0,
-            orphans: VecDeque::new(),
-            orphans_wait: false,
+            retries: VecDeque::new(),
+            retries_paused: false,
             updates: Vec::new(),
             next_update: 0,
             forwards: BTreeMap::new(),
             next_forward: 0,
-            waiting: Waiting::default(),
-            leaving: None,
+            waiting: CommitWaiters::default(),
+            step_down_ticks: None,
         }
     }
 
@@ -161,12 +171,12 @@ impl Ordering {
         self.cutter.set_limits(limits);
     }
 
-    /// Whether no message is on its way through here.
+    /// Returns whether no message is pending in any stage.
     pub(super) fn is_idle(&self) -> bool {
         self.cutter.is_empty()
             && self.in_flight.is_empty()
             && self.parked.is_empty()
-            && self.orphans.is_empty()
+            && self.retries.is_empty()
             && self.updates.is_empty()
             && self.forwards.is_empty()
             && self.waiting.is_empty()
@@ -174,40 +184,42 @@ impl Ordering {
 }
 
 impl Channel {
-    /// Whether submissions may be offered now. While not, they wait in their queue, and their clients with them.
+    /// Returns whether the driver may offer submissions now. Otherwise they stay queued, which
+    /// applies backpressure to clients.
     pub fn accepts_submissions(&self) -> bool {
         let ordering = &self.ordering;
         if self.halted {
-            // To be refused.
+            // Accept the submissions so that they can be rejected.
             return true;
         }
-        !self.succession.is_resigning()
+        !self.failover.is_shutting_down()
             && ordering.parked.is_empty()
             && ordering.forwards.len() < MAX_FORWARDS
             && ordering.waiting.len() < MAX_WAITING
-            && (ordering.leading.is_none() || self.is_open())
+            && (ordering.leading.is_none() || self.can_order())
     }
 
-    /// How long the batches that were cut since the last call took to fill.
+    /// Takes the fill durations of the batches that were cut since the last call.
     pub fn fill_durations(&mut self) -> Vec<Duration> {
         std::mem::take(&mut self.ordering.fill_durations)
     }
 
-    /// How many of the blocks that we have proposed are undecided. While we serve, all that are decided are ours.
-    fn undecided(&self) -> usize {
+    /// Returns the number of this leader's proposed blocks that are not yet committed. While the
+    /// leader accepts requests, every committed block is one of its proposals.
+    fn uncommitted_count(&self) -> usize {
         let proposed = self.ordering.in_flight.len();
-        proposed.saturating_sub(self.decided_blocks())
+        proposed.saturating_sub(self.unapplied_block_count())
     }
 
-    /// Whether we lead and another message may be ordered now.
-    pub(super) fn is_open(&self) -> bool {
+    /// Returns whether this orderer is the leader and can order another message now.
+    pub(super) fn can_order(&self) -> bool {
         let limit = usize::try_from(self.options.max_inflight_blocks).unwrap_or(usize::MAX);
-        !self.succession.hands_over()
-            && self.undecided() < limit
+        !self.failover.is_transferring()
+            && self.uncommitted_count() < limit
             && self.ordering.leading.as_ref().is_some_and(|leading| {
                 leading.tip.is_some()
                     && !leading.config_in_flight
-                    && !leading.pause
+                    && !leading.paused
                     && leading.membership.is_none()
                     && leading.handover.is_none()
             })
@@ -215,51 +227,54 @@ impl Channel {
 
     pub(super) fn reply(&mut self, ticket: Option<Ticket>, result: Result<(), SubmitError>) {
         if let Some(ticket) = ticket {
-            self.out.push(Action::Reply(ticket, result));
+            self.pending_actions.push(Action::Reply(ticket, result));
         }
     }
 
-    fn unavailable(&mut self, ticket: Option<Ticket>, reason: &str) {
+    fn reply_unavailable(&mut self, ticket: Option<Ticket>, reason: &str) {
         self.reply(ticket, Err(SubmitError::Unavailable(reason.to_owned())));
     }
 
-    /// Takes a submission, parks it, or refuses it.
+    /// Accepts, parks or rejects a submission.
     pub(super) fn submit(&mut self, ticket: Ticket, submission: Submission) {
-        if self.role.leader == 0 && !self.succession.is_open() {
-            self.unavailable(Some(ticket), NO_LEADER);
+        if self.role.leader == 0 && !self.failover.expects_leader_soon() {
+            self.reply_unavailable(Some(ticket), NO_LEADER);
             return;
         }
-        if submission.kind == Kind::Config {
+        if submission.kind == MessageKind::Config {
             self.gauges.config_proposals_received += 1;
-            self.take_update(ticket, submission);
+            self.accept_update(ticket, submission);
             return;
         }
         if self.role.leader == 0 {
             self.ordering.parked.push_back((ticket, submission));
             return;
         }
-        let leads = self.role.state == GroupState::Leader;
+        let is_leader = self.role.state == GroupState::Leader;
         let full = self.ordering.forwards.len() >= MAX_FORWARDS;
-        if !self.ordering.parked.is_empty() || (leads && !self.is_open()) || (!leads && full) {
+        if !self.ordering.parked.is_empty()
+            || (is_leader && !self.can_order())
+            || (!is_leader && full)
+        {
             self.ordering.parked.push_back((ticket, submission));
             return;
         }
-        self.take_normal(ticket, submission);
+        self.accept_normal(ticket, submission);
     }
 
-    fn take_normal(&mut self, ticket: Ticket, submission: Submission) {
+    fn accept_normal(&mut self, ticket: Ticket, submission: Submission) {
         if !self.may_order_in(submission.term) {
-            self.unavailable(Some(ticket), OTHER_TERM);
+            self.reply_unavailable(Some(ticket), WRONG_TERM);
             return;
         }
         self.gauges.normal_proposals_received += 1;
-        let item = Item {
+        let item = AcceptedMessage {
             envelope: submission.envelope,
             validated_at: submission.validated_at,
             term: submission.term,
             ack: submission.ack,
             ticket: Some(ticket),
-            deadline: self.now.monotonic + PATIENCE,
+            deadline: self.now.monotonic + ORDERING_TIMEOUT,
         };
         if self.ordering.leading.is_some() {
             self.order(item);
@@ -268,57 +283,60 @@ impl Channel {
         }
     }
 
-    /// Whether this is the term that a message is for, if it is for a certain one, and we lead in it.
+    /// Returns whether a message restricted to `term` may be ordered, which requires that this
+    /// orderer leads that term. Unrestricted messages always may.
     fn may_order_in(&self, term: Option<u64>) -> bool {
         let leading = self.ordering.leading.as_ref();
         term.is_none_or(|term| leading.is_some_and(|leading| leading.term == term))
     }
 
-    /// The next message that looks for a place. What others keep does not.
-    fn next_orphan(&mut self) -> Option<Item> {
-        while let Some(item) = self.ordering.orphans.pop_front() {
+    /// Returns the next message to retry. Messages restricted to another term are rejected instead,
+    /// because their follower retries them.
+    fn next_retry(&mut self) -> Option<AcceptedMessage> {
+        while let Some(item) = self.ordering.retries.pop_front() {
             if self.may_order_in(item.term) {
                 return Some(item);
             }
-            self.unavailable(item.ticket, OTHER_TERM);
+            self.reply_unavailable(item.ticket, WRONG_TERM);
         }
         None
     }
 
-    /// Whatever can go on now does so: called before the Raft group is asked what it is ready for.
-    pub(super) fn order_what_waits(&mut self) {
-        self.take_back();
+    /// Orders or forwards all pending messages that can proceed. Called before each poll of the
+    /// Raft group.
+    pub(super) fn process_pending(&mut self) {
+        self.requeue_uncommitted();
         if self.ordering.leading.is_some() {
-            self.bid_farewell();
-            self.begin_to_serve();
-            if self.ordering.batch_due && self.is_open() {
+            self.propose_removal_when_ready();
+            self.try_start_serving();
+            if self.ordering.batch_due && self.can_order() {
                 self.cut();
             }
-            while self.is_open() {
-                let Some(item) = self.next_orphan() else {
+            while self.can_order() {
+                let Some(item) = self.next_retry() else {
                     break;
                 };
                 self.order(item);
             }
             self.order_updates();
-            while self.is_open() {
+            while self.can_order() {
                 let Some((ticket, submission)) = self.ordering.parked.pop_front() else {
                     break;
                 };
-                self.take_normal(ticket, submission);
+                self.accept_normal(ticket, submission);
             }
             return;
         }
         if self.role.leader == 0 {
-            while !self.succession.is_open()
+            while !self.failover.expects_leader_soon()
                 && let Some((ticket, _)) = self.ordering.parked.pop_front()
             {
-                self.unavailable(Some(ticket), NO_LEADER);
+                self.reply_unavailable(Some(ticket), NO_LEADER);
             }
             return;
         }
-        while !self.ordering.orphans_wait && self.ordering.forwards.len() < MAX_FORWARDS {
-            let Some(item) = self.next_orphan() else {
+        while !self.ordering.retries_paused && self.ordering.forwards.len() < MAX_FORWARDS {
+            let Some(item) = self.next_retry() else {
                 break;
             };
             self.forward(item);
@@ -328,22 +346,22 @@ impl Channel {
             let Some((ticket, submission)) = self.ordering.parked.pop_front() else {
                 break;
             };
-            self.take_normal(ticket, submission);
+            self.accept_normal(ticket, submission);
         }
     }
 
-    // ---- leading ------------------------------------------------------------------------------------------------
+    // ---- leader ----
 
     pub(super) fn start_leading(&mut self) {
-        self.ordering.leading = Some(Leading {
+        self.ordering.leading = Some(LeaderState {
             term: self.group.status().term,
-            settled: false,
+            term_applied: false,
             tip: None,
             config_in_flight: false,
             membership: None,
-            farewell: None,
+            removal_deadline: None,
             handover: None,
-            pause: false,
+            paused: false,
         });
     }
 
@@ -352,50 +370,52 @@ impl Channel {
         self.ordering.batch_deadline = None;
         self.ordering.batch_due = false;
         let waiting = self.ordering.cutter.cut();
-        self.ordering.orphans.extend(waiting);
+        self.ordering.retries.extend(waiting);
         for update in &mut self.ordering.updates {
-            update.stage = Stage::Queued;
+            update.stage = UpdateStage::Queued;
         }
-        if self.ordering.leaving.is_some() {
-            self.leave();
+        if self.ordering.step_down_ticks.is_some() {
+            self.halt_after_removal();
         }
     }
 
-    pub(super) fn leader_changed(&mut self) {
-        self.ordering.orphans_wait = false;
+    pub(super) fn resume_forwarding(&mut self) {
+        self.ordering.retries_paused = false;
         for update in &mut self.ordering.updates {
-            if matches!(update.stage, Stage::Forwarded(_)) {
-                update.stage = Stage::Queued;
+            if matches!(update.stage, UpdateStage::Forwarded(_)) {
+                update.stage = UpdateStage::Queued;
             }
         }
     }
 
-    /// An entry was applied: if it is of our own term, so is everything that our predecessors left.
-    pub(super) fn entry_applied(&mut self, term: u64) {
+    /// Records that an entry of `term` was applied. If that is this leader's term, all entries of
+    /// previous leaders are applied too.
+    pub(super) fn on_entry_applied(&mut self, term: u64) {
         self.ordering.applied_term = term.max(self.ordering.applied_term);
         if let Some(leading) = &mut self.ordering.leading
             && leading.term == term
         {
-            leading.settled = true;
+            leading.term_applied = true;
         }
     }
 
-    fn begin_to_serve(&mut self) {
+    fn try_start_serving(&mut self) {
         let Some(leading) = &mut self.ordering.leading else {
             return;
         };
-        // Blocks of former terms are no longer in flight here. Those of this one, which Raft took before it refused a
-        // proposal, will be decided at the numbers that they have.
-        if !leading.settled
+        // Proposals of earlier terms are resolved by now. Proposals of this term that Raft accepted
+        // before it dropped one will commit with their block numbers, so wait for them.
+        if !leading.term_applied
             || leading.tip.is_some()
-            || leading.pause
+            || leading.paused
             || leading.membership.is_some()
             || !self.ordering.in_flight.is_empty()
             || self.catch_up.is_some()
         {
             return;
         }
-        // A predecessor may have left between a configuration block and the change of members that it asks for.
+        // The previous leader may have stopped between a configuration block and the membership
+        // change that the block requires.
         let members: Vec<u64> = self
             .group
             .status()
@@ -403,20 +423,20 @@ impl Channel {
             .iter()
             .map(|member| member.id)
             .collect();
-        let wanted = self.consenters.ids();
-        let unfinished = wanted
+        let desired = self.consenters.ids();
+        let unfinished = desired
             .iter()
             .find(|id| !members.contains(id))
-            .map(|id| Membership::Add(*id))
+            .map(|id| MembershipChange::Add(*id))
             .or_else(|| {
                 members
                     .iter()
-                    .find(|id| !wanted.contains(id))
-                    .map(|id| Membership::Remove(*id))
+                    .find(|id| !desired.contains(id))
+                    .map(|id| MembershipChange::Remove(*id))
             });
         if let Some(change) = unfinished {
-            self.change_members(change);
-            self.bid_farewell();
+            self.start_membership_change(change);
+            self.propose_removal_when_ready();
             return;
         }
         if let Some(leading) = &mut self.ordering.leading {
@@ -426,79 +446,84 @@ impl Channel {
             "Start accepting requests as Raft leader at block [{}]", self.tip.number);
     }
 
-    /// Has a change of members decided: it is proposed again and again until it is applied.
-    pub(super) fn change_members(&mut self, change: Membership) {
-        let farewell = self.now.monotonic + self.heartbeat();
-        let is_other = matches!(change, Membership::Remove(id) if id != self.raft_id);
+    /// Starts a Raft membership change, which is proposed repeatedly until it is applied.
+    pub(super) fn start_membership_change(&mut self, change: MembershipChange) {
+        let removal_deadline = self.now.monotonic + self.heartbeat_interval();
+        let removes_other = matches!(change, MembershipChange::Remove(id) if id != self.raft_id);
         if let Some(leading) = &mut self.ordering.leading {
             leading.membership = Some(change);
-            leading.farewell = is_other.then_some(farewell);
+            leading.removal_deadline = removes_other.then_some(removal_deadline);
         }
-        if !is_other {
-            self.propose_members(change);
+        if !removes_other {
+            self.propose_membership_change(change);
         }
     }
 
-    /// Whoever is removed hears nothing any more: without the block that says so it would wait for a leader, and its clients
-    /// for answers. So a member that lives is given a moment to get that block first.
-    fn bid_farewell(&mut self) {
+    /// Proposes a pending removal once the removed member has the configuration block, is inactive,
+    /// or the deadline has passed.
+    ///
+    /// A removed member receives no more Raft messages. Without the block that removes it, it would
+    /// keep waiting for a leader and its clients would keep waiting for responses.
+    fn propose_removal_when_ready(&mut self) {
         let Some(leading) = &self.ordering.leading else {
             return;
         };
-        let (Some(change), Some(until)) = (leading.membership, leading.farewell) else {
+        let (Some(change), Some(deadline)) = (leading.membership, leading.removal_deadline) else {
             return;
         };
         let status = self.group.status();
         let mut members = status.members.iter();
-        let lacks_it = members.any(|member| {
-            change == Membership::Remove(member.id)
+        let is_behind = members.any(|member| {
+            change == MembershipChange::Remove(member.id)
                 && member.recent_active
                 && member.matched < self.applied
         });
-        if !lacks_it || until <= self.now.monotonic {
-            self.propose_members(change);
+        if !is_behind || deadline <= self.now.monotonic {
+            self.propose_membership_change(change);
         }
     }
 
-    fn propose_members(&mut self, change: Membership) {
+    fn propose_membership_change(&mut self, change: MembershipChange) {
         if let Some(leading) = &mut self.ordering.leading {
-            leading.farewell = None;
+            leading.removal_deadline = None;
         }
         if let Err(error) = self.group.propose_membership(change, Bytes::new()) {
             debug!(target: LOG, channel = %self.name, node = self.raft_id,
-                "The change of members is proposed again later: {error}");
+                "Failed to propose the membership change, will retry: {error}");
         }
     }
 
-    /// A change of members was applied.
-    pub(super) fn members_changed(&mut self, change: Membership) {
+    /// Handles an applied membership change, which may remove this orderer.
+    pub(super) fn on_membership_applied(&mut self, change: MembershipChange) {
         if let Some(leading) = &mut self.ordering.leading
             && leading.membership == Some(change)
         {
             leading.membership = None;
         }
-        if change != Membership::Remove(self.raft_id) {
+        if change != MembershipChange::Remove(self.raft_id) {
             return;
         }
         info!(target: LOG, channel = %self.name, node = self.raft_id,
             "This node is being removed from replica set");
         if self.ordering.leading.is_none() {
-            self.leave();
+            self.halt_after_removal();
             return;
         }
-        // The others need not know yet that the change is decided; without us they might never get a majority of
-        // the former members. So we stay until another leads, or until they have had time to hear of it.
+        // The followers may not know yet that the change is committed, and without this leader they
+        // might never reach a majority of the old membership. So keep running until another member
+        // leads or the followers have had time to learn of the commit.
         info!(target: LOG, channel = %self.name, node = self.raft_id,
             "Current leader is being removed from channel, attempt leadership transfer");
-        self.ordering.leaving = Some(self.options.election_tick.saturating_mul(2));
-        if let Some(successor) = self.successor(&[]) {
+        self.ordering.step_down_ticks = Some(self.options.election_tick.saturating_mul(2));
+        if let Some(successor) = self.pick_transferee(&[]) {
             self.group.transfer_leader(successor);
         }
     }
 
-    /// Orders a normal message; we lead and are open.
-    fn order(&mut self, mut item: Item) {
-        if !self.is_allowed(&mut item) {
+    /// Adds a normal message to the pending batch and proposes any full batches. Requires
+    /// [`Channel::can_order`].
+    fn order(&mut self, mut item: AcceptedMessage) {
+        if !self.revalidate(&mut item) {
             return;
         }
         if item.ack == Ack::Enqueued {
@@ -507,7 +532,7 @@ impl Channel {
         }
         let size = item.envelope.size();
         let mut batches = Vec::new();
-        let waits = self
+        let has_pending = self
             .ordering
             .cutter
             .ordered(item, size, |batch| batches.push(batch));
@@ -518,39 +543,40 @@ impl Channel {
             self.ordering.batch_deadline = None;
             self.propose_batch(batch);
         }
-        if waits && self.ordering.batch_deadline.is_none() {
+        if has_pending && self.ordering.batch_deadline.is_none() {
             self.ordering.batch_since = Some(now);
             self.ordering.batch_deadline = Some(now + self.config.batch_timeout());
         }
     }
 
-    /// Checks a message if nobody has under the current configuration. `false`: it is refused, and gone.
-    fn is_allowed(&mut self, item: &mut Item) -> bool {
+    /// Validates a message unless it was validated against the current configuration. Returns
+    /// `false` if the message is invalid, in which case its submitter has been notified.
+    fn revalidate(&mut self, item: &mut AcceptedMessage) -> bool {
         let sequence = self.config.sequence();
         match item.validated_at {
-            Some(earlier) if earlier >= sequence => return true,
-            Some(earlier) => {
+            Some(validated_at) if validated_at >= sequence => return true,
+            Some(validated_at) => {
                 warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                    "Normal message was validated against {earlier}, although current config seq has advanced ({sequence})");
+                    "Normal message was validated against {validated_at}, although current config seq has advanced ({sequence})");
             }
             None => {}
         }
-        if let Err(refusal) =
-            checks::normal(&self.config, &item.envelope, &self.rules, self.now.wall)
+        if let Err(rejection) =
+            checks::validate_normal(&self.config, &item.envelope, &self.rules, self.now.wall)
         {
             warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Failed to order message: bad normal message: {refusal}");
+                "Failed to order message: bad normal message: {rejection}");
             self.gauges.proposal_failures += 1;
-            self.reply(item.ticket.take(), Err(refusal.into()));
+            self.reply(item.ticket.take(), Err(rejection.into()));
             return false;
         }
         item.validated_at = Some(sequence);
         true
     }
 
-    pub(super) fn batch_timeout(&mut self) {
+    pub(super) fn on_batch_timeout(&mut self) {
         self.ordering.batch_deadline = None;
-        if self.is_open() {
+        if self.can_order() {
             self.cut();
         } else {
             self.ordering.batch_due = true;
@@ -569,21 +595,26 @@ impl Channel {
         }
     }
 
-    fn propose_batch(&mut self, items: Vec<Item>) {
+    fn propose_batch(&mut self, items: Vec<AcceptedMessage>) {
         let envelopes = items
             .iter()
             .map(|item| item.envelope.encoded().clone())
             .collect();
         if let Some(items) = self.propose(envelopes, items) {
-            self.ordering.orphans.extend(items);
+            self.ordering.retries.extend(items);
         }
     }
 
-    /// Proposes the next block. Gives the items back if Raft does not take it; then we do not serve until the next
-    /// tick, nor before everything that it took is decided, and begin again there.
-    fn propose(&mut self, envelopes: Vec<Bytes>, mut items: Vec<Item>) -> Option<Vec<Item>> {
-        let undecided = self.undecided();
-        let Some(Leading {
+    /// Proposes the next block. If Raft drops the proposal, returns the messages for a retry. The
+    /// leader then pauses until the next tick and until its earlier proposals are committed, and
+    /// continues from the committed tip.
+    fn propose(
+        &mut self,
+        envelopes: Vec<Bytes>,
+        mut items: Vec<AcceptedMessage>,
+    ) -> Option<Vec<AcceptedMessage>> {
+        let uncommitted_count = self.uncommitted_count();
+        let Some(LeaderState {
             term,
             tip: Some(tip),
             ..
@@ -591,16 +622,16 @@ impl Channel {
         else {
             return Some(items);
         };
-        let (term, before) = (*term, *tip);
+        let (term, previous_tip) = (*term, *tip);
         let block = tip.propose(envelopes);
         let (number, hash) = (tip.number, tip.hash);
         info!(target: LOG, channel = %self.name, node = self.raft_id,
-            "Created block [{number}], there are {undecided} blocks in flight");
+            "Created block [{number}], there are {uncommitted_count} blocks in flight");
         let encoded = Bytes::from(block.encode_to_vec());
         match self.group.propose(encoded.clone()) {
             Ok(()) => {
-                share(encoded, &mut items);
-                self.ordering.in_flight.push_back(InFlight {
+                share_block_buffer(encoded, &mut items);
+                self.ordering.in_flight.push_back(InFlightBlock {
                     term,
                     number,
                     hash,
@@ -609,13 +640,13 @@ impl Channel {
                 None
             }
             Err(error @ GroupError::TooLarge { .. }) => {
-                // It will not get any smaller.
-                *tip = before;
+                // A retry would fail in the same way.
+                *tip = previous_tip;
                 self.gauges.proposal_failures += 1;
                 warn!(target: LOG, channel = %self.name, node = self.raft_id,
                     "Failed to propose block [{number}] to raft: {error}");
                 for item in items {
-                    self.unavailable(item.ticket, &error.to_string());
+                    self.reply_unavailable(item.ticket, &error.to_string());
                 }
                 None
             }
@@ -624,7 +655,7 @@ impl Channel {
                     "Failed to propose block [{number}] to raft, and will try again: {error}");
                 if let Some(leading) = &mut self.ordering.leading {
                     leading.tip = None;
-                    leading.pause = true;
+                    leading.paused = true;
                 }
                 Some(items)
             }
@@ -635,16 +666,17 @@ impl Channel {
         self.tick.saturating_mul(self.options.election_tick)
     }
 
-    // ---- what has been decided ----------------------------------------------------------------------------------
+    // ---- committed blocks ----
 
-    /// A block is in the chain: those who waited for its messages hear of it.
-    pub(super) fn settle(&mut self, number: u64, hash: &[u8; 32], envelopes: &[Bytes]) {
-        let ours = self
+    /// Responds to the submitters whose messages are in a committed block. If the block displaced a
+    /// proposal of this orderer, queues the messages of all its in-flight proposals for a retry.
+    pub(super) fn on_block_committed(&mut self, number: u64, hash: &[u8; 32], envelopes: &[Bytes]) {
+        let has_proposal = self
             .ordering
             .in_flight
             .front()
             .is_some_and(|block| block.number <= number);
-        if ours && let Some(block) = self.ordering.in_flight.pop_front() {
+        if has_proposal && let Some(block) = self.ordering.in_flight.pop_front() {
             if block.number == number && block.hash == *hash {
                 for item in block.items {
                     self.reply(item.ticket, Ok(()));
@@ -652,79 +684,79 @@ impl Channel {
                 return;
             }
             let lost = std::mem::take(&mut self.ordering.in_flight);
-            self.ordering.orphans.extend(block.items);
+            self.ordering.retries.extend(block.items);
             self.ordering
-                .orphans
+                .retries
                 .extend(lost.into_iter().flat_map(|block| block.items));
         }
         if self.ordering.waiting.is_empty() {
             return;
         }
         for envelope in envelopes {
-            if let Some(ticket) = self.ordering.waiting.settle(envelope) {
+            if let Some(ticket) = self.ordering.waiting.take_ticket(envelope) {
                 self.reply(Some(ticket), Ok(()));
             }
         }
     }
 
-    // ---- time ---------------------------------------------------------------------------------------------------
+    // ---- timers ----
 
     pub(super) fn ordering_tick(&mut self) {
         let now = self.now.monotonic;
-        if let Some(left) = self.ordering.leaving {
-            if left == 0 {
-                self.leave();
+        if let Some(ticks_left) = self.ordering.step_down_ticks {
+            if ticks_left == 0 {
+                self.halt_after_removal();
                 return;
             }
-            self.ordering.leaving = Some(left - 1);
+            self.ordering.step_down_ticks = Some(ticks_left - 1);
         }
-        self.ordering.orphans_wait = false;
-        self.ordering.waiting.keeps = true;
+        self.ordering.retries_paused = false;
+        self.ordering.waiting.leader_enforces_terms = true;
         if let Some(leading) = &mut self.ordering.leading {
-            leading.pause = false;
-            if let (Some(change), None) = (leading.membership, leading.farewell) {
-                self.propose_members(change);
+            leading.paused = false;
+            if let (Some(change), None) = (leading.membership, leading.removal_deadline) {
+                self.propose_membership_change(change);
             }
         }
-        self.handover_tick();
+        self.transfer_tick();
         for update in &mut self.ordering.updates {
-            if let Stage::Forwarded(again) = update.stage
-                && again <= now
+            if let UpdateStage::Forwarded(retry_at) = update.stage
+                && retry_at <= now
             {
-                update.stage = Stage::Queued;
+                update.stage = UpdateStage::Queued;
             }
         }
-        self.give_up(now);
+        self.expire_pending(now);
     }
 
-    /// Tells those who have waited too long that the fate of their message is unknown.
-    fn give_up(&mut self, now: Duration) {
-        let reign = self.group.reign();
-        for ticket in self.ordering.waiting.expired(now, reign) {
-            self.unavailable(Some(ticket), UNKNOWN);
+    /// Drops messages whose deadline has passed and reports an unknown outcome to their submitters.
+    fn expire_pending(&mut self, now: Duration) {
+        let term_and_leader = self.group.term_and_leader();
+        for ticket in self.ordering.waiting.take_expired(now, term_and_leader) {
+            self.reply_unavailable(Some(ticket), OUTCOME_UNKNOWN);
         }
-        let mut late = Vec::new();
+        let mut expired_tickets = Vec::new();
         self.ordering.updates.retain_mut(|update| {
-            let expired = update.deadline <= now && update.stage != Stage::InFlight;
+            let expired = update.deadline <= now && update.stage != UpdateStage::InFlight;
             if expired {
-                late.extend(update.tickets.drain(..).map(Some));
+                expired_tickets.extend(update.tickets.drain(..).map(Some));
             }
             !expired
         });
         while self
             .ordering
-            .orphans
+            .retries
             .front()
             .is_some_and(|item| item.deadline <= now)
         {
-            if let Some(item) = self.ordering.orphans.pop_front() {
+            if let Some(item) = self.ordering.retries.pop_front() {
                 warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                    "A message found no leader within {} s and is dropped", PATIENCE.as_secs());
-                late.push(item.ticket);
+                    "Dropping a message that no leader accepted within {} s", ORDERING_TIMEOUT.as_secs());
+                expired_tickets.push(item.ticket);
             }
         }
-        for ticket in late {
-            self.unavailable(ticket, UNKNOWN);
+        for ticket in expired_tickets {
+            self.reply_unavailable(ticket, OUTCOME_UNKNOWN);
         }
         if let Some(leading) = &mut self.ordering.leading
             && let Some(handover) = &leading.handover
@@ -738,8 +770,8 @@ impl Channel {
         }
     }
 
-    /// Nobody will be answered any more: answer now.
-    pub(super) fn fail_everything(&mut self) {
+    /// Fails all pending submissions because the channel is stopping.
+    pub(super) fn fail_all_pending(&mut self) {
         let ordering = &mut self.ordering;
         let mut tickets: Vec<Option<Ticket>> = Vec::new();
         tickets.extend(ordering.parked.drain(..).map(|(ticket, _)| Some(ticket)));
@@ -747,13 +779,13 @@ impl Channel {
             tickets.extend(update.tickets.into_iter().map(Some));
         }
         tickets.extend(ordering.cutter.cut().into_iter().map(|item| item.ticket));
-        tickets.extend(ordering.orphans.drain(..).map(|item| item.ticket));
+        tickets.extend(ordering.retries.drain(..).map(|item| item.ticket));
         for block in ordering.in_flight.drain(..) {
             tickets.extend(block.items.into_iter().map(|item| item.ticket));
         }
         for forwarding in std::mem::take(&mut ordering.forwards).into_values() {
-            // Those who wait for a block are among the waiting.
-            if let Forwarding::Normal(item) = forwarding
+            // Submitters that wait for a commit are failed below, through `waiting`.
+            if let PendingForward::Normal(item) = forwarding
                 && item.ack == Ack::Enqueued
             {
                 tickets.push(item.ticket);
@@ -766,15 +798,17 @@ impl Channel {
         );
         ordering.batch_deadline = None;
         for ticket in tickets {
-            self.unavailable(ticket, STOPPED);
+            self.reply_unavailable(ticket, STOPPED);
         }
     }
 }
 
-/// Lets messages refer to their copies in the block that was made of them, so that the buffers in which they came can go.
-fn share(block: Bytes, items: &mut [Item]) {
-    let block = Block::decode(block).expect("the bytes were encoded from a block");
+/// Points each message at its copy inside the encoded block, so that the receive buffers can be
+/// freed.
+fn share_block_buffer(block: Bytes, items: &mut [AcceptedMessage]) {
+    let block = Block::decode(block).expect("the bytes were just encoded from a block");
     for (item, copy) in items.iter_mut().zip(block.data.unwrap_or_default().data) {
-        item.envelope = RawEnvelope::decode(copy).expect("the bytes are those of an envelope");
+        item.envelope =
+            RawEnvelope::decode(copy).expect("the block data consists of valid envelopes");
     }
 }

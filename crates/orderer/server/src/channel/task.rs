@@ -1,9 +1,9 @@
-//! The thin shell around the protocol: a task that waits for one of a closed set of events, hands it over, and
-//! performs the actions in order.
+//! The driver of the channel state machine: a task that waits for events, passes them in, and
+//! performs the resulting actions in order.
 //!
-//! It owns the queues. Submissions wait in theirs while the channel cannot take more, and their clients with them;
-//! consensus messages that do not fit are lost, for Raft repeats what matters. Answers to the channel's own actions
-//! come in a queue that is as long as there are actions under way.
+//! The driver owns the queues. Submissions stay queued while the channel cannot accept more, which
+//! applies backpressure to clients. Consensus messages that do not fit are dropped, because Raft
+//! retransmits. The queue of WAL completions is limited by the number of writes in progress.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -14,81 +14,92 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_consensus::snapshots::SnapshotFiles;
-use quorate_consensus::{GroupId, Log};
+use quorate_consensus::{GroupId, Wal};
 use quorate_fabric::config::CreatedChannel;
 use quorate_fabric::raftpb::is_heartbeat;
 use quorate_identity::UnixTime;
-use quorate_runtime::tasks::{blocking, chain};
+use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_runtime::{Clock, Shutdown, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
 use super::core::{
-    Action, Channel, Event, ForwardId, Gauges, Halt, LOG, Now, Setup, SetupError, Ticket, View,
+    Action, Channel, ChannelSetup, Event, ForwardId, Gauges, Halt, LOG, Now, SetupError, Ticket,
+    View,
 };
 use super::metrics::ChannelMetrics;
 use super::ordering::STOPPED;
-use super::standing::Standing;
+use super::raft_status::RaftStatus;
 use super::{ChannelHandle, Submission, SubmitError};
 use crate::cluster::{ForwardError, Member, Transaction};
-use crate::replication::{Pace, Progress};
+use crate::replication::{Progress, RateEstimator};
 use crate::store::{BlockStore, StoredBlock};
 
-/// Submissions that wait for the channel.
+/// Capacity of a channel's submission queue.
 pub const MAX_QUEUED_SUBMISSIONS: usize = 1024;
 
-/// Submissions taken from the queue at once. They have to fit into the channel should it pause after the first.
-const MAX_SUBMISSIONS_AT_ONCE: usize = 256;
+/// Maximum number of submissions dequeued at once. The channel must park the rest if it pauses
+/// after the first.
+const MAX_SUBMISSION_BATCH: usize = 256;
 
-/// Consensus messages that wait for the channel.
+/// Capacity of a channel's queue of incoming consensus messages.
 pub const MAX_QUEUED_MESSAGES: usize = 1024;
 
-/// Bytes of consensus messages that wait for the channel. One message may be longer than this and is taken if it is
-/// alone.
+/// Maximum total size of a channel's queued consensus messages, in bytes. A larger message is
+/// accepted if the queue is empty.
 pub const MAX_QUEUED_MESSAGE_BYTES: usize = 64 << 20;
 
-/// Consensus messages taken from the queue at once.
-const MAX_MESSAGES_AT_ONCE: usize = 64;
+/// Maximum number of consensus messages dequeued at once.
+const MAX_MESSAGE_BATCH: usize = 64;
 
-/// The longest heartbeat that may wait for the next tick, in bytes. Of each consenter one does.
-const MAX_WAITING_HEARTBEAT_BYTES: usize = 4096;
+/// Maximum size in bytes of a heartbeat that may be deferred to the next tick. At most one
+/// heartbeat per consenter is deferred.
+const MAX_DEFERRED_HEARTBEAT_BYTES: usize = 4096;
 
-/// Bytes of blocks after which the chain is synced beside the channel's work. A snapshot has to wait for the rest, and all
-/// consenters take it at the same block: with all of `SnapshotIntervalSize` to write, the channel would stand still.
+/// Bytes of appended blocks after which the ledger is synced in the background.
+///
+/// A snapshot must wait for the unsynced remainder, and all consenters snapshot at the same block.
+/// Syncing a whole `SnapshotIntervalSize` at that point would stall the channel.
 const SYNC_AHEAD_BYTES: usize = 1 << 20;
 
-/// How often the transport is asked what it has found out about the other consenters.
-const ASK_EVERY: Duration = Duration::from_millis(200);
+/// Interval at which the driver polls the transport for rejections and certificate rotations.
+const PEER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Questions about a channel's standing that wait for an answer; further ones wait before they are asked.
-const MAX_INQUIRIES: usize = 16;
+/// Capacity of the queue of status and shutdown requests. Senders wait while it is full.
+const MAX_QUEUED_CONTROL_REQUESTS: usize = 16;
 
-/// The other consenters of one channel.
+/// A channel's connection to its other consenters.
 pub trait Peers: Send + Sync + 'static {
-    /// Replaces who they are; this orderer is among them.
+    /// Replaces the consenter set. `members` includes this orderer.
     fn connect(&self, members: Vec<Member>);
 
-    /// Sends a consensus message, given in pieces, or loses it. Never blocks.
+    /// Sends a consensus message, given in chunks, with best-effort delivery. Never blocks.
     fn send(&self, to: u64, payload: Vec<Bytes>, metadata: Bytes);
 
-    /// Keeps a connection to that consenter; resolves when none could be had for as long as `patience`.
-    fn lost(&self, id: u64, patience: Duration) -> BoxFuture<'static, ()>;
-    /// Whether another consenter has said since the last question that we are none.
-    fn disowned(&self) -> bool {
+    /// Keeps a connection to consenter `id`, and resolves when connecting has failed for the whole
+    /// `timeout`.
+    fn wait_unreachable(&self, id: u64, timeout: Duration) -> BoxFuture<'static, ()>;
+    /// Returns whether another consenter has rejected this orderer as a non-member since the last
+    /// call.
+    fn take_non_member_rejection(&self) -> bool {
         false
     }
 
-    /// Those that have not shown the certificates yet which the channel has for them now.
+    /// Returns the Raft IDs of the consenters that have not yet presented their new certificates
+    /// after a rotation.
     fn rotated(&self) -> Vec<u64> {
         Vec::new()
     }
 
-    /// Whether that consenter checks what is forwarded to it, and answers.
-    fn checks(&self, to: u64) -> bool;
+    /// Returns whether consenter `to` validates forwarded transactions and responds to each of
+    /// them.
+    fn validates_forwarded(&self, to: u64) -> bool;
 
-    /// Forwards a transaction; resolves when that consenter has taken it over, or, if it does not answer, when it was given
-    /// to the connection. One that was not checked here goes to those only that check it, one with a term to those that heed
-    /// it.
+    /// Forwards a transaction to consenter `to`. Resolves when that consenter has accepted it or,
+    /// if the consenter sends no responses, when the connection has taken it.
+    ///
+    /// An unvalidated transaction is sent only to a consenter that validates it. A transaction
+    /// restricted to a term is sent only to a consenter that enforces the restriction.
     fn forward(
         &self,
         to: u64,
@@ -96,81 +107,87 @@ pub trait Peers: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<(), ForwardError>>;
 }
 
-/// What the newest configuration of a channel, as the other orderers have it, says of us.
+/// Whether this orderer is a consenter according to the newest configuration block of the other
+/// orderers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Belonging {
-    /// The configuration block of this number does not name us.
+pub enum MembershipStatus {
+    /// The configuration block with this number does not list this orderer.
     Evicted(u64),
-    /// It does.
+    /// The configuration block with this number lists this orderer.
     Member(u64),
 }
 
-/// Blocks and configuration as the other orderers of a channel have them.
-pub trait Replication: Send + Sync + 'static {
-    /// Blocks from `first` on, verified and in order: at least one, none above `last`. Tries until it has some.
+/// Fetches a channel's blocks and configuration from its other orderers.
+pub trait BlockFetcher: Send + Sync + 'static {
+    /// Fetches verified, consecutive blocks from `first` up to at most `last`. Retries until it has
+    /// at least one block.
     fn fetch(&self, first: u64, last: u64) -> BoxFuture<'static, Vec<StoredBlock>>;
 
-    /// Asks the others for the newest configuration block, and whether it names us; `None` when nobody who knows as much
-    /// as we do could be asked.
-    fn belonging(&self) -> BoxFuture<'static, Option<Belonging>>;
+    /// Fetches the newest configuration block and checks whether it lists this orderer. Returns
+    /// `None` if no orderer that is at least as up to date as this one could be reached.
+    fn check_membership(&self) -> BoxFuture<'static, Option<MembershipStatus>>;
 }
 
-/// Brings the channels into being that a system channel creates.
-pub trait Creation: Send + Sync + 'static {
-    /// Makes the channel's first block durable and starts the channel; both are done when this resolves. A channel that
-    /// has blocks already is left alone. Dropping the future may leave the block without the channel being started.
+/// Creates the channels that the blocks of a system channel request.
+pub trait ChannelCreator: Send + Sync + 'static {
+    /// Makes the new channel's genesis block durable and starts the channel. A channel that already
+    /// has blocks is left unchanged.
+    ///
+    /// Dropping the future may leave the genesis block on disk without the channel being started.
     fn create(&self, channel: CreatedChannel) -> BoxFuture<'static, Result<(), String>>;
 }
 
-/// With what a channel is started.
-pub struct Start {
-    /// The protocol's part.
-    pub setup: Setup,
-    /// The channel's blocks.
+/// The dependencies that [`start`] needs to run a channel.
+pub struct ChannelStart {
+    /// The initial state of the state machine.
+    pub setup: ChannelSetup,
+    /// The channel's block store.
     pub store: BlockStore,
-    /// The log that all channels share.
-    pub log: Log,
-    /// The group's name in that log.
+    /// The WAL that all channels share.
+    pub log: Wal,
+    /// The ID of the channel's Raft group in the WAL.
     pub group: GroupId,
-    /// Where snapshots are kept as files.
+    /// The directory in which snapshot files are saved.
     pub snapshots: SnapshotFiles,
-    /// The other consenters.
+    /// The connection to the other consenters.
     pub peers: Arc<dyn Peers>,
-    /// Blocks from elsewhere.
-    pub replication: Arc<dyn Replication>,
-    /// Creates channels, if this is a system channel.
-    pub creation: Option<Arc<dyn Creation>>,
-    /// The time.
+    /// Fetches missing blocks from other orderers.
+    pub replication: Arc<dyn BlockFetcher>,
+    /// Creates new channels. Set only for a system channel.
+    pub creator: Option<Arc<dyn ChannelCreator>>,
+    /// The source of time for ticks and timeouts.
     pub clock: Clock,
-    /// What operators see.
+    /// The metrics that the channel updates.
     pub metrics: ChannelMetrics,
-    /// Called when the group's first write is durable: before that it has promised nothing to anybody.
-    pub begun: Option<Box<dyn FnOnce() + Send>>,
+    /// Called when the Raft group's first WAL write is durable. Until then the group has sent no
+    /// vote or acknowledgement.
+    pub on_first_write: Option<Box<dyn FnOnce() + Send>>,
 }
 
-/// What a handle shares with its task.
-pub(super) struct Shared {
+/// The state that a [`ChannelHandle`] shares with the driver task.
+pub(super) struct ChannelShared {
     pub(super) name: String,
     raft_id: u64,
     pub(super) view: watch::Receiver<View>,
     pub(super) leader: watch::Receiver<u64>,
     pub(super) halted: watch::Receiver<Option<Halt>>,
-    /// [`Channel::has_forgotten`].
-    pub(super) has_forgotten: Arc<AtomicBool>,
+    /// The latest value of [`Channel::is_recovering`].
+    pub(super) is_recovering: Arc<AtomicBool>,
     pub(super) store: BlockStore,
     peers: Arc<dyn Peers>,
-    submissions: mpsc::Sender<(Submission, oneshot::Sender<Answer>)>,
+    submissions: mpsc::Sender<(Submission, oneshot::Sender<SubmitResult>)>,
     messages: mpsc::Sender<(u64, Bytes, Bytes)>,
     message_bytes: Arc<AtomicUsize>,
-    heartbeats: Arc<Heartbeats>,
-    inquiries: mpsc::Sender<Inquiry>,
+    heartbeats: Arc<DeferredHeartbeats>,
+    control: mpsc::Sender<ControlRequest>,
 }
 
-/// Heartbeats, and answers to them, that wait for the next tick instead of waking the channel. Most of a thousand channels have
-/// nothing else to hear, and to be woken costs more than that.
-struct Heartbeats {
+/// Heartbeats and heartbeat responses that wait for the next tick instead of waking the channel.
+/// With a thousand channels most receive nothing else, and a wake-up costs more than processing the
+/// heartbeat.
+struct DeferredHeartbeats {
     clock: Clock,
-    may_wait: AtomicBool,
+    may_defer: AtomicBool,
     waiting: Mutex<Vec<Heartbeat>>,
 }
 
@@ -181,18 +198,18 @@ struct Heartbeat {
     metadata: Bytes,
 }
 
-impl Heartbeats {
+impl DeferredHeartbeats {
     fn waiting(&self) -> MutexGuard<'_, Vec<Heartbeat>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether this is a heartbeat that waits from now on. A second one of the same consenter does not: there may be more
-    /// to it.
-    fn keep(&self, from: u64, payload: &Bytes, metadata: &Bytes) -> bool {
-        let may_wait = self.may_wait.load(Ordering::Relaxed)
-            && payload.len() + metadata.len() <= MAX_WAITING_HEARTBEAT_BYTES
+    /// Defers the message if it is a heartbeat, and returns whether it was deferred. A second
+    /// heartbeat from the same consenter is not deferred, because it may need a prompt reaction.
+    fn try_defer(&self, from: u64, payload: &Bytes, metadata: &Bytes) -> bool {
+        let may_defer = self.may_defer.load(Ordering::Relaxed)
+            && payload.len() + metadata.len() <= MAX_DEFERRED_HEARTBEAT_BYTES
             && is_heartbeat(payload);
-        if !may_wait {
+        if !may_defer {
             return false;
         }
         let mut waiting = self.waiting();
@@ -209,74 +226,86 @@ impl Heartbeats {
     }
 }
 
-/// What a channel is asked beside its work.
-enum Inquiry {
-    /// Where it stands.
-    Standing(oneshot::Sender<Standing>),
-    /// To prepare for the end of this process; answered when it may come.
-    Resign(oneshot::Sender<()>),
+/// A request to the driver that is not a submission or a consensus message.
+enum ControlRequest {
+    /// Requests the Raft status.
+    Status(oneshot::Sender<RaftStatus>),
+    /// Starts a graceful shutdown. The driver responds when the process may exit.
+    PrepareShutdown(oneshot::Sender<()>),
 }
 
-type Answer = Result<(), SubmitError>;
+type SubmitResult = Result<(), SubmitError>;
 
-/// The answer to a submission, still to come.
+/// A queued submission whose result can be awaited.
 #[derive(Debug)]
-#[must_use = "the answer is worth waiting for"]
-pub struct Pending(oneshot::Receiver<Answer>);
+#[must_use = "the submission may fail, so its result should be awaited"]
+pub struct PendingSubmission(oneshot::Receiver<SubmitResult>);
 
-impl Pending {
-    /// Waits for the answer.
+impl PendingSubmission {
+    /// Waits for the result of the submission.
     ///
     /// # Errors
-    /// [`SubmitError`].
-    pub async fn answer(self) -> Result<(), SubmitError> {
+    /// Returns an error if the message was rejected, or if the channel could not order it or has
+    /// stopped.
+    pub async fn wait(self) -> Result<(), SubmitError> {
         self.0
             .await
             .unwrap_or_else(|_| Err(SubmitError::Unavailable(STOPPED.to_owned())))
     }
 }
 
-impl Shared {
-    pub(super) fn log_end(&self) {
+impl ChannelShared {
+    pub(super) fn log_stopped(&self) {
         info!(target: LOG, channel = %self.name, node = self.raft_id, "Raft node stopped");
     }
 
-    pub(super) fn leader_checks(&self) -> bool {
+    pub(super) fn leader_validates(&self) -> bool {
         let leader = *self.leader.borrow();
-        leader != 0 && self.peers.checks(leader)
+        leader != 0 && self.peers.validates_forwarded(leader)
     }
 
-    pub(super) async fn enqueue(&self, submission: Submission) -> Result<Pending, SubmitError> {
-        let (answer, pending) = oneshot::channel();
+    pub(super) async fn enqueue(
+        &self,
+        submission: Submission,
+    ) -> Result<PendingSubmission, SubmitError> {
+        let (response, pending) = oneshot::channel();
         self.submissions
-            .send((submission, answer))
+            .send((submission, response))
             .await
             .map_err(|_| SubmitError::Unavailable(STOPPED.to_owned()))?;
-        Ok(Pending(pending))
+        Ok(PendingSubmission(pending))
     }
 
-    /// `None` when the channel has stopped.
-    pub(super) async fn standing(&self) -> Option<Standing> {
-        let (reply, answer) = oneshot::channel();
-        self.inquiries.send(Inquiry::Standing(reply)).await.ok()?;
-        answer.await.ok()
+    /// Returns the Raft status, or `None` if the channel has stopped.
+    pub(super) async fn raft_status(&self) -> Option<RaftStatus> {
+        let (reply, response) = oneshot::channel();
+        self.control
+            .send(ControlRequest::Status(reply))
+            .await
+            .ok()?;
+        response.await.ok()
     }
 
-    pub(super) async fn resign(&self) {
+    pub(super) async fn prepare_shutdown(&self) {
         let (reply, done) = oneshot::channel();
-        // Whoever has stopped already needs no more time.
-        if self.inquiries.send(Inquiry::Resign(reply)).await.is_ok() {
+        // A channel that has already stopped is ready for shutdown.
+        if self
+            .control
+            .send(ControlRequest::PrepareShutdown(reply))
+            .await
+            .is_ok()
+        {
             let _ = done.await;
         }
     }
 
     pub(super) fn step(&self, from: u64, payload: Bytes, metadata: Bytes) {
-        if self.heartbeats.keep(from, &payload, &metadata) {
+        if self.heartbeats.try_defer(from, &payload, &metadata) {
             return;
         }
         let bytes = payload.len();
-        let waiting = self.message_bytes.load(Ordering::Relaxed);
-        if waiting > 0 && waiting + bytes > MAX_QUEUED_MESSAGE_BYTES {
+        let queued_bytes = self.message_bytes.load(Ordering::Relaxed);
+        if queued_bytes > 0 && queued_bytes + bytes > MAX_QUEUED_MESSAGE_BYTES {
             return;
         }
         self.message_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -286,26 +315,29 @@ impl Shared {
     }
 }
 
-/// Why a channel's task ends.
-enum Stop {
-    /// It was asked to.
-    Asked,
-    /// The channel says so.
+/// The reason why the driver task exits.
+enum StopReason {
+    /// A shutdown was requested.
+    Requested,
+    /// The channel halted.
     Halted(Halt),
 }
 
-/// What answers to our own actions bring.
-enum Done {
+/// The result of a WAL write.
+enum WalCompletion {
     Written(u64),
-    LogFailed(String),
+    Failed(String),
 }
 
-/// Starts a channel. Its task ends when the channel halts ([`ChannelHandle::halted`] says why) or when `tasks` is
-/// asked to stop; cutting it off loses nothing that was acknowledged in committed mode.
+/// Starts the driver task of a channel.
+///
+/// The task exits when the channel halts ([`ChannelHandle::halted`] gives the reason) or when
+/// `tasks` is stopped. Aborting the task loses no message that was acknowledged in committed mode.
 ///
 /// # Errors
-/// [`SetupError`].
-pub fn start(start: Start, tasks: &Tasks) -> Result<ChannelHandle, SetupError> {
+/// Returns an error if the Raft options are invalid, or if the consenter set cannot be derived from
+/// the newest block.
+pub fn start(start: ChannelStart, tasks: &Tasks) -> Result<ChannelHandle, SetupError> {
     let view = View {
         config: start.setup.config.clone(),
         consenters: Arc::from([]),
@@ -314,38 +346,39 @@ pub fn start(start: Start, tasks: &Tasks) -> Result<ChannelHandle, SetupError> {
     let now = now(&start.clock);
     let core = Channel::new(start.setup, now)?;
     let name = view.config.channel_id().to_owned();
-    let (view_out, view) = watch::channel(view);
-    let (leader_out, leader) = watch::channel(0);
-    let (halted_out, halted) = watch::channel(None);
-    let (submissions, submissions_in) = mpsc::channel(MAX_QUEUED_SUBMISSIONS);
-    let (messages, messages_in) = mpsc::channel(MAX_QUEUED_MESSAGES);
-    // As long as the writes under way; the Raft group bounds those by the entries in flight.
-    let (done, done_in) = mpsc::unbounded_channel();
+    let (view_tx, view) = watch::channel(view);
+    let (leader_tx, leader) = watch::channel(0);
+    let (halted_tx, halted) = watch::channel(None);
+    let (submissions, submissions_rx) = mpsc::channel(MAX_QUEUED_SUBMISSIONS);
+    let (messages, messages_rx) = mpsc::channel(MAX_QUEUED_MESSAGES);
+    // The queue holds one item per write in progress, which Raft's limit on in-flight entries keeps
+    // small.
+    let (done, done_rx) = mpsc::unbounded_channel();
     let message_bytes = Arc::new(AtomicUsize::new(0));
-    let heartbeats = Arc::new(Heartbeats {
+    let heartbeats = Arc::new(DeferredHeartbeats {
         clock: start.clock.clone(),
-        may_wait: AtomicBool::new(false),
+        may_defer: AtomicBool::new(false),
         waiting: Mutex::default(),
     });
-    let (inquiries, inquiries_in) = mpsc::channel(MAX_INQUIRIES);
-    let has_forgotten = Arc::new(AtomicBool::new(core.has_forgotten()));
-    let shared = Arc::new(Shared {
+    let (control, control_rx) = mpsc::channel(MAX_QUEUED_CONTROL_REQUESTS);
+    let is_recovering = Arc::new(AtomicBool::new(core.is_recovering()));
+    let shared = Arc::new(ChannelShared {
         name: name.clone(),
         raft_id: core.raft_id(),
         view,
         leader,
         halted,
-        has_forgotten: has_forgotten.clone(),
+        is_recovering: is_recovering.clone(),
         store: start.store.clone(),
         peers: start.peers.clone(),
         submissions,
         messages,
         message_bytes: message_bytes.clone(),
         heartbeats: heartbeats.clone(),
-        inquiries,
+        control,
     });
     let gauges = Gauges::default();
-    let shell = Shell {
+    let driver = ChannelDriver {
         name: name.clone(),
         core,
         store: start.store,
@@ -354,46 +387,46 @@ pub fn start(start: Start, tasks: &Tasks) -> Result<ChannelHandle, SetupError> {
         snapshots: Arc::new(start.snapshots),
         peers: start.peers,
         replication: start.replication,
-        creation: start.creation,
+        creator: start.creator,
         clock: start.clock,
         metrics: start.metrics,
-        begun: start.begun,
+        on_first_write: start.on_first_write,
         gauges,
-        view: view_out,
-        leader: leader_out,
-        halted: halted_out,
-        has_forgotten,
+        view: view_tx,
+        leader: leader_tx,
+        halted: halted_tx,
+        is_recovering,
         done,
         tickets: HashMap::new(),
         next_ticket: 0,
         forwards: FuturesUnordered::new(),
-        unsynced: 0,
+        unsynced_bytes: 0,
         syncing: None,
         fetching: None,
-        suspecting: None,
-        watching: None,
+        eviction_check: None,
+        leader_watch: None,
         rotated: Vec::new(),
-        next_question: Duration::ZERO,
-        resigning: None,
+        next_peer_poll: Duration::ZERO,
+        shutdown_waiter: None,
         message_bytes,
         heartbeats,
-        pace: Pace::default(),
+        rate_estimator: RateEstimator::default(),
         progress: None,
     };
     let shutdown = tasks.shutdown().clone();
     tasks.spawn(format!("channel {name}"), async move {
-        shell
-            .run(submissions_in, messages_in, inquiries_in, done_in, shutdown)
+        driver
+            .run(submissions_rx, messages_rx, control_rx, done_rx, shutdown)
             .await;
         Ok::<(), std::convert::Infallible>(())
     });
     Ok(ChannelHandle { shared })
 }
 
-/// The outcome of the work; never, if there is none.
-async fn if_any<F: Future>(work: Option<F>) -> F::Output {
-    match work {
-        Some(work) => work.await,
+/// Awaits `future`, or never resolves if it is `None`.
+async fn await_optional<F: Future>(future: Option<F>) -> F::Output {
+    match future {
+        Some(future) => future.await,
         None => std::future::pending().await,
     }
 }
@@ -405,157 +438,161 @@ fn now(clock: &Clock) -> Now {
     }
 }
 
-type Syncing = BoxFuture<'static, Result<(), String>>;
+type SyncFuture = BoxFuture<'static, Result<(), String>>;
 
-struct Fetching {
+struct BlockFetch {
     last: u64,
-    work: BoxFuture<'static, Vec<StoredBlock>>,
+    future: BoxFuture<'static, Vec<StoredBlock>>,
 }
 
-struct Shell {
+struct ChannelDriver {
     name: String,
     core: Channel,
     store: BlockStore,
-    log: Log,
+    log: Wal,
     group: GroupId,
     snapshots: Arc<SnapshotFiles>,
     peers: Arc<dyn Peers>,
-    replication: Arc<dyn Replication>,
-    creation: Option<Arc<dyn Creation>>,
+    replication: Arc<dyn BlockFetcher>,
+    creator: Option<Arc<dyn ChannelCreator>>,
     clock: Clock,
     metrics: ChannelMetrics,
-    begun: Option<Box<dyn FnOnce() + Send>>,
+    on_first_write: Option<Box<dyn FnOnce() + Send>>,
     gauges: Gauges,
     view: watch::Sender<View>,
     leader: watch::Sender<u64>,
     halted: watch::Sender<Option<Halt>>,
-    has_forgotten: Arc<AtomicBool>,
-    done: mpsc::UnboundedSender<Done>,
-    tickets: HashMap<Ticket, oneshot::Sender<Answer>>,
+    is_recovering: Arc<AtomicBool>,
+    done: mpsc::UnboundedSender<WalCompletion>,
+    tickets: HashMap<Ticket, oneshot::Sender<SubmitResult>>,
     next_ticket: u64,
     forwards: FuturesUnordered<BoxFuture<'static, (ForwardId, Result<(), ForwardError>)>>,
-    /// Bytes of blocks that were appended since the last sync was asked for.
-    unsynced: usize,
-    syncing: Option<Syncing>,
-    fetching: Option<Fetching>,
-    suspecting: Option<BoxFuture<'static, Option<Belonging>>>,
-    /// The leader, and the end of its connection.
-    watching: Option<(u64, BoxFuture<'static, ()>)>,
-    /// What the core was told of [`Peers::rotated`].
+    /// Bytes of blocks appended since the last sync started.
+    unsynced_bytes: usize,
+    syncing: Option<SyncFuture>,
+    fetching: Option<BlockFetch>,
+    eviction_check: Option<BoxFuture<'static, Option<MembershipStatus>>>,
+    /// The watched leader's Raft ID, and a future that resolves when it becomes unreachable.
+    leader_watch: Option<(u64, BoxFuture<'static, ()>)>,
+    /// The last result of [`Peers::rotated`] that was passed to the state machine.
     rotated: Vec<u64>,
-    /// When the transport is asked again what it knows of the others.
-    next_question: Duration,
-    /// Who waits until this process may end.
-    resigning: Option<oneshot::Sender<()>>,
+    /// The time at which the transport is polled next.
+    next_peer_poll: Duration,
+    /// Notified when the channel is ready for the process to exit.
+    shutdown_waiter: Option<oneshot::Sender<()>>,
     message_bytes: Arc<AtomicUsize>,
-    heartbeats: Arc<Heartbeats>,
-    /// Of the fetching of blocks, from its first piece to its last.
-    pace: Pace,
+    heartbeats: Arc<DeferredHeartbeats>,
+    /// Estimates the rate of a catch-up across all of its fetches.
+    rate_estimator: RateEstimator,
     progress: Option<Progress>,
 }
 
-impl Shell {
+impl ChannelDriver {
     async fn run(
         mut self,
-        mut submissions: mpsc::Receiver<(Submission, oneshot::Sender<Answer>)>,
+        mut submissions: mpsc::Receiver<(Submission, oneshot::Sender<SubmitResult>)>,
         mut messages: mpsc::Receiver<(u64, Bytes, Bytes)>,
-        mut inquiries: mpsc::Receiver<Inquiry>,
-        mut done: mpsc::UnboundedReceiver<Done>,
+        mut control: mpsc::Receiver<ControlRequest>,
+        mut done: mpsc::UnboundedReceiver<WalCompletion>,
         shutdown: Shutdown,
     ) {
-        // They grow with use: most of a thousand channels are idle.
+        // No capacity is reserved, because with a thousand channels most are idle.
         let mut submitted = Vec::new();
         let mut received = Vec::new();
         loop {
-            self.ask_about_peers();
-            // Whatever was decided so far is performed before anything else is waited for.
-            match self.perform(&shutdown).await {
+            self.poll_peers();
+            // Perform all pending actions before waiting for the next event.
+            match self.perform_actions(&shutdown).await {
                 Ok(()) => {}
-                Err(Stop::Asked) => break,
-                Err(Stop::Halted(halt)) => {
+                Err(StopReason::Requested) => break,
+                Err(StopReason::Halted(halt)) => {
                     self.halted.send_replace(Some(halt));
                     break;
                 }
             }
-            if self.core.has_resigned()
-                && let Some(resigning) = self.resigning.take()
+            if self.core.is_ready_for_shutdown()
+                && let Some(shutdown_waiter) = self.shutdown_waiter.take()
             {
-                // Whoever has gone away does not wait.
-                let _ = resigning.send(());
+                // The requester may no longer be waiting.
+                let _ = shutdown_waiter.send(());
             }
-            self.keep_to_our_share();
-            // Also while nothing comes.
+            self.enforce_wal_share();
+            // Update the progress even while no blocks arrive.
             if let Some(last) = self.fetching.as_ref().map(|fetching| fetching.last) {
-                self.look(self.core.tip().number + 1, last + 1);
+                self.update_progress(self.core.tip().number + 1, last + 1);
             }
             let deadline = self.core.deadline();
             let wait = deadline.saturating_sub(self.clock.monotonic());
-            let fetched = if_any(self.fetching.as_mut().map(|fetching| &mut fetching.work));
-            let suspected = if_any(self.suspecting.as_mut());
-            let synced = if_any(self.syncing.as_mut());
-            let lost = if_any(
-                self.watching
+            let fetched =
+                await_optional(self.fetching.as_mut().map(|fetching| &mut fetching.future));
+            let eviction_result = await_optional(self.eviction_check.as_mut());
+            let synced = await_optional(self.syncing.as_mut());
+            let unreachable = await_optional(
+                self.leader_watch
                     .as_mut()
-                    .map(|(leader, lost)| lost.map(|()| *leader)),
+                    .map(|(leader, unreachable)| unreachable.map(|()| *leader)),
             );
             let accepts = self.core.accepts_submissions();
-            let may_wait = self.core.is_calm();
-            self.heartbeats.may_wait.store(may_wait, Ordering::Relaxed);
+            let may_defer = self.core.is_quiescent();
+            self.heartbeats
+                .may_defer
+                .store(may_defer, Ordering::Relaxed);
             tokio::select! {
                 () = shutdown.requested() => break,
                 Some(done) = done.recv() => match done {
-                    Done::Written(number) => {
-                        if let Some(begun) = self.begun.take() {
+                    WalCompletion::Written(number) => {
+                        if let Some(begun) = self.on_first_write.take() {
                             begun();
                         }
-                        self.tell(Event::Written(number));
+                        self.handle_event(Event::Written(number));
                     }
-                    Done::LogFailed(reason) => {
+                    WalCompletion::Failed(reason) => {
                         error!(target: LOG, channel = %self.name, node = self.core.raft_id(),
-                            "The channel stops: the consensus log failed: {reason}");
+                            "Stopping the channel because a WAL write failed: {reason}");
                         self.halted.send_replace(Some(Halt::Failed(reason)));
                         break;
                     }
                 },
-                count = messages.recv_many(&mut received, MAX_MESSAGES_AT_ONCE), if !messages.is_closed() || !messages.is_empty() => {
+                count = messages.recv_many(&mut received, MAX_MESSAGE_BATCH), if !messages.is_closed() || !messages.is_empty() => {
                     if count > 0 {
                         for (from, payload, metadata) in received.drain(..) {
                             self.message_bytes.fetch_sub(payload.len(), Ordering::Relaxed);
-                            self.tell(Event::Message { from, payload, metadata });
+                            self.handle_event(Event::Message { from, payload, metadata });
                         }
                     }
                 }
-                count = submissions.recv_many(&mut submitted, MAX_SUBMISSIONS_AT_ONCE), if accepts && (!submissions.is_closed() || !submissions.is_empty()) => {
+                count = submissions.recv_many(&mut submitted, MAX_SUBMISSION_BATCH), if accepts && (!submissions.is_closed() || !submissions.is_empty()) => {
                     if count > 0 {
                         let mut batch = Vec::with_capacity(count);
-                        for (submission, answer) in submitted.drain(..) {
+                        for (submission, response) in submitted.drain(..) {
                             self.next_ticket += 1;
                             let ticket = Ticket(self.next_ticket);
-                            self.tickets.insert(ticket, answer);
+                            self.tickets.insert(ticket, response);
                             batch.push((ticket, submission));
                         }
-                        self.tell(Event::Submit(batch));
+                        self.handle_event(Event::Submit(batch));
                     }
                 }
-                Some(inquiry) = inquiries.recv() => match inquiry {
-                    Inquiry::Standing(reply) => {
-                        let standing = Standing {
+                Some(request) = control.recv() => match request {
+                    ControlRequest::Status(reply) => {
+                        let status = RaftStatus {
                             progress: self.progress,
-                            ..self.core.standing()
+                            ..self.core.raft_status()
                         };
-                        // Whoever has gone away does not need the answer.
-                        let _ = reply.send(standing);
+                        // The requester may no longer be waiting.
+                        let _ = reply.send(status);
                     }
-                    Inquiry::Resign(reply) => {
-                        self.resigning = Some(reply);
-                        self.tell(Event::Resign);
+                    ControlRequest::PrepareShutdown(reply) => {
+                        self.shutdown_waiter = Some(reply);
+                        self.handle_event(Event::PrepareShutdown);
                     }
                 },
                 Some((id, result)) = self.forwards.next(), if !self.forwards.is_empty() => {
-                    self.tell(Event::Forwarded(id, result));
-                    // A leader answers many at once, and each is not worth a turn of its own.
+                    self.handle_event(Event::Forwarded(id, result));
+                    // The leader sends responses in batches, so drain all that are ready in one
+                    // iteration.
                     while let Some(Some((id, result))) = self.forwards.next().now_or_never() {
-                        self.tell(Event::Forwarded(id, result));
+                        self.handle_event(Event::Forwarded(id, result));
                     }
                 }
                 outcome = synced => {
@@ -567,36 +604,36 @@ impl Shell {
                 }
                 blocks = fetched => {
                     let last = self.fetching.take().map_or(0, |fetching| fetching.last);
-                    self.tell(Event::Pulled(blocks));
+                    self.handle_event(Event::Pulled(blocks));
                     let next = self.core.tip().number + 1;
-                    self.look(next, last + 1);
+                    self.update_progress(next, last + 1);
                     if next <= last && !self.core.is_halted() {
                         self.fetch(next, last);
                     }
                 }
-                answer = suspected => {
-                    self.suspecting = None;
-                    match answer {
-                        Some(Belonging::Evicted(number)) => self.tell(Event::Evicted(number)),
-                        Some(Belonging::Member(number)) => self.tell(Event::Belongs(number)),
+                response = eviction_result => {
+                    self.eviction_check = None;
+                    match response {
+                        Some(MembershipStatus::Evicted(number)) => self.handle_event(Event::Evicted(number)),
+                        Some(MembershipStatus::Member(number)) => self.handle_event(Event::StillMember(number)),
                         None => {}
                     }
                 }
-                leader = lost => {
-                    self.watching = None;
-                    self.tell(Event::Lost(leader));
+                leader = unreachable => {
+                    self.leader_watch = None;
+                    self.handle_event(Event::PeerUnreachable(leader));
                 }
                 () = self.clock.sleep(wait) => {}
             }
-            // Before the tick that would count the leader as silent.
-            self.hear_heartbeats();
+            // Deliver deferred heartbeats first, or the tick would count the leader as silent.
+            self.flush_heartbeats();
             self.core.handle_time(now(&self.clock));
         }
-        self.metrics.forget(&self.name);
-        // Dropping the senders answers those who still wait.
+        self.metrics.remove(&self.name);
+        // Dropping the response senders fails all submissions that are still waiting.
     }
 
-    fn hear_heartbeats(&mut self) {
+    fn flush_heartbeats(&mut self) {
         let waiting = std::mem::take(&mut *self.heartbeats.waiting());
         for heartbeat in waiting {
             let Heartbeat {
@@ -614,121 +651,130 @@ impl Shell {
         }
     }
 
-    /// Tells the channel what the transport has found out, which need not be known at once.
-    fn ask_about_peers(&mut self) {
+    /// Passes rejections and certificate rotations from the transport to the state machine, at most
+    /// once per [`PEER_POLL_INTERVAL`].
+    fn poll_peers(&mut self) {
         let now = self.clock.monotonic();
-        if now < self.next_question {
+        if now < self.next_peer_poll {
             return;
         }
-        self.next_question = now + ASK_EVERY;
-        if self.peers.disowned() {
-            self.tell(Event::Disowned);
+        self.next_peer_poll = now + PEER_POLL_INTERVAL;
+        if self.peers.take_non_member_rejection() {
+            self.handle_event(Event::RejectedAsNonMember);
         }
         let rotated = self.peers.rotated();
         if rotated != self.rotated {
             self.rotated.clone_from(&rotated);
-            self.tell(Event::Rotated(rotated));
+            self.handle_event(Event::Rotated(rotated));
         }
     }
 
-    /// Lets the channel take a snapshot if all channels together hold too much of the log, and this one more than others.
-    /// What comes of it is performed with the next turn, which is a tick away at most.
-    fn keep_to_our_share(&mut self) {
-        if let Some(share) = self.log.share()
-            && self.core.holds_more_than(share)
+    /// Requests a snapshot if the shared WAL is too large and this channel exceeds its share. The
+    /// resulting actions are performed in the next loop iteration, at most one tick later.
+    fn enforce_wal_share(&mut self) {
+        if let Some(share) = self.log.group_quota()
+            && self.core.wal_usage_exceeds(share)
             && let Some(newest) = self.store.newest()
         {
-            self.tell(Event::LogTooLong(newest));
+            self.handle_event(Event::WalTooLarge(newest));
         }
     }
 
-    /// Looks how far the fetching of blocks is.
-    fn look(&mut self, height: u64, target: u64) {
-        if let Some(look) = self.pace.look(self.clock.monotonic(), height, target) {
-            self.progress = (height < target).then_some(look.progress);
-            let shown = &self.metrics.replication;
-            shown.show(&self.name, self.progress.as_ref());
-            if look.is_due {
-                info!(target: LOG, channel = %self.name, node = self.core.raft_id(), "Catching up: {}", look.progress);
+    /// Updates the catch-up progress and its metrics, and logs the progress periodically.
+    fn update_progress(&mut self, height: u64, target: u64) {
+        if let Some(sample) = self
+            .rate_estimator
+            .sample(self.clock.monotonic(), height, target)
+        {
+            self.progress = (height < target).then_some(sample.progress);
+            let metrics = &self.metrics.replication;
+            metrics.set_progress(&self.name, self.progress.as_ref());
+            if sample.should_log {
+                info!(target: LOG, channel = %self.name, node = self.core.raft_id(), "Catching up: {}", sample.progress);
             }
         }
     }
 
-    fn tell(&mut self, event: Event) {
-        // They have come before it.
-        self.hear_heartbeats();
+    fn handle_event(&mut self, event: Event) {
+        // Deferred heartbeats arrived before this event.
+        self.flush_heartbeats();
         self.core.handle(now(&self.clock), event);
     }
 
     fn fetch(&mut self, first: u64, last: u64) {
-        self.fetching = Some(Fetching {
+        self.fetching = Some(BlockFetch {
             last,
-            work: self.replication.fetch(first, last),
+            future: self.replication.fetch(first, last),
         });
     }
 
-    /// Performs everything that is to be done now, in order.
+    /// Performs all pending actions in order.
     ///
     /// # Errors
-    /// Why the channel has to stop.
-    async fn perform(&mut self, shutdown: &Shutdown) -> Result<(), Stop> {
+    /// Returns the reason if the driver must stop.
+    async fn perform_actions(&mut self, shutdown: &Shutdown) -> Result<(), StopReason> {
         let urgent = self.core.urgent_actions();
-        self.perform_these(urgent, shutdown).await?;
+        self.perform_batch(urgent, shutdown).await?;
         if self.core.has_more_actions() {
-            // The tasks that send were woken on this thread: they go first, before signing takes it.
+            // The sender tasks were woken on this thread. Let them run before block signing
+            // occupies it.
             tokio::task::yield_now().await;
             let rest = self.core.actions();
-            self.perform_these(rest, shutdown).await?;
+            self.perform_batch(rest, shutdown).await?;
         }
         Ok(())
     }
 
-    async fn perform_these(
+    async fn perform_batch(
         &mut self,
         actions: Vec<Action>,
         shutdown: &Shutdown,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let mut halt = None;
-        // Before anybody hears of a leader: with one, and a whole log, this orderer is ready.
-        let has_forgotten = self.core.has_forgotten();
-        self.has_forgotten.store(has_forgotten, Ordering::Release);
+        // Publish the flag before any new leader, because readiness requires both a leader and a
+        // complete WAL.
+        let is_recovering = self.core.is_recovering();
+        self.is_recovering.store(is_recovering, Ordering::Release);
         for action in actions {
             match action {
                 Action::Append(block) => {
-                    // Writing to the file cache takes far less time than giving the work away would.
-                    if let Err(failure) = self.store.append(&block) {
-                        return Err(Stop::Halted(self.store_failed(&chain(&failure))));
+                    // A write to the page cache is much faster than a hand-off to a blocking
+                    // thread.
+                    if let Err(error) = self.store.append(&block) {
+                        return Err(StopReason::Halted(self.store_failed(&error_chain(&error))));
                     }
-                    self.unsynced += block.encoded().len();
-                    if self.unsynced >= SYNC_AHEAD_BYTES && self.syncing.is_none() {
+                    self.unsynced_bytes += block.encoded().len();
+                    if self.unsynced_bytes >= SYNC_AHEAD_BYTES && self.syncing.is_none() {
                         self.syncing = Some(self.sync());
                     }
                 }
                 Action::CreateChannel(created) => {
                     let created = self.create(*created);
                     tokio::select! {
-                        outcome = created => outcome.map_err(Stop::Halted)?,
-                        // Whoever stops us may be the one who would start the new channel.
-                        () = shutdown.requested() => return Err(Stop::Asked),
+                        outcome = created => outcome.map_err(StopReason::Halted)?,
+                        // The registrar starts the new channel, but it may be waiting for this task
+                        // to stop.
+                        () = shutdown.requested() => return Err(StopReason::Requested),
                     }
                 }
                 Action::Compare { number, hash } => {
                     let store = self.store.clone();
-                    let read = blocking("comparison of a block", move || store.read(number));
-                    // One that was pruned cannot be compared, and one that is damaged says so to whoever wants it.
+                    let read = blocking("compare block", move || store.read(number));
+                    // A pruned block cannot be compared, and a corrupt block is reported when it is
+                    // read for delivery.
                     if let Ok(Ok(Some(stored))) = read.await
                         && *stored.header_hash() != hash
                     {
-                        self.tell(Event::Forked {
+                        self.handle_event(Event::Forked {
                             number,
                             stored: *stored.header_hash(),
-                            decided: hash,
+                            committed: hash,
                         });
                     }
                 }
                 Action::SyncBlocks => {
                     if let Err(reason) = self.sync().await {
-                        return Err(Stop::Halted(self.store_failed(&reason)));
+                        return Err(StopReason::Halted(self.store_failed(&reason)));
                     }
                 }
                 Action::Persist { number, write } => {
@@ -745,29 +791,30 @@ impl Shell {
                         write,
                         Box::new(move |result| {
                             duration.observe(clock.monotonic().saturating_sub(started));
-                            let told = match (result, number) {
-                                (Ok(()), Some(number)) => Done::Written(number),
+                            let completion = match (result, number) {
+                                (Ok(()), Some(number)) => WalCompletion::Written(number),
                                 (Ok(()), None) => return,
-                                (Err(failure), _) => Done::LogFailed(failure.to_string()),
+                                (Err(error), _) => WalCompletion::Failed(error.to_string()),
                             };
-                            // Nobody listens any more when the channel has stopped.
-                            let _ = done.send(told);
+                            // The receiver is gone if the channel has stopped.
+                            let _ = done.send(completion);
                         }),
                     );
                 }
                 Action::SaveSnapshot(snapshot) => {
                     let files = self.snapshots.clone();
                     let started = self.clock.monotonic();
-                    let saved = blocking("snapshot file", move || files.save(&snapshot)).await;
-                    let spent = self.clock.monotonic().saturating_sub(started);
+                    let saved = blocking("save snapshot file", move || files.save(&snapshot)).await;
+                    let elapsed = self.clock.monotonic().saturating_sub(started);
                     self.metrics
                         .etcd
                         .snap_save_total
-                        .observe(spent.as_secs_f64());
-                    // The log has what matters; the file is for operators.
-                    if let Ok(Err(failure)) = saved {
+                        .observe(elapsed.as_secs_f64());
+                    // Not fatal, because the WAL holds the snapshot and the file is only for
+                    // operators.
+                    if let Ok(Err(error)) = saved {
                         warn!(target: LOG, channel = %self.name, node = self.core.raft_id(),
-                            "A snapshot file could not be written: {failure}");
+                            "Failed to write a snapshot file: {error}");
                     }
                 }
                 Action::Send {
@@ -785,17 +832,17 @@ impl Shell {
                         .push(Box::pin(async move { (id, forward.await) }));
                 }
                 Action::Reply(ticket, result) => {
-                    if let Some(answer) = self.tickets.remove(&ticket) {
-                        // Whoever has gone away does not need the answer.
-                        let _ = answer.send(result);
+                    if let Some(response) = self.tickets.remove(&ticket) {
+                        // The submitter may no longer be waiting.
+                        let _ = response.send(result);
                     }
                 }
                 Action::Leader(leader) => {
                     self.leader.send_replace(leader);
                 }
-                Action::Watch { leader, patience } => {
-                    let watch = |leader| (leader, self.peers.lost(leader, patience));
-                    self.watching = leader.map(watch);
+                Action::Watch { leader, timeout } => {
+                    let watch = |leader| (leader, self.peers.wait_unreachable(leader, timeout));
+                    self.leader_watch = leader.map(watch);
                 }
                 Action::View(view) => {
                     self.view.send_replace(view);
@@ -803,8 +850,8 @@ impl Shell {
                 Action::Connect(members) => self.peers.connect(members),
                 Action::CatchUp { first, last } => self.fetch(first, last),
                 Action::SuspectEviction(_) => {
-                    if self.suspecting.is_none() {
-                        self.suspecting = Some(self.replication.belonging());
+                    if self.eviction_check.is_none() {
+                        self.eviction_check = Some(self.replication.check_membership());
                     }
                 }
                 Action::Halt(reason) => halt = Some(reason),
@@ -818,39 +865,39 @@ impl Shell {
                 .observe(duration);
         }
         let gauges = self.core.gauges();
-        self.metrics.show(&self.name, &self.gauges, &gauges);
+        self.metrics.record(&self.name, &self.gauges, &gauges);
         self.gauges = gauges;
-        halt.map_or(Ok(()), |halt| Err(Stop::Halted(halt)))
+        halt.map_or(Ok(()), |halt| Err(StopReason::Halted(halt)))
     }
 
-    /// Has a channel created that a block asks for, which is appended afterwards.
+    /// Creates the channel that a system channel block requests. The block is appended afterwards.
     async fn create(&mut self, created: CreatedChannel) -> Result<(), Halt> {
         let name = created.channel_id.clone();
-        let outcome = match &self.creation {
-            Some(creation) => creation.create(created).await,
-            None => Err("nobody here creates channels".to_owned()),
+        let outcome = match &self.creator {
+            Some(creator) => creator.create(created).await,
+            None => Err("this channel was not started as a system channel".to_owned()),
         };
         outcome.map_err(|reason| {
             error!(target: LOG, channel = %self.name, node = self.core.raft_id(),
-                "The channel stops: channel {name} cannot be created: {reason}");
-            Halt::Failed(format!("channel {name} cannot be created: {reason}"))
+                "Stopping the channel: cannot create channel {name}: {reason}");
+            Halt::Failed(format!("cannot create channel {name}: {reason}"))
         })
     }
 
-    /// Makes the blocks durable that were appended so far.
-    fn sync(&mut self) -> Syncing {
-        self.unsynced = 0;
+    /// Returns a future that makes all blocks appended so far durable.
+    fn sync(&mut self) -> SyncFuture {
+        self.unsynced_bytes = 0;
         let store = self.store.clone();
         Box::pin(async move {
-            let synced = blocking("sync of blocks", move || store.sync()).await;
-            let synced = synced.map_err(|failure| failure.to_string())?;
-            synced.map(drop).map_err(|failure| chain(&failure))
+            let synced = blocking("sync blocks", move || store.sync()).await;
+            let synced = synced.map_err(|error| error.to_string())?;
+            synced.map(drop).map_err(|error| error_chain(&error))
         })
     }
 
     fn store_failed(&self, reason: &str) -> Halt {
         error!(target: LOG, channel = %self.name, node = self.core.raft_id(),
-            "The channel stops: its blocks cannot be written: {reason}");
+            "Stopping the channel: cannot write its blocks: {reason}");
         Halt::Failed(reason.to_owned())
     }
 }
@@ -860,24 +907,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_heartbeat_of_each_consenter_waits_while_the_channel_is_calm() {
-        let (clock, hand) = Clock::manual(0);
-        let heartbeats = Heartbeats {
+    fn quiescent_channel_defers_one_heartbeat_per_consenter() {
+        let (clock, clock_control) = Clock::manual(0);
+        let heartbeats = DeferredHeartbeats {
             clock,
-            may_wait: AtomicBool::new(false),
+            may_defer: AtomicBool::new(false),
             waiting: Mutex::default(),
         };
         let heartbeat = Bytes::from_static(&[0x08, 8, 0x10, 2]);
-        let (vote, none) = (Bytes::from_static(&[0x08, 5, 0x10, 2]), Bytes::new());
-        assert!(!heartbeats.keep(1, &heartbeat, &none));
-        heartbeats.may_wait.store(true, Ordering::Relaxed);
-        assert!(!heartbeats.keep(1, &vote, &none));
-        let long = Bytes::from(vec![0; MAX_WAITING_HEARTBEAT_BYTES]);
-        assert!(!heartbeats.keep(1, &heartbeat, &long));
-        assert!(heartbeats.keep(1, &heartbeat, &none));
-        hand.advance(Duration::from_millis(30));
-        assert!(!heartbeats.keep(1, &heartbeat, &none));
-        assert!(heartbeats.keep(2, &heartbeat, &none));
+        let (vote, empty) = (Bytes::from_static(&[0x08, 5, 0x10, 2]), Bytes::new());
+        assert!(!heartbeats.try_defer(1, &heartbeat, &empty));
+        heartbeats.may_defer.store(true, Ordering::Relaxed);
+        assert!(!heartbeats.try_defer(1, &vote, &empty));
+        let long = Bytes::from(vec![0; MAX_DEFERRED_HEARTBEAT_BYTES]);
+        assert!(!heartbeats.try_defer(1, &heartbeat, &long));
+        assert!(heartbeats.try_defer(1, &heartbeat, &empty));
+        clock_control.advance(Duration::from_millis(30));
+        assert!(!heartbeats.try_defer(1, &heartbeat, &empty));
+        assert!(heartbeats.try_defer(2, &heartbeat, &empty));
         let arrived = |waiting: &Heartbeat| (waiting.from, waiting.arrived.monotonic);
         let arrived: Vec<_> = heartbeats.waiting().iter().map(arrived).collect();
         assert_eq!(arrived[1].1, arrived[0].1 + Duration::from_millis(30));

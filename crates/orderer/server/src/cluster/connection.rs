@@ -1,8 +1,10 @@
-//! Connections to other orderers: dialled when first needed, shared by all channels, tried again for ever.
+//! Connections to other orderers, which are dialled on first use, shared by all channels, and
+//! retried forever.
 //!
-//! A [`Connection`] is one destination: an address and the public key that must answer there. While it is down, callers
-//! are told so at once; the pause between attempts grows, but stays short, because an orderer that comes back (or whose
-//! certificate becomes valid) should not wait for us.
+//! A [`Connection`] leads to one destination: an address and the public key that the server must
+//! present. While it is down, callers fail immediately. Reconnection uses exponential backoff with
+//! a low limit, so that an orderer that restarts, or whose certificate becomes valid, is reached
+//! quickly.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -15,7 +17,7 @@ use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use quorate_identity::mutual_tls::{CertificateFacts, ClientTls, failure_text};
+use quorate_identity::mutual_tls::{CertificateSummary, ClientTls, failure_text};
 use quorate_runtime::metrics::IntGauge;
 use quorate_runtime::{Entropy, Tasks};
 use rustls_pki_types::ServerName;
@@ -28,40 +30,42 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::body::Body;
 use tonic::codegen::http;
 
-use crate::socket::Ahead;
+use crate::socket::ReadAheadStream;
 
-/// The pause after the first failed attempt.
+/// The backoff after the first failed connection attempt.
 pub const RECONNECT_MIN: Duration = Duration::from_millis(50);
-/// The longest pause between attempts.
+/// The maximum backoff between connection attempts.
 pub const RECONNECT_MAX: Duration = Duration::from_secs(1);
-/// A connection that ended sooner counts as a failed attempt: in TLS 1.3 a server refuses our certificate only after the
-/// client's side of the handshake is done.
-const PROVEN_AFTER: Duration = Duration::from_secs(5);
-/// How often a silent server is pinged. Fabric's servers disconnect whoever does so more often.
+/// A connection that closes sooner than this counts as a failed attempt. In TLS 1.3, a server
+/// rejects the client certificate only after the client has finished its side of the handshake.
+const STABLE_AFTER: Duration = Duration::from_secs(5);
+/// Interval between HTTP/2 pings to a silent server. Fabric's servers disconnect clients that ping
+/// more often.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
-/// How long its answer may take.
+/// Timeout for the response to an HTTP/2 ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long sent bytes may stay unacknowledged before the connection counts as dead: packets to a machine that lost its
-/// power are answered by nobody.
-const UNACKNOWLEDGED: Duration = Duration::from_secs(15);
-/// What one stream may send us before we have read it, in bytes.
+/// How long sent bytes may stay unacknowledged before the connection counts as dead. This detects a
+/// host that has lost power.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The HTTP/2 receive window of one stream, in bytes.
 const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
-/// What all streams of a connection may send us before we have read it, in bytes.
+/// The HTTP/2 receive window of a whole connection, in bytes.
 const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
 
 pub(crate) const LOG: &str = "orderer.common.cluster";
 
-/// How to reach an orderer.
+/// The address of an orderer and the public keys that it may present.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Destination {
     pub(crate) host: String,
     pub(crate) port: u16,
-    /// The SubjectPublicKeyInfo that must answer, and perhaps the one that did before; none: any that the roots vouch for.
+    /// The accepted SubjectPublicKeyInfo values: the current key and, during a rotation, the
+    /// previous key. If empty, any certificate issued by a trusted root is accepted.
     pub(crate) public_keys: Vec<Vec<u8>>,
 }
 
 impl Destination {
-    /// Reads `host:port`.
+    /// Parses `host:port`.
     pub(crate) fn parse(endpoint: &str) -> Option<Self> {
         let (host, port) = endpoint.rsplit_once(':')?;
         Some(Self {
@@ -78,17 +82,17 @@ impl fmt::Display for Destination {
     }
 }
 
-/// Why there is no connection.
+/// The reason why a connection failed or closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Unconnected(pub(crate) Arc<str>);
+pub(crate) struct ConnectError(pub(crate) Arc<str>);
 
-/// A connection that is up; cheap to clone. A service for gRPC clients.
+/// An established HTTP/2 connection that gRPC clients use as their transport. Cheap to clone.
 #[derive(Clone)]
 pub struct Link {
     requests: http2::SendRequest<Body>,
-    /// What the server's certificate says; `None` without TLS.
-    pub(crate) server: Option<Arc<CertificateFacts>>,
+    /// Details of the server's certificate, or `None` without TLS.
+    pub(crate) server: Option<Arc<CertificateSummary>>,
     origin: http::Uri,
 }
 
@@ -102,12 +106,12 @@ impl tower::Service<http::Request<Body>> for Link {
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        // Clients that know a path only.
+        // Add the scheme and authority for clients that set only a path.
         if request.uri().authority().is_none() {
             let mut parts = self.origin.clone().into_parts();
             parts.path_and_query = request.uri().path_and_query().cloned();
-            if let Ok(whole) = http::Uri::from_parts(parts) {
-                *request.uri_mut() = whole;
+            if let Ok(absolute) = http::Uri::from_parts(parts) {
+                *request.uri_mut() = absolute;
             }
         }
         Box::pin(self.requests.send_request(request))
@@ -115,17 +119,18 @@ impl tower::Service<http::Request<Body>> for Link {
 }
 
 impl Link {
-    /// Whether the connection has ended.
+    /// Returns whether the connection has closed.
     pub(crate) fn is_closed(&self) -> bool {
         self.requests.is_closed()
     }
 }
 
-/// The part of a connection that moves its bytes; somebody must await it.
-pub(crate) type Driver = BoxFuture<'static, Result<(), Unconnected>>;
+/// The future that performs a connection's I/O. The connection makes progress only while this
+/// future is polled.
+pub(crate) type Driver = BoxFuture<'static, Result<(), ConnectError>>;
 
-/// Spawns what HTTP/2 needs beside the connection itself: its input and output, and the bodies of requests. They last as long
-/// as there are requests, which would be for ever where a request has no end.
+/// Spawns hyper's background tasks for HTTP/2 I/O and request bodies. The tasks are cancelled on
+/// shutdown, because an endless streaming request would otherwise keep them alive forever.
 #[derive(Clone)]
 struct Spawner(Tasks);
 
@@ -147,64 +152,69 @@ where
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
-/// Connects: TCP, TLS, HTTP/2. Dropping the future gives up.
+/// Connects over TCP and performs the TLS and HTTP/2 handshakes. Dropping the future cancels the
+/// attempt.
 pub(crate) async fn dial(
     destination: &Destination,
     tls: Option<&ClientTls>,
     tasks: &Tasks,
-) -> Result<(Link, Driver), Unconnected> {
-    let failed = |text: String| Unconnected(text.into());
+) -> Result<(Link, Driver), ConnectError> {
+    let to_error = |text: String| ConnectError(text.into());
     let host = destination
         .host
         .trim_start_matches('[')
         .trim_end_matches(']');
     let tcp = TcpStream::connect((host, destination.port))
         .await
-        .map_err(|error| failed(format!("dial tcp {destination}: {error}")))?;
-    tune(&tcp).map_err(|error| failed(error.to_string()))?;
+        .map_err(|error| to_error(format!("dial tcp {destination}: {error}")))?;
+    configure_socket(&tcp).map_err(|error| to_error(error.to_string()))?;
     let (socket, server): (Box<dyn Socket>, _) = match tls {
         None => (Box::new(tcp), None),
         Some(tls) => {
             let name = ServerName::try_from(host.to_owned())
-                .map_err(|error| failed(format!("{host}: {error}")))?;
-            let (config, refusal) = tls.begin(&destination.public_keys);
+                .map_err(|error| to_error(format!("{host}: {error}")))?;
+            let (config, rejection) = tls.handshake_config(&destination.public_keys);
             let stream = TlsConnector::from(config)
-                .connect(name, Ahead::new(tcp))
+                .connect(name, ReadAheadStream::new(tcp))
                 .await
                 .map_err(|error| {
-                    failed(format!(
+                    to_error(format!(
                         "authentication handshake failed: {}",
-                        failure_text(&error, &refusal)
+                        failure_text(&error, &rejection)
                     ))
                 })?;
-            let facts = stream
+            let certificate = stream
                 .get_ref()
                 .1
                 .peer_certificates()
                 .and_then(<[_]>::first)
-                .and_then(|der| CertificateFacts::read(der).ok())
+                .and_then(|der| CertificateSummary::parse(der).ok())
                 .map(Arc::new);
-            (Box::new(stream), facts)
+            (Box::new(stream), certificate)
         }
     };
     let (requests, connection) = http2::Builder::new(Spawner(tasks.clone()))
         .timer(TokioTimer::new())
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_frame_size(crate::listener::MAX_FRAME)
+        .max_frame_size(crate::listener::MAX_FRAME_BYTES)
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .handshake(TokioIo::new(socket))
         .await
-        .map_err(|error| failed(told(&error)))?;
+        .map_err(|error| to_error(error_text(&error)))?;
     let scheme = if tls.is_some() { "https" } else { "http" };
     let origin = http::Uri::builder()
         .scheme(scheme)
         .authority(destination.to_string())
         .path_and_query("/")
         .build()
-        .map_err(|error| failed(error.to_string()))?;
-    let driver = Box::pin(async move { connection.await.map_err(|error| failed(told(&error))) });
+        .map_err(|error| to_error(error.to_string()))?;
+    let driver = Box::pin(async move {
+        connection
+            .await
+            .map_err(|error| to_error(error_text(&error)))
+    });
     let link = Link {
         requests,
         server,
@@ -213,28 +223,28 @@ pub(crate) async fn dial(
     Ok((link, driver))
 }
 
-fn tune(tcp: &TcpStream) -> io::Result<()> {
+fn configure_socket(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
     let socket = socket2::SockRef::from(tcp);
     #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED))?;
+    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
     socket.set_keepalive(true)
 }
 
-/// An HTTP/2 error, or the TLS alert beneath it in Go's words.
-fn told(error: &(dyn std::error::Error + 'static)) -> String {
+/// Formats an HTTP/2 error. An underlying TLS alert is formatted as Go formats it.
+fn error_text(error: &(dyn std::error::Error + 'static)) -> String {
     let mut cause = Some(error);
-    while let Some(at) = cause {
-        if let Some(error) = at.downcast_ref::<io::Error>() {
+    while let Some(current) = cause {
+        if let Some(error) = current.downcast_ref::<io::Error>() {
             return failure_text(error, &Default::default());
         }
-        cause = at.source();
+        cause = current.source();
     }
-    quorate_runtime::tasks::chain(error)
+    quorate_runtime::tasks::error_chain(error)
 }
 
 enum State {
-    /// Nobody has needed it yet, or it is down until `retry_at`.
+    /// The connection has not been used yet, or is backing off until `retry_at`.
     Down {
         retry_at: Option<Instant>,
         reason: Arc<str>,
@@ -243,27 +253,27 @@ enum State {
     Up(Link),
 }
 
-/// What connections share.
+/// The settings and resources that all connections share.
 pub(crate) struct Dialler {
     pub(crate) tls: Option<ClientTls>,
     pub(crate) dial_timeout: Duration,
     pub(crate) entropy: Entropy,
     pub(crate) tasks: Tasks,
-    /// How many connections are up.
+    /// The gauge of established connections.
     pub(crate) up: IntGauge,
 }
 
-/// One destination. When the last owner drops it, it is closed.
+/// A reconnecting connection to one destination. It closes when dropped.
 pub(crate) struct Connection {
     pub(crate) destination: Destination,
     dialler: Arc<Dialler>,
     shared: Arc<Shared>,
-    _closes: DropGuard,
+    _close_guard: DropGuard,
 }
 
 struct Shared {
     state: Mutex<State>,
-    /// Ticks at each change of the state.
+    /// Signals every change of `state`.
     changed: watch::Sender<()>,
     failures: Mutex<u32>,
     closed: CancellationToken,
@@ -284,34 +294,35 @@ impl Connection {
                 failures: Mutex::new(0),
                 closed: closed.clone(),
             }),
-            _closes: closed.drop_guard(),
+            _close_guard: closed.drop_guard(),
         }
     }
 
-    /// What the server's certificate says, while the connection is up.
-    pub(crate) fn server(&self) -> Option<Arc<CertificateFacts>> {
+    /// Returns the details of the server's certificate while the connection is up.
+    pub(crate) fn server_certificate(&self) -> Option<Arc<CertificateSummary>> {
         match &*self.shared.state() {
             State::Up(link) => link.server.clone(),
             State::Dialling | State::Down { .. } => None,
         }
     }
 
-    /// Why it is useless to ask for a link just now, if it is.
-    pub(crate) fn down(&self) -> Option<Unconnected> {
+    /// Returns the last error while the connection is backing off, and `None` otherwise.
+    pub(crate) fn backoff_error(&self) -> Option<ConnectError> {
         match &*self.shared.state() {
             State::Down {
                 retry_at: Some(at),
                 reason,
-            } if *at > Instant::now() => Some(Unconnected(reason.clone())),
+            } if *at > Instant::now() => Some(ConnectError(reason.clone())),
             _ => None,
         }
     }
 
-    /// The link, dialling if there is none. Dropping the future does not stop the dialling.
+    /// Returns the established link, dialling if there is none. Dropping the future does not cancel
+    /// the dial.
     ///
     /// # Errors
-    /// Why there is none, as soon as an attempt fails or if the next one is not due yet.
-    pub(crate) async fn link(&self) -> Result<Link, Unconnected> {
+    /// Returns an error if the attempt fails, or immediately if the connection is backing off.
+    pub(crate) async fn link(&self) -> Result<Link, ConnectError> {
         let mut changed = self.shared.changed.subscribe();
         let mut dialled = false;
         loop {
@@ -319,11 +330,11 @@ impl Connection {
                 let mut state = self.shared.state();
                 match &*state {
                     State::Up(link) if !link.is_closed() => return Ok(link.clone()),
-                    // Its driver is about to notice; waiting for that would find the same.
+                    // A closed link is about to be marked as down by its driver, so wait for that.
                     State::Up(_) | State::Dialling => {}
                     State::Down { retry_at, reason } => {
                         if dialled || retry_at.is_some_and(|at| at > Instant::now()) {
-                            return Err(Unconnected(reason.clone()));
+                            return Err(ConnectError(reason.clone()));
                         }
                         *state = State::Dialling;
                         self.start();
@@ -331,32 +342,36 @@ impl Connection {
                 }
             }
             if changed.changed().await.is_err() {
-                return Err(Unconnected("closed".into()));
+                return Err(ConnectError("closed".into()));
             }
             dialled = true;
         }
     }
 
-    /// Keeps a connection, and resolves when there was none for as long as `patience` although it was tried again and
-    /// again. An orderer whose process ends is noticed so; one that is only slow, or whose connection was reset, is not.
-    pub(crate) async fn lost(&self, patience: Duration) {
+    /// Keeps the connection up, and resolves when every attempt to connect has failed for
+    /// `unreachable_after`.
+    ///
+    /// This detects an orderer whose process has exited. It does not resolve for a slow orderer or
+    /// a connection reset.
+    pub(crate) async fn wait_unreachable(&self, unreachable_after: Duration) {
         let mut changed = self.shared.changed.subscribe();
         let mut since = None;
         loop {
             changed.mark_unchanged();
             if self.link().await.is_ok() {
                 since = None;
-                // The connection's own end is all there is to wait for; whoever drops it drops this as well.
+                // Wait for the connection to close. The sender lives as long as `self`, so this
+                // cannot fail in practice.
                 if changed.changed().await.is_err() {
                     return std::future::pending().await;
                 }
                 continue;
             }
             let now = Instant::now();
-            if now - *since.get_or_insert(now) >= patience {
+            if now - *since.get_or_insert(now) >= unreachable_after {
                 return;
             }
-            // So that each turn is an attempt.
+            // Wait out the backoff so that every iteration makes a real attempt.
             let next = match &*self.shared.state() {
                 State::Down { retry_at, .. } => *retry_at,
                 State::Dialling | State::Up(_) => None,
@@ -375,24 +390,24 @@ impl Connection {
                 let shutdown = dialler.tasks.shutdown().clone();
                 let outcome = tokio::select! {
                     biased;
-                    () = shutdown.requested() => Err(Unconnected("communication has been shut down".into())),
+                    () = shutdown.requested() => Err(ConnectError("communication has been shut down".into())),
                     () = shared.closed.cancelled() => return,
                     outcome = run(&destination, &dialler, &shared) => outcome,
                 };
                 if let Err(reason) = outcome {
-                    shared.lost(&dialler, &destination, reason);
+                    shared.record_failure(&dialler, &destination, reason);
                 }
             },
         );
     }
 }
 
-/// Dials and keeps the connection until it ends; the error says why it ended.
+/// Dials and drives the connection until it closes. The error gives the reason.
 async fn run(
     destination: &Destination,
     dialler: &Dialler,
     shared: &Shared,
-) -> Result<(), Unconnected> {
+) -> Result<(), ConnectError> {
     let dialled = timeout(
         dialler.dial_timeout,
         dial(destination, dialler.tls.as_ref(), &dialler.tasks),
@@ -400,7 +415,7 @@ async fn run(
     let (link, mut driver) = match dialled.await {
         Ok(outcome) => outcome?,
         Err(_) => {
-            return Err(Unconnected(
+            return Err(ConnectError(
                 format!("no connection within {:?}", dialler.dial_timeout).into(),
             ));
         }
@@ -408,16 +423,16 @@ async fn run(
     tracing::debug!(target: LOG, "Connected to {destination}");
     let _up = Up::new(dialler.up.clone());
     shared.set(State::Up(link));
-    let proven = tokio::time::sleep(PROVEN_AFTER);
-    let ended = tokio::select! {
-        ended = &mut driver => ended,
-        () = proven => {
+    let stable = tokio::time::sleep(STABLE_AFTER);
+    let result = tokio::select! {
+        result = &mut driver => result,
+        () = stable => {
             *shared.failures.lock().unwrap_or_else(PoisonError::into_inner) = 0;
             poll_fn(|cx| driver.as_mut().poll(cx)).await
         }
     };
-    Err(match ended {
-        Ok(()) => Unconnected("the connection was closed by the other side".into()),
+    Err(match result {
+        Ok(()) => ConnectError("the connection was closed by the peer".into()),
         Err(reason) => reason,
     })
 }
@@ -432,28 +447,28 @@ impl Shared {
         self.changed.send_replace(());
     }
 
-    fn lost(&self, dialler: &Dialler, destination: &Destination, reason: Unconnected) {
+    fn record_failure(&self, dialler: &Dialler, destination: &Destination, reason: ConnectError) {
         let failures = {
             let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
-            let before = *failures;
-            *failures = before.saturating_add(1);
-            before
+            let previous = *failures;
+            *failures = previous.saturating_add(1);
+            previous
         };
-        // Every attempt's failure is one line in Fabric's log; here the first, and then every sixteenth.
+        // Fabric logs every failed attempt. Here only the first and every sixteenth are warnings.
         if failures % 16 == 0 {
             tracing::warn!(target: LOG, "Unable to obtain connection to {destination}: {reason}");
         } else {
             tracing::debug!(target: LOG, "Unable to obtain connection to {destination}: {reason}");
         }
-        let pause = RECONNECT_MAX.min(RECONNECT_MIN * 2u32.saturating_pow(failures.min(16)));
+        let backoff = RECONNECT_MAX.min(RECONNECT_MIN * 2u32.saturating_pow(failures.min(16)));
         self.set(State::Down {
-            retry_at: Some(Instant::now() + dialler.entropy.jitter(pause)),
+            retry_at: Some(Instant::now() + dialler.entropy.jitter(backoff)),
             reason: reason.0,
         });
     }
 }
 
-/// Counts a connection while it is up.
+/// A guard that counts a connection in a gauge while the connection is up.
 struct Up(IntGauge);
 
 impl Up {

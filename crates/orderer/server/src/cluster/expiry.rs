@@ -1,9 +1,10 @@
-//! Warnings about certificates that will expire: those of the peers ([`ExpiryWatch`]) and our own ([`track_expiry`]).
+//! Expiry warnings for the certificates of peers ([`ExpiryWatch`]) and of this orderer
+//! ([`track_expiry`]).
 
 use std::time::Duration;
 
 use quorate_identity::UnixTime;
-use quorate_identity::mutual_tls::CertificateFacts;
+use quorate_identity::mutual_tls::CertificateSummary;
 use quorate_runtime::{Clock, Tasks};
 use time::OffsetDateTime;
 
@@ -14,42 +15,45 @@ const HOUR: i64 = 60 * 60;
 const DAY: i64 = 24 * HOUR;
 const WEEK: i64 = 7 * DAY;
 
-/// Says in the log until when a certificate of our own counts, and warns a week before its end. `role` is Fabric's word
-/// for it: `enrollment`, `server TLS` or `client TLS`; or ours: `TLS authority`.
+/// Logs when one of this orderer's certificates expires, and logs a warning one week before it
+/// does.
+///
+/// `role` names the certificate in the log. Fabric's names are `enrollment`, `server TLS` and
+/// `client TLS`. Quorate also tracks the TLS CA certificate.
 pub fn track_expiry(role: &'static str, not_after: UnixTime, clock: &Clock, tasks: &Tasks) {
-    let left = not_after.0.saturating_sub(clock.now_seconds());
-    let (said, warned) = notices(role, not_after.0, left);
-    if let Some(said) = said {
-        tracing::info!(target: LOG, "{said}");
+    let remaining = not_after.0.saturating_sub(clock.now_seconds());
+    let (info, warning) = expiry_messages(role, not_after.0, remaining);
+    if let Some(info) = info {
+        tracing::info!(target: LOG, "{info}");
     }
-    if let Some(warned) = warned {
-        tracing::warn!(target: LOG, "{warned}");
+    if let Some(warning) = warning {
+        tracing::warn!(target: LOG, "{warning}");
         return;
     }
     let (clock, shutdown) = (clock.clone(), tasks.shutdown().clone());
-    tasks.spawn(format!("expiry of the {role} certificate"), async move {
+    tasks.spawn(format!("track expiry of the {role} certificate"), async move {
         loop {
-            let left = not_after.0.saturating_sub(clock.now_seconds());
-            if left <= WEEK {
+            let remaining = not_after.0.saturating_sub(clock.now_seconds());
+            if remaining <= WEEK {
                 tracing::warn!(target: LOG, "The {role} certificate will expire within one week");
                 return;
             }
-            // In steps, because clocks are put right now and then.
-            let pause = u64::try_from(left.saturating_sub(WEEK).min(DAY)).unwrap_or(0);
+            // Sleep for at most a day, because the wall clock may be adjusted.
+            let delay = u64::try_from(remaining.saturating_sub(WEEK).min(DAY)).unwrap_or(0);
             tokio::select! {
                 () = shutdown.requested() => return,
-                () = clock.sleep(Duration::from_secs(pause)) => {}
+                () = clock.sleep(Duration::from_secs(delay)) => {}
             }
         }
     });
 }
 
-/// What is to be said, and what is to be warned of, when `left` seconds are left.
-fn notices(role: &str, not_after: i64, left: i64) -> (Option<String>, Option<String>) {
-    if left < 0 {
+/// Returns the info message and the warning for a certificate that expires in `remaining` seconds.
+fn expiry_messages(role: &str, not_after: i64, remaining: i64) -> (Option<String>, Option<String>) {
+    if remaining < 0 {
         return (None, Some(format!("The {role} certificate has expired")));
     }
-    let said = OffsetDateTime::from_unix_timestamp(not_after)
+    let info = OffsetDateTime::from_unix_timestamp(not_after)
         .ok()
         .map(|end| {
             let (date, time) = (end.date(), end.time());
@@ -60,20 +64,20 @@ fn notices(role: &str, not_after: i64, left: i64) -> (Option<String>, Option<Str
                 time.second()
             )
         });
-    let warned = (left < WEEK).then(|| {
+    let warning = (remaining < WEEK).then(|| {
         format!(
             "The {role} certificate expires within {} days and {} hours",
-            left / DAY,
-            left % DAY / HOUR
+            remaining / DAY,
+            remaining % DAY / HOUR
         )
     });
-    (said, warned)
+    (info, warning)
 }
 
-/// The shortest pause between two warnings about the same stream's certificate.
-const PAUSE_SECONDS: i64 = 300;
+/// Minimum interval between two expiry warnings for the same stream.
+const WARNING_INTERVAL_SECONDS: i64 = 300;
 
-/// Watches the certificate behind one stream.
+/// Produces rate-limited expiry warnings for the peer certificate of one stream.
 pub(super) struct ExpiryWatch {
     common_name: String,
     not_after: i64,
@@ -83,37 +87,42 @@ pub(super) struct ExpiryWatch {
 }
 
 impl ExpiryWatch {
-    /// Warns from `threshold` before the end of the certificate's validity.
-    pub(super) fn new(facts: &CertificateFacts, endpoint: String, threshold: Duration) -> Self {
+    /// Creates a watch that starts warning `threshold` before the certificate expires.
+    pub(super) fn new(
+        certificate: &CertificateSummary,
+        endpoint: String,
+        threshold: Duration,
+    ) -> Self {
         Self {
-            common_name: facts.common_name.clone(),
-            not_after: facts.not_after.0,
+            common_name: certificate.common_name.clone(),
+            not_after: certificate.not_after.0,
             threshold: i64::try_from(threshold.as_secs()).unwrap_or(i64::MAX),
             endpoint,
             last_warning: None,
         }
     }
 
-    /// The warning that is due at `now` (seconds since the epoch), if one is. No channel's name means all.
+    /// Returns the warning that is due at `now` (Unix time in seconds), if any. An empty `channel`
+    /// stands for all channels.
     pub(super) fn check(&mut self, now: i64, channel: &str) -> Option<String> {
-        let left = self.not_after.saturating_sub(now);
-        let warned = self
+        let remaining = self.not_after.saturating_sub(now);
+        let recently_warned = self
             .last_warning
-            .is_some_and(|last| now.saturating_sub(last) < PAUSE_SECONDS);
-        if left > self.threshold || warned {
+            .is_some_and(|last| now.saturating_sub(last) < WARNING_INTERVAL_SECONDS);
+        if remaining > self.threshold || recently_warned {
             return None;
         }
         self.last_warning = Some(now);
-        let sign = if left < 0 { "-" } else { "" };
+        let sign = if remaining < 0 { "-" } else { "" };
         let channels = match channel {
             "" => "all channels".to_owned(),
-            one => format!("channel {one}"),
+            name => format!("channel {name}"),
         };
         Some(format!(
             "Certificate of {} from {} for {channels} expires in less than {sign}{}",
             self.common_name,
             self.endpoint,
-            go_duration(Duration::from_secs(left.unsigned_abs()))
+            go_duration(Duration::from_secs(remaining.unsigned_abs()))
         ))
     }
 }
@@ -123,20 +132,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn our_own_certificates_are_told_of_in_fabrics_words() {
+    fn own_certificate_messages_match_fabric() {
         let end = 1_910_610_480;
-        let said = "The server TLS certificate will expire on 2030-07-18 13:08:00 +0000 UTC";
-        let told = |left| notices("server TLS", end, left);
-        assert_eq!(told(WEEK), (Some(said.to_owned()), None));
+        let info = "The server TLS certificate will expire on 2030-07-18 13:08:00 +0000 UTC";
+        let messages = |remaining| expiry_messages("server TLS", end, remaining);
+        assert_eq!(messages(WEEK), (Some(info.to_owned()), None));
         assert_eq!(
-            told(2 * DAY + 12 * HOUR + 59),
+            messages(2 * DAY + 12 * HOUR + 59),
             (
-                Some(said.to_owned()),
+                Some(info.to_owned()),
                 Some("The server TLS certificate expires within 2 days and 12 hours".to_owned())
             )
         );
         assert_eq!(
-            told(-1),
+            messages(-1),
             (
                 None,
                 Some("The server TLS certificate has expired".to_owned())
@@ -145,27 +154,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_week_before_the_end_is_waited_for() {
+    async fn task_waits_until_one_week_before_expiry() {
         let tasks = Tasks::new("test");
-        let (clock, hands) = Clock::manual(0);
+        let (clock, clock_control) = Clock::manual(0);
         track_expiry("enrollment", UnixTime(WEEK + 10 * DAY), &clock, &tasks);
         assert_eq!(tasks.running().len(), 1);
-        hands.set_wall_micros(10 * DAY * 1_000_000);
-        hands.advance(Duration::from_secs(DAY.unsigned_abs()));
+        clock_control.set_wall_micros(10 * DAY * 1_000_000);
+        clock_control.advance(Duration::from_secs(DAY.unsigned_abs()));
         while !tasks.running().is_empty() {
             tokio::task::yield_now().await;
         }
     }
 
     #[test]
-    fn it_warns_a_week_ahead_and_not_too_often() {
-        let facts = CertificateFacts {
+    fn peer_warning_starts_at_threshold_and_is_rate_limited() {
+        let certificate = CertificateSummary {
             public_key: Vec::new(),
             common_name: "orderer1".to_owned(),
             not_after: UnixTime(10 * WEEK),
         };
         let mut watch = ExpiryWatch::new(
-            &facts,
+            &certificate,
             "127.0.0.1:7050".to_owned(),
             Duration::from_secs(WEEK.unsigned_abs()),
         );

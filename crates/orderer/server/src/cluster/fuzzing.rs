@@ -8,7 +8,7 @@ use super::wire::{self, Step};
 /// Decodes `bytes` as a `StepResponse` and as a `StepRequest`, and checks that a decoded request
 /// round-trips. Returns the Raft message of a consensus request.
 pub fn step(bytes: Bytes) -> Option<Bytes> {
-    let _ = wire::read_answer(bytes.clone());
+    let _ = wire::decode_response(bytes.clone());
     let step = Step::decode(bytes).ok()?;
     let (encoded, message) = match step.clone() {
         Step::Consensus {
@@ -16,7 +16,8 @@ pub fn step(bytes: Bytes) -> Option<Bytes> {
             payload,
             metadata,
         } => {
-            let pieces = wire::consensus(&channel, std::slice::from_ref(&payload), &metadata);
+            let pieces =
+                wire::encode_consensus(&channel, std::slice::from_ref(&payload), &metadata);
             (pieces.concat().into(), Some(payload))
         }
         Step::Submit {
@@ -30,7 +31,7 @@ pub fn step(bytes: Bytes) -> Option<Bytes> {
                 term,
                 envelope,
             };
-            (wire::submit(&channel, &transaction), None)
+            (wire::encode_submit(&channel, &transaction), None)
         }
         Step::Neither => return None,
     };

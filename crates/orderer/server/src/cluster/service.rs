@@ -1,8 +1,10 @@
-//! The server's side of `Cluster.Step`.
+//! The server side of `Cluster.Step`.
 //!
-//! A stream's messages are taken one after the other. Unless the caller has asked for answers ([`super::ANSWERS`]), the first
-//! that is refused ends the stream with gRPC's status 2 and the reason, and nothing else is ever answered. Only a stream for
-//! heartbeats goes on. Reading is driven by whoever waits for the answers: a stream costs no task of its own.
+//! The messages of a stream are processed in order. By default the server sends no responses, and
+//! the first rejected message ends the stream with gRPC status 2 (`UNKNOWN`) and the reason. A
+//! caller can use the [`super::EXTENSION_HEADER`] header to request a response to each transaction,
+//! or a heartbeat stream that survives rejections. Polling the response stream drives the reading,
+//! so a stream needs no task of its own.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,21 +24,23 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::connection::LOG;
 use super::expiry::ExpiryWatch;
 use super::wire::{self, Step};
-use super::{Core, Dispatch, Forwarded, StepRefusal};
+use super::{Dispatch, Forwarded, StepError, TransportState};
 use crate::grpc::StreamMetrics;
 use crate::listener::{Peer, go_duration};
 use crate::raw::RawCodec;
 
-/// The longest message of a caller that is a consenter of no channel, in bytes: enough to be told so.
-pub const STRANGERS_MESSAGE_BYTES: usize = 64 * 1024;
+/// Maximum message size in bytes for a caller that is not a consenter of any channel. It is large
+/// enough for the caller to get a proper rejection.
+pub const MAX_NON_MEMBER_MESSAGE_BYTES: usize = 64 * 1024;
 
-/// Channels of one stream whose refusal of heartbeats is told, each once.
-const MAX_REFUSING: usize = 1_000;
+/// Maximum number of channels per stream for which a heartbeat rejection is logged. Each channel is
+/// logged once.
+const MAX_LOGGED_REJECTIONS: usize = 1_000;
 
-/// `orderer.Cluster`; cheap to clone. See [`super::Transport::service`].
+/// The gRPC service `orderer.Cluster`, created by [`super::Transport::service`]. Cheap to clone.
 #[derive(Clone)]
 pub struct StepService {
-    pub(super) core: Arc<Core>,
+    pub(super) core: Arc<TransportState>,
     pub(super) dispatch: Arc<dyn Dispatch>,
     pub(super) metrics: StreamMetrics,
 }
@@ -63,13 +67,15 @@ impl tower::Service<http::Request<tonic::body::Body>> for StepService {
                 );
             }
             let peer = request.extensions().get::<Peer>();
-            let known = peer
+            let is_member = peer
                 .and_then(|peer| peer.certificate.as_deref())
-                .is_some_and(|certificate| service.core.knows(&certificate.facts.public_key));
-            let limit = if known {
-                service.core.wiring.options.max_message_size
+                .is_some_and(|certificate| {
+                    service.core.is_known_client(&certificate.info.public_key)
+                });
+            let limit = if is_member {
+                service.core.context.options.max_message_size
             } else {
-                STRANGERS_MESSAGE_BYTES
+                MAX_NON_MEMBER_MESSAGE_BYTES
             };
             let mut grpc = tonic::server::Grpc::new(RawCodec).max_decoding_message_size(limit);
             Ok(grpc.streaming(service, request).await)
@@ -83,99 +89,101 @@ impl StreamingService<Bytes> for StepService {
     type Future = BoxFuture<'static, Result<Response<Self::ResponseStream>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
-        let asked = request.metadata().get(super::ANSWERS);
-        let promised = [super::TRANSACTIONS, super::HEARTBEATS]
+        let requested = request.metadata().get(super::EXTENSION_HEADER);
+        let negotiated = [super::TRANSACTIONS, super::HEARTBEATS]
             .into_iter()
-            .find(|known| asked.is_some_and(|asked| asked == known));
-        let call = Call {
+            .find(|is_member| requested.is_some_and(|requested| requested == is_member));
+        let call = StepCall {
             core: self.core.clone(),
             peer: request.extensions().get::<Peer>().cloned(),
-            answering: promised == Some(super::TRANSACTIONS),
-            lenient: promised == Some(super::HEARTBEATS),
-            _counted: Ingress::new(self.core.clone()),
-            told: self.metrics.begin(),
+            sends_responses: negotiated == Some(super::TRANSACTIONS),
+            is_heartbeat_stream: negotiated == Some(super::HEARTBEATS),
+            _ingress: IngressGuard::new(self.core.clone()),
+            metrics: self.metrics.start_call(),
             started: Instant::now(),
         };
         let dispatch = self.dispatch.clone();
         Box::pin(async move {
             let mut response = Response::new(call.serve(dispatch, request.into_inner()));
-            if let Some(promised) = promised {
-                let promise = MetadataValue::from_static(promised);
-                response.metadata_mut().insert(super::ANSWERS, promise);
+            if let Some(negotiated) = negotiated {
+                let value = MetadataValue::from_static(negotiated);
+                response
+                    .metadata_mut()
+                    .insert(super::EXTENSION_HEADER, value);
             }
             Ok(response)
         })
     }
 }
 
-/// Counts a stream while it is open.
-struct Ingress(Arc<Core>);
+/// A guard that counts an incoming stream in the metrics while the stream is open.
+struct IngressGuard(Arc<TransportState>);
 
-impl Ingress {
-    fn new(core: Arc<Core>) -> Self {
-        core.wiring.metrics.ingress_stream_count.inc();
+impl IngressGuard {
+    fn new(core: Arc<TransportState>) -> Self {
+        core.context.metrics.ingress_stream_count.inc();
         Self(core)
     }
 }
 
-impl Drop for Ingress {
+impl Drop for IngressGuard {
     fn drop(&mut self) {
-        self.0.wiring.metrics.ingress_stream_count.dec();
+        self.0.context.metrics.ingress_stream_count.dec();
     }
 }
 
-struct Call {
-    core: Arc<Core>,
+struct StepCall {
+    core: Arc<TransportState>,
     peer: Option<Peer>,
-    /// Every transaction is answered.
-    answering: bool,
-    /// A consensus message that is refused does not end the stream: others, of other channels, come behind it.
-    lenient: bool,
-    /// Held while the stream is open.
-    _counted: Ingress,
-    told: crate::grpc::Call,
+    /// Whether the caller gets a response to every transaction.
+    sends_responses: bool,
+    /// Whether the stream carries the heartbeats of many channels, so that a rejected message must
+    /// not end it.
+    is_heartbeat_stream: bool,
+    _ingress: IngressGuard,
+    metrics: crate::grpc::CallTracker,
     started: Instant,
 }
 
-impl Call {
+impl StepCall {
     fn serve(
         self,
         dispatch: Arc<dyn Dispatch>,
         requests: Streaming<Bytes>,
     ) -> BoxStream<'static, Result<Bytes, Status>> {
         tracing::debug!(target: LOG, "Connection from {}({})", self.name(), self.address());
-        let reader = Reader::new(&self, dispatch.clone(), requests);
+        let reader = StepReader::new(&self, dispatch.clone(), requests);
         let forwarded = stream::unfold(Some(reader), |reader| async move {
             let mut reader = reader?;
             let next = reader.next().await.transpose()?;
-            let goes_on = next.is_ok();
-            Some((next, goes_on.then_some(reader)))
+            let is_ok = next.is_ok();
+            Some((next, is_ok.then_some(reader)))
         });
-        let outcomes = dispatch.submit(forwarded.boxed(), self.answering);
-        let answers = stream::unfold(Some((self, outcomes)), |open| async move {
+        let outcomes = dispatch.submit(forwarded.boxed(), self.sends_responses);
+        let responses = stream::unfold(Some((self, outcomes)), |open| async move {
             let (mut call, mut outcomes) = open?;
             loop {
                 match outcomes.next().await {
-                    None => return call.end(Ok(())).err().map(|status| (Err(status), None)),
+                    None => return call.finish(Ok(())).err().map(|status| (Err(status), None)),
                     Some(Err(status)) => {
                         return call
-                            .end(Err(status))
+                            .finish(Err(status))
                             .err()
                             .map(|status| (Err(status), None));
                     }
                     Some(Ok(outcome)) => {
-                        if let Err(refusal) = &outcome {
-                            tracing::warn!(target: LOG, "Handling of Submit() from {} failed: {refusal}", call.address());
+                        if let Err(rejection) = &outcome {
+                            tracing::warn!(target: LOG, "Handling of Submit() from {} failed: {rejection}", call.address());
                         }
-                        if call.answering {
-                            call.told.sent();
-                            let answer = wire::answer(&outcome);
-                            return Some((Ok(answer), Some((call, outcomes))));
+                        if call.sends_responses {
+                            call.metrics.record_sent();
+                            let response = wire::encode_response(&outcome);
+                            return Some((Ok(response), Some((call, outcomes))));
                         }
-                        if let Err(refusal) = outcome {
-                            let status = refused(StepRefusal(refusal.to_string()));
+                        if let Err(rejection) = outcome {
+                            let status = rejection_status(StepError(rejection.to_string()));
                             return call
-                                .end(Err(status))
+                                .finish(Err(status))
                                 .err()
                                 .map(|status| (Err(status), None));
                         }
@@ -183,7 +191,7 @@ impl Call {
                 }
             }
         });
-        answers.boxed()
+        responses.boxed()
     }
 
     fn address(&self) -> String {
@@ -196,14 +204,14 @@ impl Call {
             .peer
             .as_ref()
             .and_then(|peer| peer.certificate.as_ref());
-        certificate.map_or("", |certificate| &certificate.facts.common_name)
+        certificate.map_or("", |certificate| &certificate.info.common_name)
     }
 
-    /// Notes how the stream ended.
-    fn end(&mut self, outcome: Result<(), Status>) -> Result<(), Status> {
-        let took = go_duration(self.started.elapsed());
+    /// Records the outcome of the stream in the metrics and the log.
+    fn finish(&mut self, outcome: Result<(), Status>) -> Result<(), Status> {
+        let elapsed = go_duration(self.started.elapsed());
         let code = outcome.as_ref().map_or_else(Status::code, |()| Code::Ok);
-        self.told.end(code);
+        self.metrics.finish(code);
         let (name, address) = (self.name(), self.address());
         match &outcome {
             Ok(()) => tracing::debug!(target: LOG, "{name}({address}) disconnected"),
@@ -215,7 +223,7 @@ impl Call {
                 grpc.peer_subject = %name,
                 error = %status.message(),
                 grpc.code = ?status.code(),
-                grpc.call_duration = %took },
+                grpc.call_duration = %elapsed },
                 "streaming call completed"
             ),
         }
@@ -223,30 +231,31 @@ impl Call {
     }
 }
 
-/// Takes the messages of a stream in. Consensus messages go to the channels at once, transactions come out.
-struct Reader {
-    core: Arc<Core>,
+/// Reads the messages of a stream. It dispatches consensus messages to their channels directly and
+/// yields the transactions.
+struct StepReader {
+    core: Arc<TransportState>,
     dispatch: Arc<dyn Dispatch>,
     requests: Streaming<Bytes>,
     peer: Option<Peer>,
     address: String,
     expiry: Option<ExpiryWatch>,
     received: IntCounter,
-    lenient: bool,
-    /// The channels of which it was said that heartbeats are refused.
-    refusing: BTreeSet<String>,
+    is_heartbeat_stream: bool,
+    /// The channels for which a heartbeat rejection has been logged.
+    rejected_channels: BTreeSet<String>,
 }
 
-impl Reader {
-    fn new(call: &Call, dispatch: Arc<dyn Dispatch>, requests: Streaming<Bytes>) -> Self {
+impl StepReader {
+    fn new(call: &StepCall, dispatch: Arc<dyn Dispatch>, requests: Streaming<Bytes>) -> Self {
         let (core, address) = (call.core.clone(), call.address());
         let certificate = call
             .peer
             .as_ref()
             .and_then(|peer| peer.certificate.as_deref());
         let expiry = certificate.map(|certificate| {
-            let threshold = core.wiring.options.certificate_warning;
-            ExpiryWatch::new(&certificate.facts, address.clone(), threshold)
+            let threshold = core.context.options.certificate_warning;
+            ExpiryWatch::new(&certificate.info, address.clone(), threshold)
         });
         Self {
             core,
@@ -255,13 +264,13 @@ impl Reader {
             peer: call.peer.clone(),
             address,
             expiry,
-            received: call.told.received().clone(),
-            lenient: call.lenient,
-            refusing: BTreeSet::new(),
+            received: call.metrics.received().clone(),
+            is_heartbeat_stream: call.is_heartbeat_stream,
+            rejected_channels: BTreeSet::new(),
         }
     }
 
-    /// The next transaction; none at the end of the stream.
+    /// Returns the next forwarded transaction, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<Forwarded>, Status> {
         loop {
             let bytes = match self.requests.message().await {
@@ -273,25 +282,25 @@ impl Reader {
                 }
             };
             self.received.inc();
-            match Step::decode(bytes).map_err(|error| unreadable(&error))? {
+            match Step::decode(bytes).map_err(|error| decode_status(&error))? {
                 Step::Consensus {
                     channel,
                     payload,
                     metadata,
                 } => {
-                    self.warn(&channel);
-                    let taken = self.caller(&channel).and_then(|from| {
+                    self.warn_if_expiring(&channel);
+                    let result = self.authenticate(&channel).and_then(|from| {
                         self.dispatch.consensus(&channel, from, payload, metadata)
                     });
-                    match taken {
-                        Err(refusal) if self.lenient => {
-                            if self.refusing.len() < MAX_REFUSING
-                                && self.refusing.insert(channel.clone())
+                    match result {
+                        Err(rejection) if self.is_heartbeat_stream => {
+                            if self.rejected_channels.len() < MAX_LOGGED_REJECTIONS
+                                && self.rejected_channels.insert(channel.clone())
                             {
-                                tracing::warn!(target: LOG, %channel, "Heartbeats from {} are refused: {refusal}", self.address);
+                                tracing::warn!(target: LOG, %channel, "Rejecting heartbeats from {}: {rejection}", self.address);
                             }
                         }
-                        taken => taken.map_err(refused)?,
+                        result => result.map_err(rejection_status)?,
                     }
                 }
                 Step::Submit {
@@ -300,12 +309,12 @@ impl Reader {
                     term,
                     envelope,
                 } => {
-                    self.warn(&channel);
+                    self.warn_if_expiring(&channel);
                     let envelope =
-                        RawEnvelope::decode(envelope).map_err(|error| unreadable(&error))?;
-                    let from = self.caller(&channel).map_err(|refusal| {
-                        tracing::warn!(target: LOG, "Handling of Submit() from {} failed: {refusal}", self.address);
-                        refused(refusal)
+                        RawEnvelope::decode(envelope).map_err(|error| decode_status(&error))?;
+                    let from = self.authenticate(&channel).map_err(|rejection| {
+                        tracing::warn!(target: LOG, "Handling of Submit() from {} failed: {rejection}", self.address);
+                        rejection_status(rejection)
                     })?;
                     return Ok(Some(Forwarded {
                         channel,
@@ -316,7 +325,7 @@ impl Reader {
                     }));
                 }
                 Step::Neither => {
-                    return Err(refused(StepRefusal(
+                    return Err(rejection_status(StepError(
                         "message is neither a Submit nor a Consensus request".to_owned(),
                     )));
                 }
@@ -324,17 +333,17 @@ impl Reader {
         }
     }
 
-    fn caller(&self, channel: &str) -> Result<u64, StepRefusal> {
+    fn authenticate(&self, channel: &str) -> Result<u64, StepError> {
         let certificate = self
             .peer
             .as_ref()
             .and_then(|peer| peer.certificate.as_deref());
-        let key = certificate.map(|certificate| certificate.facts.public_key.as_slice());
-        self.core.caller(channel, key)
+        let key = certificate.map(|certificate| certificate.info.public_key.as_slice());
+        self.core.authenticate(channel, key)
     }
 
-    fn warn(&mut self, channel: &str) {
-        let now = self.core.wiring.clock.now_seconds();
+    fn warn_if_expiring(&mut self, channel: &str) {
+        let now = self.core.context.clock.now_seconds();
         let watch = self.expiry.as_mut();
         if let Some(warning) = watch.and_then(|watch| watch.check(now, channel)) {
             tracing::warn!(target: LOG, "{warning}");
@@ -342,12 +351,12 @@ impl Reader {
     }
 }
 
-fn unreadable(reason: &dyn std::fmt::Display) -> Status {
+fn decode_status(reason: &dyn std::fmt::Display) -> Status {
     Status::internal(format!(
         "grpc: failed to unmarshal the received message: {reason}"
     ))
 }
 
-fn refused(refusal: StepRefusal) -> Status {
-    Status::new(Code::Unknown, refusal.0)
+fn rejection_status(rejection: StepError) -> Status {
+    Status::new(Code::Unknown, rejection.0)
 }

@@ -1,11 +1,12 @@
-//! One Step stream to another orderer: a bounded queue in front, order kept.
+//! Outgoing Step streams to another orderer, each with a bounded, ordered send queue.
 //!
-//! As in Fabric, each pair of channel and destination has two: consensus messages must not wait behind transactions. A
-//! [`Lane`] is the place of one; the stream itself is opened when something is to be sent, and forgotten when it ends.
-//! Heartbeats of all channels may share one more stream: see [`Kind::Heartbeats`].
+//! As in Fabric, each pair of channel and destination has two streams, so that consensus messages
+//! do not wait behind transactions. A [`SendQueue`] opens its stream on demand and discards it when
+//! it ends. The heartbeats of all channels may share one more stream, see
+//! [`StreamKind::Heartbeats`].
 //!
-//! When a consensus message does not fit into the queue, the stream is given up together with all that waits in it: Raft
-//! will ask what the other side still needs, and old messages would only be in the way of new ones.
+//! When a consensus message does not fit into the queue, the stream and all its queued messages are
+//! dropped. Raft finds out what the peer still needs, and stale messages would only delay new ones.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -27,40 +28,44 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataValue;
 use tower::util::MapRequest;
 
-use super::connection::{Connection, LOG, Unconnected};
+use super::connection::{ConnectError, Connection, LOG};
 use super::expiry::ExpiryWatch;
-use super::{Wiring, wire};
-use crate::checks::Refusal;
+use super::{TransportContext, wire};
+use crate::checks::Rejection;
 use crate::listener::go_duration;
 use crate::metrics::{self, Timing};
 use crate::raw::{self, RawCodec};
 
 const STEP: &str = "/orderer.Cluster/Step";
-/// The longest answer of another orderer on a Step stream, in bytes: a status, and a line of text.
-const ANSWER_BYTES: usize = 64 * 1024;
-/// The pause after a stream that was refused at once; it doubles up to [`REOPEN_MAX`].
+/// Maximum size of a response on a Step stream, in bytes. A response holds only a status and a line
+/// of text.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
+/// The backoff after a stream that the peer rejected immediately. It doubles up to [`REOPEN_MAX`].
 const REOPEN_MIN: Duration = Duration::from_millis(50);
-/// The longest pause before a refused stream is opened again.
+/// The maximum backoff before a rejected stream is reopened.
 const REOPEN_MAX: Duration = Duration::from_secs(1);
-/// How long the other side may take to say whether it answers. Fabric's orderers say nothing before the stream's end.
-const FIRST_WORDS: Duration = Duration::from_millis(300);
-/// A stream that lived as long was not refused.
+/// How long to wait for the response headers that confirm support for responses. Fabric's orderers
+/// send no headers until the stream ends.
+const NEGOTIATION_TIMEOUT: Duration = Duration::from_millis(300);
+/// A stream that stayed open this long counts as accepted, which resets the backoff.
 const ACCEPTED_AFTER: Duration = Duration::from_secs(1);
 
-/// Heartbeats that wait for the connection. All channels of a process beat at the same moments.
-const HEARTBEATS_WAITING: usize = 8_192;
+/// Capacity of the shared heartbeat queue. It is large because all channels of a process send
+/// heartbeats at the same time.
+const HEARTBEAT_QUEUE_CAPACITY: usize = 8_192;
 
-/// What a lane carries.
+/// The kind of messages that a stream carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum StreamKind {
     Consensus,
     Transaction,
-    /// Heartbeats of all channels to one destination, if the other side promises not to end the stream over one that it
-    /// refuses. A thousand idle channels would wake a thousand streams otherwise.
+    /// The heartbeats of all channels to one destination. Used only if the peer confirms that a
+    /// rejected heartbeat does not end the stream. Otherwise a thousand idle channels would wake a
+    /// thousand streams.
     Heartbeats,
 }
 
-impl Kind {
+impl StreamKind {
     fn name(self) -> &'static str {
         match self {
             Self::Consensus => "consensus",
@@ -69,8 +74,8 @@ impl Kind {
         }
     }
 
-    /// What the other side is asked to promise, in the header [`super::ANSWERS`].
-    fn asks_for(self) -> Option<&'static str> {
+    /// Returns the value to request in the [`super::EXTENSION_HEADER`] header, if any.
+    fn requested_extension(self) -> Option<&'static str> {
         match self {
             Self::Consensus => None,
             Self::Transaction => Some(super::TRANSACTIONS),
@@ -79,139 +84,145 @@ impl Kind {
     }
 }
 
-/// Why something could not be sent.
+/// The reason why a message could not be sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SendError {
     #[error("send queue overflown")]
     Overflow,
     #[error("{0}")]
-    Ended(Arc<str>),
+    Closed(Arc<str>),
     #[error("rpc timeout expired")]
     Timeout,
-    /// The other side has looked at it, and will not have it.
+    /// The peer validated the message and rejected it.
     #[error(transparent)]
-    Refused(Refusal),
-    /// The other side is not known to answer, which was asked for.
-    #[error("the other side does not answer")]
-    Unanswered,
+    Rejected(Rejection),
+    /// The message requires a response, but the peer is not known to send responses.
+    #[error("the peer does not respond to forwarded transactions")]
+    ResponsesUnsupported,
 }
 
-/// Where messages of one kind for one destination of one channel go.
-pub(super) struct Lane {
-    wiring: Arc<Wiring>,
-    label: Arc<Label>,
+/// Queues messages of one kind for one destination in one channel, and manages the stream that
+/// carries them.
+pub(super) struct SendQueue {
+    context: Arc<TransportContext>,
+    label: Arc<StreamLabel>,
     connection: Arc<Connection>,
-    slot: Arc<Mutex<Slot>>,
+    slot: Arc<Mutex<StreamSlot>>,
 }
 
-/// Heartbeats belong to no channel, and so to no consenter's id: these are empty and 0 then.
-struct Label {
+/// Identifies a stream in logs and metrics. For the shared heartbeat stream, `channel` is empty and
+/// `id` is 0.
+struct StreamLabel {
     channel: String,
     id: u64,
     endpoint: String,
-    kind: Kind,
+    kind: StreamKind,
 }
 
-impl Label {
+impl StreamLabel {
     fn destination(&self) -> String {
         match self.kind {
-            Kind::Heartbeats => self.endpoint.clone(),
-            Kind::Consensus | Kind::Transaction => format!("{}({})", self.id, self.endpoint),
+            StreamKind::Heartbeats => self.endpoint.clone(),
+            StreamKind::Consensus | StreamKind::Transaction => {
+                format!("{}({})", self.id, self.endpoint)
+            }
         }
     }
 }
 
 #[derive(Default)]
-struct Slot {
-    current: Option<Open>,
+struct StreamSlot {
+    current: Option<OpenStream>,
     failures: u32,
-    /// A refused stream is not opened again before.
+    /// The earliest time at which a rejected stream may be reopened.
     not_before: Option<Instant>,
     reason: Option<Arc<str>>,
 }
 
-/// A stream that takes messages. When the last owner drops it, the stream ends.
+/// A handle to an open stream. The stream ends when the last handle is dropped.
 #[derive(Clone)]
-struct Open {
-    queue: mpsc::Sender<Item>,
-    metrics: OfStream,
-    answers: Arc<Answers>,
-    since: Instant,
-    _ends: Arc<DropGuard>,
+struct OpenStream {
+    queue: mpsc::Sender<QueuedRequest>,
+    metrics: SendQueueMetrics,
+    responses: Arc<ResponseTracker>,
+    opened_at: Instant,
+    _abort_guard: Arc<DropGuard>,
 }
 
-/// What was sent on a stream and is not answered yet, in its order.
+/// Matches the responses on a stream to the transactions that were sent, in order.
 #[derive(Default)]
-struct Answers {
-    unanswered: Mutex<Unanswered>,
-    /// Cancelled when the other side has said whether it answers, or has gone.
-    spoken: CancellationToken,
+struct ResponseTracker {
+    state: Mutex<ResponseState>,
+    /// Cancelled when the peer's response headers have arrived or the stream has ended.
+    negotiated: CancellationToken,
 }
 
 #[derive(Default)]
-struct Unanswered {
-    /// The other side has promised answers.
-    promised: bool,
-    /// Sent before that was known: nobody waits for those answers.
-    unheeded: u64,
-    // As long as there are transactions under way, which the channel bounds.
-    waiting: VecDeque<oneshot::Sender<Result<(), Refusal>>>,
+struct ResponseState {
+    /// Whether the peer has confirmed the requested extension.
+    supported: bool,
+    /// The number of transactions sent before the confirmation. No caller waits for their
+    /// responses.
+    responses_to_skip: u64,
+    // Holds one waiter per transaction in flight, a number that the channel limits.
+    waiting: VecDeque<oneshot::Sender<Result<(), Rejection>>>,
 }
 
-impl Answers {
-    fn are_promised(&self) -> bool {
-        lock(&self.unanswered).promised
+impl ResponseTracker {
+    fn is_supported(&self) -> bool {
+        lock(&self.state).supported
     }
 
-    fn promise(&self) {
-        lock(&self.unanswered).promised = true;
+    fn mark_supported(&self) {
+        lock(&self.state).supported = true;
     }
 
-    /// A message was sent for which somebody waits. If there will be no answer, that it was sent is what they hear.
-    fn sent(&self, waits: oneshot::Sender<Result<(), Refusal>>) {
-        let mut unanswered = lock(&self.unanswered);
-        if unanswered.promised {
-            unanswered.waiting.push_back(waits);
+    /// Registers the waiter of a message that was sent. If the peer is not known to respond, the
+    /// waiter gets a success at once.
+    fn on_sent(&self, waiter: oneshot::Sender<Result<(), Rejection>>) {
+        let mut state = lock(&self.state);
+        if state.supported {
+            state.waiting.push_back(waiter);
         } else {
-            unanswered.unheeded += 1;
-            drop(unanswered);
-            // Whoever waited may have lost patience.
-            let _ = waits.send(Ok(()));
+            state.responses_to_skip += 1;
+            drop(state);
+            // The waiter may have timed out.
+            let _ = waiter.send(Ok(()));
         }
     }
 
-    /// An answer has come. `false`: nobody has asked.
-    fn came(&self, answer: Result<(), Refusal>) -> bool {
-        let mut unanswered = lock(&self.unanswered);
-        if unanswered.unheeded > 0 {
-            unanswered.unheeded -= 1;
+    /// Passes a response to the oldest waiter. Returns `false` if no response was expected.
+    fn on_response(&self, response: Result<(), Rejection>) -> bool {
+        let mut state = lock(&self.state);
+        if state.responses_to_skip > 0 {
+            state.responses_to_skip -= 1;
             return true;
         }
-        let Some(waits) = unanswered.waiting.pop_front() else {
+        let Some(waiter) = state.waiting.pop_front() else {
             return false;
         };
-        drop(unanswered);
-        let _ = waits.send(answer);
+        drop(state);
+        let _ = waiter.send(response);
         true
     }
 
-    /// The stream has ended: nobody waits any longer.
-    fn end(&self) {
-        let waiting = std::mem::take(&mut lock(&self.unanswered).waiting);
+    /// Fails all waiters because the stream has ended.
+    fn close(&self) {
+        let waiting = std::mem::take(&mut lock(&self.state).waiting);
         drop(waiting);
-        self.spoken.cancel();
+        self.negotiated.cancel();
     }
 }
 
-/// What changes with every message of a stream, looked up once.
+/// The metrics that are updated for every message, resolved once per stream.
 #[derive(Clone)]
-struct OfStream {
+struct SendQueueMetrics {
     queue_length: IntGauge,
     send_time: Timing,
 }
 
-impl OfStream {
-    fn new(metrics: &metrics::Cluster, label: &Label, capacity: usize) -> Self {
+impl SendQueueMetrics {
+    fn new(metrics: &metrics::Cluster, label: &StreamLabel, capacity: usize) -> Self {
         let queue = [&*label.endpoint, label.kind.name(), &*label.channel];
         metrics
             .egress_queue_capacity
@@ -225,179 +236,194 @@ impl OfStream {
         }
     }
 
-    fn waiting(&self, length: usize) {
+    fn set_queue_length(&self, length: usize) {
         self.queue_length
             .set(i64::try_from(length).unwrap_or(i64::MAX));
     }
 }
 
-struct Item {
-    /// In pieces.
+struct QueuedRequest {
+    /// The encoded request, split into chunks.
     request: Vec<Bytes>,
     queued: Instant,
-    /// Who waits for the answer.
-    waits: Option<oneshot::Sender<Result<(), Refusal>>>,
+    /// Receives the response, if the sender waits for one.
+    waiter: Option<oneshot::Sender<Result<(), Rejection>>>,
 }
 
-impl Lane {
+impl SendQueue {
     pub(super) fn new(
-        wiring: Arc<Wiring>,
+        context: Arc<TransportContext>,
         channel: &str,
         id: u64,
-        kind: Kind,
+        kind: StreamKind,
         connection: Arc<Connection>,
     ) -> Self {
-        let label = Label {
+        let label = StreamLabel {
             channel: channel.to_owned(),
             id,
             endpoint: connection.destination.to_string(),
             kind,
         };
         Self {
-            wiring,
+            context,
             label: Arc::new(label),
             connection,
             slot: Arc::default(),
         }
     }
 
-    /// Queues a message or drops it.
+    /// Queues a message without waiting, or drops it.
     ///
     /// # Errors
-    /// Something was lost: this message, or earlier ones of a stream that ended since the last call.
-    pub(super) fn offer(&self, request: Vec<Bytes>) -> Result<(), SendError> {
+    /// Returns an error if this message was dropped, or if earlier messages were lost because the
+    /// stream ended since the last call.
+    pub(super) fn try_send(&self, request: Vec<Bytes>) -> Result<(), SendError> {
         let mut slot = lock(&self.slot);
-        let (open, lost) = self.open(&mut slot)?;
-        let item = Item {
+        let (stream, previous_error) = self.get_or_open(&mut slot)?;
+        let item = QueuedRequest {
             request,
             queued: Instant::now(),
-            waits: None,
+            waiter: None,
         };
-        match open.queue.try_send(item) {
+        match stream.queue.try_send(item) {
             Ok(()) => {
-                open.metrics.waiting(depth(&open.queue));
-                lost.map_or(Ok(()), |reason| Err(SendError::Ended(reason)))
+                stream.metrics.set_queue_length(depth(&stream.queue));
+                previous_error.map_or(Ok(()), |reason| Err(SendError::Closed(reason)))
             }
             Err(mpsc::error::TrySendError::Full(_)) => {
                 slot.current = None;
-                let dropped = &self.wiring.metrics.msg_dropped_count;
+                let dropped = &self.context.metrics.msg_dropped_count;
                 dropped
                     .with([&self.label.endpoint, &self.label.channel])
                     .inc();
-                tracing::debug!(target: LOG, channel = %self.label.channel, "Stream to {} is given up: send queue overflown", self.label.endpoint);
+                tracing::debug!(target: LOG, channel = %self.label.channel, "Dropping the stream to {}: send queue overflown", self.label.endpoint);
                 Err(SendError::Overflow)
             }
             Err(mpsc::error::TrySendError::Closed(_)) => {
                 let reason = slot.reason.clone().unwrap_or_else(|| "aborted".into());
-                Err(SendError::Ended(reason))
+                Err(SendError::Closed(reason))
             }
         }
     }
 
-    /// Queues a message if the other side has promised to take it here, and there is room; the answer is whether.
-    pub(super) fn offer_where_promised(&self, request: &[Bytes]) -> bool {
+    /// Queues a message if the peer has confirmed support for this kind of stream and the queue has
+    /// capacity. Returns whether the message was queued.
+    pub(super) fn try_send_if_supported(&self, request: &[Bytes]) -> bool {
         let mut slot = lock(&self.slot);
-        let Ok((open, _)) = self.open(&mut slot) else {
+        let Ok((stream, _)) = self.get_or_open(&mut slot) else {
             return false;
         };
-        let item = Item {
+        let item = QueuedRequest {
             request: request.to_vec(),
             queued: Instant::now(),
-            waits: None,
+            waiter: None,
         };
-        open.answers.are_promised() && open.queue.try_send(item).is_ok()
+        stream.responses.is_supported() && stream.queue.try_send(item).is_ok()
     }
 
-    /// Whether the other side answers, as far as is known.
-    pub(super) fn answers(&self) -> bool {
+    /// Returns whether the stream is open and the peer has confirmed that it sends responses.
+    pub(super) fn supports_responses(&self) -> bool {
         let slot = lock(&self.slot);
-        let open = slot.current.as_ref();
-        open.is_some_and(|open| !open.queue.is_closed() && open.answers.are_promised())
+        let stream = slot.current.as_ref();
+        stream.is_some_and(|stream| !stream.queue.is_closed() && stream.responses.is_supported())
     }
 
-    /// Queues a message, waiting for room, and waits for the answer, or, if there will be none, until the connection has
-    /// taken it. Dropping the future may or may not leave the message queued.
+    /// Queues a message, waiting for capacity, and waits for the response. If the peer sends no
+    /// responses, waits until the connection has taken the message. Dropping the future may leave
+    /// the message queued.
     ///
     /// # Errors
-    /// If that did not happen before `deadline`, or the stream ended first, or the other side refuses the message. If
-    /// that is `demanding` and there will be no answer, it is not sent.
-    pub(super) async fn deliver(
+    /// Returns an error if `deadline` passes, the stream ends, or the peer rejects the message. If
+    /// `requires_response` is set and the peer sends no responses, returns an error without
+    /// sending.
+    pub(super) async fn send_and_wait(
         &self,
         request: Bytes,
-        demanding: bool,
+        requires_response: bool,
         deadline: Instant,
     ) -> Result<(), SendError> {
-        let open = self.open(&mut lock(&self.slot))?.0;
-        let ended = || {
+        let stream = self.get_or_open(&mut lock(&self.slot))?.0;
+        let closed_error = || {
             let reason = lock(&self.slot).reason.clone();
-            SendError::Ended(reason.unwrap_or_else(|| "aborted".into()))
+            SendError::Closed(reason.unwrap_or_else(|| "aborted".into()))
         };
-        if demanding && !open.answers.are_promised() {
-            let patience = deadline.min(open.since + FIRST_WORDS);
-            let _ = timeout_at(patience, open.answers.spoken.cancelled()).await;
-            if !open.answers.are_promised() {
-                return Err(match open.queue.is_closed() {
-                    true => ended(),
-                    false => SendError::Unanswered,
+        if requires_response && !stream.responses.is_supported() {
+            let negotiation_deadline = deadline.min(stream.opened_at + NEGOTIATION_TIMEOUT);
+            let _ = timeout_at(
+                negotiation_deadline,
+                stream.responses.negotiated.cancelled(),
+            )
+            .await;
+            if !stream.responses.is_supported() {
+                return Err(match stream.queue.is_closed() {
+                    true => closed_error(),
+                    false => SendError::ResponsesUnsupported,
                 });
             }
         }
-        let (waits, answer) = oneshot::channel();
-        let item = Item {
+        let (waiter, response) = oneshot::channel();
+        let item = QueuedRequest {
             request: vec![request],
             queued: Instant::now(),
-            waits: Some(waits),
+            waiter: Some(waiter),
         };
         let sending = async {
-            open.queue.send(item).await.map_err(|_| ended())?;
-            open.metrics.waiting(depth(&open.queue));
-            let answer = answer.await.map_err(|_| ended())?;
-            answer.map_err(SendError::Refused)
+            stream.queue.send(item).await.map_err(|_| closed_error())?;
+            stream.metrics.set_queue_length(depth(&stream.queue));
+            let response = response.await.map_err(|_| closed_error())?;
+            response.map_err(SendError::Rejected)
         };
         timeout_at(deadline, sending)
             .await
             .unwrap_or(Err(SendError::Timeout))
     }
 
-    /// The open stream, or a new one; also why the former one ended, if it did.
-    fn open(&self, slot: &mut Slot) -> Result<(Open, Option<Arc<str>>), SendError> {
-        let mut lost = None;
-        if let Some(open) = &slot.current {
-            if !open.queue.is_closed() {
-                return Ok((open.clone(), None));
+    /// Returns the open stream or opens a new one. Also returns the reason why the previous stream
+    /// ended, if it did.
+    fn get_or_open(
+        &self,
+        slot: &mut StreamSlot,
+    ) -> Result<(OpenStream, Option<Arc<str>>), SendError> {
+        let mut previous_error = None;
+        if let Some(stream) = &slot.current {
+            if !stream.queue.is_closed() {
+                return Ok((stream.clone(), None));
             }
-            lost = Some(slot.reason.clone().unwrap_or_else(|| "aborted".into()));
+            previous_error = Some(slot.reason.clone().unwrap_or_else(|| "aborted".into()));
             slot.current = None;
         }
-        if let Some(Unconnected(reason)) = self.connection.down() {
-            return Err(SendError::Ended(reason));
+        if let Some(ConnectError(reason)) = self.connection.backoff_error() {
+            return Err(SendError::Closed(reason));
         }
         if slot.not_before.is_some_and(|at| at > Instant::now()) {
-            let reason = slot.reason.clone().unwrap_or_else(|| "refused".into());
-            return Err(SendError::Ended(reason));
+            let reason = slot.reason.clone().unwrap_or_else(|| "rejected".into());
+            return Err(SendError::Closed(reason));
         }
-        let open = self.start();
-        slot.current = Some(open.clone());
-        Ok((open, lost))
+        let stream = self.start();
+        slot.current = Some(stream.clone());
+        Ok((stream, previous_error))
     }
 
-    fn start(&self) -> Open {
-        let room = match self.label.kind {
-            Kind::Heartbeats => HEARTBEATS_WAITING,
-            Kind::Consensus | Kind::Transaction => self.wiring.options.send_buffer_size.max(1),
+    fn start(&self) -> OpenStream {
+        let capacity = match self.label.kind {
+            StreamKind::Heartbeats => HEARTBEAT_QUEUE_CAPACITY,
+            StreamKind::Consensus | StreamKind::Transaction => {
+                self.context.options.send_buffer_size.max(1)
+            }
         };
-        let (queue, waiting) = mpsc::channel(room);
-        let metrics = OfStream::new(&self.wiring.metrics, &self.label, queue.max_capacity());
+        let (queue, receiver) = mpsc::channel(capacity);
+        let metrics =
+            SendQueueMetrics::new(&self.context.metrics, &self.label, queue.max_capacity());
         let aborted = CancellationToken::new();
-        let answers = Arc::new(Answers::default());
+        let responses = Arc::new(ResponseTracker::default());
         let worker = Worker {
-            wiring: self.wiring.clone(),
+            context: self.context.clone(),
             label: self.label.clone(),
             connection: self.connection.clone(),
             slot: self.slot.clone(),
             queue: queue.clone(),
             metrics: metrics.clone(),
-            answers: answers.clone(),
+            responses: responses.clone(),
             aborted: aborted.clone(),
         };
         let name = format!(
@@ -406,25 +432,26 @@ impl Lane {
             self.label.endpoint,
             self.label.channel
         );
-        self.wiring.dialler.tasks.spawn(name, worker.run(waiting));
-        Open {
+        self.context.dialler.tasks.spawn(name, worker.run(receiver));
+        OpenStream {
             queue,
             metrics,
-            answers,
-            since: Instant::now(),
-            _ends: Arc::new(aborted.drop_guard()),
+            responses,
+            opened_at: Instant::now(),
+            _abort_guard: Arc::new(aborted.drop_guard()),
         }
     }
 }
 
-/// How many messages wait.
-fn depth(queue: &mpsc::Sender<Item>) -> usize {
+/// Returns the number of queued messages.
+fn depth(queue: &mpsc::Sender<QueuedRequest>) -> usize {
     queue.max_capacity() - queue.capacity()
 }
 
-impl Drop for Lane {
+impl Drop for SendQueue {
     fn drop(&mut self) {
-        // The worker keeps the slot for its last words, so the stream does not end by itself.
+        // The worker also holds the slot, to record why it ended, so the stream must be dropped
+        // explicitly.
         lock(&self.slot).current = None;
     }
 }
@@ -433,55 +460,56 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// How a stream ended.
-struct Ended {
+/// The outcome of a stream that has ended.
+struct StreamEnd {
     reason: Arc<str>,
-    /// Whether the connection is still there, so that it concerns this stream alone.
+    /// Whether the connection is still up, in which case only this stream failed.
     connected: bool,
 }
 
-/// Carries one stream from its opening to its end.
+/// The task that drives one stream until it ends.
 struct Worker {
-    wiring: Arc<Wiring>,
-    label: Arc<Label>,
+    context: Arc<TransportContext>,
+    label: Arc<StreamLabel>,
     connection: Arc<Connection>,
-    slot: Arc<Mutex<Slot>>,
-    queue: mpsc::Sender<Item>,
-    metrics: OfStream,
-    answers: Arc<Answers>,
+    slot: Arc<Mutex<StreamSlot>>,
+    queue: mpsc::Sender<QueuedRequest>,
+    metrics: SendQueueMetrics,
+    responses: Arc<ResponseTracker>,
     aborted: CancellationToken,
 }
 
 impl Worker {
-    async fn run(self, waiting: mpsc::Receiver<Item>) {
-        let metrics = &self.wiring.metrics;
-        let open = [
+    async fn run(self, receiver: mpsc::Receiver<QueuedRequest>) {
+        let metrics = &self.context.metrics;
+        let gauges = [
             metrics.egress_queue_workers.with([&self.label.channel]),
             metrics.egress_stream_count.with([&self.label.channel]),
         ];
-        open.iter().for_each(IntGauge::inc);
+        gauges.iter().for_each(IntGauge::inc);
         let started = Instant::now();
-        let shutdown = self.wiring.dialler.tasks.shutdown().clone();
+        let shutdown = self.context.dialler.tasks.shutdown().clone();
         let ended = tokio::select! {
             biased;
             () = shutdown.requested() => None,
             () = self.aborted.cancelled() => None,
-            ended = self.carry(waiting) => Some(ended),
+            ended = self.drive(receiver) => Some(ended),
         };
-        // Whatever still holds the queue's other end lets go of it.
+        // Make the request body release the queue's receiver.
         self.aborted.cancel();
-        self.answers.end();
-        open.iter().for_each(IntGauge::dec);
-        let Some(Ended { reason, connected }) = ended else {
+        self.responses.close();
+        gauges.iter().for_each(IntGauge::dec);
+        let Some(StreamEnd { reason, connected }) = ended else {
             return;
         };
         let mut slot = lock(&self.slot);
-        // A lost connection concerns all channels: it is told once, and has a pause of its own.
-        let known = !connected || slot.reason.as_ref() == Some(&reason);
+        // A lost connection affects all channels. The connection logs it once and has its own
+        // backoff.
+        let already_logged = !connected || slot.reason.as_ref() == Some(&reason);
         if connected && started.elapsed() < ACCEPTED_AFTER {
-            let pause = REOPEN_MAX.min(REOPEN_MIN * 2u32.saturating_pow(slot.failures.min(16)));
+            let backoff = REOPEN_MAX.min(REOPEN_MIN * 2u32.saturating_pow(slot.failures.min(16)));
             slot.failures = slot.failures.saturating_add(1);
-            slot.not_before = Some(Instant::now() + self.wiring.dialler.entropy.jitter(pause));
+            slot.not_before = Some(Instant::now() + self.context.dialler.entropy.jitter(backoff));
         } else {
             slot.failures = 0;
             slot.not_before = None;
@@ -490,123 +518,128 @@ impl Worker {
         drop(slot);
         let (channel, kind) = (&self.label.channel, self.label.kind.name());
         let destination = self.label.destination();
-        if known {
+        if already_logged {
             tracing::debug!(target: LOG, %channel, "The {kind} stream to {destination} ended: {reason}");
         } else {
             tracing::warn!(target: LOG, %channel, "The {kind} stream to {destination} ended: {reason}");
         }
     }
 
-    async fn carry(&self, waiting: mpsc::Receiver<Item>) -> Ended {
+    async fn drive(&self, receiver: mpsc::Receiver<QueuedRequest>) -> StreamEnd {
         let link = match self.connection.link().await {
             Ok(link) => link,
-            Err(Unconnected(reason)) => {
-                return Ended {
+            Err(ConnectError(reason)) => {
+                return StreamEnd {
                     reason,
                     connected: false,
                 };
             }
         };
-        let taken = Arc::new(AtomicU64::new(0));
+        let dequeued = Arc::new(AtomicU64::new(0));
         let outgoing = Outgoing {
-            wiring: self.wiring.clone(),
+            context: self.context.clone(),
             label: self.label.clone(),
             queue: self.queue.clone(),
-            waiting,
+            receiver,
             metrics: self.metrics.clone(),
-            answers: self.answers.clone(),
-            taken: taken.clone(),
-            expiry: link.server.as_deref().map(|facts| {
-                let threshold = self.wiring.options.certificate_warning;
-                ExpiryWatch::new(facts, self.label.endpoint.clone(), threshold)
+            responses: self.responses.clone(),
+            dequeued: dequeued.clone(),
+            expiry: link.server.as_deref().map(|certificate| {
+                let threshold = self.context.options.certificate_warning;
+                ExpiryWatch::new(certificate, self.label.endpoint.clone(), threshold)
             }),
             aborted: Box::pin(self.aborted.clone().cancelled_owned()),
         };
-        // The gRPC library makes the call and reads the answers; what is sent is framed by us.
-        let mut body = raw::body(outgoing, self.wiring.options.max_message_size);
+        // tonic makes the call and reads the responses, but the request body is framed here to
+        // avoid copies.
+        let mut body = raw::body(outgoing, self.context.options.max_message_size);
         let with_body = move |request: Request<Body>| request.map(|_| std::mem::take(&mut body));
         let mut client = Grpc::new(MapRequest::new(link.clone(), with_body));
-        let answers = async {
+        let responses = async {
             if let Err(error) = client.ready().await {
                 return format!("cannot open a stream: {error}").into();
             }
             let path = PathAndQuery::from_static(STEP);
             let mut request = tonic::Request::new(futures::stream::empty());
-            let asked = self.label.kind.asks_for();
-            if let Some(asked) = asked {
-                let value = MetadataValue::from_static(asked);
-                request.metadata_mut().insert(super::ANSWERS, value);
+            let requested = self.label.kind.requested_extension();
+            if let Some(requested) = requested {
+                let value = MetadataValue::from_static(requested);
+                request
+                    .metadata_mut()
+                    .insert(super::EXTENSION_HEADER, value);
             }
-            // Fabric's answer begins at the stream's end.
+            // A Fabric orderer sends its response headers only when the stream ends.
             match client
-                .max_decoding_message_size(ANSWER_BYTES)
+                .max_decoding_message_size(MAX_RESPONSE_BYTES)
                 .streaming(request, path, RawCodec)
                 .await
             {
-                Err(status) => ending(&status),
-                Ok(answers) => {
-                    let promise = answers.metadata().get(super::ANSWERS);
-                    if asked.is_some_and(|asked| promise.is_some_and(|promise| promise == asked)) {
-                        self.answers.promise();
+                Err(status) => status_text(&status),
+                Ok(responses) => {
+                    let confirmation = responses.metadata().get(super::EXTENSION_HEADER);
+                    if requested.is_some_and(|requested| {
+                        confirmation.is_some_and(|confirmation| confirmation == requested)
+                    }) {
+                        self.responses.mark_supported();
                     }
-                    self.answers.spoken.cancel();
-                    let mut answers = answers.into_inner();
+                    self.responses.negotiated.cancel();
+                    let mut responses = responses.into_inner();
                     loop {
-                        match answers.message().await {
-                            Ok(Some(answer)) => {
-                                let heeded = match wire::read_answer(answer) {
-                                    Some(answer) => self.answers.came(answer),
+                        match responses.message().await {
+                            Ok(Some(response)) => {
+                                let expected = match wire::decode_response(response) {
+                                    Some(response) => self.responses.on_response(response),
                                     None => false,
                                 };
-                                if !heeded {
-                                    return "the other side has answered what nobody has asked"
-                                        .into();
+                                if !expected {
+                                    return "the peer sent an unexpected response".into();
                                 }
                             }
-                            Ok(None) => return "closed by the other side".into(),
-                            Err(status) => return ending(&status),
+                            Ok(None) => return "closed by the peer".into(),
+                            Err(status) => return status_text(&status),
                         }
                     }
                 }
             }
         };
         let reason: Arc<str> = tokio::select! {
-            reason = answers => reason,
-            () = self.stalled(&taken) => {
-                let patience = go_duration(self.wiring.options.rpc_timeout);
-                tracing::warn!(target: LOG, channel = %self.label.channel, "Stream to {} was forcibly terminated because timeout ({patience}) expired", self.label.destination());
+            reason = responses => reason,
+            () = self.wait_stalled(&dequeued) => {
+                let timeout = go_duration(self.context.options.rpc_timeout);
+                tracing::warn!(target: LOG, channel = %self.label.channel, "Stream to {} was forcibly terminated because timeout ({timeout}) expired", self.label.destination());
                 SendError::Timeout.to_string().into()
             }
         };
-        Ended {
+        StreamEnd {
             reason,
             connected: !link.is_closed(),
         }
     }
 
-    /// Resolves when messages have been waiting for a whole `rpc_timeout` without one being taken.
-    async fn stalled(&self, taken: &AtomicU64) {
+    /// Resolves when messages have been queued for a whole `rpc_timeout` without any being
+    /// dequeued.
+    async fn wait_stalled(&self, dequeued: &AtomicU64) {
         let period = self
-            .wiring
+            .context
             .options
             .rpc_timeout
             .max(Duration::from_millis(1));
         let mut ticks = interval_at(Instant::now() + period, period);
-        let mut before = None;
+        let mut previous = None;
         loop {
             ticks.tick().await;
-            let now = taken.load(Ordering::Relaxed);
-            let waits = depth(&self.queue) > 0;
-            if waits && before == Some(now) {
+            let current = dequeued.load(Ordering::Relaxed);
+            let has_queued = depth(&self.queue) > 0;
+            if has_queued && previous == Some(current) {
                 return;
             }
-            before = waits.then_some(now);
+            previous = has_queued.then_some(current);
         }
     }
 }
 
-/// How a stream's end is told: the other side's own words where there are some.
-fn ending(status: &tonic::Status) -> Arc<str> {
+/// Formats the gRPC status that ended a stream, including the peer's message.
+fn status_text(status: &tonic::Status) -> Arc<str> {
     format!(
         "rpc error: code = {:?} desc = {}",
         status.code(),
@@ -615,15 +648,15 @@ fn ending(status: &tonic::Status) -> Arc<str> {
     .into()
 }
 
-/// The request stream: what is taken from the queue goes to the connection.
+/// The request stream, which passes queued messages to the connection.
 struct Outgoing {
-    wiring: Arc<Wiring>,
-    label: Arc<Label>,
-    queue: mpsc::Sender<Item>,
-    waiting: mpsc::Receiver<Item>,
-    metrics: OfStream,
-    answers: Arc<Answers>,
-    taken: Arc<AtomicU64>,
+    context: Arc<TransportContext>,
+    label: Arc<StreamLabel>,
+    queue: mpsc::Sender<QueuedRequest>,
+    receiver: mpsc::Receiver<QueuedRequest>,
+    metrics: SendQueueMetrics,
+    responses: Arc<ResponseTracker>,
+    dequeued: Arc<AtomicU64>,
     expiry: Option<ExpiryWatch>,
     aborted: Pin<Box<WaitForCancellationFutureOwned>>,
 }
@@ -635,21 +668,21 @@ impl Stream for Outgoing {
         if self.aborted.as_mut().poll(cx).is_ready() {
             return Poll::Ready(None);
         }
-        let Some(item) = ready!(self.waiting.poll_recv(cx)) else {
+        let Some(item) = ready!(self.receiver.poll_recv(cx)) else {
             return Poll::Ready(None);
         };
-        self.taken.fetch_add(1, Ordering::Relaxed);
+        self.dequeued.fetch_add(1, Ordering::Relaxed);
         let this = &mut *self;
         this.metrics.send_time.observe(item.queued.elapsed());
-        this.metrics.waiting(depth(&this.queue));
+        this.metrics.set_queue_length(depth(&this.queue));
         if let Some(watch) = &mut this.expiry {
-            let now = this.wiring.clock.now_seconds();
+            let now = this.context.clock.now_seconds();
             if let Some(warning) = watch.check(now, &this.label.channel) {
                 tracing::warn!(target: LOG, "{warning}");
             }
         }
-        if let Some(waits) = item.waits {
-            this.answers.sent(waits);
+        if let Some(waiter) = item.waiter {
+            this.responses.on_sent(waiter);
         }
         Poll::Ready(Some(item.request))
     }

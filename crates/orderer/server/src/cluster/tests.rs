@@ -1,4 +1,5 @@
-//! Real connections over loopback, with certificates and requests that were recorded from Fabric.
+//! Tests of the cluster transport over real loopback connections, with certificates and requests
+//! recorded from Fabric.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -30,32 +31,33 @@ use crate::raw::RawCodec;
 pub(crate) const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric");
 /// 2026-11-20 14:00 UTC.
 const NOW: i64 = 1_795_183_200;
-/// Longer than anything here takes.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// A timeout that no passing test reaches.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) fn file(name: &str) -> Vec<u8> {
+pub(crate) fn read_fixture(name: &str) -> Vec<u8> {
     std::fs::read(format!("{FIXTURES}/{name}")).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-pub(crate) fn folder(name: &str, base: &str) -> Credentials {
+pub(crate) fn load_credentials(name: &str, base: &str) -> Credentials {
     Credentials::from_pem(
-        &file(&format!("crypto/{name}/{base}.crt")),
-        &file(&format!("crypto/{name}/{base}.key")),
+        &read_fixture(&format!("crypto/{name}/{base}.crt")),
+        &read_fixture(&format!("crypto/{name}/{base}.key")),
     )
     .unwrap()
 }
 
-pub(crate) fn tls_folder(index: u64) -> String {
+pub(crate) fn tls_dir(index: u64) -> String {
     format!("ordererOrganizations/orderer.test/orderers/orderer{index}.orderer.test/tls")
 }
 
 pub(crate) fn orderer(index: u64) -> Credentials {
-    folder(&tls_folder(index), "server")
+    load_credentials(&tls_dir(index), "server")
 }
 
 fn roots() -> Roots {
-    let ca =
-        file("crypto/ordererOrganizations/orderer.test/msp/tlscacerts/tlsca.orderer.test-cert.pem");
+    let ca = read_fixture(
+        "crypto/ordererOrganizations/orderer.test/msp/tlscacerts/tlsca.orderer.test-cert.pem",
+    );
     Roots::from_pem([ca.as_slice()]).unwrap()
 }
 
@@ -93,14 +95,15 @@ fn transaction(validated_at: Option<u64>, envelope: &Bytes) -> Transaction {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Got {
+enum Received {
     Consensus(String, u64, Bytes, Bytes),
     Submit(String, u64, u64, Bytes),
 }
 
-/// Tells the test what came in. Submitting never ends when `stuck`.
+/// A dispatcher that passes everything it receives to the test. If `stuck` is set, submissions
+/// never complete.
 struct Recorder {
-    got: mpsc::UnboundedSender<Got>,
+    received: mpsc::UnboundedSender<Received>,
     stuck: bool,
 }
 
@@ -111,31 +114,34 @@ impl Dispatch for Recorder {
         from: u64,
         payload: Bytes,
         metadata: Bytes,
-    ) -> Result<(), StepRefusal> {
-        let _ = self
-            .got
-            .send(Got::Consensus(channel.to_owned(), from, payload, metadata));
+    ) -> Result<(), StepError> {
+        let _ = self.received.send(Received::Consensus(
+            channel.to_owned(),
+            from,
+            payload,
+            metadata,
+        ));
         Ok(())
     }
 
-    fn submit(&self, forwarded: ForwardedStream, insistent: bool) -> OutcomeStream {
-        let (sender, stuck) = (self.got.clone(), self.stuck);
+    fn submit(&self, forwarded: ForwardedStream, continue_on_rejection: bool) -> OutcomeStream {
+        let (sender, stuck) = (self.received.clone(), self.stuck);
         let outcomes = forwarded.then(move |forwarded| {
             let sender = sender.clone();
             async move {
                 let forwarded = forwarded?;
-                let got = Got::Submit(
+                let received = Received::Submit(
                     forwarded.channel,
                     forwarded.from,
                     forwarded.last_validation_seq,
                     forwarded.envelope.encoded().clone(),
                 );
-                let _ = sender.send(got);
+                let _ = sender.send(received);
                 if stuck {
                     std::future::pending::<()>().await;
                 }
-                if insistent && forwarded.envelope.payload().is_empty() {
-                    return Ok(Err(Refusal::new(Status::BadRequest, "empty").into()));
+                if continue_on_rejection && forwarded.envelope.payload().is_empty() {
+                    return Ok(Err(Rejection::new(Status::BadRequest, "empty").into()));
                 }
                 Ok(Ok(()))
             }
@@ -144,17 +150,17 @@ impl Dispatch for Recorder {
     }
 }
 
-/// The service as Fabric's orderer has it, which knows of no answers.
+/// A Step service that ignores Quorate's extension header, as a Fabric orderer does.
 #[derive(Clone)]
-struct Silent(StepService);
+struct FabricLikeService(StepService);
 
-impl tonic::server::NamedService for Silent {
+impl tonic::server::NamedService for FabricLikeService {
     const NAME: &'static str = StepService::NAME;
 }
 
 type Request = tonic::codegen::http::Request<tonic::body::Body>;
 
-impl tower::Service<Request> for Silent {
+impl tower::Service<Request> for FabricLikeService {
     type Response = <StepService as tower::Service<Request>>::Response;
     type Error = <StepService as tower::Service<Request>>::Error;
     type Future = <StepService as tower::Service<Request>>::Future;
@@ -167,7 +173,7 @@ impl tower::Service<Request> for Silent {
     }
 
     fn call(&mut self, mut request: Request) -> Self::Future {
-        request.headers_mut().remove(ANSWERS);
+        request.headers_mut().remove(EXTENSION_HEADER);
         self.0.call(request)
     }
 }
@@ -175,22 +181,22 @@ impl tower::Service<Request> for Silent {
 struct Node {
     transport: Transport,
     address: SocketAddr,
-    got: mpsc::UnboundedReceiver<Got>,
+    received: mpsc::UnboundedReceiver<Received>,
     metrics: Metrics,
     tasks: Tasks,
 }
 
 #[derive(Clone)]
-struct Setup {
+struct NodeSetup {
     options: TransportOptions,
     client: ClientTls,
     server: ServerTls,
     address: String,
     stuck: bool,
-    silent: bool,
+    fabric_like: bool,
 }
 
-impl Setup {
+impl NodeSetup {
     fn new(index: u64) -> Self {
         Self {
             options: TransportOptions::default(),
@@ -198,24 +204,24 @@ impl Setup {
             server: server_tls(orderer(index)),
             address: format!("127.0.0.1:{}", free_port()),
             stuck: false,
-            silent: false,
+            fabric_like: false,
         }
     }
 
     async fn start(self) -> Node {
         let (tasks, metrics) = (Tasks::new("node"), Metrics::new());
-        let counted = OrdererMetrics::new(&metrics, false);
+        let orderer_metrics = OrdererMetrics::new(&metrics, false);
         let transport = Transport::new(
             self.options,
             Some(self.client),
             Clock::system(),
             Entropy::seeded(1),
-            &counted,
+            &orderer_metrics,
             &tasks,
         );
-        let (sender, got) = mpsc::unbounded_channel();
+        let (sender, received) = mpsc::unbounded_channel();
         let service = transport.service(Arc::new(Recorder {
-            got: sender,
+            received: sender,
             stuck: self.stuck,
         }));
         let options = ListenerOptions {
@@ -224,15 +230,15 @@ impl Setup {
         };
         let listener = Listener::bind(&self.address, options).await.unwrap();
         let address = listener.local_address().unwrap();
-        let routes = match self.silent {
-            true => Routes::new(Silent(service)),
+        let routes = match self.fabric_like {
+            true => Routes::new(FabricLikeService(service)),
             false => Routes::new(service),
         };
-        listener.serve(routes, &counted.grpc, &tasks);
+        listener.serve(routes, &orderer_metrics.grpc, &tasks);
         Node {
             transport,
             address,
-            got,
+            received,
             metrics,
             tasks,
         }
@@ -240,19 +246,25 @@ impl Setup {
 }
 
 impl Node {
-    async fn next(&mut self) -> Got {
-        timeout(PATIENCE, self.got.recv()).await.unwrap().unwrap()
+    async fn next(&mut self) -> Received {
+        timeout(TIMEOUT, self.received.recv())
+            .await
+            .unwrap()
+            .unwrap()
     }
 
     async fn stop(self) {
-        let report = self.tasks.stop(PATIENCE).await;
-        assert!(report.cut_off.is_empty(), "{report}");
+        let report = self.tasks.stop(TIMEOUT).await;
+        assert!(report.aborted.is_empty(), "{report}");
     }
 }
 
-/// Consenter `index + 1`, as Fabric numbers orderer `index` of the fixtures.
+/// Returns the fixture orderer `index` as a member with Raft ID `index + 1`, as Fabric numbers it.
 fn member(index: u64, address: SocketAddr) -> Member {
-    let certificate = Bytes::from(file(&format!("crypto/{}/server.crt", tls_folder(index))));
+    let certificate = Bytes::from(read_fixture(&format!(
+        "crypto/{}/server.crt",
+        tls_dir(index)
+    )));
     Member {
         id: index + 1,
         host: address.ip().to_string(),
@@ -262,7 +274,7 @@ fn member(index: u64, address: SocketAddr) -> Member {
     }
 }
 
-/// The consenters orderer0..2, where each index has the given address.
+/// Returns orderer0 to orderer2 as members with the given addresses.
 fn members(addresses: [SocketAddr; 3]) -> Vec<Member> {
     (0..)
         .zip(addresses)
@@ -270,47 +282,47 @@ fn members(addresses: [SocketAddr; 3]) -> Vec<Member> {
         .collect()
 }
 
-/// An address where nobody is.
-fn nowhere() -> SocketAddr {
+/// Returns an address on which nothing listens.
+fn unreachable_address() -> SocketAddr {
     "127.0.0.1:1".parse().unwrap()
 }
 
-async fn pair(left: Setup, right: Setup) -> (Node, Node) {
+async fn pair(left: NodeSetup, right: NodeSetup) -> (Node, Node) {
     let (left, right) = (left.start().await, right.start().await);
-    let members = members([left.address, right.address, nowhere()]);
+    let members = members([left.address, right.address, unreachable_address()]);
     left.transport.configure("fixture", &members);
     right.transport.configure("fixture", &members);
     (left, right)
 }
 
-pub(crate) fn raft(text: &str) -> Bytes {
+pub(crate) fn raft_payload(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Sends until nothing is known to be lost.
-async fn insist(node: &Node, to: u64, payload: &Bytes) {
+/// Sends a consensus message repeatedly until the transport reports it as queued.
+async fn send_until_queued(node: &Node, to: u64, payload: &Bytes) {
     let sending = async {
         while node
             .transport
             .send("fixture", to, std::slice::from_ref(payload), &Bytes::new())
-            != Sent::Queued
+            != SendOutcome::Queued
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, sending).await.unwrap();
+    timeout(TIMEOUT, sending).await.unwrap();
 }
 
 #[tokio::test]
 async fn captured_requests_arrive_unchanged_and_in_order() {
-    // Heartbeats would have a way of their own otherwise.
-    let silent = Setup {
-        silent: true,
-        ..Setup::new(1)
+    // With a Quorate peer, heartbeats would use a separate stream and could be reordered.
+    let silent = NodeSetup {
+        fabric_like: true,
+        ..NodeSetup::new(1)
     };
-    let (left, mut right) = pair(Setup::new(0), silent).await;
-    let folder = format!("{FIXTURES}/raftpb/captured");
-    let mut names: Vec<_> = std::fs::read_dir(folder)
+    let (left, mut right) = pair(NodeSetup::new(0), silent).await;
+    let dir = format!("{FIXTURES}/raftpb/captured");
+    let mut names: Vec<_> = std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .collect();
@@ -324,8 +336,13 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
                 let sent =
                     left.transport
                         .send("fixture", 2, std::slice::from_ref(&payload), &metadata);
-                assert_eq!(sent, Sent::Queued);
-                consensus.push(Got::Consensus("fixture".to_owned(), 1, payload, metadata));
+                assert_eq!(sent, SendOutcome::Queued);
+                consensus.push(Received::Consensus(
+                    "fixture".to_owned(),
+                    1,
+                    payload,
+                    metadata,
+                ));
             }
             wire::Step::Submit { envelope, .. } => {
                 let raw = RawEnvelope::decode(envelope.clone()).unwrap();
@@ -334,11 +351,11 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
                     .submit("fixture", 2, &transaction(Some(7), raw.encoded()))
                     .await;
                 assert_eq!(submitted, Ok(()));
-                let expected = Got::Submit("fixture".to_owned(), 1, 7, envelope);
+                let expected = Received::Submit("fixture".to_owned(), 1, 7, envelope);
                 loop {
                     match right.next().await {
-                        got @ Got::Submit(..) => break assert_eq!(got, expected),
-                        got => assert_eq!(got, consensus.remove(0)),
+                        received @ Received::Submit(..) => break assert_eq!(received, expected),
+                        received => assert_eq!(received, consensus.remove(0)),
                     }
                 }
             }
@@ -354,7 +371,7 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
         "{text}"
     );
     assert!(text.contains("cluster_comm_egress_stream_count{channel=\"fixture\"} 2"));
-    // And the one in vain, for heartbeats.
+    // The third stream is the heartbeat stream, which the peer did not confirm.
     assert!(
         right
             .metrics
@@ -366,8 +383,8 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
 }
 
 #[tokio::test]
-async fn each_transaction_is_answered_once_answers_are_promised() {
-    let (left, mut right) = pair(Setup::new(0), Setup::new(1)).await;
+async fn each_transaction_gets_its_response_after_negotiation() {
+    let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
     let good = Bytes::from_static(&[0x0a, 1, b'x']);
     let submit = |validated_at, envelope: &Bytes| {
         let (transport, envelope) = (left.transport.clone(), envelope.clone());
@@ -377,15 +394,15 @@ async fn each_transaction_is_answered_once_answers_are_promised() {
                 .await
         }
     };
-    assert!(!left.transport.checks("fixture", 2));
-    let promised = async {
-        while !left.transport.checks("fixture", 2) {
+    assert!(!left.transport.validates_forwarded("fixture", 2));
+    let negotiated = async {
+        while !left.transport.validates_forwarded("fixture", 2) {
             assert_eq!(submit(Some(3), &good).await, Ok(()));
             right.next().await;
         }
     };
-    timeout(PATIENCE, promised).await.unwrap();
-    // Many at a time, bad ones among them: none is answered with what is another's.
+    timeout(TIMEOUT, negotiated).await.unwrap();
+    // Pipeline valid and invalid transactions. Each must get its own response.
     let calls = (0..300).map(|number| {
         let envelope = match number % 3 {
             0 => Bytes::new(),
@@ -396,28 +413,28 @@ async fn each_transaction_is_answered_once_answers_are_promised() {
     });
     for (number, outcome) in futures::future::join_all(calls).await {
         match (number % 3, outcome) {
-            (0, Err(ForwardError::Refused(refusal))) => assert_eq!(refusal.info, "empty"),
+            (0, Err(ForwardError::Rejected(rejection))) => assert_eq!(rejection.info, "empty"),
             (1 | 2, Ok(())) => {}
             (_, other) => panic!("{number}: {other:?}"),
         }
     }
-    assert!(left.transport.checks("fixture", 2));
+    assert!(left.transport.validates_forwarded("fixture", 2));
     right.stop().await;
     let ended = async {
-        while left.transport.checks("fixture", 2) {
+        while left.transport.validates_forwarded("fixture", 2) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, ended).await.unwrap();
+    timeout(TIMEOUT, ended).await.unwrap();
     assert!(submit(None, &good).await.is_err());
     left.stop().await;
 }
 
 #[tokio::test]
-async fn nothing_unchecked_goes_to_an_orderer_that_does_not_answer() {
-    let mut right = Setup::new(1);
-    right.silent = true;
-    let (left, mut right) = pair(Setup::new(0), right).await;
+async fn unvalidated_transaction_is_not_sent_to_fabric_orderer() {
+    let mut right = NodeSetup::new(1);
+    right.fabric_like = true;
+    let (left, mut right) = pair(NodeSetup::new(0), right).await;
     let envelope = Bytes::from_static(&[0x0a, 1, b'x']);
     for _ in 0..20 {
         let sent = left
@@ -427,27 +444,27 @@ async fn nothing_unchecked_goes_to_an_orderer_that_does_not_answer() {
         assert_eq!(sent, Ok(()));
         right.next().await;
     }
-    assert!(!left.transport.checks("fixture", 2));
-    let refused = left
+    assert!(!left.transport.validates_forwarded("fixture", 2));
+    let rejected = left
         .transport
         .submit("fixture", 2, &transaction(None, &envelope))
         .await;
-    assert_eq!(refused, Err(ForwardError::Unable));
-    assert!(right.got.try_recv().is_err());
+    assert_eq!(rejected, Err(ForwardError::Unsupported));
+    assert!(right.received.try_recv().is_err());
     left.stop().await;
     right.stop().await;
 }
 
 #[tokio::test]
-async fn channels_share_a_connection_and_forgotten_ones_end() {
-    let (left, mut right) = pair(Setup::new(0), Setup::new(1)).await;
-    let members = members([left.address, right.address, nowhere()]);
+async fn channels_share_a_connection_that_closes_when_unused() {
+    let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
+    let members = members([left.address, right.address, unreachable_address()]);
     for index in 0..200 {
         let channel = format!("channel{index}");
         left.transport.configure(&channel, &members);
         right.transport.configure(&channel, &members);
         left.transport
-            .send(&channel, 2, &[raft("x")], &Bytes::new());
+            .send(&channel, 2, &[raft_payload("x")], &Bytes::new());
     }
     for _ in 0..200 {
         right.next().await;
@@ -470,8 +487,8 @@ async fn channels_share_a_connection_and_forgotten_ones_end() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, gone).await.unwrap();
-    // Nobody needs the connection any more.
+    timeout(TIMEOUT, gone).await.unwrap();
+    // The connection closes once no channel uses it.
     let closed = async {
         while !left
             .metrics
@@ -481,18 +498,18 @@ async fn channels_share_a_connection_and_forgotten_ones_end() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, closed).await.unwrap();
+    timeout(TIMEOUT, closed).await.unwrap();
     assert_eq!(
         left.transport
-            .send("channel7", 2, &[raft("x")], &Bytes::new()),
-        Sent::Lost
+            .send("channel7", 2, &[raft_payload("x")], &Bytes::new()),
+        SendOutcome::Lost
     );
 }
 
 #[tokio::test]
-async fn heartbeats_of_all_channels_share_a_stream_that_no_refusal_ends() {
-    let (left, mut right) = pair(Setup::new(0), Setup::new(1)).await;
-    let members = members([left.address, right.address, nowhere()]);
+async fn shared_heartbeat_stream_survives_rejections() {
+    let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
+    let members = members([left.address, right.address, unreachable_address()]);
     left.transport.configure("only left", &members);
     for node in [&left, &right] {
         node.transport.configure("second", &members);
@@ -502,53 +519,57 @@ async fn heartbeats_of_all_channels_share_a_stream_that_no_refusal_ends() {
     let shared = |channel: &str| {
         let remote = left.transport.core.lookup(channel, 2).unwrap();
         let request = consensus_request(channel, &heartbeat, &none);
-        remote.route.heartbeats.offer_where_promised(&[request])
+        remote.route.heartbeats.try_send_if_supported(&[request])
     };
-    let promised = async {
+    let negotiated = async {
         while !shared("fixture") {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, promised).await.unwrap();
-    let got =
-        |channel: &str| Got::Consensus(channel.to_owned(), 1, heartbeat.clone(), none.clone());
-    assert_eq!(right.next().await, got("fixture"));
-    // Refused, for the other side has no such channel; what comes behind it arrives all the same.
+    timeout(TIMEOUT, negotiated).await.unwrap();
+    let expected =
+        |channel: &str| Received::Consensus(channel.to_owned(), 1, heartbeat.clone(), none.clone());
+    assert_eq!(right.next().await, expected("fixture"));
+    // The peer rejects the heartbeat of an unknown channel, but later heartbeats still arrive.
     assert!(shared("only left") && shared("second"));
-    assert_eq!(right.next().await, got("second"));
+    assert_eq!(right.next().await, expected("second"));
     assert!(shared("fixture"));
-    assert_eq!(right.next().await, got("fixture"));
+    assert_eq!(right.next().await, expected("fixture"));
     left.stop().await;
     right.stop().await;
 
-    // An orderer of Fabric promises nothing, and gets everything in the channel's own stream.
-    let silent = Setup {
-        silent: true,
-        ..Setup::new(1)
+    // A Fabric orderer does not confirm the shared stream, so heartbeats use the channel's own
+    // stream.
+    let silent = NodeSetup {
+        fabric_like: true,
+        ..NodeSetup::new(1)
     };
-    let (left, mut right) = pair(Setup::new(0), silent).await;
+    let (left, mut right) = pair(NodeSetup::new(0), silent).await;
     for _ in 0..3 {
-        insist(&left, 2, &heartbeat).await;
-        assert_eq!(right.next().await, got("fixture"));
+        send_until_queued(&left, 2, &heartbeat).await;
+        assert_eq!(right.next().await, expected("fixture"));
     }
     let remote = left.transport.core.lookup("fixture", 2).unwrap();
-    assert!(!remote.route.heartbeats.answers());
+    assert!(!remote.route.heartbeats.supports_responses());
     left.stop().await;
     right.stop().await;
 }
 
 #[tokio::test]
-async fn a_thousand_idle_channels_are_entries_in_a_table() {
-    let (left, right) = (Setup::new(0).start().await, Setup::new(1).start().await);
+async fn idle_channels_spawn_no_tasks() {
+    let (left, right) = (
+        NodeSetup::new(0).start().await,
+        NodeSetup::new(1).start().await,
+    );
     let before = left.tasks.running();
-    let members = members([left.address, right.address, nowhere()]);
+    let members = members([left.address, right.address, unreachable_address()]);
     for index in 0..1000 {
         left.transport
             .configure(&format!("channel{index}"), &members);
     }
     assert_eq!(left.tasks.running(), before);
     assert_eq!(left.transport.core.routes.lock().unwrap().len(), 3);
-    // A peer that is away costs one attempt for all of them, and a pause.
+    // All channels share one failed connection attempt and its backoff.
     let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
     assert!(
         left.transport
@@ -559,23 +580,23 @@ async fn a_thousand_idle_channels_are_entries_in_a_table() {
     for index in 0..1000 {
         let channel = format!("channel{index}");
         left.transport
-            .send(&channel, 3, &[raft("x")], &Bytes::new());
+            .send(&channel, 3, &[raft_payload("x")], &Bytes::new());
     }
     let settled = async {
         while left.tasks.running().len() > before.len() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, settled).await.unwrap();
+    timeout(TIMEOUT, settled).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_consenter_that_babbles_after_the_handshake_is_dropped() {
-    // As a server: its certificate is right, and nothing else.
+async fn consenter_sending_garbage_is_disconnected() {
+    // A server that presents the right certificate and then sends garbage.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let tasks = Tasks::new("babbler");
-    tasks.spawn("babble", async move {
+    let tasks = Tasks::new("garbage server");
+    tasks.spawn("send garbage", async move {
         while let Ok((tcp, _)) = listener.accept().await {
             let acceptor = tokio_rustls::TlsAcceptor::from(server_tls(orderer(1)).config());
             if let Ok(mut tls) = acceptor.accept(tcp).await {
@@ -584,38 +605,39 @@ async fn a_consenter_that_babbles_after_the_handshake_is_dropped() {
             }
         }
     });
-    let mut left = Setup::new(0).start().await;
-    let members = members([left.address, address, nowhere()]);
+    let mut left = NodeSetup::new(0).start().await;
+    let members = members([left.address, address, unreachable_address()]);
     left.transport.configure("fixture", &members);
     let lost = async {
         while left
             .transport
-            .send("fixture", 2, &[raft("x")], &Bytes::new())
-            != Sent::Lost
+            .send("fixture", 2, &[raft_payload("x")], &Bytes::new())
+            != SendOutcome::Lost
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, lost).await.unwrap();
-    // As a client.
+    timeout(TIMEOUT, lost).await.unwrap();
+    // A client that does the same.
     let tcp = TcpStream::connect(left.address).await.unwrap();
-    let (config, _) = client_tls(Some(orderer(1))).begin(&[]);
+    let (config, _) = client_tls(Some(orderer(1))).handshake_config(&[]);
     let name = rustls_pki_types::ServerName::try_from("localhost").unwrap();
     let connector = tokio_rustls::TlsConnector::from(config);
     let mut tls = connector.connect(name, tcp).await.unwrap();
     let _ = tls.write_all(&[0xff; 100_000]).await;
     let ended = async { while let Ok(1..) = tls.read(&mut [0; 4096]).await {} };
-    timeout(PATIENCE, ended).await.unwrap();
-    // Others are served.
-    let request = consensus_request("fixture", &raft("served"), &Bytes::new());
+    timeout(TIMEOUT, ended).await.unwrap();
+    // Other connections are still served.
+    let request = consensus_request("fixture", &raft_payload("served"), &Bytes::new());
     let call = step(left.address, Some(orderer(1)), vec![request]);
     tokio::select! {
         ended = call => panic!("{ended:?}"),
-        got = left.next() => assert!(matches!(got, Got::Consensus(_, 2, ..))),
+        received = left.next() => assert!(matches!(received, Received::Consensus(_, 2, ..))),
     }
 }
 
-/// Opens a stream as `caller`, sends `requests`, and gives the stream's end: `None` while it stays open.
+/// Opens a Step stream as `caller`, sends `requests`, and waits for the first response or the end
+/// of the stream.
 async fn step(
     address: SocketAddr,
     caller: Option<Credentials>,
@@ -633,56 +655,58 @@ async fn step(
     let mut grpc = tonic::client::Grpc::new(link.clone());
     grpc.ready().await.unwrap();
     let path = PathAndQuery::from_static("/orderer.Cluster/Step");
-    let answers = grpc
+    let responses = grpc
         .streaming(tonic::Request::new(open), path, RawCodec)
         .await?;
-    answers.into_inner().message().await
+    responses.into_inner().message().await
 }
 
 #[tokio::test]
-async fn who_is_removed_gets_the_last_messages_and_is_told_when_it_calls() {
-    let (left, mut right) = pair(Setup::new(0), Setup::new(1)).await;
-    insist(&left, 2, &raft("before")).await;
-    assert!(matches!(right.next().await, Got::Consensus(_, 1, payload, _) if payload == "before"));
-    let rest: Vec<Member> = members([left.address, right.address, nowhere()])
+async fn removed_consenter_gets_queued_messages_then_is_rejected() {
+    let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
+    send_until_queued(&left, 2, &raft_payload("before")).await;
+    assert!(
+        matches!(right.next().await, Received::Consensus(_, 1, payload, _) if payload == "before")
+    );
+    let rest: Vec<Member> = members([left.address, right.address, unreachable_address()])
         .into_iter()
         .filter(|member| member.id != 2)
         .collect();
-    insist(&left, 2, &raft("the last")).await;
+    send_until_queued(&left, 2, &raft_payload("the last")).await;
     left.transport.configure("fixture", &rest);
     assert!(
-        matches!(right.next().await, Got::Consensus(_, 1, payload, _) if payload == "the last")
+        matches!(right.next().await, Received::Consensus(_, 1, payload, _) if payload == "the last")
     );
-    let told = async {
+    let rejected = async {
         while right
             .transport
-            .send("fixture", 1, &[raft("x")], &Bytes::new())
-            != Sent::Disowned
+            .send("fixture", 1, &[raft_payload("x")], &Bytes::new())
+            != SendOutcome::RejectedAsNonMember
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, told).await.unwrap();
+    timeout(TIMEOUT, rejected).await.unwrap();
 }
 
 #[tokio::test]
-async fn wrong_callers_and_requests_get_the_recorded_answers() {
-    let mut setup = Setup::new(0);
+async fn invalid_callers_and_requests_get_fabric_errors() {
+    let mut setup = NodeSetup::new(0);
     setup.server.client_auth = ClientAuth::Requested;
     let mut node = setup.start().await;
-    let everywhere = [nowhere(); 3];
-    node.transport.configure("fixture", &members(everywhere));
-    let cases: Value = serde_json::from_slice(&file("raftpb/step-errors.json")).unwrap();
+    let addresses = [unreachable_address(); 3];
+    node.transport.configure("fixture", &members(addresses));
+    let cases: Value = serde_json::from_slice(&read_fixture("raftpb/step-errors.json")).unwrap();
     let mut seen = 0;
     for case in cases.as_array().unwrap() {
         let name = case["name"].as_str().unwrap();
-        // What these say is decided behind the transport.
+        // These errors come from the registrar, not from the transport.
         if ["garbage-message", "submit-no-leader"].contains(&name) {
             continue;
         }
         let request = match case["request"].as_str() {
             Some(text) => hex::decode(text).unwrap(),
-            None => file(&format!(
+            None => read_fixture(&format!(
                 "raftpb/{}",
                 case["request_file"].as_str().unwrap()
             )),
@@ -690,11 +714,14 @@ async fn wrong_callers_and_requests_get_the_recorded_answers() {
         let caller = match name {
             "no-client-cert" => None,
             "not-a-consenter" => Some(orderer(4)),
-            "admin-cert" => Some(folder(
+            "admin-cert" => Some(load_credentials(
                 "ordererOrganizations/orderer.test/users/Admin@orderer.test/tls",
                 "client",
             )),
-            "renewed-cert" => Some(folder("special/orderer1-tls-renewed-same-key", "server")),
+            "renewed-cert" => Some(load_credentials(
+                "special/orderer1-tls-renewed-same-key",
+                "server",
+            )),
             _ => Some(orderer(1)),
         };
         let call = step(node.address, caller, vec![Bytes::from(request)]);
@@ -703,17 +730,17 @@ async fn wrong_callers_and_requests_get_the_recorded_answers() {
         seen += 1;
         match closed {
             Some(expected) => {
-                let status = timeout(PATIENCE, call).await.unwrap().unwrap_err();
+                let status = timeout(TIMEOUT, call).await.unwrap().unwrap_err();
                 let number = status.code() as i32;
                 let label = format!("{:?}", status.code());
-                let got = format!("{number} {label}: {}", status.message());
-                assert_eq!(got, expected, "{name}");
+                let received = format!("{number} {label}: {}", status.message());
+                assert_eq!(received, expected, "{name}");
             }
             None => {
                 tokio::select! {
                     ended = call => panic!("{name}: {ended:?}"),
-                    got = node.next() => match got {
-                        Got::Consensus(channel, from, ..) | Got::Submit(channel, from, ..) => {
+                    received = node.next() => match received {
+                        Received::Consensus(channel, from, ..) | Received::Submit(channel, from, ..) => {
                             assert_eq!((channel.as_str(), from), ("fixture", 2), "{name}");
                         }
                     },
@@ -726,60 +753,65 @@ async fn wrong_callers_and_requests_get_the_recorded_answers() {
 }
 
 #[tokio::test]
-async fn strangers_may_not_send_much() {
-    let node = Setup::new(0).start().await;
+async fn non_member_message_size_is_limited() {
+    let node = NodeSetup::new(0).start().await;
     node.transport
-        .configure("fixture", &members([nowhere(); 3]));
+        .configure("fixture", &members([unreachable_address(); 3]));
     let long = consensus_request("fixture", &Bytes::from(vec![7; 100_000]), &Bytes::new());
     let call = step(node.address, Some(orderer(4)), vec![long]);
-    let status = timeout(PATIENCE, call).await.unwrap().unwrap_err();
+    let status = timeout(TIMEOUT, call).await.unwrap().unwrap_err();
     assert_eq!(status.code(), tonic::Code::OutOfRange, "{status}");
 }
 
 #[tokio::test]
-async fn an_orderer_that_comes_back_is_found_again() {
-    let (left, mut right) = pair(Setup::new(0), Setup::new(1)).await;
-    insist(&left, 2, &raft("before")).await;
-    assert!(matches!(right.next().await, Got::Consensus(_, 1, payload, _) if payload == "before"));
-    let members = members([left.address, right.address, nowhere()]);
+async fn transport_reconnects_to_restarted_orderer() {
+    let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
+    send_until_queued(&left, 2, &raft_payload("before")).await;
+    assert!(
+        matches!(right.next().await, Received::Consensus(_, 1, payload, _) if payload == "before")
+    );
+    let members = members([left.address, right.address, unreachable_address()]);
     let address = right.address.to_string();
     right.stop().await;
-    // Raft hears that it is gone.
+    // The transport reports the loss to Raft.
     let noticed = async {
         while left
             .transport
-            .send("fixture", 2, &[raft("lost")], &Bytes::new())
-            != Sent::Lost
+            .send("fixture", 2, &[raft_payload("lost")], &Bytes::new())
+            != SendOutcome::Lost
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, noticed).await.unwrap();
-    let mut setup = Setup::new(1);
+    timeout(TIMEOUT, noticed).await.unwrap();
+    let mut setup = NodeSetup::new(1);
     setup.address = address;
     let mut right = setup.start().await;
     right.transport.configure("fixture", &members);
-    let back = async {
+    let reconnected = async {
         loop {
             left.transport
-                .send("fixture", 2, &[raft("after")], &Bytes::new());
-            match right.got.try_recv() {
-                Ok(Got::Consensus(_, 1, payload, _)) if payload == "after" => break,
+                .send("fixture", 2, &[raft_payload("after")], &Bytes::new());
+            match right.received.try_recv() {
+                Ok(Received::Consensus(_, 1, payload, _)) if payload == "after" => break,
                 _ => tokio::time::sleep(Duration::from_millis(10)).await,
             }
         }
     };
-    timeout(PATIENCE, back).await.unwrap();
+    timeout(TIMEOUT, reconnected).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_consenter_whose_connections_break_is_lost_only_when_there_is_no_new_one() {
+async fn consenter_is_unreachable_only_when_reconnecting_fails() {
     pace_clock();
-    let patience = Duration::from_millis(1500);
-    let (left, right) = (Setup::new(0).start().await, Setup::new(1).start().await);
+    let unreachable_after = Duration::from_millis(1500);
+    let (left, right) = (
+        NodeSetup::new(0).start().await,
+        NodeSetup::new(1).start().await,
+    );
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let between = relay.local_addr().unwrap();
-    let members = members([left.address, between, nowhere()]);
+    let relay_address = relay.local_addr().unwrap();
+    let members = members([left.address, relay_address, unreachable_address()]);
     left.transport.configure("fixture", &members);
     let target = right.address;
     let (cut, _) = tokio::sync::broadcast::channel::<()>(1);
@@ -797,64 +829,77 @@ async fn a_consenter_whose_connections_break_is_lost_only_when_there_is_no_new_o
             });
         }
     });
-    let mut lost = Box::pin(left.transport.lost("fixture", 2, patience));
+    let mut lost = Box::pin(
+        left.transport
+            .wait_unreachable("fixture", 2, unreachable_after),
+    );
     for _ in 0..4 {
-        assert!(timeout(patience / 2, &mut lost).await.is_err());
+        assert!(timeout(unreachable_after / 2, &mut lost).await.is_err());
         let _ = cut.send(());
     }
-    // The connection before the last one may not have come back yet: what counts began a round earlier then.
-    let ending = Instant::now();
+    // The last reconnection may still be pending, in which case the unreachable period started one
+    // round earlier.
+    let stopped_at = Instant::now();
     right.stop().await;
-    timeout(PATIENCE, &mut lost).await.unwrap();
-    assert!(ending.elapsed() >= patience / 4);
-    // Who was never there is lost as well.
-    let never = left.transport.lost("fixture", 3, patience);
-    timeout(PATIENCE, never).await.unwrap();
+    timeout(TIMEOUT, &mut lost).await.unwrap();
+    assert!(stopped_at.elapsed() >= unreachable_after / 4);
+    // A consenter that was never connected is unreachable too.
+    let never = left
+        .transport
+        .wait_unreachable("fixture", 3, unreachable_after);
+    timeout(TIMEOUT, never).await.unwrap();
     relaying.abort();
     drop(lost);
     left.stop().await;
 }
 
 #[tokio::test]
-async fn a_full_queue_gives_the_stream_up() {
-    // Accepts, and never says a word.
+async fn queue_overflow_drops_the_stream() {
+    // A server that accepts connections and never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut setup = Setup::new(0);
+    let mut setup = NodeSetup::new(0);
     setup.options.send_buffer_size = 5;
     let left = setup.start().await;
-    let members = members([left.address, silent.local_addr().unwrap(), nowhere()]);
+    let members = members([
+        left.address,
+        silent.local_addr().unwrap(),
+        unreachable_address(),
+    ]);
     left.transport.configure("fixture", &members);
     let send = || {
         left.transport
-            .send("fixture", 2, &[raft("x")], &Bytes::new())
+            .send("fixture", 2, &[raft_payload("x")], &Bytes::new())
     };
     for _ in 0..5 {
-        assert_eq!(send(), Sent::Queued);
+        assert_eq!(send(), SendOutcome::Queued);
     }
-    assert_eq!(send(), Sent::Lost);
+    assert_eq!(send(), SendOutcome::Lost);
     let text = left.metrics.render();
     let dropped = format!(
         "cluster_comm_msg_dropped_count{{channel=\"fixture\",host=\"{}\"}} 1",
         silent.local_addr().unwrap()
     );
     assert!(text.contains(&dropped), "{text}");
-    // A new stream has an empty queue.
-    assert_eq!(send(), Sent::Queued);
+    // The next send opens a new stream with an empty queue.
+    assert_eq!(send(), SendOutcome::Queued);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_and_a_babbling_server_cost_their_own_messages_only() {
+async fn forwarding_to_bad_destinations_fails_with_specific_errors() {
     pace_clock();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let babbling = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addresses = (silent.local_addr().unwrap(), babbling.local_addr().unwrap());
-    let tasks = Tasks::new("babbler");
-    tasks.spawn("babble", async move {
-        while let Ok((mut tcp, _)) = babbling.accept().await {
+    let garbage_server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addresses = (
+        silent.local_addr().unwrap(),
+        garbage_server.local_addr().unwrap(),
+    );
+    let tasks = Tasks::new("garbage server");
+    tasks.spawn("send garbage", async move {
+        while let Ok((mut tcp, _)) = garbage_server.accept().await {
             let _ = tcp.write_all(&[0xff; 4096]).await;
         }
     });
-    let mut setup = Setup::new(0);
+    let mut setup = NodeSetup::new(0);
     setup.options.dial_timeout = Duration::from_millis(100);
     let left = setup.start().await;
     let members = members([left.address, addresses.0, addresses.1]);
@@ -897,9 +942,9 @@ async fn a_silent_and_a_babbling_server_cost_their_own_messages_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_takes_nothing_is_given_up_and_others_are_served() {
+async fn stalled_transaction_stream_times_out_without_blocking_consensus() {
     pace_clock();
-    let (mut left, mut right) = (Setup::new(0), Setup::new(1));
+    let (mut left, mut right) = (NodeSetup::new(0), NodeSetup::new(1));
     left.options.rpc_timeout = Duration::from_millis(200);
     left.options.send_buffer_size = 2;
     right.stuck = true;
@@ -910,48 +955,50 @@ async fn who_takes_nothing_is_given_up_and_others_are_served() {
     };
     let large = prost::Message::encode_to_vec(&large);
     let large = RawEnvelope::decode(large.into()).unwrap();
-    let mut refused = None;
+    let mut rejected = None;
     for _ in 0..64 {
         if let Err(error) = left
             .transport
             .submit("fixture", 2, &transaction(Some(0), large.encoded()))
             .await
         {
-            refused = Some(error.to_string());
+            rejected = Some(error.to_string());
             break;
         }
     }
-    let refused = refused.unwrap();
+    let rejected = rejected.unwrap();
     assert!(
-        refused == "timed out (200ms) waiting on forwarding to 2"
-            || refused == "rpc timeout expired",
-        "{refused}"
+        rejected == "timed out (200ms) waiting on forwarding to 2"
+            || rejected == "rpc timeout expired",
+        "{rejected}"
     );
-    // Consensus messages have a stream of their own.
-    insist(&left, 2, &raft("alive")).await;
+    // Consensus messages use a separate stream.
+    send_until_queued(&left, 2, &raft_payload("alive")).await;
     let found = async {
         loop {
-            if matches!(right.next().await, Got::Consensus(_, 1, payload, _) if payload == "alive")
+            if matches!(right.next().await, Received::Consensus(_, 1, payload, _) if payload == "alive")
             {
                 break;
             }
         }
     };
-    timeout(PATIENCE, found).await.unwrap();
+    timeout(TIMEOUT, found).await.unwrap();
 }
 
 #[tokio::test]
-async fn expired_certificates_count_when_they_are_given_grace() {
-    let expired = folder("special/orderer4-tls-expired", "server");
-    let certificate = Bytes::from(file("crypto/special/orderer4-tls-expired/server.crt"));
-    for (grace, meets) in [(0, false), (51 * 60 + 30, true)] {
+async fn expired_certificate_is_accepted_within_grace_period() {
+    let expired = load_credentials("special/orderer4-tls-expired", "server");
+    let certificate = Bytes::from(read_fixture(
+        "crypto/special/orderer4-tls-expired/server.crt",
+    ));
+    for (grace, connects) in [(0, false), (51 * 60 + 30, true)] {
         let grace = Duration::from_secs(grace);
-        let (mut left, mut right) = (Setup::new(0), Setup::new(4));
+        let (mut left, mut right) = (NodeSetup::new(0), NodeSetup::new(4));
         left.client.grace = grace;
         right.server.grace = grace;
         right.server.credentials = expired.clone();
         let (left, mut right) = (left.start().await, right.start().await);
-        let mut members = members([left.address, nowhere(), nowhere()]);
+        let mut members = members([left.address, unreachable_address(), unreachable_address()]);
         members.push(Member {
             client_cert: certificate.clone(),
             server_cert: certificate.clone(),
@@ -964,9 +1011,9 @@ async fn expired_certificates_count_when_they_are_given_grace() {
             .transport
             .submit("fixture", 5, &transaction(Some(3), envelope.encoded()))
             .await;
-        if meets {
+        if connects {
             assert_eq!(submitted, Ok(()));
-            assert!(matches!(right.next().await, Got::Submit(_, 1, 3, _)));
+            assert!(matches!(right.next().await, Received::Submit(_, 1, 3, _)));
         } else {
             let text = submitted.unwrap_err().to_string();
             assert!(text.contains("x509: certificate has expired"), "{text}");
@@ -975,37 +1022,38 @@ async fn expired_certificates_count_when_they_are_given_grace() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_is_not_valid_yet_is_waited_for() {
+async fn connection_succeeds_once_certificate_becomes_valid() {
     let time = Arc::new(std::sync::atomic::AtomicI64::new(NOW - 24 * 3600));
-    let (mut left, right) = (Setup::new(0), Setup::new(1));
+    let (mut left, right) = (NodeSetup::new(0), NodeSetup::new(1));
     let source = time.clone();
     left.client.clock =
         Arc::new(move || UnixTime(source.load(std::sync::atomic::Ordering::Relaxed)));
     let (left, mut right) = pair(left, right).await;
     let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
     for _ in 0..20 {
-        let refused = left
+        let rejected = left
             .transport
             .submit("fixture", 2, &transaction(Some(0), envelope.encoded()))
             .await;
-        let text = refused.unwrap_err().to_string();
+        let text = rejected.unwrap_err().to_string();
         assert!(text.contains("not yet valid"), "{text}");
     }
     time.store(NOW, std::sync::atomic::Ordering::Relaxed);
-    insist(&left, 2, &raft("at last")).await;
-    assert!(matches!(right.next().await, Got::Consensus(_, 1, ..)));
+    send_until_queued(&left, 2, &raft_payload("at last")).await;
+    assert!(matches!(right.next().await, Received::Consensus(_, 1, ..)));
 }
 
 #[tokio::test]
-async fn a_new_root_counts_without_a_restart() {
-    let (left, right) = (Setup::new(0), Setup::new(1));
+async fn new_root_ca_is_trusted_without_restart() {
+    let (left, right) = (NodeSetup::new(0), NodeSetup::new(1));
     let known = right.server.roots.clone();
-    let org1 = file("crypto/peerOrganizations/org1.test/msp/tlscacerts/tlsca.org1.test-cert.pem");
+    let org1 =
+        read_fixture("crypto/peerOrganizations/org1.test/msp/tlscacerts/tlsca.org1.test-cert.pem");
     known.replace([org1.as_slice()]).unwrap();
     let (left, mut right) = pair(left, right).await;
     let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
-    let refused = async {
-        // In TLS 1.3 the refusal comes after the first message may have left.
+    let rejected = async {
+        // In TLS 1.3 the rejection may arrive after the first message was sent.
         while left
             .transport
             .submit("fixture", 2, &transaction(Some(0), envelope.encoded()))
@@ -1015,44 +1063,51 @@ async fn a_new_root_counts_without_a_restart() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, refused).await.unwrap();
-    let orderers =
-        file("crypto/ordererOrganizations/orderer.test/msp/tlscacerts/tlsca.orderer.test-cert.pem");
+    timeout(TIMEOUT, rejected).await.unwrap();
+    let orderers = read_fixture(
+        "crypto/ordererOrganizations/orderer.test/msp/tlscacerts/tlsca.orderer.test-cert.pem",
+    );
     known.replace([org1.as_slice(), &orderers]).unwrap();
-    let met = async {
+    let connected = async {
         loop {
             left.transport
-                .send("fixture", 2, &[raft("new")], &Bytes::new());
-            match right.got.try_recv() {
+                .send("fixture", 2, &[raft_payload("new")], &Bytes::new());
+            match right.received.try_recv() {
                 Ok(_) => break,
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
             }
         }
     };
-    timeout(PATIENCE, met).await.unwrap();
+    timeout(TIMEOUT, connected).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_server_with_another_key_is_not_talked_to() {
-    let (left, right) = (Setup::new(0).start().await, Setup::new(2).start().await);
+async fn server_with_wrong_key_is_rejected() {
+    let (left, right) = (
+        NodeSetup::new(0).start().await,
+        NodeSetup::new(2).start().await,
+    );
     left.transport.configure(
         "fixture",
-        &members([left.address, right.address, nowhere()]),
+        &members([left.address, right.address, unreachable_address()]),
     );
     let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
-    let refused = left
+    let rejected = left
         .transport
         .submit("fixture", 2, &transaction(Some(0), envelope.encoded()))
         .await;
-    let text = refused.unwrap_err().to_string();
+    let text = rejected.unwrap_err().to_string();
     assert!(text.contains("doesn't match"), "{text}");
 }
 
-/// orderer0 at one address and orderer2 at another, which has been given another certificate or not.
-fn rotation(left: SocketAddr, right: SocketAddr, rotated: bool) -> Vec<Member> {
+/// Returns orderer0 at `left` and orderer2 at `right`. If `rotated` is set, orderer2 has a
+/// certificate with a new key.
+fn rotation_members(left: SocketAddr, right: SocketAddr, rotated: bool) -> Vec<Member> {
     let mut members = vec![member(0, left), member(2, right)];
     if rotated {
-        let new = Bytes::from(file("crypto/special/orderer2-tls-new-key/server.crt"));
+        let new = Bytes::from(read_fixture(
+            "crypto/special/orderer2-tls-new-key/server.crt",
+        ));
         members[1].client_cert = new.clone();
         members[1].server_cert = new;
     }
@@ -1060,90 +1115,98 @@ fn rotation(left: SocketAddr, right: SocketAddr, rotated: bool) -> Vec<Member> {
 }
 
 #[tokio::test]
-async fn a_rotated_consenter_is_known_by_both_keys_until_it_shows_the_new_one() {
-    let (left, mut right) = (Setup::new(0).start().await, Setup::new(2).start().await);
-    let as_before = rotation(left.address, right.address, false);
-    right.transport.configure("fixture", &as_before);
-    left.transport.configure("fixture", &as_before);
-    let rotated = rotation(left.address, right.address, true);
+async fn both_keys_are_accepted_until_the_new_key_is_presented() {
+    let (left, mut right) = (
+        NodeSetup::new(0).start().await,
+        NodeSetup::new(2).start().await,
+    );
+    let original = rotation_members(left.address, right.address, false);
+    right.transport.configure("fixture", &original);
+    left.transport.configure("fixture", &original);
+    let rotated = rotation_members(left.address, right.address, true);
     left.transport.configure("fixture", &rotated);
 
-    // Neither has been started again: it shows its former certificate, as server and as client.
-    insist(&left, 3, &raft("to it")).await;
-    let arrived = Got::Consensus("fixture".to_owned(), 1, raft("to it"), Bytes::new());
+    // The rotated consenter has not restarted, so it presents its previous certificate as server
+    // and as client.
+    send_until_queued(&left, 3, &raft_payload("to it")).await;
+    let arrived = Received::Consensus("fixture".to_owned(), 1, raft_payload("to it"), Bytes::new());
     assert_eq!(right.next().await, arrived);
     let request = || {
         vec![consensus_request(
             "fixture",
-            &raft("from it"),
+            &raft_payload("from it"),
             &Bytes::new(),
         )]
     };
-    let new = || folder("special/orderer2-tls-new-key", "server");
+    let new = || load_credentials("special/orderer2-tls-new-key", "server");
     let mut left = left;
     for (caller, from) in [(orderer(2), 3), (new(), 3)] {
         let call = step(left.address, Some(caller), request());
         tokio::select! {
             ended = call => panic!("{ended:?}"),
-            got = left.next() => {
-                assert_eq!(got, Got::Consensus("fixture".to_owned(), from, raft("from it"), Bytes::new()));
+            received = left.next() => {
+                assert_eq!(received, Received::Consensus("fixture".to_owned(), from, raft_payload("from it"), Bytes::new()));
             }
         }
     }
 
-    // It has shown the new one, and the former one is a stranger's now.
-    let refused = step(left.address, Some(orderer(2)), request()).await;
-    let text = refused.unwrap_err().message().to_owned();
+    // Once the new certificate has been presented, the previous one is rejected.
+    let rejected = step(left.address, Some(orderer(2)), request()).await;
+    let text = rejected.unwrap_err().message().to_owned();
     assert!(text.contains("isn't authorized"), "{text}");
     let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
-    let refused = left
+    let rejected = left
         .transport
         .submit("fixture", 3, &transaction(Some(0), envelope.encoded()))
         .await;
-    let text = refused.unwrap_err().to_string();
+    let text = rejected.unwrap_err().to_string();
     assert!(text.contains("doesn't match"), "{text}");
-    // Also after the channel's next configuration.
+    // It stays rejected after the next configuration change.
     left.transport.configure("fixture", &rotated);
-    let refused = step(left.address, Some(orderer(2)), request()).await;
-    assert!(refused.is_err());
+    let rejected = step(left.address, Some(orderer(2)), request()).await;
+    assert!(rejected.is_err());
 }
 
-/// What it has as a client stays, so that none of its calls tells whether it was started again.
+/// The client certificate is unchanged, so incoming calls do not reveal whether the consenter has
+/// restarted.
 #[tokio::test]
-async fn a_consenter_with_a_new_certificate_as_server_alone_is_to_show_it() {
-    let (left, mut right) = (Setup::new(0).start().await, Setup::new(2).start().await);
-    let as_before = rotation(left.address, right.address, false);
-    right.transport.configure("fixture", &as_before);
-    left.transport.configure("fixture", &as_before);
-    let mut members = rotation(left.address, right.address, true);
-    members[1].client_cert = as_before[1].client_cert.clone();
+async fn server_only_rotation_is_pending_until_the_new_key_is_presented() {
+    let (left, mut right) = (
+        NodeSetup::new(0).start().await,
+        NodeSetup::new(2).start().await,
+    );
+    let original = rotation_members(left.address, right.address, false);
+    right.transport.configure("fixture", &original);
+    left.transport.configure("fixture", &original);
+    let mut members = rotation_members(left.address, right.address, true);
+    members[1].client_cert = original[1].client_cert.clone();
     left.transport.configure("fixture", &members);
-    insist(&left, 3, &raft("to it")).await;
+    send_until_queued(&left, 3, &raft_payload("to it")).await;
     right.next().await;
     assert_eq!(left.transport.rotated("fixture"), [3]);
 
     let address = right.address.to_string();
     right.stop().await;
-    let new = Setup {
-        server: server_tls(folder("special/orderer2-tls-new-key", "server")),
+    let new = NodeSetup {
+        server: server_tls(load_credentials("special/orderer2-tls-new-key", "server")),
         address,
-        ..Setup::new(2)
+        ..NodeSetup::new(2)
     };
     let mut right = new.start().await;
-    right.transport.configure("fixture", &as_before);
-    let back = async {
-        while right.got.try_recv().is_err() {
+    right.transport.configure("fixture", &original);
+    let reconnected = async {
+        while right.received.try_recv().is_err() {
             left.transport
-                .send("fixture", 3, &[raft("to it")], &Bytes::new());
+                .send("fixture", 3, &[raft_payload("to it")], &Bytes::new());
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, back).await.unwrap();
+    timeout(TIMEOUT, reconnected).await.unwrap();
     assert!(left.transport.rotated("fixture").is_empty());
 }
 
-/// One that talks to nobody.
-fn alone() -> Transport {
+/// Returns a transport without TLS or a listener.
+fn isolated_transport() -> Transport {
     Transport::new(
         TransportOptions::default(),
         None,
@@ -1155,18 +1218,18 @@ fn alone() -> Transport {
 }
 
 #[tokio::test]
-async fn a_former_key_that_is_another_consenters_is_not_taken_for_the_rotated_ones() {
-    let node = alone();
-    let (left, right) = (nowhere(), nowhere());
-    node.configure("fixture", &rotation(left, right, false));
-    let mut members = rotation(left, right, true);
+async fn previous_key_is_dropped_when_another_consenter_uses_it() {
+    let node = isolated_transport();
+    let (left, right) = (unreachable_address(), unreachable_address());
+    node.configure("fixture", &rotation_members(left, right, false));
+    let mut members = rotation_members(left, right, true);
     node.configure("fixture", &members);
     let accepted = || {
         let remote = node.core.lookup("fixture", 3).unwrap();
         remote.destination.public_keys.len()
     };
     assert_eq!(accepted(), 2);
-    // The former certificate comes back, as a consenter of its own at the same address.
+    // The previous certificate is added again as a separate consenter at the same address.
     members.push(Member {
         id: 4,
         ..member(2, right)
@@ -1176,41 +1239,50 @@ async fn a_former_key_that_is_another_consenters_is_not_taken_for_the_rotated_on
 }
 
 #[tokio::test]
-async fn the_former_key_of_a_rotated_consenter_is_not_good_for_ever() {
-    let node = alone();
-    let former = public_key(&file(&format!("crypto/{}/server.crt", tls_folder(2)))).unwrap();
-    let new = public_key(&file("crypto/special/orderer2-tls-new-key/server.crt")).unwrap();
-    let begin = Instant::now();
+async fn previous_key_expires_after_rotation_overlap() {
+    let node = isolated_transport();
+    let previous = public_key(&read_fixture(&format!("crypto/{}/server.crt", tls_dir(2)))).unwrap();
+    let new = public_key(&read_fixture(
+        "crypto/special/orderer2-tls-new-key/server.crt",
+    ))
+    .unwrap();
+    let start = Instant::now();
     let configure = |rotated, after| {
-        let members = rotation(nowhere(), nowhere(), rotated);
-        node.configure_at("fixture", &members, begin + after);
+        let members = rotation_members(unreachable_address(), unreachable_address(), rotated);
+        node.configure_at("fixture", &members, start + after);
     };
-    let caller = |key: &[u8], after| node.core.caller_at("fixture", Some(key), begin + after);
+    let caller = |key: &[u8], after| {
+        node.core
+            .authenticate_at("fixture", Some(key), start + after)
+    };
     configure(false, Duration::ZERO);
-    // Said a second time it is nothing new, and the time does not begin anew.
+    // Repeating the same configuration does not extend the overlap.
     for after in [Duration::ZERO, ROTATION_OVERLAP * 2 / 3] {
         configure(true, after);
-        assert_eq!(caller(&former, after), Ok(3));
+        assert_eq!(caller(&previous, after), Ok(3));
     }
-    assert!(caller(&former, ROTATION_OVERLAP).is_err());
+    assert!(caller(&previous, ROTATION_OVERLAP).is_err());
     assert_eq!(caller(&new, ROTATION_OVERLAP), Ok(3));
-    assert!(caller(&former, Duration::ZERO).is_err());
+    assert!(caller(&previous, Duration::ZERO).is_err());
 }
 
 #[tokio::test]
-async fn whoever_has_the_former_key_is_a_stranger_when_the_consenter_is_elsewhere() {
-    let former = public_key(&file(&format!("crypto/{}/server.crt", tls_folder(2)))).unwrap();
+async fn previous_key_is_rejected_after_address_change() {
+    let previous = public_key(&read_fixture(&format!("crypto/{}/server.crt", tls_dir(2)))).unwrap();
     let elsewhere = SocketAddr::from(([127, 0, 0, 1], 2));
-    // With the new certificate it is another machine's, at once or after a while.
+    // The address changes either together with the certificate or in a later update.
     for rotates_first in [false, true] {
-        let node = alone();
+        let node = isolated_transport();
         let configure = |at, rotated| {
-            node.configure("fixture", &rotation(nowhere(), at, rotated));
-            node.core.caller("fixture", Some(&former))
+            node.configure(
+                "fixture",
+                &rotation_members(unreachable_address(), at, rotated),
+            );
+            node.core.authenticate("fixture", Some(&previous))
         };
-        assert_eq!(configure(nowhere(), false), Ok(3));
+        assert_eq!(configure(unreachable_address(), false), Ok(3));
         if rotates_first {
-            assert_eq!(configure(nowhere(), true), Ok(3));
+            assert_eq!(configure(unreachable_address(), true), Ok(3));
         }
         assert!(configure(elsewhere, true).is_err());
         let remote = node.core.lookup("fixture", 3).unwrap();
@@ -1219,8 +1291,8 @@ async fn whoever_has_the_former_key_is_a_stranger_when_the_consenter_is_elsewher
 }
 
 #[tokio::test]
-async fn garbage_and_silence_on_the_cluster_port_disturb_nobody() {
-    let (left, mut right) = pair(Setup::new(0), Setup::new(1)).await;
+async fn garbage_and_idle_connections_do_not_affect_consenters() {
+    let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
     let mut silent = Vec::new();
     for index in 0..50u8 {
         let mut tcp = TcpStream::connect(right.address).await.unwrap();
@@ -1233,11 +1305,13 @@ async fn garbage_and_silence_on_the_cluster_port_disturb_nobody() {
             }
         }
     }
-    insist(&left, 2, &raft("served")).await;
-    assert!(matches!(right.next().await, Got::Consensus(_, 1, payload, _) if payload == "served"));
+    send_until_queued(&left, 2, &raft_payload("served")).await;
+    assert!(
+        matches!(right.next().await, Received::Consensus(_, 1, payload, _) if payload == "served")
+    );
 }
 
 fn consensus_request(channel: &str, payload: &Bytes, metadata: &Bytes) -> Bytes {
-    let pieces = wire::consensus(channel, std::slice::from_ref(payload), metadata);
+    let pieces = wire::encode_consensus(channel, std::slice::from_ref(payload), metadata);
     pieces.concat().into()
 }

@@ -1,5 +1,5 @@
-//! `StepRequest` as bytes: payloads and envelopes are shared with what was received, and unknown fields of an envelope
-//! survive.
+//! Encodes and decodes `StepRequest` by hand, so that payloads and envelopes are not copied and
+//! unknown envelope fields are preserved.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
@@ -9,16 +9,16 @@ use quorate_fabric::proto::orderer::{StepResponse, SubmitResponse, step_response
 
 use super::Transaction;
 use crate::channel::SubmitError;
-use crate::checks::Refusal;
+use crate::checks::Rejection;
 
-/// The field of a `SubmitRequest` that names the term in which alone the transaction may be ordered. Fabric's orderers do
-/// not know it, and are not given it.
-const TERM: u64 = 1000;
+/// The number of Quorate's extra `SubmitRequest` field, which restricts the transaction to one Raft
+/// term. The field is never sent to Fabric's orderers, which do not know it.
+const TERM_FIELD: u64 = 1000;
 
-/// What one message of a Step stream says.
+/// A decoded `StepRequest`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
-    /// A consensus message.
+    /// A Raft message.
     Consensus {
         channel: String,
         payload: Bytes,
@@ -31,13 +31,13 @@ pub(super) enum Step {
         term: Option<u64>,
         envelope: Bytes,
     },
-    /// Neither of the two.
+    /// A request that has neither a consensus nor a submit payload.
     Neither,
 }
 
-/// The bytes are no `StepRequest`; the text is that of Fabric's protobuf library.
+/// The bytes are not a valid `StepRequest`. The messages match those of Fabric's protobuf library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Malformed {
+pub(super) enum StepDecodeError {
     #[error("proto:\u{a0}cannot parse invalid wire-format data")]
     Wire,
     #[error("string field contains invalid UTF-8")]
@@ -45,10 +45,10 @@ pub(super) enum Malformed {
 }
 
 impl Step {
-    /// Reads an encoded request. Of a field that occurs twice the last one counts.
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, Malformed> {
+    /// Decodes a `StepRequest`. If a field occurs twice, the last value wins.
+    pub(super) fn decode(bytes: Bytes) -> Result<Self, StepDecodeError> {
         let mut step = Self::Neither;
-        let mut fields = Fields(bytes);
+        let mut fields = FieldReader(bytes);
         while let Some((number, value)) = fields.next()? {
             match (number, value) {
                 (1, Value::Bytes(inner)) => step = step.with_consensus(inner)?,
@@ -59,7 +59,7 @@ impl Step {
         Ok(step)
     }
 
-    fn with_consensus(self, encoded: Bytes) -> Result<Self, Malformed> {
+    fn with_consensus(self, encoded: Bytes) -> Result<Self, StepDecodeError> {
         let (mut channel, mut payload, mut metadata) = match self {
             Self::Consensus {
                 channel,
@@ -68,10 +68,10 @@ impl Step {
             } => (channel, payload, metadata),
             _ => (String::new(), Bytes::new(), Bytes::new()),
         };
-        let mut fields = Fields(encoded);
+        let mut fields = FieldReader(encoded);
         while let Some((number, value)) = fields.next()? {
             match (number, value) {
-                (1, Value::Bytes(bytes)) => channel = text(&bytes)?,
+                (1, Value::Bytes(bytes)) => channel = decode_string(&bytes)?,
                 (2, Value::Bytes(bytes)) => payload = bytes,
                 (3, Value::Bytes(bytes)) => metadata = bytes,
                 _ => {}
@@ -84,7 +84,7 @@ impl Step {
         })
     }
 
-    fn with_submit(self, encoded: Bytes) -> Result<Self, Malformed> {
+    fn with_submit(self, encoded: Bytes) -> Result<Self, StepDecodeError> {
         let (mut channel, mut last_validation_seq, mut term, mut envelope) = match self {
             Self::Submit {
                 channel,
@@ -94,13 +94,14 @@ impl Step {
             } => (channel, last_validation_seq, term, envelope),
             _ => (String::new(), 0, None, Bytes::new()),
         };
-        let mut fields = Fields(encoded);
+        let mut fields = FieldReader(encoded);
         while let Some((number, value)) = fields.next()? {
             match (number, value) {
-                (1, Value::Bytes(bytes)) => channel = text(&bytes)?,
+                (1, Value::Bytes(bytes)) => channel = decode_string(&bytes)?,
                 (2, Value::Varint(value)) => last_validation_seq = value,
-                (TERM, Value::Varint(value)) => term = Some(value),
-                // Messages that occur twice are merged, which is what their bytes one after the other say.
+                (TERM_FIELD, Value::Varint(value)) => term = Some(value),
+                // Protobuf merges repeated occurrences of a message field, which is equivalent to
+                // concatenating their bytes.
                 (3, Value::Bytes(bytes)) if envelope.is_empty() => envelope = bytes,
                 (3, Value::Bytes(bytes)) => envelope = [envelope, bytes].concat().into(),
                 _ => {}
@@ -115,51 +116,52 @@ impl Step {
     }
 }
 
-fn text(bytes: &Bytes) -> Result<String, Malformed> {
+fn decode_string(bytes: &Bytes) -> Result<String, StepDecodeError> {
     match std::str::from_utf8(bytes) {
         Ok(text) => Ok(text.to_owned()),
-        Err(_) => Err(Malformed::Utf8),
+        Err(_) => Err(StepDecodeError::Utf8),
     }
 }
 
-/// The encoded request that carries a consensus message. Both are in pieces, so that blocks are not copied.
-pub(super) fn consensus(channel: &str, payload: &[Bytes], metadata: &Bytes) -> Vec<Bytes> {
+/// Encodes a consensus request. The payload and the result are lists of chunks, so that blocks are
+/// not copied.
+pub(super) fn encode_consensus(channel: &str, payload: &[Bytes], metadata: &Bytes) -> Vec<Bytes> {
     let length = payload.iter().map(Bytes::len).sum();
-    let around = field_length(channel.len()) + field_length(metadata.len());
-    let mut target = BytesMut::with_capacity(around + 16);
-    head(&mut target, 1, around + field_length(length));
-    field(&mut target, 1, channel.as_bytes());
+    let other_fields_length = field_length(channel.len()) + field_length(metadata.len());
+    let mut target = BytesMut::with_capacity(other_fields_length + 16);
+    put_field_header(&mut target, 1, other_fields_length + field_length(length));
+    put_bytes_field(&mut target, 1, channel.as_bytes());
     if length > 0 {
-        head(&mut target, 2, length);
+        put_field_header(&mut target, 2, length);
     }
-    let before = target.split().freeze();
-    field(&mut target, 3, metadata);
-    [&[before], payload, &[target.freeze()]].concat()
+    let prefix = target.split().freeze();
+    put_bytes_field(&mut target, 3, metadata);
+    [&[prefix], payload, &[target.freeze()]].concat()
 }
 
-/// The encoded request that forwards a transaction.
-pub(super) fn submit(channel: &str, transaction: &Transaction) -> Bytes {
+/// Encodes a request that forwards a transaction.
+pub(super) fn encode_submit(channel: &str, transaction: &Transaction) -> Bytes {
     let envelope = &transaction.envelope;
     let last_validation_seq = transaction.validated_at.unwrap_or(0);
     let sequence = match last_validation_seq {
         0 => 0,
         value => 1 + encoded_len_varint(value),
     };
-    let term = transaction.term.map(|term| (TERM << 3, term));
+    let term = transaction.term.map(|term| (TERM_FIELD << 3, term));
     let term_length = term.map_or(0, |(key, term)| {
         encoded_len_varint(key) + encoded_len_varint(term)
     });
-    // A message field is written even when it is empty.
+    // A message field is encoded even when it is empty.
     let envelope_length = 1 + encoded_len_varint(envelope.len() as u64) + envelope.len();
     let inner = field_length(channel.len()) + sequence + envelope_length + term_length;
     let mut target = BytesMut::with_capacity(inner + 16);
-    head(&mut target, 2, inner);
-    field(&mut target, 1, channel.as_bytes());
+    put_field_header(&mut target, 2, inner);
+    put_bytes_field(&mut target, 1, channel.as_bytes());
     if last_validation_seq != 0 {
         target.put_u8(2 << 3);
         encode_varint(last_validation_seq, &mut target);
     }
-    head(&mut target, 3, envelope.len());
+    put_field_header(&mut target, 3, envelope.len());
     target.put_slice(envelope);
     if let Some((key, term)) = term {
         encode_varint(key, &mut target);
@@ -168,16 +170,16 @@ pub(super) fn submit(channel: &str, transaction: &Transaction) -> Bytes {
     target.freeze()
 }
 
-/// The encoded answer to a forwarded transaction.
-pub(super) fn answer(outcome: &Result<(), SubmitError>) -> Bytes {
+/// Encodes the response to a forwarded transaction.
+pub(super) fn encode_response(outcome: &Result<(), SubmitError>) -> Bytes {
     let (status, info) = match outcome {
         Ok(()) => (Status::Success, String::new()),
         Err(SubmitError::Unavailable(reason)) => (Status::ServiceUnavailable, reason.clone()),
-        Err(SubmitError::Refused(refusal)) => (refusal.status, refusal.info.clone()),
+        Err(SubmitError::Rejected(rejection)) => (rejection.status, rejection.info.clone()),
     };
     let response = StepResponse {
         payload: Some(step_response::Payload::SubmitRes(SubmitResponse {
-            // A stream is for one channel.
+            // The channel name is redundant, because each stream serves one channel.
             channel: String::new(),
             status: status.into(),
             info,
@@ -186,13 +188,14 @@ pub(super) fn answer(outcome: &Result<(), SubmitError>) -> Bytes {
     response.encode_to_vec().into()
 }
 
-/// What the answer to a forwarded transaction says; `None` if it is no such answer.
-pub(super) fn read_answer(encoded: Bytes) -> Option<Result<(), Refusal>> {
+/// Decodes the response to a forwarded transaction. Returns `None` if the bytes are not such a
+/// response.
+pub(super) fn decode_response(encoded: Bytes) -> Option<Result<(), Rejection>> {
     let response = StepResponse::decode(encoded).ok()?;
-    let step_response::Payload::SubmitRes(answer) = response.payload?;
-    Some(match answer.status() {
+    let step_response::Payload::SubmitRes(submit_response) = response.payload?;
+    Some(match submit_response.status() {
         Status::Success => Ok(()),
-        status => Err(Refusal::new(status, answer.info)),
+        status => Err(Rejection::new(status, submit_response.info)),
     })
 }
 
@@ -203,14 +206,14 @@ fn field_length(length: usize) -> usize {
     }
 }
 
-fn head(target: &mut BytesMut, number: u8, length: usize) {
+fn put_field_header(target: &mut BytesMut, number: u8, length: usize) {
     target.put_u8(number << 3 | 2);
     encode_varint(length as u64, target);
 }
 
-fn field(target: &mut BytesMut, number: u8, bytes: &[u8]) {
+fn put_bytes_field(target: &mut BytesMut, number: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
-        head(target, number, bytes.len());
+        put_field_header(target, number, bytes.len());
         target.put_slice(bytes);
     }
 }
@@ -221,43 +224,43 @@ enum Value {
     Other,
 }
 
-/// The fields of a message, one by one.
-struct Fields(Bytes);
+/// Reads the fields of a protobuf message one by one.
+struct FieldReader(Bytes);
 
-impl Fields {
-    fn next(&mut self) -> Result<Option<(u64, Value)>, Malformed> {
+impl FieldReader {
+    fn next(&mut self) -> Result<Option<(u64, Value)>, StepDecodeError> {
         if self.0.is_empty() {
             return Ok(None);
         }
         let tag = self.varint()?;
         let number = tag >> 3;
         if number == 0 || number > (1 << 29) - 1 {
-            return Err(Malformed::Wire);
+            return Err(StepDecodeError::Wire);
         }
         let value = match tag & 7 {
             0 => Value::Varint(self.varint()?),
             1 => self.skip(8)?,
             2 => {
-                let length = usize::try_from(self.varint()?).map_err(|_| Malformed::Wire)?;
+                let length = usize::try_from(self.varint()?).map_err(|_| StepDecodeError::Wire)?;
                 if length > self.0.len() {
-                    return Err(Malformed::Wire);
+                    return Err(StepDecodeError::Wire);
                 }
                 Value::Bytes(self.0.split_to(length))
             }
             5 => self.skip(4)?,
-            // Groups: no message of ours has ever had one.
-            _ => return Err(Malformed::Wire),
+            // Protobuf groups are not supported, because these messages have never used them.
+            _ => return Err(StepDecodeError::Wire),
         };
         Ok(Some((number, value)))
     }
 
-    fn varint(&mut self) -> Result<u64, Malformed> {
-        decode_varint(&mut self.0).map_err(|_| Malformed::Wire)
+    fn varint(&mut self) -> Result<u64, StepDecodeError> {
+        decode_varint(&mut self.0).map_err(|_| StepDecodeError::Wire)
     }
 
-    fn skip(&mut self, length: usize) -> Result<Value, Malformed> {
+    fn skip(&mut self, length: usize) -> Result<Value, StepDecodeError> {
         if length > self.0.len() {
-            return Err(Malformed::Wire);
+            return Err(StepDecodeError::Wire);
         }
         let _ = self.0.split_to(length);
         Ok(Value::Other)
@@ -271,7 +274,7 @@ mod tests {
     use proptest::prelude::*;
     use prost::Message as _;
     use quorate_fabric::proto::{common, orderer};
-    use quorate_testkit::hostile::{Shape, torment};
+    use quorate_testkit::hostile::{InputFormat, fuzz};
 
     use super::*;
 
@@ -284,31 +287,33 @@ mod tests {
     }
 
     #[test]
-    fn captured_requests_are_written_again_byte_by_byte() {
-        let folder = concat!(
+    fn captured_requests_round_trip_exactly() {
+        let dir = concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/../../../fixtures/fabric/raftpb/captured"
         );
         let mut seen = 0;
-        for file in std::fs::read_dir(folder).unwrap() {
+        for file in std::fs::read_dir(dir).unwrap() {
             let path = file.unwrap().path();
             let bytes = Bytes::from(std::fs::read(&path).unwrap());
-            let again = match Step::decode(bytes.clone()).unwrap() {
+            let reencoded = match Step::decode(bytes.clone()).unwrap() {
                 Step::Consensus {
                     channel,
                     payload,
                     metadata,
-                } => consensus(&channel, &[payload], &metadata).concat().into(),
+                } => encode_consensus(&channel, &[payload], &metadata)
+                    .concat()
+                    .into(),
                 Step::Submit {
                     channel,
                     last_validation_seq,
                     term: None,
                     envelope,
-                } => submit(&channel, &transaction(last_validation_seq, None, envelope)),
-                Step::Submit { .. } => panic!("{}: a term", path.display()),
+                } => encode_submit(&channel, &transaction(last_validation_seq, None, envelope)),
+                Step::Submit { .. } => panic!("{}: unexpected term field", path.display()),
                 Step::Neither => panic!("{}", path.display()),
             };
-            assert_eq!(again, bytes, "{}", path.display());
+            assert_eq!(reencoded, bytes, "{}", path.display());
             seen += 1;
         }
         assert!(seen > 40);
@@ -317,7 +322,7 @@ mod tests {
     #[test]
     fn unknown_fields_of_an_envelope_survive() {
         let envelope = Bytes::from_static(&[0x0a, 1, 7, 0x9a, 6, 1, 9]);
-        let sent = submit("c", &transaction(3, None, envelope.clone()));
+        let sent = encode_submit("c", &transaction(3, None, envelope.clone()));
         let Ok(Step::Submit { envelope: read, .. }) = Step::decode(sent) else {
             panic!();
         };
@@ -325,12 +330,12 @@ mod tests {
     }
 
     #[test]
-    fn forged_requests_are_read_or_refused() {
-        let folder = concat!(
+    fn mutated_requests_do_not_panic() {
+        let dir = concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/../../../fixtures/fabric/raftpb/captured"
         );
-        let mut files: Vec<_> = std::fs::read_dir(folder)
+        let mut files: Vec<_> = std::fs::read_dir(dir)
             .unwrap()
             .map(|file| file.unwrap().path())
             .collect();
@@ -339,64 +344,79 @@ mod tests {
             .iter()
             .map(|file| std::fs::read(file).unwrap())
             .collect();
-        torment("step request", Shape::Protobuf, &samples, 10_000, |bytes| {
-            let _ = Step::decode(Bytes::copy_from_slice(bytes));
-        });
+        fuzz(
+            "step request",
+            InputFormat::Protobuf,
+            &samples,
+            10_000,
+            |bytes| {
+                let _ = Step::decode(Bytes::copy_from_slice(bytes));
+            },
+        );
     }
 
     #[test]
-    fn forged_answers_are_read_or_passed_over() {
-        let refusal = Refusal::new(Status::Forbidden, "no".to_owned());
+    fn mutated_responses_do_not_panic() {
+        let rejection = Rejection::new(Status::Forbidden, "no".to_owned());
         let outcomes = [
             (Ok(()), Ok(())),
-            (Err(SubmitError::Refused(refusal.clone())), Err(refusal)),
+            (
+                Err(SubmitError::Rejected(rejection.clone())),
+                Err(rejection),
+            ),
         ];
-        let samples = outcomes.map(|(outcome, wanted)| {
-            let written = answer(&outcome);
-            assert_eq!(read_answer(written.clone()), Some(wanted));
+        let samples = outcomes.map(|(outcome, expected)| {
+            let written = encode_response(&outcome);
+            assert_eq!(decode_response(written.clone()), Some(expected));
             written.to_vec()
         });
-        torment("step answer", Shape::Protobuf, &samples, 10_000, |bytes| {
-            let _ = read_answer(Bytes::copy_from_slice(bytes));
-        });
+        fuzz(
+            "step answer",
+            InputFormat::Protobuf,
+            &samples,
+            10_000,
+            |bytes| {
+                let _ = decode_response(Bytes::copy_from_slice(bytes));
+            },
+        );
     }
 
     proptest! {
         #[test]
-        fn it_writes_what_protobuf_writes(
+        fn encoding_matches_prost(
             channel in "[a-z]{0,5}",
             sequence in any::<u64>(),
             payload in prop::collection::vec(any::<u8>(), 0..300),
             metadata in prop::collection::vec(any::<u8>(), 0..20),
         ) {
             let request = |payload| orderer::StepRequest { payload: Some(payload) }.encode_to_vec();
-            let wanted = request(orderer::step_request::Payload::ConsensusRequest(
+            let protobuf = request(orderer::step_request::Payload::ConsensusRequest(
                 orderer::ConsensusRequest {
                     channel: channel.clone(),
                     payload: payload.clone().into(),
                     metadata: metadata.clone().into(),
                 },
             ));
-            prop_assert_eq!(&consensus(&channel, &[payload.clone().into()], &metadata.clone().into()).concat()[..], &wanted[..]);
+            prop_assert_eq!(&encode_consensus(&channel, &[payload.clone().into()], &metadata.clone().into()).concat()[..], &protobuf[..]);
             let envelope = common::Envelope { payload: payload.into(), signature: metadata.into() };
             let encoded = Bytes::from(envelope.encode_to_vec());
-            let wanted = request(orderer::step_request::Payload::SubmitRequest(orderer::SubmitRequest {
+            let protobuf = request(orderer::step_request::Payload::SubmitRequest(orderer::SubmitRequest {
                 channel: channel.clone(),
                 last_validation_seq: sequence,
                 payload: Some(envelope),
             }));
-            let ours = submit(&channel, &transaction(sequence, None, encoded.clone()));
-            prop_assert_eq!(&ours[..], &wanted[..]);
+            let encoded_request = encode_submit(&channel, &transaction(sequence, None, encoded.clone()));
+            prop_assert_eq!(&encoded_request[..], &protobuf[..]);
             for term in [None, Some(sequence / 2)] {
-                let ours = submit(&channel, &transaction(sequence, term, encoded.clone()));
+                let encoded_request = encode_submit(&channel, &transaction(sequence, term, encoded.clone()));
                 let (channel, envelope) = (channel.clone(), encoded.clone());
                 let expected = Step::Submit { channel, last_validation_seq: sequence, term, envelope };
-                prop_assert_eq!(Step::decode(ours), Ok(expected));
+                prop_assert_eq!(Step::decode(encoded_request), Ok(expected));
             }
         }
 
         #[test]
-        fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = Step::decode(bytes.into());
         }
     }

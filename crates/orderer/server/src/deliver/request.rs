@@ -1,4 +1,4 @@
-//! A Deliver request before anybody asks what it wants: its form, its time, its connection.
+//! Parses a Deliver request and validates its envelope format, timestamp and TLS binding.
 
 use std::time::Duration;
 
@@ -11,34 +11,35 @@ use quorate_identity::SecureHash;
 
 use crate::listener::PeerCertificate;
 
-/// Why a request is not looked at. For the log: the client only learns that it was bad.
+/// The reason why a Deliver request is invalid. The reason is only logged: the client receives just
+/// `BAD_REQUEST`.
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub(super) enum BadRequest {
+pub(super) enum InvalidRequestError {
     #[error(transparent)]
     Envelope(#[from] EnvelopeError),
     #[error("channel header in envelope must contain timestamp")]
     NoTimestamp,
     #[error(
-        "envelope timestamp is {apart:?} apart from current server time, and no more than {window:?} are allowed"
+        "envelope timestamp is {skew:?} apart from current server time, and no more than {window:?} are allowed"
     )]
-    Time { apart: Duration, window: Duration },
+    OutsideTimeWindow { skew: Duration, window: Duration },
     #[error("client didn't include its TLS cert hash")]
     NoCertificateHash,
     #[error("client didn't send a TLS certificate")]
     NoCertificate,
     #[error("claimed TLS cert hash is {claimed} but actual TLS cert hash is {actual}")]
-    OtherCertificate { claimed: String, actual: String },
+    CertificateMismatch { claimed: String, actual: String },
 }
 
-/// A request that could be read.
+/// A parsed Deliver request.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct DeliverRequest {
     parts: EnvelopeParts,
     signed: SignedData,
 }
 
-impl Request {
-    pub(super) fn parse(envelope: &RawEnvelope) -> Result<Self, BadRequest> {
+impl DeliverRequest {
+    pub(super) fn parse(envelope: &RawEnvelope) -> Result<Self, InvalidRequestError> {
         let parts = EnvelopeParts::parse(envelope)?;
         let signed = parts.signed_data(envelope)?;
         Ok(Self { parts, signed })
@@ -48,40 +49,42 @@ impl Request {
         &self.parts.channel_header.channel_id
     }
 
-    /// Whether the request was made about `now` (in microseconds since the epoch).
-    pub(super) fn check_time(&self, now: i64, window: Duration) -> Result<(), BadRequest> {
+    /// Checks that the request's timestamp is within `window` of `now`, which is in microseconds
+    /// since the Unix epoch.
+    pub(super) fn check_time(&self, now: i64, window: Duration) -> Result<(), InvalidRequestError> {
         let timestamp = self
             .parts
             .channel_header
             .timestamp
-            .ok_or(BadRequest::NoTimestamp)?;
-        // Both numbers are the sender's, and may be anything.
-        let made = i128::from(timestamp.seconds) * 1_000_000_000 + i128::from(timestamp.nanos);
-        let apart = (i128::from(now) * 1_000 - made).unsigned_abs();
-        if apart > window.as_nanos() {
-            let seconds = u64::try_from(apart / 1_000_000_000).unwrap_or(u64::MAX);
-            return Err(BadRequest::Time {
-                apart: Duration::from_secs(seconds),
+            .ok_or(InvalidRequestError::NoTimestamp)?;
+        // The client controls both fields, so use `i128` to avoid overflow.
+        let created_at =
+            i128::from(timestamp.seconds) * 1_000_000_000 + i128::from(timestamp.nanos);
+        let skew = (i128::from(now) * 1_000 - created_at).unsigned_abs();
+        if skew > window.as_nanos() {
+            let seconds = u64::try_from(skew / 1_000_000_000).unwrap_or(u64::MAX);
+            return Err(InvalidRequestError::OutsideTimeWindow {
+                skew: Duration::from_secs(seconds),
                 window,
             });
         }
         Ok(())
     }
 
-    /// Whether the request names the certificate of the connection on which it came: one that was recorded and is
-    /// played back by somebody else does not.
-    pub(super) fn check_binding(
+    /// Checks that the request contains the hash of the connection's TLS client certificate. This
+    /// prevents another client from replaying a captured request.
+    pub(super) fn check_tls_binding(
         &self,
         certificate: Option<&PeerCertificate>,
-    ) -> Result<(), BadRequest> {
+    ) -> Result<(), InvalidRequestError> {
         let claimed = &self.parts.channel_header.tls_cert_hash;
         if claimed.is_empty() {
-            return Err(BadRequest::NoCertificateHash);
+            return Err(InvalidRequestError::NoCertificateHash);
         }
-        let certificate = certificate.ok_or(BadRequest::NoCertificate)?;
-        let actual = SecureHash::of(&certificate.der);
+        let certificate = certificate.ok_or(InvalidRequestError::NoCertificate)?;
+        let actual = SecureHash::sha256(&certificate.der);
         if claimed[..] != actual.as_bytes()[..] {
-            return Err(BadRequest::OtherCertificate {
+            return Err(InvalidRequestError::CertificateMismatch {
                 claimed: hex::encode(claimed),
                 actual: hex::encode(actual.as_bytes()),
             });
@@ -89,12 +92,12 @@ impl Request {
         Ok(())
     }
 
-    /// What is asked for.
-    pub(super) fn seek(&self) -> Result<SeekInfo, prost::DecodeError> {
+    /// Decodes the `SeekInfo` that specifies the requested blocks.
+    pub(super) fn seek_info(&self) -> Result<SeekInfo, prost::DecodeError> {
         SeekInfo::decode(Bytes::clone(&self.parts.data))
     }
 
-    /// What the policy has to judge.
+    /// Returns the signed data to evaluate against the channel's readers policy.
     pub(super) fn signed_data(&self) -> &SignedData {
         &self.signed
     }

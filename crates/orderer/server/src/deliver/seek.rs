@@ -1,8 +1,13 @@
-//! Which blocks a request means, at the height at which it arrives.
+//! Resolves the start and stop positions of a Deliver request to block numbers, using the ledger
+//! height at the time of the request.
 //!
-//! Some of it is surprising, and all of it is what Fabric does: a stop at *oldest* is the start, wherever that is; a
-//! stop at *next commit*, or of no type, is block 0; *newest* is decided once; a start above the height is not found
-//! even if the client would wait; the type of content is not looked at.
+//! Some of the rules are surprising, but all of them match Fabric:
+//!
+//! * A stop position of *oldest* means the start block.
+//! * A stop position of *next commit*, or one without a type, means block 0.
+//! * *Newest* is resolved only once.
+//! * A start above the height returns `NOT_FOUND`, even if the client is willing to wait.
+//! * The requested content type is ignored.
 
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::proto::orderer::SeekInfo;
@@ -10,49 +15,52 @@ use quorate_fabric::proto::orderer::SeekPosition;
 use quorate_fabric::proto::orderer::seek_info::{SeekBehavior, SeekErrorResponse};
 use quorate_fabric::proto::orderer::seek_position::Type;
 
-/// What is still to be delivered.
+/// The position of a Deliver request within its block range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Range {
-    /// The next block's number; `None` after the last one.
+pub(super) struct SeekCursor {
+    /// The number of the next block to send, or `None` after the last block was sent.
     pub(super) next: Option<u64>,
-    /// Whether a block that is not there yet ends the request.
+    /// Whether to fail the request instead of waiting when the next block does not exist yet.
     pub(super) fail_if_not_ready: bool,
 }
 
-/// The block with which the request ends. A stop that is never met is possible: then the request never ends by itself.
+/// The number of the last block to deliver. If this block is never reached, the request continues
+/// indefinitely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stop(u64);
+pub(super) struct StopBlock(u64);
 
-impl Stop {
+impl StopBlock {
     pub(super) fn is_at(self, number: u64) -> bool {
         self.0 == number
     }
 }
 
-/// Why a request means no blocks.
+/// The status and reason for a Deliver request whose block range cannot be served.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct SeekError {
     pub(super) status: Status,
     pub(super) reason: String,
 }
 
-/// Whether the client wants what there is even when the channel has no leader.
+/// Returns `true` if the client accepts blocks even while the channel has no leader.
 pub(super) fn is_best_effort(seek: &SeekInfo) -> bool {
     seek.error_response == SeekErrorResponse::BestEffort as i32
 }
 
-/// Whether a block that is not there yet ends the request. Unknown behaviours wait.
+/// Returns `true` if the request must fail instead of waiting for a block that does not exist yet.
+/// Unknown seek behaviours wait.
 pub(super) fn fails_if_not_ready(seek: &SeekInfo) -> bool {
     seek.behavior == SeekBehavior::FailIfNotReady as i32
 }
 
-/// The first block and the stop, where the blocks from `oldest` up to the height are there.
+/// Resolves `start` and `stop` to block numbers for a ledger that contains the blocks
+/// `oldest..height`.
 pub(super) fn resolve(
     start: &SeekPosition,
     stop: &SeekPosition,
     oldest: u64,
     height: u64,
-) -> Result<(Range, Stop), SeekError> {
+) -> Result<(SeekCursor, StopBlock), SeekError> {
     let not_found = |reason: &str| SeekError {
         status: Status::NotFound,
         reason: reason.to_owned(),
@@ -61,17 +69,18 @@ pub(super) fn resolve(
         Some(Type::Oldest(_)) => oldest,
         Some(Type::Newest(_)) => height
             .checked_sub(1)
-            .ok_or_else(|| not_found("there is no block"))?,
+            .ok_or_else(|| not_found("the ledger is empty"))?,
         Some(Type::Specified(specified)) if specified.number > height => {
-            return Err(not_found("the start is above the height"));
+            return Err(not_found("the start position is above the ledger height"));
         }
         Some(Type::Specified(specified)) => specified.number,
         Some(Type::NextCommit(_)) => height,
-        None => return Err(not_found("the start has no type")),
+        None => return Err(not_found("the start position has no type")),
     };
     let last = match &stop.r#type {
         Some(Type::Oldest(_)) => first,
-        // The same height as above: asking for newest to newest gives one block, whatever happens meanwhile.
+        // Use the same height as for the start, so that newest-to-newest yields exactly one block
+        // even if the chain grows.
         Some(Type::Newest(_)) => height.saturating_sub(1),
         Some(Type::Specified(specified)) if specified.number < first => {
             return Err(SeekError {
@@ -85,9 +94,9 @@ pub(super) fn resolve(
         Some(Type::Specified(specified)) => specified.number,
         Some(Type::NextCommit(_)) | None => 0,
     };
-    let range = Range {
+    let cursor = SeekCursor {
         next: Some(first),
         fail_if_not_ready: false,
     };
-    Ok((range, Stop(last)))
+    Ok((cursor, StopBlock(last)))
 }

@@ -1,42 +1,45 @@
-//! Whether a client may read, and may go on reading.
+//! Access control for Deliver requests, evaluated at the start and again before each block.
 //!
-//! The signature is verified once for each configuration; the time is looked at for each block.
+//! The client's signature is verified once per channel configuration. Certificate expiry is checked
+//! for every block.
 
 use quorate_fabric::config::{ChannelConfig, ConsensusState};
 use quorate_fabric::policy::SignedData;
 use quorate_identity::UnixTime;
 
 const READERS: &str = "/Channel/Readers";
-/// Who may read while the channel is being maintained.
+/// The policy that controls read access while the channel is in maintenance mode.
 const MAINTENANCE_READERS: &str = "/Channel/Orderer/Readers";
 
-/// Why a client may not read, or no longer. For the log: the client only learns that it is forbidden.
+/// The reason why a client is denied read access. The reason is only logged: the client receives
+/// just `FORBIDDEN`.
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub(super) enum Denied {
-    /// A text that operators' scripts look for.
+pub(super) enum AccessDeniedError {
+    /// The client's certificate has expired. Operators' scripts match on this message.
     #[error("deliver client identity expired {seconds}s before")]
     Expired { seconds: i64 },
     #[error("could not find policy {0}")]
     NoPolicy(&'static str),
-    #[error("its organisation has no orderers in the channel")]
-    NoOrderer,
+    #[error("the client's organisation is not an orderer organisation of the channel")]
+    NotOrdererOrganisation,
     #[error("{0}")]
     Policy(String),
 }
 
-/// A client's right to read one channel.
+/// The state of one client's read authorisation for one channel.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct AccessSession {
     signed: SignedData,
-    /// The last second of the client's certificate; `None`: it has none (the policy will refuse it), or nobody asks.
+    /// The last second in which the client's certificate is valid. `None` if expiry checks are
+    /// disabled, or if the client has no certificate (the policy then rejects it).
     expires_at: Option<UnixTime>,
-    /// Nobody may read but those whose organisation has orderers in the channel.
+    /// Whether only members of the channel's orderer organisations may read.
     orderers_only: bool,
-    /// The configuration sequence under which the signature was judged good.
-    granted_under: Option<u64>,
+    /// The config sequence number under which the client last satisfied the readers policy.
+    granted_sequence: Option<u64>,
 }
 
-impl Session {
+impl AccessSession {
     pub(super) fn new(
         signed: SignedData,
         config: &ChannelConfig,
@@ -48,51 +51,57 @@ impl Session {
             expires_at: check_expiration.then(expires_at).flatten(),
             signed,
             orderers_only,
-            granted_under: None,
+            granted_sequence: None,
         }
     }
 
-    /// Whether the client may read under `config`, at `now` (in microseconds since the epoch).
-    pub(super) fn evaluate(&mut self, config: &ChannelConfig, now: i64) -> Result<(), Denied> {
+    /// Checks that the client may read the channel under `config` at time `now`, in microseconds
+    /// since the Unix epoch.
+    pub(super) fn evaluate(
+        &mut self,
+        config: &ChannelConfig,
+        now: i64,
+    ) -> Result<(), AccessDeniedError> {
         if let Some(UnixTime(expires_at)) = self.expires_at
             && now > expires_at.saturating_mul(1_000_000)
         {
-            return Err(Denied::Expired {
+            return Err(AccessDeniedError::Expired {
                 seconds: now / 1_000_000 - expires_at,
             });
         }
         let sequence = config.sequence();
         if self
-            .granted_under
+            .granted_sequence
             .is_some_and(|granted| granted >= sequence)
         {
             return Ok(());
         }
-        if self.orderers_only && !has_orderers(config, &self.signed.identity) {
-            return Err(Denied::NoOrderer);
+        if self.orderers_only && !is_in_orderer_organisation(config, &self.signed.identity) {
+            return Err(AccessDeniedError::NotOrdererOrganisation);
         }
-        let readers = readers(config);
+        let policy_name = readers_policy(config);
         let policy = config
             .policies()
-            .get(readers)
-            .ok_or(Denied::NoPolicy(readers))?;
+            .get(policy_name)
+            .ok_or(AccessDeniedError::NoPolicy(policy_name))?;
         policy
             .evaluate(std::slice::from_ref(&self.signed))
-            .map_err(|error| Denied::Policy(error.to_string()))?;
-        self.granted_under = Some(sequence);
+            .map_err(|error| AccessDeniedError::Policy(error.to_string()))?;
+        self.granted_sequence = Some(sequence);
         Ok(())
     }
 }
 
-/// Whether somebody's organisation is one of the orderers'. That he is who he says is for the policy to find out.
-fn has_orderers(config: &ChannelConfig, identity: &[u8]) -> bool {
+/// Returns `true` if `identity` belongs to one of the channel's orderer organisations. The caller
+/// must still authenticate the client by evaluating the readers policy.
+fn is_in_orderer_organisation(config: &ChannelConfig, identity: &[u8]) -> bool {
     let mut organisations = config.orderer().organisations.values();
     config.membership().identity(identity).is_ok_and(|client| {
         organisations.any(|orderers| orderers.organisation.msp_id == client.msp_id())
     })
 }
 
-fn readers(config: &ChannelConfig) -> &'static str {
+fn readers_policy(config: &ChannelConfig) -> &'static str {
     let migration = config.orderer().capabilities.consensus_type_migration();
     if migration && config.state() == ConsensusState::Maintenance {
         MAINTENANCE_READERS

@@ -1,4 +1,5 @@
-//! Deliver against what Fabric's orderer answered, and where clients come and go.
+//! Tests of the Deliver service: responses recorded from Fabric, access changes, channel removal
+//! and client disconnects.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -20,7 +21,7 @@ use quorate_fabric::proto::orderer::seek_position::Type;
 use quorate_fabric::proto::orderer::{
     SeekNewest, SeekNextCommit, SeekOldest, SeekPosition, SeekSpecified,
 };
-use quorate_identity::mutual_tls::CertificateFacts;
+use quorate_identity::mutual_tls::CertificateSummary;
 use quorate_identity::x509::Certificate;
 use quorate_runtime::metrics::Metrics;
 use tempfile::TempDir;
@@ -28,13 +29,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::*;
-use crate::grpc::{Position, SeekRequest};
+use crate::grpc::{SeekRequest, SeekTarget};
 use crate::listener::{Peer, PeerCertificate};
 use crate::metrics::OrdererMetrics;
 use crate::store::Ledgers;
 
-/// How long a test waits for what must come, before it fails.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// How long a test waits for an expected response before it fails.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn fixture(path: &str) -> PathBuf {
     Path::new(concat!(
@@ -48,12 +49,12 @@ fn read(path: &str) -> Bytes {
     fs::read(fixture(path)).unwrap().into()
 }
 
-/// A channel whose blocks, but for the first, say nothing.
+/// A fake channel with a real genesis block followed by dummy blocks.
 struct FakeChannel {
     config: Mutex<Arc<ChannelConfig>>,
     store: BlockStore,
     outage: Mutex<watch::Sender<bool>>,
-    for_orderers: AtomicBool,
+    orderers_only: AtomicBool,
 }
 
 impl FakeChannel {
@@ -65,12 +66,12 @@ impl FakeChannel {
         self.outage.lock().unwrap().send_replace(outage);
     }
 
-    /// Whoever asked before is served no more.
-    fn end(&self) {
+    /// Closes the outage watch channel, which terminates all existing Deliver streams.
+    fn stop_serving(&self) {
         *self.outage.lock().unwrap() = watch::Sender::new(false);
     }
 
-    fn grow(&self, height: u64) {
+    fn grow_to(&self, height: u64) {
         while self.store.height() < height {
             let newest = self.store.newest().unwrap();
             let number = newest.number() + 1;
@@ -96,37 +97,37 @@ impl Channel for FakeChannel {
         self.outage.lock().unwrap().subscribe()
     }
 
-    fn is_for_orderers(&self) -> bool {
-        self.for_orderers.load(Ordering::Relaxed)
+    fn is_orderers_only(&self) -> bool {
+        self.orderers_only.load(Ordering::Relaxed)
     }
 }
 
 #[derive(Default)]
-struct Fakes(BTreeMap<String, Arc<FakeChannel>>);
+struct FakeChannels(BTreeMap<String, Arc<FakeChannel>>);
 
-impl Channels for Fakes {
+impl Channels for FakeChannels {
     fn channel(&self, id: &str) -> Result<Arc<dyn Channel>, Status> {
         let channel = self.0.get(id).ok_or(Status::NotFound)?.clone();
         Ok(channel)
     }
 }
 
-/// An ordering node with channels made from genesis blocks.
-struct Node {
-    channels: Arc<Fakes>,
+/// A test orderer whose channels are created from genesis blocks.
+struct TestNode {
+    channels: Arc<FakeChannels>,
     ledgers: Ledgers,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
-impl Node {
+impl TestNode {
     fn new(genesis: &[(&str, &str)]) -> Self {
-        Self::with_files_of(64 << 20, genesis)
+        Self::with_max_file_bytes(64 << 20, genesis)
     }
 
-    fn with_files_of(bytes: u64, genesis: &[(&str, &str)]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let ledgers = Ledgers::open_with(folder.path(), bytes, None).unwrap();
-        let mut channels = Fakes::default();
+    fn with_max_file_bytes(bytes: u64, genesis: &[(&str, &str)]) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let ledgers = Ledgers::open_with(dir.path(), bytes, None).unwrap();
+        let mut channels = FakeChannels::default();
         for (id, path) in genesis {
             let block = Block::decode(read(path)).unwrap();
             let store = ledgers.get_or_create(id).unwrap();
@@ -135,14 +136,14 @@ impl Node {
                 config: Mutex::new(Arc::new(ChannelConfig::from_block(&block).unwrap())),
                 store,
                 outage: Mutex::new(watch::Sender::new(false)),
-                for_orderers: AtomicBool::new(false),
+                orderers_only: AtomicBool::new(false),
             };
             channels.0.insert((*id).to_owned(), Arc::new(channel));
         }
         Self {
             channels: Arc::new(channels),
             ledgers,
-            _folder: folder,
+            _dir: dir,
         }
     }
 
@@ -150,17 +151,17 @@ impl Node {
         &self.channels.0[id]
     }
 
-    fn call(&self, options: DeliverOptions, clock: Clock, certificate: Option<&str>) -> Talk {
-        self.call_counted(options, clock, certificate, &Metrics::new())
+    fn call(&self, options: DeliverOptions, clock: Clock, certificate: Option<&str>) -> TestCall {
+        self.call_with_metrics(options, clock, certificate, &Metrics::new())
     }
 
-    fn call_counted(
+    fn call_with_metrics(
         &self,
         options: DeliverOptions,
         clock: Clock,
         certificate: Option<&str>,
         metrics: &Metrics,
-    ) -> Talk {
+    ) -> TestCall {
         let service = DeliverService::new(
             self.channels.clone(),
             options,
@@ -171,7 +172,7 @@ impl Node {
             let der = Certificate::from_pem(&read(path)).unwrap();
             Arc::new(PeerCertificate {
                 der: Bytes::copy_from_slice(der.der()),
-                facts: CertificateFacts::read(der.der()).unwrap(),
+                info: CertificateSummary::parse(der.der()).unwrap(),
             })
         });
         let caller = Peer {
@@ -180,55 +181,57 @@ impl Node {
         };
         let (requests, incoming) = mpsc::unbounded_channel();
         let incoming = UnboundedReceiverStream::new(incoming).boxed();
-        Talk {
+        TestCall {
             requests: Some(requests),
             responses: service.deliver(caller, incoming),
         }
     }
 }
 
-/// One call, from the client's side.
-struct Talk {
+/// The client side of one Deliver call.
+struct TestCall {
     requests: Option<mpsc::UnboundedSender<Result<RawEnvelope, tonic::Status>>>,
     responses: Responses<DeliverResponse>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Heard {
+enum Received {
     Block(u64),
     Status(i32),
-    /// Nothing more comes for now.
-    Silence,
+    /// No response is available yet.
+    Pending,
     End,
 }
 
-impl Talk {
-    fn say(&self, envelope: RawEnvelope) {
+impl TestCall {
+    fn send(&self, envelope: RawEnvelope) {
         self.requests.as_ref().unwrap().send(Ok(envelope)).unwrap();
     }
 
-    async fn hear(&mut self) -> Heard {
-        let next = tokio::time::timeout(PATIENCE, self.responses.next()).await;
-        match next.expect("nothing was heard") {
+    async fn recv(&mut self) -> Received {
+        let next = tokio::time::timeout(TIMEOUT, self.responses.next()).await;
+        match next.expect("a response arrives before the timeout") {
             Some(Ok(DeliverResponse::Block(block))) => {
-                Heard::Block(StoredBlock::decode(block).unwrap().number())
+                Received::Block(StoredBlock::decode(block).unwrap().number())
             }
-            Some(Ok(DeliverResponse::Status(status))) => Heard::Status(status.into()),
+            Some(Ok(DeliverResponse::Status(status))) => Received::Status(status.into()),
             Some(Err(status)) => panic!("{status}"),
-            None => Heard::End,
+            None => Received::End,
         }
     }
 
-    /// What can be heard at once. Good only where all blocks are recent ones, in memory.
-    fn now(&mut self) -> Heard {
-        self.hear().now_or_never().unwrap_or(Heard::Silence)
+    /// Returns the next response if one is ready, without waiting. Reliable only if the requested
+    /// blocks are cached in memory.
+    fn try_recv(&mut self) -> Received {
+        self.recv().now_or_never().unwrap_or(Received::Pending)
     }
 
-    /// That the call is open but silent, and ends when the client has nothing more to ask.
+    /// Asserts that the call is open with no pending response, and that it ends when the client
+    /// closes its request stream.
     async fn finish(mut self) {
-        assert_eq!(self.now(), Heard::Silence);
+        assert_eq!(self.try_recv(), Received::Pending);
         self.requests = None;
-        assert_eq!(self.hear().await, Heard::End);
+        assert_eq!(self.recv().await, Received::End);
     }
 }
 
@@ -245,34 +248,38 @@ fn channel_header(envelope: &Bytes) -> Option<ChannelHeader> {
     Some(EnvelopeParts::parse(&envelope).ok()?.channel_header)
 }
 
-/// When a request was made, in microseconds since the epoch.
-fn made_at(envelope: &Bytes) -> Option<i64> {
+/// Returns the timestamp of a request, in microseconds since the Unix epoch.
+fn request_time(envelope: &Bytes) -> Option<i64> {
     let timestamp = channel_header(envelope)?.timestamp?;
     Some(timestamp.seconds * 1_000_000)
 }
 
-/// The answers recorded from Fabric, in their order: each request is judged at the time at which it was made.
+/// Replays the Deliver requests recorded from Fabric in order, with the clock set to each request's
+/// timestamp.
 #[tokio::test]
-async fn recorded_requests_get_the_recorded_answers() {
+async fn responses_match_fabric_recordings() {
     let recorded: serde_json::Value =
         serde_json::from_slice(&read("statuses/statuses.json")).unwrap();
     let mut nodes = BTreeMap::from([
         (
             "single",
-            Node::new(&[
+            TestNode::new(&[
                 ("fixture1", "genesis/fixture1.block"),
                 ("fixturecrl", "genesis/fixturecrl.block"),
             ]),
         ),
-        ("follower", Node::new(&[])),
-        ("three", Node::new(&[("fixture", "genesis/fixture.block")])),
+        ("follower", TestNode::new(&[])),
+        (
+            "three",
+            TestNode::new(&[("fixture", "genesis/fixture.block")]),
+        ),
         (
             "no-leader",
-            Node::new(&[("fixture", "genesis/fixture.block")]),
+            TestNode::new(&[("fixture", "genesis/fixture.block")]),
         ),
         (
             "system-channel",
-            Node::new(&[
+            TestNode::new(&[
                 ("syschannel", "genesis/syschannel.block"),
                 (
                     "fixturetx",
@@ -283,7 +290,7 @@ async fn recorded_requests_get_the_recorded_answers() {
     ]);
     nodes.insert(
         "mutual-tls",
-        Node::new(&[("fixture1", "genesis/fixture1.block")]),
+        TestNode::new(&[("fixture1", "genesis/fixture1.block")]),
     );
 
     let mut now = 0;
@@ -291,7 +298,7 @@ async fn recorded_requests_get_the_recorded_answers() {
     for case in recorded["deliver"].as_array().unwrap() {
         let text = |key: &str| case[key].as_str().unwrap_or_default();
         let name = text("name");
-        // The first needs gRPC and the second TLS to fail; they are tested there.
+        // These cases fail in the gRPC and TLS layers respectively, and are tested there.
         if ["malformed-envelope", "mtls-no-client-cert"].contains(&name) {
             continue;
         }
@@ -302,9 +309,9 @@ async fn recorded_requests_get_the_recorded_answers() {
             .map(|path| read(&format!("statuses/{}", path.as_str().unwrap())))
             .collect();
         if !name.starts_with("timestamp-")
-            && let Some(made) = made_at(&requests[0])
+            && let Some(created_at) = request_time(&requests[0])
         {
-            now = made;
+            now = created_at;
         }
 
         let setup = text("setup");
@@ -312,11 +319,11 @@ async fn recorded_requests_get_the_recorded_answers() {
         let channel = node.channels.0.get(text("channel"));
         let height = case["height_before"].as_u64().unwrap_or_default();
         if let Some(channel) = channel {
-            channel.grow(height);
+            channel.grow_to(height);
             channel.set_outage(name.starts_with("no-leader-"));
         }
         let mutual = setup == "mutual-tls";
-        let mut talk = node.call(
+        let mut call = node.call(
             DeliverOptions {
                 tls_binding: mutual,
                 ..options()
@@ -327,34 +334,35 @@ async fn recorded_requests_get_the_recorded_answers() {
             ),
         );
         for request in requests {
-            talk.say(RawEnvelope::decode(request).unwrap());
+            call.send(RawEnvelope::decode(request).unwrap());
         }
 
         let blocks = case["blocks"].as_array().unwrap();
         let blocks: Vec<u64> = blocks.iter().map(|n| n.as_u64().unwrap()).collect();
         let mut statuses = case["statuses"].as_array().unwrap().iter();
-        let mut expected: Vec<Heard> = Vec::new();
-        // Two requests on one stream: one block, then two.
+        let mut expected: Vec<Received> = Vec::new();
+        // The `two-seeks` case sends two requests on one stream: the first for one block, the
+        // second for two.
         for (at, block) in blocks.iter().enumerate() {
             if name == "two-seeks" && at == 1 {
-                expected.push(Heard::Status(200));
+                expected.push(Received::Status(200));
                 statuses.next();
             }
-            expected.push(Heard::Block(*block));
+            expected.push(Received::Block(*block));
         }
         expected.extend(statuses.map(|status| {
-            Heard::Status(i32::try_from(status["status"].as_i64().unwrap()).unwrap())
+            Received::Status(i32::try_from(status["status"].as_i64().unwrap()).unwrap())
         }));
 
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         for expected in &expected {
             match (name, expected, channel) {
-                (_, Heard::Block(number), Some(channel)) if *number >= height => {
-                    assert_eq!(talk.now(), Heard::Silence, "{name}");
-                    channel.grow(number + 1);
+                (_, Received::Block(number), Some(channel)) if *number >= height => {
+                    assert_eq!(call.try_recv(), Received::Pending, "{name}");
+                    channel.grow_to(number + 1);
                 }
-                ("access-withdrawn", Heard::Status(_), Some(channel)) => {
-                    assert_eq!(talk.now(), Heard::Silence, "{name}");
+                ("access-withdrawn", Received::Status(_), Some(channel)) => {
+                    assert_eq!(call.try_recv(), Received::Pending, "{name}");
                     let update = read("statuses/requests/d-access-withdrawn-config-update.pb");
                     let update = RawEnvelope::decode(update).unwrap();
                     let current = channel.config();
@@ -365,27 +373,29 @@ async fn recorded_requests_get_the_recorded_answers() {
                         .config
                         .unwrap();
                     channel.set_config(ChannelConfig::new("fixturecrl", next).unwrap());
-                    channel.grow(height + 1);
+                    channel.grow_to(height + 1);
                 }
-                ("leader-lost-while-waiting", Heard::Status(_), Some(channel)) => {
-                    assert_eq!(talk.now(), Heard::Silence, "{name}");
+                ("leader-lost-while-waiting", Received::Status(_), Some(channel)) => {
+                    assert_eq!(call.try_recv(), Received::Pending, "{name}");
                     channel.set_outage(true);
                 }
                 _ => {}
             }
-            heard.push(talk.hear().await);
-            if heard.last() != Some(expected) {
+            received.push(call.recv().await);
+            if received.last() != Some(expected) {
                 break;
             }
         }
-        if heard != expected {
-            failures.push(format!("{name}: expected {expected:?}, heard {heard:?}"));
+        if received != expected {
+            failures.push(format!(
+                "{name}: expected {expected:?}, received {received:?}"
+            ));
             continue;
         }
         match text("stream_after") {
-            "open" => talk.finish().await,
-            "open, waiting" => assert_eq!(talk.now(), Heard::Silence, "{name}"),
-            "closed with gRPC status OK" => assert_eq!(talk.hear().await, Heard::End, "{name}"),
+            "open" => call.finish().await,
+            "open, waiting" => assert_eq!(call.try_recv(), Received::Pending, "{name}"),
+            "closed with gRPC status OK" => assert_eq!(call.recv().await, Received::End, "{name}"),
             other => panic!("{name}: {other}"),
         }
     }
@@ -393,14 +403,14 @@ async fn recorded_requests_get_the_recorded_answers() {
 }
 
 #[tokio::test]
-async fn during_maintenance_only_the_orderers_readers_read() {
+async fn maintenance_mode_allows_only_orderer_readers() {
     let recorded: serde_json::Value =
         serde_json::from_slice(&read("config-updates/maintenance.json")).unwrap();
-    let node = Node::new(&[("fixture", "genesis/fixture.block")]);
+    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
     let block = Block::decode(read("config-updates/11-maintenance-on.block")).unwrap();
     let channel = node.channel("fixture");
     channel.set_config(ChannelConfig::from_block(&block).unwrap());
-    let mut seen = 0;
+    let mut checked = 0;
     for (signer, status) in [("orderer-admin", 200), ("org1-user1", 403)] {
         let path = format!("config-updates/maintenance-deliver-by-{signer}.pb");
         assert!(
@@ -409,59 +419,64 @@ async fn during_maintenance_only_the_orderers_readers_read() {
                 .contains(&format!("maintenance-deliver-by-{signer}"))
         );
         let request = read(&path);
-        channel.grow(40);
-        let mut talk = node.call(options(), Clock::manual(made_at(&request).unwrap()).0, None);
-        talk.say(RawEnvelope::decode(request).unwrap());
-        let answer = loop {
-            match talk.now() {
-                Heard::Block(_) => {}
+        channel.grow_to(40);
+        let mut call = node.call(
+            options(),
+            Clock::manual(request_time(&request).unwrap()).0,
+            None,
+        );
+        call.send(RawEnvelope::decode(request).unwrap());
+        let response = loop {
+            match call.try_recv() {
+                Received::Block(_) => {}
                 other => break other,
             }
         };
-        assert_eq!(answer, Heard::Status(status), "{signer}");
-        seen += 1;
+        assert_eq!(response, Received::Status(status), "{signer}");
+        checked += 1;
     }
-    assert_eq!(seen, 2);
+    assert_eq!(checked, 2);
 }
 
-/// A recorded request: 0 to 2^64-1, as peers ask, with its time.
-fn follow_from_zero() -> (RawEnvelope, i64) {
+/// Returns a recorded request for blocks 0 to 2^64-1, as peers send it, and the request's
+/// timestamp.
+fn follow_from_zero_request() -> (RawEnvelope, i64) {
     let request = read("statuses/requests/d-leader-lost-while-waiting.pb");
-    let made = made_at(&request).unwrap();
-    (RawEnvelope::decode(request).unwrap(), made)
+    let created_at = request_time(&request).unwrap();
+    (RawEnvelope::decode(request).unwrap(), created_at)
 }
 
 #[tokio::test]
-async fn an_identity_that_expires_reads_no_more() {
-    let node = Node::new(&[("fixture", "genesis/fixture.block")]);
-    let (request, made) = follow_from_zero();
-    let (clock, time) = Clock::manual(made);
-    let mut talk = node.call(options(), clock, None);
-    talk.say(request.clone());
-    assert_eq!(talk.hear().await, Heard::Block(0));
-    // The last second of the certificate still counts, the next moment does not.
-    let expires = certificate_of(&request).not_after().0 * 1_000_000;
+async fn expired_identity_loses_access() {
+    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
+    let (request, created_at) = follow_from_zero_request();
+    let (clock, time) = Clock::manual(created_at);
+    let mut call = node.call(options(), clock, None);
+    call.send(request.clone());
+    assert_eq!(call.recv().await, Received::Block(0));
+    // The certificate is valid exactly at its expiry time, but not one microsecond later.
+    let expires = creator_certificate(&request).not_after().0 * 1_000_000;
     time.set_wall_micros(expires);
-    node.channel("fixture").grow(2);
-    assert_eq!(talk.hear().await, Heard::Block(1));
+    node.channel("fixture").grow_to(2);
+    assert_eq!(call.recv().await, Received::Block(1));
     time.set_wall_micros(expires + 1);
-    assert_eq!(talk.now(), Heard::Silence);
-    node.channel("fixture").grow(3);
-    assert_eq!(talk.hear().await, Heard::Status(403));
-    assert_eq!(talk.hear().await, Heard::End);
+    assert_eq!(call.try_recv(), Received::Pending);
+    node.channel("fixture").grow_to(3);
+    assert_eq!(call.recv().await, Received::Status(403));
+    assert_eq!(call.recv().await, Received::End);
 
-    // Unless nobody is to ask.
+    // The expired identity is accepted if expiry checks are disabled.
     let lenient = DeliverOptions {
         no_expiration_checks: true,
         time_window: Duration::from_secs(200_000 * 3600),
         ..options()
     };
-    let mut talk = node.call(lenient, Clock::manual(expires + 1).0, None);
-    talk.say(request);
-    assert_eq!(talk.hear().await, Heard::Block(0));
+    let mut call = node.call(lenient, Clock::manual(expires + 1).0, None);
+    call.send(request);
+    assert_eq!(call.recv().await, Received::Block(0));
 }
 
-fn certificate_of(envelope: &RawEnvelope) -> Certificate {
+fn creator_certificate(envelope: &RawEnvelope) -> Certificate {
     let creator = EnvelopeParts::parse(envelope)
         .unwrap()
         .signature_header()
@@ -472,19 +487,19 @@ fn certificate_of(envelope: &RawEnvelope) -> Certificate {
 }
 
 #[tokio::test]
-async fn a_channel_that_goes_ends_its_streams() {
-    let node = Node::new(&[
+async fn channel_removal_closes_streams() {
+    let node = TestNode::new(&[
         ("fixture", "genesis/fixture.block"),
         ("fixture1", "genesis/fixture1.block"),
     ]);
-    let (request, made) = follow_from_zero();
-    let mut talk = node.call(options(), Clock::manual(made).0, None);
-    talk.say(request);
-    assert_eq!(talk.hear().await, Heard::Block(0));
-    assert_eq!(talk.now(), Heard::Silence);
+    let (request, created_at) = follow_from_zero_request();
+    let mut call = node.call(options(), Clock::manual(created_at).0, None);
+    call.send(request);
+    assert_eq!(call.recv().await, Received::Block(0));
+    assert_eq!(call.try_recv(), Received::Pending);
     node.ledgers.remove("fixture").unwrap();
-    assert_eq!(talk.hear().await, Heard::Status(503));
-    assert_eq!(talk.hear().await, Heard::End);
+    assert_eq!(call.recv().await, Received::Status(503));
+    assert_eq!(call.recv().await, Received::End);
 }
 
 fn client() -> SigningIdentity {
@@ -492,37 +507,38 @@ fn client() -> SigningIdentity {
     identity("Org1MSP", user, "User1@org1.test")
 }
 
-fn identity(msp_id: &str, folder: &str, name: &str) -> SigningIdentity {
+fn identity(msp_id: &str, dir: &str, name: &str) -> SigningIdentity {
     SigningIdentity::from_pem(
         msp_id,
-        &read(&format!("{folder}/signcerts/{name}-cert.pem")),
-        &read(&format!("{folder}/keystore/priv_sk")),
+        &read(&format!("{dir}/signcerts/{name}-cert.pem")),
+        &read(&format!("{dir}/keystore/priv_sk")),
     )
     .unwrap()
 }
 
-/// What a follower has is for orderers, who ask for whatever there is. To everybody else it has no such channel.
+/// A follower serves blocks only to best-effort requests from orderers. All other requests get
+/// `NOT_FOUND`.
 #[tokio::test]
-async fn a_channel_that_is_for_orderers_is_there_for_nobody_else() {
-    let node = Node::new(&[("fixture", "genesis/fixture.block")]);
+async fn orderers_only_channel_is_hidden_from_other_clients() {
+    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
     let channel = node.channel("fixture");
-    channel.for_orderers.store(true, Ordering::Relaxed);
+    channel.orderers_only.store(true, Ordering::Relaxed);
     channel.set_outage(true);
     let now = 1_800_000_000_123_456;
-    let strict = SeekRequest::new("fixture", Position::Oldest, Position::Number(u64::MAX));
+    let strict = SeekRequest::new("fixture", SeekTarget::Oldest, SeekTarget::Number(u64::MAX));
     let lenient = SeekRequest {
         best_effort: true,
         ..strict.clone()
     };
-    let folder = "crypto/ordererOrganizations/orderer.test/orderers/orderer3.orderer.test/msp";
-    let orderer = identity("OrdererOrgMSP", folder, "orderer3.orderer.test");
+    let dir = "crypto/ordererOrganizations/orderer.test/orderers/orderer3.orderer.test/msp";
+    let orderer = identity("OrdererOrgMSP", dir, "orderer3.orderer.test");
     let signed = |request: &SeekRequest, signer: &SigningIdentity| {
         request.sign(signer, b"a nonce", now).unwrap()
     };
-    let ask = |request: RawEnvelope| {
-        let talk = node.call(options(), Clock::manual(now).0, None);
-        talk.say(request);
-        talk
+    let send_request = |request: RawEnvelope| {
+        let call = node.call(options(), Clock::manual(now).0, None);
+        call.send(request);
+        call
     };
     let forged = RawEnvelope::new(signed(&lenient, &orderer).payload(), b"forged");
     for request in [
@@ -530,16 +546,17 @@ async fn a_channel_that_is_for_orderers_is_there_for_nobody_else() {
         signed(&strict, &orderer),
         forged,
     ] {
-        let mut talk = ask(request);
-        assert_eq!(talk.hear().await, Heard::Status(404));
-        assert_eq!(talk.hear().await, Heard::End);
+        let mut call = send_request(request);
+        assert_eq!(call.recv().await, Received::Status(404));
+        assert_eq!(call.recv().await, Received::End);
     }
-    let mut talk = ask(signed(&lenient, &orderer));
-    assert_eq!(talk.hear().await, Heard::Block(0));
-    channel.grow(2);
-    assert_eq!(talk.hear().await, Heard::Block(1));
+    let mut call = send_request(signed(&lenient, &orderer));
+    assert_eq!(call.recv().await, Received::Block(0));
+    channel.grow_to(2);
+    assert_eq!(call.recv().await, Received::Block(1));
 
-    // An organisation gives up its orderers. It may still read the channel, elsewhere.
+    // An organisation that stops being an orderer organisation loses access here, although it may
+    // still read from consenters.
     let mut without = channel.config().proto().clone();
     let mut with = without.clone();
     let groups = &mut with.channel_group.as_mut().unwrap().groups;
@@ -547,55 +564,55 @@ async fn a_channel_that_is_for_orderers_is_there_for_nobody_else() {
     let orderers = groups.get_mut("Orderer").unwrap();
     orderers.groups.insert("Org1".to_owned(), org1);
     channel.set_config(ChannelConfig::new("fixture", with).unwrap());
-    let mut talk = ask(signed(&lenient, &client()));
-    assert_eq!(talk.hear().await, Heard::Block(0));
-    assert_eq!(talk.hear().await, Heard::Block(1));
+    let mut call = send_request(signed(&lenient, &client()));
+    assert_eq!(call.recv().await, Received::Block(0));
+    assert_eq!(call.recv().await, Received::Block(1));
     without.sequence += 1;
     channel.set_config(ChannelConfig::new("fixture", without).unwrap());
-    channel.grow(3);
-    assert_eq!(talk.hear().await, Heard::Status(403));
+    channel.grow_to(3);
+    assert_eq!(call.recv().await, Received::Status(403));
 }
 
-/// When an orderer goes on with a channel in another way, those who read already are told no more what its configuration
-/// is. Whatever is written then might withdraw their right to read it.
+/// After the orderer's role in a channel changes, existing streams no longer see configuration
+/// updates. They must be closed, because a later block might revoke their access.
 #[tokio::test]
-async fn whoever_bears_an_outage_is_served_until_our_part_ends() {
-    let node = Node::new(&[("fixture", "genesis/fixture.block")]);
+async fn best_effort_stream_survives_outage_until_role_change() {
+    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
     let channel = node.channel("fixture");
     let now = 1_800_000_000_123_456;
     let request = SeekRequest {
         best_effort: true,
-        ..SeekRequest::new("fixture", Position::Oldest, Position::Number(u64::MAX))
+        ..SeekRequest::new("fixture", SeekTarget::Oldest, SeekTarget::Number(u64::MAX))
     };
     channel.set_outage(true);
-    let mut talk = node.call(options(), Clock::manual(now).0, None);
-    talk.say(request.sign(&client(), b"a nonce", now).unwrap());
-    assert_eq!(talk.hear().await, Heard::Block(0));
-    channel.grow(2);
-    assert_eq!(talk.hear().await, Heard::Block(1));
-    assert_eq!(talk.now(), Heard::Silence);
-    channel.end();
-    channel.grow(3);
-    assert_eq!(talk.hear().await, Heard::Status(503));
-    assert_eq!(talk.hear().await, Heard::End);
+    let mut call = node.call(options(), Clock::manual(now).0, None);
+    call.send(request.sign(&client(), b"a nonce", now).unwrap());
+    assert_eq!(call.recv().await, Received::Block(0));
+    channel.grow_to(2);
+    assert_eq!(call.recv().await, Received::Block(1));
+    assert_eq!(call.try_recv(), Received::Pending);
+    channel.stop_serving();
+    channel.grow_to(3);
+    assert_eq!(call.recv().await, Received::Status(503));
+    assert_eq!(call.recv().await, Received::End);
 }
 
 #[tokio::test]
-async fn old_blocks_come_from_the_disk_and_everything_is_counted() {
-    let node = Node::new(&[("fixture", "genesis/fixture.block")]);
+async fn old_blocks_are_read_from_disk_and_counted() {
+    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
     let channel = node.channel("fixture");
-    channel.grow(600);
+    channel.grow_to(600);
     assert!(channel.store.read_recent(0).is_none());
-    let (request, made) = follow_from_zero();
+    let (request, created_at) = follow_from_zero_request();
     let metrics = Metrics::new();
-    let mut talk = node.call_counted(options(), Clock::manual(made).0, None, &metrics);
-    talk.say(request);
+    let mut call = node.call_with_metrics(options(), Clock::manual(created_at).0, None, &metrics);
+    call.send(request);
     for number in 0..600 {
-        assert_eq!(talk.hear().await, Heard::Block(number));
+        assert_eq!(call.recv().await, Received::Block(number));
     }
-    assert_eq!(talk.now(), Heard::Silence);
-    // The client goes away while it waits.
-    drop(talk);
+    assert_eq!(call.try_recv(), Received::Pending);
+    // The client disconnects while waiting for the next block.
+    drop(call);
     let text = metrics.render();
     for line in [
         "deliver_streams_opened 1",
@@ -604,80 +621,80 @@ async fn old_blocks_come_from_the_disk_and_everything_is_counted() {
         r#"deliver_requests_completed{channel="fixture",data_type="block",filtered="false",success="false"} 1"#,
         r#"deliver_blocks_sent{channel="fixture",data_type="block",filtered="false"} 600"#,
     ] {
-        assert!(text.contains(line), "{line} is not in\n{text}");
+        assert!(text.contains(line), "{line} not found in\n{text}");
     }
 }
 
 #[tokio::test]
-async fn pruned_blocks_are_not_found_and_the_oldest_is_the_first_that_is_there() {
+async fn seek_respects_pruned_blocks() {
     let signer = client();
     let now = 1_800_000_000_123_456;
-    let node = Node::with_files_of(2000, &[("fixture", "genesis/fixture.block")]);
+    let node = TestNode::with_max_file_bytes(2000, &[("fixture", "genesis/fixture.block")]);
     let channel = node.channel("fixture");
-    channel.grow(100);
+    channel.grow_to(100);
     channel.store.sync().unwrap();
-    // A client that reads while older blocks go.
-    let request = |from: Position, to: Position| {
+    // Prune old blocks while a client is reading them.
+    let request = |from: SeekTarget, to: SeekTarget| {
         let request = SeekRequest::new("fixture", from, to);
         request.sign(&signer, b"a nonce", now).unwrap()
     };
-    let mut reading = node.call(options(), Clock::manual(now).0, None);
-    reading.say(request(Position::Number(0), Position::Number(99)));
-    assert_eq!(reading.hear().await, Heard::Block(0));
+    let mut reader_call = node.call(options(), Clock::manual(now).0, None);
+    reader_call.send(request(SeekTarget::Number(0), SeekTarget::Number(99)));
+    assert_eq!(reader_call.recv().await, Received::Block(0));
 
     let first = channel.store.prune(60).unwrap().first;
     assert!(first > 40, "{first}");
-    assert_eq!(reading.hear().await, Heard::Status(404));
-    assert_eq!(reading.hear().await, Heard::End);
+    assert_eq!(reader_call.recv().await, Received::Status(404));
+    assert_eq!(reader_call.recv().await, Received::End);
 
     for (from, to, expected) in [
         (
-            Position::Oldest,
-            Position::Oldest,
-            vec![Heard::Block(first), Heard::Status(200)],
+            SeekTarget::Oldest,
+            SeekTarget::Oldest,
+            vec![Received::Block(first), Received::Status(200)],
         ),
         (
-            Position::Number(0),
-            Position::Number(0),
-            vec![Heard::Block(0), Heard::Status(200)],
+            SeekTarget::Number(0),
+            SeekTarget::Number(0),
+            vec![Received::Block(0), Received::Status(200)],
         ),
         (
-            Position::Number(7),
-            Position::Newest,
-            vec![Heard::Status(404), Heard::End],
+            SeekTarget::Number(7),
+            SeekTarget::Newest,
+            vec![Received::Status(404), Received::End],
         ),
         (
-            Position::Number(first - 1),
-            Position::Newest,
-            vec![Heard::Status(404), Heard::End],
+            SeekTarget::Number(first - 1),
+            SeekTarget::Newest,
+            vec![Received::Status(404), Received::End],
         ),
         (
-            Position::Number(99),
-            Position::Newest,
-            vec![Heard::Block(99), Heard::Status(200)],
+            SeekTarget::Number(99),
+            SeekTarget::Newest,
+            vec![Received::Block(99), Received::Status(200)],
         ),
     ] {
-        let mut talk = node.call(options(), Clock::manual(now).0, None);
-        talk.say(request(from, to));
+        let mut call = node.call(options(), Clock::manual(now).0, None);
+        call.send(request(from, to));
         for expected in expected {
-            assert_eq!(talk.hear().await, expected, "{from:?} to {to:?}");
+            assert_eq!(call.recv().await, expected, "{from:?} to {to:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn what_follows_an_error_of_the_connection_is_nothing() {
-    let node = Node::new(&[]);
-    let mut talk = node.call(options(), Clock::manual(0).0, None);
-    let error = Err(tonic::Status::internal("the message was no message"));
-    talk.requests.as_ref().unwrap().send(error).unwrap();
-    let status = talk.responses.next().await.unwrap().unwrap_err();
+async fn connection_error_closes_stream() {
+    let node = TestNode::new(&[]);
+    let mut call = node.call(options(), Clock::manual(0).0, None);
+    let error = Err(tonic::Status::internal("malformed message"));
+    call.requests.as_ref().unwrap().send(error).unwrap();
+    let status = call.responses.next().await.unwrap().unwrap_err();
     assert_eq!(status.code(), tonic::Code::Internal);
-    assert!(talk.responses.next().await.is_none());
+    assert!(call.responses.next().await.is_none());
 }
 
 #[test]
-fn times_far_from_ours_are_refused() {
+fn timestamp_outside_window_is_rejected() {
     let request = |seconds, nanos| {
         let mut channel_header = quorate_fabric::proto::common::ChannelHeader::default();
         let timestamp = channel_header.timestamp.get_or_insert_default();
@@ -693,23 +710,23 @@ fn times_far_from_ours_are_refused() {
             payload: payload.encode_to_vec().into(),
             signature: Bytes::new(),
         };
-        Request::parse(&RawEnvelope::from(&envelope)).unwrap()
+        DeliverRequest::parse(&RawEnvelope::from(&envelope)).unwrap()
     };
     let window = Duration::from_secs(900);
     let now = 1_800_000_000;
-    let judge = |seconds, nanos| {
+    let is_accepted = |seconds, nanos| {
         request(seconds, nanos)
             .check_time(now * 1_000_000, window)
             .is_ok()
     };
-    assert!(judge(now, 0));
-    assert!(judge(now - 900, 0));
-    assert!(!judge(now - 901, 999_999_999));
-    assert!(judge(now + 900, 0));
-    assert!(!judge(now + 900, 1));
+    assert!(is_accepted(now, 0));
+    assert!(is_accepted(now - 900, 0));
+    assert!(!is_accepted(now - 901, 999_999_999));
+    assert!(is_accepted(now + 900, 0));
+    assert!(!is_accepted(now + 900, 1));
     for seconds in [i64::MIN, -1, 0, i64::MAX] {
         for nanos in [i32::MIN, 0, i32::MAX] {
-            assert!(!judge(seconds, nanos));
+            assert!(!is_accepted(seconds, nanos));
         }
     }
 }
@@ -722,9 +739,10 @@ fn at(number: u64) -> SeekPosition {
     position(Some(Type::Specified(SeekSpecified { number })))
 }
 
-/// All pairs of positions at several heights: a range is always one that can be served.
+/// For all pairs of seek positions at several heights, a resolved range starts at or below the
+/// ledger height.
 #[test]
-fn ranges_begin_at_or_below_the_height() {
+fn resolved_start_never_exceeds_height() {
     let positions = |height: u64| {
         vec![
             position(None),
@@ -751,7 +769,7 @@ fn ranges_begin_at_or_below_the_height() {
             }
         }
     }
-    // Newest in an empty ledger: there is no such block.
+    // An empty ledger has no newest block.
     let newest = position(Some(Type::Newest(SeekNewest {})));
     assert_eq!(
         seek::resolve(&newest, &newest, 0, 0).unwrap_err().status,
@@ -760,20 +778,20 @@ fn ranges_begin_at_or_below_the_height() {
 }
 
 #[tokio::test]
-async fn any_bytes_as_a_request_are_answered() {
-    let node = Node::new(&[("fixture", "genesis/fixture.block")]);
-    let (good, made) = follow_from_zero();
-    let good = good.encoded().clone();
+async fn corrupted_request_gets_error_status() {
+    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
+    let (valid, created_at) = follow_from_zero_request();
+    let valid = valid.encoded().clone();
     let service = DeliverService::new(
         node.channels.clone(),
         options(),
-        Clock::manual(made).0,
+        Clock::manual(created_at).0,
         &OrdererMetrics::new(&Metrics::new(), false).deliver,
     );
-    for at in 0..good.len() {
-        let mut bytes = good.to_vec();
+    for at in 0..valid.len() {
+        let mut bytes = valid.to_vec();
         bytes[at] ^= 0x15;
-        for bytes in [Bytes::from(bytes), good.slice(..at)] {
+        for bytes in [Bytes::from(bytes), valid.slice(..at)] {
             let Ok(envelope) = RawEnvelope::decode(bytes) else {
                 continue;
             };
@@ -791,9 +809,9 @@ async fn any_bytes_as_a_request_are_answered() {
     }
 }
 
-/// Requests of our own making, through the service's gRPC and back.
+/// Sends requests built with `SeekRequest` through the gRPC client and server.
 #[tokio::test]
-async fn our_own_requests_are_answered_over_grpc() {
+async fn seek_requests_round_trip_over_grpc() {
     use crate::grpc::{AtomicBroadcastClient, AtomicBroadcastServer};
 
     struct NoBroadcast;
@@ -807,9 +825,9 @@ async fn our_own_requests_are_answered_over_grpc() {
         }
     }
 
-    let node = Node::new(&[("fixture", "genesis/fixture.block")]);
+    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
     let channel = node.channel("fixture");
-    channel.grow(5);
+    channel.grow_to(5);
     let signer = client();
     let now = 1_800_000_000_123_456;
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
@@ -829,41 +847,45 @@ async fn our_own_requests_are_answered_over_grpc() {
 
     for (request, expected) in [
         (
-            SeekRequest::new("fixture", Position::Number(1), Position::Newest),
+            SeekRequest::new("fixture", SeekTarget::Number(1), SeekTarget::Newest),
             vec![1, 2, 3, 4],
         ),
         (
-            SeekRequest::new("fixture", Position::Newest, Position::Newest),
+            SeekRequest::new("fixture", SeekTarget::Newest, SeekTarget::Newest),
             vec![4],
         ),
         (
-            SeekRequest::new("fixture", Position::Oldest, Position::Oldest),
+            SeekRequest::new("fixture", SeekTarget::Oldest, SeekTarget::Oldest),
             vec![0],
         ),
     ] {
         let envelope = request.sign(&signer, b"a nonce", now).unwrap();
-        let mut answers = client.deliver(stream::iter([envelope])).await.unwrap();
+        let mut responses = client.deliver(stream::iter([envelope])).await.unwrap();
         for number in expected {
             let stored = channel.store.read(number).unwrap().unwrap();
             assert_eq!(
-                answers.message().await.unwrap(),
+                responses.message().await.unwrap(),
                 Some(DeliverResponse::Block(stored.encoded().clone()))
             );
         }
         assert_eq!(
-            answers.message().await.unwrap(),
+            responses.message().await.unwrap(),
             Some(DeliverResponse::Status(Status::Success))
         );
-        assert_eq!(answers.message().await.unwrap(), None);
+        assert_eq!(responses.message().await.unwrap(), None);
     }
     let beyond = SeekRequest {
         fail_if_not_ready: true,
-        ..SeekRequest::new("fixture", Position::NextCommit, Position::Number(u64::MAX))
+        ..SeekRequest::new(
+            "fixture",
+            SeekTarget::NextCommit,
+            SeekTarget::Number(u64::MAX),
+        )
     };
     let envelope = beyond.sign(&signer, b"a nonce", now).unwrap();
-    let mut answers = client.deliver(stream::iter([envelope])).await.unwrap();
+    let mut responses = client.deliver(stream::iter([envelope])).await.unwrap();
     assert_eq!(
-        answers.message().await.unwrap(),
+        responses.message().await.unwrap(),
         Some(DeliverResponse::Status(Status::NotFound))
     );
 }

@@ -1,4 +1,4 @@
-//! What is counted about every streaming call, under Fabric's names.
+//! Metrics of streaming gRPC calls, under Fabric's metric names.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use tonic::Code;
 
 use crate::metrics::Grpc;
 
-/// The metrics of one method.
+/// The metrics of one streaming gRPC method.
 #[derive(Clone)]
 pub struct StreamMetrics {
     metrics: Grpc,
@@ -20,7 +20,8 @@ pub struct StreamMetrics {
 }
 
 impl StreamMetrics {
-    /// The metrics of `method` of `service`, with the service's name as Fabric labels it: `orderer_AtomicBroadcast`.
+    /// Creates the metrics for `method` of `service`. `service` is the label value that Fabric
+    /// uses, for example `orderer_AtomicBroadcast`.
     pub fn new(metrics: &Grpc, service: &'static str, method: &'static str) -> Self {
         Self {
             received: metrics.stream_messages_received.with([service, method]),
@@ -31,61 +32,67 @@ impl StreamMetrics {
         }
     }
 
-    /// A call begins.
-    pub fn begin(&self) -> Call {
+    /// Counts the start of a call and returns a tracker for it.
+    pub fn start_call(&self) -> CallTracker {
         let started = &self.metrics.stream_requests_received;
         started.with([self.service, self.method]).inc();
-        Call {
+        CallTracker {
             metrics: self.clone(),
-            begun: Instant::now(),
-            ended: false,
-            waiting: Arc::default(),
-            satisfied: false,
+            started_at: Instant::now(),
+            finished: false,
+            pending_requests: Arc::default(),
+            has_completed_request: false,
         }
     }
 }
 
-/// One call. If it is dropped before it ended, its client has gone: it counts as cancelled, unless the client had every
-/// answer. One that closes its side and leaves is often gone before we know that it has closed it.
-pub struct Call {
+/// Records the metrics of one streaming call.
+///
+/// A tracker that is dropped before [`CallTracker::finish`] means that the client disconnected. The
+/// call then counts as cancelled, unless the client had received all its responses. The exception
+/// is needed because a client that half-closes and then disconnects is often gone before the server
+/// sees the half-close.
+pub struct CallTracker {
     metrics: StreamMetrics,
-    begun: Instant,
-    ended: bool,
-    /// Requests that have not been answered completely.
-    waiting: Arc<AtomicU64>,
-    /// One has been.
-    satisfied: bool,
+    started_at: Instant,
+    finished: bool,
+    /// The number of requests whose final response has not been sent.
+    pending_requests: Arc<AtomicU64>,
+    /// Whether at least one request has received its final response.
+    has_completed_request: bool,
 }
 
-impl Call {
-    /// The counter of messages that clients sent.
+impl CallTracker {
+    /// Returns the counter of messages received from clients.
     pub fn received(&self) -> &IntCounter {
         &self.metrics.received
     }
 
-    /// To be called for every request that will be [answered](Self::answered).
-    pub fn requests(&self) -> impl Fn() + Send + 'static + use<> {
-        let (received, waiting) = (self.metrics.received.clone(), self.waiting.clone());
+    /// Returns a closure that records one received request. Call it for every request whose
+    /// completion will be [recorded](Self::record_request_completed).
+    pub fn request_recorder(&self) -> impl Fn() + Send + 'static + use<> {
+        let (received, pending_requests) =
+            (self.metrics.received.clone(), self.pending_requests.clone());
         move || {
             received.inc();
-            waiting.fetch_add(1, Ordering::Relaxed);
+            pending_requests.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// The last message of the answer to a request has gone to the client.
-    pub fn answered(&mut self) {
-        self.waiting.fetch_sub(1, Ordering::Relaxed);
-        self.satisfied = true;
+    /// Records that the final response to a request was sent to the client.
+    pub fn record_request_completed(&mut self) {
+        self.pending_requests.fetch_sub(1, Ordering::Relaxed);
+        self.has_completed_request = true;
     }
 
-    /// A message goes to the client.
-    pub fn sent(&self) {
+    /// Records that a message was sent to the client.
+    pub fn record_sent(&self) {
         self.metrics.sent.inc();
     }
 
-    /// The call ends with this code. Only the first end counts.
-    pub fn end(&mut self, code: Code) {
-        if std::mem::replace(&mut self.ended, true) {
+    /// Records the call's final status code and duration. Only the first invocation has an effect.
+    pub fn finish(&mut self, code: Code) {
+        if std::mem::replace(&mut self.finished, true) {
             return;
         }
         let StreamMetrics {
@@ -94,22 +101,27 @@ impl Call {
             method,
             ..
         } = &self.metrics;
-        let labels = [*service, *method, name(code)];
+        let labels = [*service, *method, go_code_name(code)];
         metrics.stream_requests_completed.with(labels).inc();
         let duration = metrics.stream_request_duration.with(labels);
-        duration.observe(self.begun.elapsed());
+        duration.observe(self.started_at.elapsed());
     }
 }
 
-impl Drop for Call {
+impl Drop for CallTracker {
     fn drop(&mut self) {
-        let is_over = self.satisfied && self.waiting.load(Ordering::Relaxed) == 0;
-        self.end(if is_over { Code::Ok } else { Code::Cancelled });
+        let is_complete =
+            self.has_completed_request && self.pending_requests.load(Ordering::Relaxed) == 0;
+        self.finish(if is_complete {
+            Code::Ok
+        } else {
+            Code::Cancelled
+        });
     }
 }
 
-/// Go's name of a code.
-fn name(code: Code) -> &'static str {
+/// Returns the name that Go's gRPC library uses for a status code.
+fn go_code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
         Code::Cancelled => "Canceled",

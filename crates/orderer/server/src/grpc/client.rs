@@ -1,4 +1,4 @@
-//! A client of `orderer.AtomicBroadcast`.
+//! A gRPC client for the `orderer.AtomicBroadcast` service.
 
 use futures::Stream;
 use futures::future::ready;
@@ -12,29 +12,34 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::codegen::{Body as HttpBody, Bytes, StdError};
 use tonic::{Request, Status, Streaming};
 
-use super::messages::{ClientCodec, DeliverResponse, Response};
+use super::messages::{ClientCodec, DeliverResponse, WireResponse};
 
-/// Keeps a request stream open.
-#[must_use = "the call ends with it"]
-pub(crate) struct Lasting {
-    _ends: DropGuard,
+/// Keeps a request stream open until the guard is dropped.
+#[must_use = "dropping the guard closes the request stream"]
+pub(crate) struct RequestStreamGuard {
+    _close_on_drop: DropGuard,
 }
 
-/// A request alone, for a call that lasts until the other value is dropped. The end of the requests would be the end of the
-/// call; and if they had none, the connection would outlive everybody who uses it.
-pub(crate) fn lasting<T: Send + 'static>(
+/// Returns a stream that yields `request` and then stays open until the returned guard is dropped.
+/// Closing the stream immediately would end the call, and never closing it would keep the
+/// connection alive after its last user is gone.
+pub(crate) fn single_request_stream<T: Send + 'static>(
     request: T,
-) -> (impl Stream<Item = T> + Send + 'static, Lasting) {
-    let open = CancellationToken::new();
-    let ended = stream::once(open.clone().cancelled_owned());
-    let nothing = ended.filter_map(|()| ready(None));
-    let _ends = open.drop_guard();
-    (stream::iter([request]).chain(nothing), Lasting { _ends })
+) -> (impl Stream<Item = T> + Send + 'static, RequestStreamGuard) {
+    let token = CancellationToken::new();
+    let cancelled = stream::once(token.clone().cancelled_owned());
+    let empty_tail = cancelled.filter_map(|()| ready(None));
+    let _close_on_drop = token.drop_guard();
+    (
+        stream::iter([request]).chain(empty_tail),
+        RequestStreamGuard { _close_on_drop },
+    )
 }
 
-/// Calls an ordering node over any connection that carries gRPC. Cheap to clone where the connection is.
+/// A client for an orderer's Broadcast and Deliver methods, over any gRPC transport. Cheap to clone
+/// if the transport is.
 ///
-/// Both methods are streams in both directions: dropping the returned stream ends the call.
+/// Both methods are bidirectional streams. Dropping the returned stream ends the call.
 #[derive(Debug, Clone)]
 pub struct AtomicBroadcastClient<T> {
     grpc: Grpc<T>,
@@ -47,18 +52,20 @@ where
     T::ResponseBody: HttpBody<Data = Bytes> + Send + 'static,
     <T::ResponseBody as HttpBody>::Error: Into<StdError> + Send,
 {
-    /// A client that takes responses of up to `max_response_bytes`: a whole block and a little more.
+    /// Creates a client that accepts responses of up to `max_response_bytes`. The limit must cover
+    /// a whole block plus a few bytes of framing.
     pub fn new(connection: T, max_response_bytes: usize) -> Self {
         Self {
             grpc: Grpc::new(connection).max_decoding_message_size(max_response_bytes),
         }
     }
 
-    /// Submits envelopes. They are answered one by one in their order; after an answer that is not SUCCESS the server
-    /// ends the call.
+    /// Submits envelopes for ordering. The server sends one response per envelope, in order, and
+    /// ends the call after any response other than `SUCCESS`.
     ///
     /// # Errors
-    /// The call could not be made; later errors come out of the stream.
+    /// Returns an error if the call cannot be started. Later errors are yielded by the response
+    /// stream.
     pub async fn broadcast(
         &mut self,
         envelopes: impl Stream<Item = RawEnvelope> + Send + 'static,
@@ -67,11 +74,12 @@ where
             .await
     }
 
-    /// Asks for blocks. Each request (an envelope with a `SeekInfo`) is answered by blocks and then a status; after a
-    /// status that is not SUCCESS the server ends the call.
+    /// Requests blocks. For each request (an envelope containing a `SeekInfo`), the server sends
+    /// blocks followed by a status. It ends the call after any status other than `SUCCESS`.
     ///
     /// # Errors
-    /// The call could not be made; later errors come out of the stream.
+    /// Returns an error if the call cannot be started. Later errors are yielded by the response
+    /// stream.
     pub async fn deliver(
         &mut self,
         requests: impl Stream<Item = RawEnvelope> + Send + 'static,
@@ -80,7 +88,7 @@ where
             .await
     }
 
-    async fn call<R: Response + Sync>(
+    async fn call<R: WireResponse + Sync>(
         &mut self,
         path: &'static str,
         requests: impl Stream<Item = RawEnvelope> + Send + 'static,

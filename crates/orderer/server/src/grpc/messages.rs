@@ -1,4 +1,4 @@
-//! The messages of `AtomicBroadcast`, and the codecs that carry them without loss.
+//! The messages of `AtomicBroadcast`, and codecs that preserve their exact bytes.
 
 use std::marker::PhantomData;
 
@@ -16,27 +16,28 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 const STATUS_FIELD: u32 = 1;
 const BLOCK_FIELD: u32 = 2;
 
-/// What Deliver answers: blocks, and a status at the end of each request.
+/// A response of the Deliver service: a block, or the status that concludes a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeliverResponse {
-    /// How a request ended. A number without a name, or no number at all, is [`Status::Unknown`].
+    /// The final status of a request. An unrecognised or missing status code decodes as
+    /// [`Status::Unknown`].
     Status(Status),
-    /// A `common.Block` message.
+    /// An encoded `common.Block` message.
     Block(Bytes),
 }
 
-/// What a service answers, on the wire.
-pub(super) trait Response: Sized + Send + 'static {
-    /// How many bytes [`Response::write`] writes.
-    fn length(&self) -> usize;
-    /// Whether it is the last one to a request.
+/// The wire encoding of a Broadcast or Deliver response.
+pub(super) trait WireResponse: Sized + Send + 'static {
+    /// Returns the number of bytes that [`WireResponse::write`] writes.
+    fn wire_len(&self) -> usize;
+    /// Returns `true` if this is the final response to a request.
     fn is_last(&self) -> bool;
     fn write(self, target: &mut impl BufMut);
     fn read(message: Bytes) -> Result<Self, prost::DecodeError>;
 }
 
-impl Response for BroadcastResponse {
-    fn length(&self) -> usize {
+impl WireResponse for BroadcastResponse {
+    fn wire_len(&self) -> usize {
         self.encoded_len()
     }
 
@@ -53,8 +54,8 @@ impl Response for BroadcastResponse {
     }
 }
 
-impl Response for DeliverResponse {
-    fn length(&self) -> usize {
+impl WireResponse for DeliverResponse {
+    fn wire_len(&self) -> usize {
         match self {
             Self::Status(status) => {
                 let number = u64::from(i32::from(*status).cast_unsigned());
@@ -90,7 +91,7 @@ impl Response for DeliverResponse {
             let (field, wire_type) = decode_key(&mut message)?;
             match (field, wire_type) {
                 (STATUS_FIELD, WireType::Varint) => {
-                    // Negative numbers are sent with 64 bits.
+                    // Protobuf sign-extends negative enum values to 64 bits.
                     let number = decode_varint(&mut message)? as i32;
                     response = Self::Status(Status::try_from(number).unwrap_or(Status::Unknown));
                 }
@@ -100,7 +101,8 @@ impl Response for DeliverResponse {
                         Ok(length) if length <= message.remaining() => {
                             response = Self::Block(message.split_to(length));
                         }
-                        // The library's own error for a field that is cut off.
+                        // Skip a field in an empty buffer to obtain prost's own error for a
+                        // truncated field.
                         _ => skip_field(
                             WireType::SixtyFourBit,
                             field,
@@ -116,10 +118,10 @@ impl Response for DeliverResponse {
     }
 }
 
-/// Envelopes in, responses out.
+/// The server-side codec, which decodes envelopes and encodes responses.
 pub(super) struct ServerCodec<R>(PhantomData<fn() -> R>);
 
-/// Envelopes out, responses in.
+/// The client-side codec, which encodes envelopes and decodes responses.
 pub(super) struct ClientCodec<R>(PhantomData<fn() -> R>);
 
 impl<R> Default for ServerCodec<R> {
@@ -134,7 +136,7 @@ impl<R> Default for ClientCodec<R> {
     }
 }
 
-impl<R: Response> Codec for ServerCodec<R> {
+impl<R: WireResponse> Codec for ServerCodec<R> {
     type Encode = R;
     type Decode = RawEnvelope;
     type Encoder = Self;
@@ -149,7 +151,7 @@ impl<R: Response> Codec for ServerCodec<R> {
     }
 }
 
-impl<R: Response> Encoder for ServerCodec<R> {
+impl<R: WireResponse> Encoder for ServerCodec<R> {
     type Item = R;
     type Error = tonic::Status;
 
@@ -159,27 +161,29 @@ impl<R: Response> Encoder for ServerCodec<R> {
     }
 }
 
-/// What a call holds before its first request, in bytes. Clients may leave thousands of calls open and say nothing.
-const IDLE_CALL_BYTES: usize = 1024;
-/// What is encoded before it is handed on, in bytes: the library's own number.
-const YIELD_BYTES: usize = 32 * 1024;
+/// The initial size of a call's receive buffer, in bytes. It is small because clients may keep
+/// thousands of idle calls open.
+const INITIAL_BUFFER_BYTES: usize = 1024;
+/// The number of encoded bytes that are buffered before they are passed to the transport. This is
+/// tonic's default.
+const YIELD_THRESHOLD_BYTES: usize = 32 * 1024;
 
 impl<R> Decoder for ServerCodec<R> {
     type Item = RawEnvelope;
     type Error = tonic::Status;
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(IDLE_CALL_BYTES, YIELD_BYTES)
+        BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
     }
 
     fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<RawEnvelope>, tonic::Status> {
         RawEnvelope::decode(source.copy_to_bytes(source.remaining()))
             .map(Some)
-            .map_err(|error| undecodable(&error))
+            .map_err(|error| decode_error_status(&error))
     }
 }
 
-impl<R: Response> Codec for ClientCodec<R> {
+impl<R: WireResponse> Codec for ClientCodec<R> {
     type Encode = RawEnvelope;
     type Decode = R;
     type Encoder = Self;
@@ -208,19 +212,19 @@ impl<R> Encoder for ClientCodec<R> {
     }
 }
 
-impl<R: Response> Decoder for ClientCodec<R> {
+impl<R: WireResponse> Decoder for ClientCodec<R> {
     type Item = R;
     type Error = tonic::Status;
 
     fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<R>, tonic::Status> {
         R::read(source.copy_to_bytes(source.remaining()))
             .map(Some)
-            .map_err(|error| undecodable(&error))
+            .map_err(|error| decode_error_status(&error))
     }
 }
 
-/// Go's status and text for a message that its library cannot read.
-fn undecodable(error: &dyn std::fmt::Display) -> tonic::Status {
+/// Returns the status and message that Go's gRPC library uses for a message that cannot be decoded.
+fn decode_error_status(error: &dyn std::fmt::Display) -> tonic::Status {
     tonic::Status::internal(format!(
         "grpc: failed to unmarshal the received message: {error}"
     ))

@@ -1,4 +1,4 @@
-//! Requests to Deliver, for those who ask.
+//! Builds signed Deliver requests on the client side.
 
 use prost::Message;
 use quorate_fabric::envelope::{RawEnvelope, sign};
@@ -10,53 +10,56 @@ use quorate_fabric::proto::orderer::{
     SeekInfo, SeekNewest, SeekNextCommit, SeekOldest, SeekPosition, SeekSpecified,
 };
 
-/// A place in a chain.
+/// The start or stop position of a Deliver request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Position {
-    /// The first block. As a stop: where the request started.
+pub enum SeekTarget {
+    /// The oldest available block. As a stop position, it means the start block.
     Oldest,
-    /// The newest block at the moment of the request.
+    /// The newest block at the time of the request.
     Newest,
-    /// The block of this number. [`u64::MAX`] as a stop: never.
+    /// The block with this number. A stop position of [`u64::MAX`] streams blocks indefinitely.
     Number(u64),
-    /// The block that will be made next. Of use as a start only.
+    /// The next block to be written. Useful only as a start position.
     NextCommit,
 }
 
-impl From<Position> for SeekPosition {
-    fn from(position: Position) -> Self {
+impl From<SeekTarget> for SeekPosition {
+    fn from(position: SeekTarget) -> Self {
         Self {
             r#type: Some(match position {
-                Position::Oldest => Type::Oldest(SeekOldest {}),
-                Position::Newest => Type::Newest(SeekNewest {}),
-                Position::Number(number) => Type::Specified(SeekSpecified { number }),
-                Position::NextCommit => Type::NextCommit(SeekNextCommit {}),
+                SeekTarget::Oldest => Type::Oldest(SeekOldest {}),
+                SeekTarget::Newest => Type::Newest(SeekNewest {}),
+                SeekTarget::Number(number) => Type::Specified(SeekSpecified { number }),
+                SeekTarget::NextCommit => Type::NextCommit(SeekNextCommit {}),
             }),
         }
     }
 }
 
-/// What to ask Deliver for.
+/// The parameters of a Deliver request.
 #[derive(Debug, Clone)]
 pub struct SeekRequest {
-    /// The channel.
+    /// The channel name.
     pub channel: String,
-    /// The first block wanted.
-    pub start: Position,
-    /// The last block wanted.
-    pub stop: Position,
-    /// Whether to be answered NOT_FOUND, and not to wait, where the range goes beyond what there is.
+    /// The first block to deliver.
+    pub start: SeekTarget,
+    /// The last block to deliver.
+    pub stop: SeekTarget,
+    /// Whether the orderer returns `NOT_FOUND` instead of waiting for a block that does not exist
+    /// yet.
     pub fail_if_not_ready: bool,
-    /// Whether to be given blocks even by an orderer that knows no leader.
+    /// Whether the orderer delivers blocks even while it has no known leader for the channel.
     pub best_effort: bool,
-    /// SHA-256 of the DER of our TLS certificate; orderers that demand client certificates want it.
+    /// The SHA-256 hash of the client's DER-encoded TLS certificate. Required by orderers that
+    /// enforce mutual TLS.
     pub tls_certificate_hash: Option<[u8; 32]>,
 }
 
 impl SeekRequest {
-    /// Asks for the blocks from `start` to `stop`, waits for those that are not there yet, and takes no risk of being
-    /// served by an orderer that is cut off.
-    pub fn new(channel: impl Into<String>, start: Position, stop: Position) -> Self {
+    /// Creates a request for the blocks from `start` to `stop`. By default the request waits for
+    /// blocks that do not exist yet, and is rejected by an orderer that has no leader and may
+    /// therefore be stale.
+    pub fn new(channel: impl Into<String>, start: SeekTarget, stop: SeekTarget) -> Self {
         Self {
             channel: channel.into(),
             start,
@@ -67,11 +70,12 @@ impl SeekRequest {
         }
     }
 
-    /// The request as an envelope made at `now`, in microseconds since the epoch. An orderer takes it for about a
-    /// quarter of an hour. `nonce` should be fresh random bytes.
+    /// Signs the request and returns it as an envelope with the timestamp `now`, in microseconds
+    /// since the Unix epoch. By default, orderers accept the envelope for 15 minutes. `nonce`
+    /// should be fresh random bytes.
     ///
     /// # Errors
-    /// The key could not be used.
+    /// Returns an error if signing fails.
     pub fn sign(
         &self,
         signer: &dyn Signer,
@@ -90,7 +94,7 @@ impl SeekRequest {
         let timestamp = header.timestamp.get_or_insert_default();
         timestamp.seconds = now.div_euclid(1_000_000);
         timestamp.nanos = i32::try_from(now.rem_euclid(1_000_000) * 1_000)
-            .expect("it is below a thousand million");
+            .expect("the nanosecond part is below one billion");
         let behavior = if self.fail_if_not_ready {
             SeekBehavior::FailIfNotReady
         } else {

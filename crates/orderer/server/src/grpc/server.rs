@@ -1,4 +1,4 @@
-//! The service `orderer.AtomicBroadcast`.
+//! The server side of the `orderer.AtomicBroadcast` gRPC service.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,40 +16,42 @@ use tonic::codegen::{Body as HttpBody, Service, StdError, http};
 use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Code, Request, Status, Streaming};
 
-use super::calls::{Call, StreamMetrics};
-use super::messages::{DeliverResponse, Response, ServerCodec};
+use super::calls::{CallTracker, StreamMetrics};
+use super::messages::{DeliverResponse, ServerCodec, WireResponse};
 use crate::listener::Peer;
 use crate::metrics::Grpc as GrpcMetrics;
 
-/// Where Fabric logs what it could not deliver.
-const LOG: &str = "common.deliver";
+/// The log target that Fabric uses for failures to send a block.
+const LOG_TARGET: &str = "common.deliver";
 
-/// How Fabric labels the service in its metrics.
+/// The value of the `service` label in Fabric's gRPC metrics.
 const METRICS_LABEL: &str = "orderer_AtomicBroadcast";
 
-/// What a client sends; ends when it has nothing more to say, or with an error after which nothing comes.
+/// The stream of envelopes from a client. It ends when the client closes its side of the call, or
+/// after the first error.
 pub type Requests = BoxStream<'static, Result<RawEnvelope, Status>>;
 
-/// What a client is answered. The next response is asked for when the connection has room for it. An error ends the
-/// call with that status; the end ends it with OK.
+/// The stream of responses to a client. It is polled only when the connection can accept more data,
+/// which provides backpressure. An error ends the call with that status, and the end of the stream
+/// ends the call with `OK`.
 pub type Responses<R> = BoxStream<'static, Result<R, Status>>;
 
-/// Who calls.
+/// The address and TLS certificate of the client that made a call.
 pub type Caller = Peer;
 
-/// Takes envelopes for ordering.
+/// The handler of the Broadcast method, which accepts envelopes for ordering.
 pub trait Broadcast: Send + Sync + 'static {
-    /// Serves one call. Dropping the stream ends it.
+    /// Handles one Broadcast call. Dropping the returned stream ends the call.
     fn broadcast(&self, caller: Caller, requests: Requests) -> Responses<BroadcastResponse>;
 }
 
-/// Gives out blocks.
+/// The handler of the Deliver method, which streams blocks to clients.
 pub trait Deliver: Send + Sync + 'static {
-    /// Serves one call. Dropping the stream ends it.
+    /// Handles one Deliver call. Dropping the returned stream ends the call.
     fn deliver(&self, caller: Caller, requests: Requests) -> Responses<DeliverResponse>;
 }
 
-/// The service, ready to be added to a server's routes. Cheap to clone.
+/// The `orderer.AtomicBroadcast` service, to be added to a gRPC server's routes. Cheap to clone.
 #[derive(Clone)]
 pub struct AtomicBroadcastServer {
     broadcast: Arc<dyn Broadcast>,
@@ -58,14 +60,14 @@ pub struct AtomicBroadcastServer {
     deliver_metrics: StreamMetrics,
     max_request_bytes: usize,
     max_response_bytes: usize,
-    places: Arc<Semaphore>,
+    call_permits: Arc<Semaphore>,
 }
 
-/// Calls that are open at the same time, on all connections together, at most.
+/// The maximum number of concurrent calls across all connections.
 const MAX_CALLS: usize = 32_768;
 
 impl AtomicBroadcastServer {
-    /// The service. No request may be longer than `max_request_bytes` (`General.MaxRecvMsgSize`).
+    /// Creates the service. Requests are limited to `max_request_bytes` (`General.MaxRecvMsgSize`).
     pub fn new(
         broadcast: Arc<dyn Broadcast>,
         deliver: Arc<dyn Deliver>,
@@ -79,12 +81,12 @@ impl AtomicBroadcastServer {
             deliver_metrics: StreamMetrics::new(metrics, METRICS_LABEL, "Deliver"),
             max_request_bytes,
             max_response_bytes: usize::MAX,
-            places: Arc::new(Semaphore::new(MAX_CALLS)),
+            call_permits: Arc::new(Semaphore::new(MAX_CALLS)),
         }
     }
 
-    /// The same, but no response may be longer than `bytes` (`General.MaxSendMsgSize`): a call that would need one
-    /// ends.
+    /// Limits responses to `bytes` (`General.MaxSendMsgSize`). A call that produces a larger
+    /// response fails with `RESOURCE_EXHAUSTED`.
     #[must_use]
     pub fn max_response_bytes(self, bytes: usize) -> Self {
         Self {
@@ -93,7 +95,7 @@ impl AtomicBroadcastServer {
         }
     }
 
-    async fn serve<R: Response, B>(
+    async fn serve<R: WireResponse, B>(
         &self,
         request: http::Request<B>,
         metrics: &StreamMetrics,
@@ -103,14 +105,15 @@ impl AtomicBroadcastServer {
         B: HttpBody + Send + 'static,
         B::Error: Into<StdError> + Send + 'static,
     {
-        let Ok(place) = self.places.clone().try_acquire_owned() else {
-            let text = format!("there are {MAX_CALLS} open calls already");
-            return Status::resource_exhausted(text).into_http();
+        let Ok(permit) = self.call_permits.clone().try_acquire_owned() else {
+            let message =
+                format!("call rejected: the limit of {MAX_CALLS} concurrent calls is reached");
+            return Status::resource_exhausted(message).into_http();
         };
         let mut grpc = Grpc::new(ServerCodec::<R>::default())
             .max_decoding_message_size(self.max_request_bytes);
-        let method = Method {
-            call: Some((metrics.begin(), place, handler)),
+        let method = MethodCall {
+            call: Some((metrics.start_call(), permit, handler)),
             max_response_bytes: self.max_response_bytes,
         };
         grpc.streaming(method, request).await
@@ -156,101 +159,113 @@ where
                 }
                 path => {
                     let method = path.rsplit('/').next().unwrap_or_default();
-                    let text = format!(
+                    let message = format!(
                         "unknown method {method} for service {}",
                         <Self as NamedService>::NAME
                     );
-                    Status::unimplemented(text).into_http()
+                    Status::unimplemented(message).into_http()
                 }
             })
         })
     }
 }
 
-/// What serves one call.
+/// A function that handles one call by mapping its request stream to a response stream.
 type Handler<R> = Box<dyn FnOnce(Caller, Requests) -> Responses<R> + Send>;
 
-/// One call of one method, as tonic wants it.
-struct Method<R> {
-    /// Taken when the call begins.
-    call: Option<(Call, OwnedSemaphorePermit, Handler<R>)>,
+/// Adapts one call of a method to tonic's `StreamingService` trait.
+struct MethodCall<R> {
+    /// The call's tracker, permit and handler. Set to `None` when the call starts.
+    call: Option<(CallTracker, OwnedSemaphorePermit, Handler<R>)>,
     max_response_bytes: usize,
 }
 
-impl<R: Response> StreamingService<RawEnvelope> for Method<R> {
+impl<R: WireResponse> StreamingService<RawEnvelope> for MethodCall<R> {
     type Response = R;
     type ResponseStream = Responses<R>;
     type Future = std::future::Ready<Result<tonic::Response<Responses<R>>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<RawEnvelope>>) -> Self::Future {
-        let Some((call, place, handler)) = self.call.take() else {
-            return std::future::ready(Err(Status::internal("a call begins once")));
+        let Some((call, permit, handler)) = self.call.take() else {
+            return std::future::ready(Err(Status::internal("the call has already been started")));
         };
         let caller = request.extensions().get::<Peer>().cloned();
-        let received = call.requests();
+        let record_request = call.request_recorder();
         let requests = request
             .into_inner()
-            .map(move |request| request.inspect(|_| received()).map_err(with_gos_code))
+            .map(move |request| {
+                request
+                    .inspect(|_| record_request())
+                    .map_err(map_to_go_code)
+            })
             .boxed();
-        let caller = caller.unwrap_or_else(nobody);
+        let caller = caller.unwrap_or_else(unknown_caller);
         let (address, limit) = (caller.address, self.max_response_bytes);
-        let responses = observed(handler(caller, requests), call, place, move |response| {
-            short_enough(response, limit, address)
-        });
+        let responses =
+            with_call_metrics(handler(caller, requests), call, permit, move |response| {
+                check_response_size(response, limit, address)
+            });
         std::future::ready(Ok(tonic::Response::new(responses)))
     }
 }
 
-/// Go has another code for a message that is too long.
-fn with_gos_code(status: Status) -> Status {
+/// Replaces tonic's `OUT_OF_RANGE` for an oversized message with `RESOURCE_EXHAUSTED`, the code
+/// that Go's gRPC library uses.
+fn map_to_go_code(status: Status) -> Status {
     match status.code() {
         Code::OutOfRange => Status::resource_exhausted(status.message()),
         _ => status,
     }
 }
 
-/// Refuses a response that is longer than `limit`, in the words of Go's library. The limit of tonic would cost the
-/// client the responses before it, too, as far as they have not left yet.
-fn short_enough<R: Response>(response: R, limit: usize, to: SocketAddr) -> Result<R, Status> {
-    let length = response.length();
+/// Rejects a response larger than `limit` bytes with the same message as Go's gRPC library. tonic's
+/// own limit is not used because it would also discard earlier responses that are still buffered.
+fn check_response_size<R: WireResponse>(
+    response: R,
+    limit: usize,
+    client_address: SocketAddr,
+) -> Result<R, Status> {
+    let length = response.wire_len();
     if length <= limit {
         return Ok(response);
     }
-    let text = format!("trying to send message larger than max ({length} vs. {limit})");
-    tracing::warn!(target: LOG, "Error sending to {to}: {text}; General.MaxSendMsgSize is the limit");
-    Err(Status::resource_exhausted(text))
+    let message = format!("trying to send message larger than max ({length} vs. {limit})");
+    tracing::warn!(target: LOG_TARGET, "Error sending to {client_address}: {message}; General.MaxSendMsgSize is the limit");
+    Err(Status::resource_exhausted(message))
 }
 
-/// The caller where connections are not accepted by our own listener: in tests.
-fn nobody() -> Caller {
+/// Returns a placeholder caller for requests that did not arrive through the orderer's listener,
+/// which happens in tests.
+fn unknown_caller() -> Caller {
     Peer {
         address: SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0),
         certificate: None,
     }
 }
 
-/// Counts what goes out after it was `judged`, and how the call ends; keeps its place until then.
-fn observed<R: Response>(
+/// Applies `validate` to each response, and records the sent messages and the call's final status
+/// in the metrics. Holds `permit` until the call ends.
+fn with_call_metrics<R: WireResponse>(
     responses: Responses<R>,
-    call: Call,
-    place: OwnedSemaphorePermit,
-    judged: impl Fn(R) -> Result<R, Status> + Copy + Send + 'static,
+    call: CallTracker,
+    permit: OwnedSemaphorePermit,
+    validate: impl Fn(R) -> Result<R, Status> + Copy + Send + 'static,
 ) -> Responses<R> {
-    let state = (responses, call, place);
-    futures::stream::unfold(state, move |(mut responses, mut call, place)| async move {
+    let state = (responses, call, permit);
+    futures::stream::unfold(state, move |(mut responses, mut call, permit)| async move {
         let next = responses.next().await;
-        let next = next.map(|response| response.and_then(judged));
+        let next = next.map(|response| response.and_then(validate));
         match &next {
             Some(Ok(response)) => {
-                call.sent();
+                call.record_sent();
                 if response.is_last() {
-                    call.answered();
+                    call.record_request_completed();
                 }
             }
-            Some(Err(status)) => call.end(status.code()),
-            None => call.end(Code::Ok),
+            Some(Err(status)) => call.finish(status.code()),
+            None => call.finish(Code::Ok),
         }
-        next.map(|next| (next, (responses, call, place)))
+        next.map(|next| (next, (responses, call, permit)))
     })
     .boxed()
 }

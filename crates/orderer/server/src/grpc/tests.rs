@@ -1,4 +1,5 @@
-//! The services without a network: the client calls the server directly, with HTTP messages in between.
+//! Tests of the gRPC layer without a network. The client passes HTTP messages directly to the
+//! server.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -15,25 +16,25 @@ use quorate_runtime::metrics::Metrics;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Streaming};
 
-use super::messages::Response as _;
+use super::messages::WireResponse as _;
 use super::*;
 use crate::raw::RawCodec;
 
 const MAX_BYTES: usize = 10_000;
 
-/// Takes every envelope, and remembers it.
+/// A Broadcast handler that accepts and records every envelope.
 #[derive(Default)]
-struct Taker {
-    taken: Arc<Mutex<Vec<Bytes>>>,
+struct RecordingBroadcast {
+    accepted: Arc<Mutex<Vec<Bytes>>>,
 }
 
-impl Broadcast for Taker {
+impl Broadcast for RecordingBroadcast {
     fn broadcast(&self, _: Caller, requests: Requests) -> Responses<BroadcastResponse> {
-        let taken = self.taken.clone();
+        let accepted = self.accepted.clone();
         requests
             .map(move |request| {
                 request.map(|envelope| {
-                    taken.lock().unwrap().push(envelope.encoded().clone());
+                    accepted.lock().unwrap().push(envelope.encoded().clone());
                     BroadcastResponse {
                         status: Status::Success.into(),
                         info: String::new(),
@@ -44,10 +45,10 @@ impl Broadcast for Taker {
     }
 }
 
-/// Answers every request with the same block and a status.
-struct Giver(Bytes);
+/// A Deliver handler that responds to every request with the same block and `SUCCESS`.
+struct FixedDeliver(Bytes);
 
-impl Deliver for Giver {
+impl Deliver for FixedDeliver {
     fn deliver(&self, _: Caller, requests: Requests) -> Responses<DeliverResponse> {
         let block = self.0.clone();
         requests
@@ -66,23 +67,23 @@ impl Deliver for Giver {
 
 struct Fixture {
     server: AtomicBroadcastServer,
-    taken: Arc<Mutex<Vec<Bytes>>>,
+    accepted: Arc<Mutex<Vec<Bytes>>>,
     metrics: Metrics,
 }
 
 fn fixture(block: Bytes) -> Fixture {
     let metrics = Metrics::new();
-    let taker = Taker::default();
-    let taken = taker.taken.clone();
+    let broadcast = RecordingBroadcast::default();
+    let accepted = broadcast.accepted.clone();
     Fixture {
         server: AtomicBroadcastServer::new(
-            Arc::new(taker),
-            Arc::new(Giver(block)),
+            Arc::new(broadcast),
+            Arc::new(FixedDeliver(block)),
             MAX_BYTES,
             &crate::metrics::OrdererMetrics::new(&metrics, false).grpc,
         )
         .max_response_bytes(MAX_BYTES),
-        taken,
+        accepted,
         metrics,
     }
 }
@@ -100,7 +101,7 @@ fn block() -> Block {
     }
 }
 
-/// Sends these bytes as messages and returns the answers' bytes.
+/// Sends raw bytes as gRPC messages and returns the stream of raw responses.
 async fn send_raw(
     server: &AtomicBroadcastServer,
     path: &'static str,
@@ -121,26 +122,26 @@ const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
 const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
 
 #[tokio::test]
-async fn an_envelope_keeps_the_fields_that_we_do_not_know() {
+async fn envelope_preserves_unknown_fields() {
     let fixture = fixture(Bytes::new());
     let mut sent = RawEnvelope::new(b"payload", b"signature")
         .encoded()
         .to_vec();
-    // Field 99, a text.
+    // Append the unknown string field 99.
     sent.extend([0x9a, 0x06, 3, b'n', b'e', b'w']);
     let sent = Bytes::from(sent);
     let mut client = AtomicBroadcastClient::new(fixture.server.clone(), MAX_BYTES);
     let envelope = RawEnvelope::decode(sent.clone()).unwrap();
-    let mut answers = client
+    let mut responses = client
         .broadcast(stream::iter([envelope.clone(), envelope]))
         .await
         .unwrap();
     for _ in 0..2 {
-        let answer = answers.message().await.unwrap().unwrap();
-        assert_eq!(answer.status(), Status::Success);
+        let response = responses.message().await.unwrap().unwrap();
+        assert_eq!(response.status(), Status::Success);
     }
-    assert!(answers.message().await.unwrap().is_none());
-    assert_eq!(*fixture.taken.lock().unwrap(), [sent.clone(), sent]);
+    assert!(responses.message().await.unwrap().is_none());
+    assert_eq!(*fixture.accepted.lock().unwrap(), [sent.clone(), sent]);
 
     let text = fixture.metrics.render();
     for line in [
@@ -150,50 +151,50 @@ async fn an_envelope_keeps_the_fields_that_we_do_not_know() {
         r#"grpc_server_stream_requests_completed{code="OK",method="Broadcast",service="orderer_AtomicBroadcast"} 1"#,
         r#"grpc_server_stream_request_duration_count{code="OK",method="Broadcast",service="orderer_AtomicBroadcast"} 1"#,
     ] {
-        assert!(text.contains(line), "{line} is not in\n{text}");
+        assert!(text.contains(line), "{line} not found in\n{text}");
     }
 }
 
 #[tokio::test]
-async fn a_block_is_sent_as_the_message_that_it_is() {
+async fn block_bytes_are_sent_unchanged() {
     let block = block();
     let mut bytes = block.encode_to_vec();
-    // What a decoder would lose.
+    // Append an unknown field, which decoding and re-encoding would drop.
     bytes.extend([0x9a, 0x06, 3, b'n', b'e', b'w']);
     let bytes = Bytes::from(bytes);
     let fixture = fixture(bytes.clone());
 
     let mut client = AtomicBroadcastClient::new(fixture.server.clone(), MAX_BYTES);
     let request = RawEnvelope::new(b"seek", b"");
-    let mut answers = client
+    let mut responses = client
         .deliver(stream::iter([request.clone()]))
         .await
         .unwrap();
     assert_eq!(
-        answers.message().await.unwrap(),
+        responses.message().await.unwrap(),
         Some(DeliverResponse::Block(bytes))
     );
     assert_eq!(
-        answers.message().await.unwrap(),
+        responses.message().await.unwrap(),
         Some(DeliverResponse::Status(Status::Success))
     );
-    assert!(answers.message().await.unwrap().is_none());
+    assert!(responses.message().await.unwrap().is_none());
 
-    // A stranger's client understands it.
-    let mut answers = send_raw(&fixture.server, DELIVER, vec![request.encoded().clone()])
+    // A client that uses generated protobuf types can decode the responses.
+    let mut responses = send_raw(&fixture.server, DELIVER, vec![request.encoded().clone()])
         .await
         .unwrap();
-    let mut heard = Vec::new();
-    while let Some(answer) = answers.message().await.unwrap() {
-        heard.push(
-            orderer::DeliverResponse::decode(answer)
+    let mut received = Vec::new();
+    while let Some(response) = responses.message().await.unwrap() {
+        received.push(
+            orderer::DeliverResponse::decode(response)
                 .unwrap()
                 .r#type
                 .unwrap(),
         );
     }
     assert_eq!(
-        heard,
+        received,
         [
             deliver_response::Type::Block(block),
             deliver_response::Type::Status(200)
@@ -201,9 +202,9 @@ async fn a_block_is_sent_as_the_message_that_it_is() {
     );
 }
 
-/// The two cases recorded from Fabric.
+/// Uses the malformed Broadcast and Deliver envelopes recorded from Fabric.
 #[tokio::test]
-async fn a_message_that_is_none_ends_the_call_with_gos_words() {
+async fn malformed_message_fails_call_with_go_error() {
     let recorded = |name| {
         let path = format!(
             "{}/../../../fixtures/fabric/statuses/requests/{name}",
@@ -216,19 +217,19 @@ async fn a_message_that_is_none_ends_the_call_with_gos_words() {
         (BROADCAST, recorded("b-malformed-envelope.pb")),
         (DELIVER, recorded("d-malformed-envelope.pb")),
     ] {
-        let good = RawEnvelope::new(b"payload", b"").encoded().clone();
-        let mut answers = send_raw(&fixture.server, path, vec![good, request])
+        let valid = RawEnvelope::new(b"payload", b"").encoded().clone();
+        let mut responses = send_raw(&fixture.server, path, vec![valid, request])
             .await
             .unwrap();
         let status = loop {
-            match answers.message().await {
+            match responses.message().await {
                 Ok(Some(_)) => {}
-                Ok(None) => panic!("{path} went well"),
+                Ok(None) => panic!("{path} unexpectedly succeeded"),
                 Err(status) => break status,
             }
         };
         assert_eq!(status.code(), Code::Internal);
-        // Go's library writes one space or another, depending on its build.
+        // Go's protobuf library emits a normal or a non-breaking space, depending on the build.
         assert_eq!(
             status.message().replace('\u{a0}', " "),
             "grpc: failed to unmarshal the received message: proto: cannot parse invalid wire-format data"
@@ -240,30 +241,30 @@ async fn a_message_that_is_none_ends_the_call_with_gos_words() {
 }
 
 #[tokio::test]
-async fn a_message_that_is_too_long_is_refused() {
+async fn oversized_request_is_rejected() {
     let fixture = fixture(Bytes::new());
-    let long = RawEnvelope::new(&[1; MAX_BYTES], b"").encoded().clone();
-    let mut answers = send_raw(&fixture.server, BROADCAST, vec![long])
+    let oversized = RawEnvelope::new(&[1; MAX_BYTES], b"").encoded().clone();
+    let mut responses = send_raw(&fixture.server, BROADCAST, vec![oversized])
         .await
         .unwrap();
-    let status = answers.message().await.unwrap_err();
+    let status = responses.message().await.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
-    assert!(fixture.taken.lock().unwrap().is_empty());
+    assert!(fixture.accepted.lock().unwrap().is_empty());
 }
 
-/// What `General.MaxSendMsgSize` does in Fabric.
+/// Checks that `General.MaxSendMsgSize` behaves as in Fabric.
 #[tokio::test]
-async fn a_block_that_is_too_long_ends_the_call_with_gos_words() {
-    // With the field's key and its length, the first one just fits.
+async fn oversized_block_fails_call_with_go_error() {
+    // The field key and length add three bytes, so the first block fits exactly.
     for (length, fits) in [(MAX_BYTES - 3, true), (MAX_BYTES - 2, false)] {
         let fixture = fixture(Bytes::from(vec![1; length]));
         let request = RawEnvelope::new(b"seek", b"").encoded().clone();
-        let mut answers = send_raw(&fixture.server, DELIVER, vec![request])
+        let mut responses = send_raw(&fixture.server, DELIVER, vec![request])
             .await
             .unwrap();
-        match answers.message().await {
-            Ok(Some(answer)) => assert!(fits && answer.len() == MAX_BYTES),
-            Ok(None) => panic!("neither a block nor an error"),
+        match responses.message().await {
+            Ok(Some(response)) => assert!(fits && response.len() == MAX_BYTES),
+            Ok(None) => panic!("expected a block or an error"),
             Err(status) => {
                 assert!(!fits, "{status}");
                 assert_eq!(status.code(), Code::ResourceExhausted);
@@ -277,7 +278,7 @@ async fn a_block_that_is_too_long_ends_the_call_with_gos_words() {
 }
 
 #[tokio::test]
-async fn other_methods_are_unknown() {
+async fn unknown_method_is_unimplemented() {
     let fixture = fixture(Bytes::new());
     let status = send_raw(
         &fixture.server,
@@ -294,42 +295,42 @@ async fn other_methods_are_unknown() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_has_cancelled() {
+async fn idle_disconnect_counts_as_cancelled() {
     let fixture = fixture(Bytes::new());
     let mut client = AtomicBroadcastClient::new(fixture.server.clone(), MAX_BYTES);
-    let answers = client.broadcast(stream::pending()).await.unwrap();
-    drop(answers);
+    let responses = client.broadcast(stream::pending()).await.unwrap();
+    drop(responses);
     let text = fixture.metrics.render();
     let line = r#"grpc_server_stream_requests_completed{code="Canceled",method="Broadcast",service="orderer_AtomicBroadcast"} 1"#;
     assert!(text.contains(line), "{text}");
 }
 
-/// That it has closed its side may become known too late.
+/// The server may see the disconnect before it sees that the client half-closed the call.
 #[tokio::test]
-async fn a_client_that_leaves_with_every_answer_has_not_cancelled() {
+async fn disconnect_after_last_response_counts_as_ok() {
     let fixture = fixture(Bytes::new());
     let mut client = AtomicBroadcastClient::new(fixture.server.clone(), MAX_BYTES);
     let request = RawEnvelope::new(b"seek", b"");
     let requests = stream::iter([request]).chain(stream::pending());
-    let mut answers = client.deliver(requests).await.unwrap();
-    // A block and a status.
+    let mut responses = client.deliver(requests).await.unwrap();
+    // Receive the block and the status.
     for _ in 0..2 {
-        answers.message().await.unwrap().unwrap();
+        responses.message().await.unwrap().unwrap();
     }
-    drop(answers);
+    drop(responses);
     let text = fixture.metrics.render();
     let line = r#"grpc_server_stream_requests_completed{code="OK",method="Deliver",service="orderer_AtomicBroadcast"} 1"#;
     assert!(text.contains(line), "{text}");
 }
 
 #[test]
-fn a_client_that_leaves_before_the_last_answer_has_cancelled() {
+fn disconnect_before_last_response_counts_as_cancelled() {
     let metrics = Metrics::new();
     let grpc = crate::metrics::OrdererMetrics::new(&metrics, false).grpc;
-    let mut call = StreamMetrics::new(&grpc, "orderer_AtomicBroadcast", "Deliver").begin();
-    let received = call.requests();
+    let mut call = StreamMetrics::new(&grpc, "orderer_AtomicBroadcast", "Deliver").start_call();
+    let received = call.request_recorder();
     received();
-    call.answered();
+    call.record_request_completed();
     received();
     drop(call);
     let text = metrics.render();
@@ -337,8 +338,8 @@ fn a_client_that_leaves_before_the_last_answer_has_cancelled() {
     assert!(text.contains(line), "{text}");
 }
 
-fn written(response: DeliverResponse) -> Bytes {
-    let (length, mut target) = (response.length(), BytesMut::new());
+fn encode_response(response: DeliverResponse) -> Bytes {
+    let (length, mut target) = (response.wire_len(), BytesMut::new());
     response.write(&mut target);
     assert_eq!(target.len(), length);
     target.freeze()
@@ -349,38 +350,39 @@ proptest! {
     fn delivered_blocks_are_protobuf(block in proptest::collection::vec(any::<u8>(), 0..300)) {
         let block = Bytes::from(block);
         let response = DeliverResponse::Block(block.clone());
-        let message = written(response.clone());
+        let message = encode_response(response.clone());
         let mut expected = vec![0x12];
         prost::encoding::encode_varint(block.len() as u64, &mut expected);
         expected.put(block);
         prop_assert_eq!(&message, &expected);
         prop_assert_eq!(DeliverResponse::read(message.clone()).unwrap(), response);
-        // Cut anywhere, it is refused, or it is nothing at all.
-        for kept in 1..message.len() {
-            prop_assert!(DeliverResponse::read(message.slice(..kept)).is_err());
+        // Every non-empty truncation of the message is rejected.
+        for prefix_len in 1..message.len() {
+            prop_assert!(DeliverResponse::read(message.slice(..prefix_len)).is_err());
         }
     }
 
     #[test]
     fn any_bytes_are_a_response_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
         let bytes = Bytes::from(bytes);
-        let ours = DeliverResponse::read(bytes.clone());
-        // Whatever the library takes, we take; it looks into the block, and we do not.
+        let decoded = DeliverResponse::read(bytes.clone());
+        // The decoder accepts everything that prost accepts. It may accept more, because it does
+        // not parse the block.
         if orderer::DeliverResponse::decode(bytes).is_ok() {
-            prop_assert!(ours.is_ok());
+            prop_assert!(decoded.is_ok());
         }
     }
 }
 
 #[test]
-fn statuses_are_protobuf() {
+fn status_response_encodes_as_protobuf() {
     for status in [
         Status::Unknown,
         Status::Success,
         Status::NotFound,
         Status::ServiceUnavailable,
     ] {
-        let message = written(DeliverResponse::Status(status));
+        let message = encode_response(DeliverResponse::Status(status));
         let expected = orderer::DeliverResponse {
             r#type: Some(deliver_response::Type::Status(status.into())),
         };
@@ -390,7 +392,7 @@ fn statuses_are_protobuf() {
             DeliverResponse::Status(status)
         );
     }
-    // Numbers that we do not know, negative ones too, and no message at all.
+    // Unrecognised status codes, including negative ones, and an empty message decode as `Unknown`.
     for number in [1, -1, i32::MIN, i32::MAX] {
         let message = orderer::DeliverResponse {
             r#type: Some(deliver_response::Type::Status(number)),

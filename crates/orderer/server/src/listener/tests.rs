@@ -1,16 +1,16 @@
-//! Strangers of all kinds at the door, and what the log says of them.
+//! Tests of how the gRPC listener handles and logs unauthenticated and misbehaving clients.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use quorate_identity::mutual_tls::ClientTls;
 use quorate_runtime::Metrics;
-use quorate_testkit::ear::Ear;
+use quorate_testkit::log_capture::LogCapture;
 use quorate_testkit::ports::free_port;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::cluster::tests::{PATIENCE, client_tls, folder, orderer, server_tls};
-use crate::cluster::{Destination, Link, Unconnected, dial};
+use crate::cluster::tests::{TIMEOUT, client_tls, load_credentials, orderer, server_tls};
+use crate::cluster::{ConnectError, Destination, Link, dial};
 
 async fn start(options: ListenerOptions) -> (SocketAddr, Tasks, Metrics) {
     let (tasks, metrics) = (Tasks::new("listener"), Metrics::new());
@@ -25,7 +25,7 @@ async fn start(options: ListenerOptions) -> (SocketAddr, Tasks, Metrics) {
     (address, tasks, metrics)
 }
 
-fn guarded() -> ListenerOptions {
+fn tls_options() -> ListenerOptions {
     ListenerOptions {
         tls: Some(server_tls(orderer(1))),
         ..ListenerOptions::default()
@@ -36,9 +36,9 @@ async fn connect(
     address: SocketAddr,
     tls: Option<&ClientTls>,
     tasks: &Tasks,
-) -> Result<Link, Unconnected> {
+) -> Result<Link, ConnectError> {
     let destination = Destination::parse(&address.to_string()).unwrap();
-    let (link, driver) = timeout(PATIENCE, dial(&destination, tls, tasks))
+    let (link, driver) = timeout(TIMEOUT, dial(&destination, tls, tasks))
         .await
         .unwrap()?;
     tasks.spawn("driver", async move {
@@ -53,27 +53,27 @@ async fn wait_until(condition: impl Fn() -> bool) {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, waiting).await.unwrap();
+    timeout(TIMEOUT, waiting).await.unwrap();
 }
 
-/// Resolves when the other side has closed the connection.
-async fn closed(tcp: &mut TcpStream) {
+/// Waits until the server closes the connection.
+async fn wait_for_close(tcp: &mut TcpStream) {
     let mut buffer = [0; 256];
     let reading = async { while let Ok(1..) = tcp.read(&mut buffer).await {} };
-    timeout(PATIENCE, reading)
+    timeout(TIMEOUT, reading)
         .await
         .expect("the server closes the connection");
 }
 
 #[tokio::test]
-async fn failed_handshakes_are_told_as_fabric_tells_them() {
-    let log = Ear::open(|of| of.target() == LOG);
-    let (address, tasks, _) = start(guarded()).await;
-    // A load balancer's probe.
+async fn failed_handshakes_are_logged_in_fabric_format() {
+    let log = LogCapture::start(|metadata| metadata.target() == LOG_TARGET);
+    let (address, tasks, _) = start(tls_options()).await;
+    // A load balancer's health probe connects and closes immediately.
     drop(TcpStream::connect(address).await.unwrap());
-    log.wait_for("DEBUG a connection ended without a word")
+    log.wait_for("DEBUG connection closed before sending any data")
         .await;
-    // Somebody who thinks there is no TLS.
+    // A client sends plain HTTP to the TLS port.
     let mut tcp = TcpStream::connect(address).await.unwrap();
     let from = tcp.local_addr().unwrap();
     tcp.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
@@ -88,12 +88,15 @@ async fn failed_handshakes_are_told_as_fabric_tells_them() {
         )),
         "{line}"
     );
-    // A client whose certificate we refuse.
-    let expired = client_tls(Some(folder("special/orderer4-tls-expired", "server")));
+    // A client presents an expired certificate.
+    let expired = client_tls(Some(load_credentials(
+        "special/orderer4-tls-expired",
+        "server",
+    )));
     let _link = connect(address, Some(&expired), &tasks).await;
     log.wait_for("tls: failed to verify certificate: x509: certificate has expired")
         .await;
-    // A client without one.
+    // A client presents no certificate.
     let _link = connect(address, Some(&client_tls(None)), &tasks).await;
     log.wait_for("tls: client didn't provide a certificate")
         .await;
@@ -103,15 +106,18 @@ async fn failed_handshakes_are_told_as_fabric_tells_them() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_refused_says_bad_certificate() {
-    let log = Ear::open(|of| of.target() == LOG);
+async fn rejected_server_certificate_is_logged() {
+    let log = LogCapture::start(|metadata| metadata.target() == LOG_TARGET);
     let options = ListenerOptions {
-        tls: Some(server_tls(folder("special/orderer4-tls-expired", "server"))),
+        tls: Some(server_tls(load_credentials(
+            "special/orderer4-tls-expired",
+            "server",
+        ))),
         ..ListenerOptions::default()
     };
     let (address, tasks, _) = start(options).await;
-    let refused = connect(address, Some(&client_tls(Some(orderer(0)))), &tasks).await;
-    assert!(refused.is_err());
+    let result = connect(address, Some(&client_tls(Some(orderer(0)))), &tasks).await;
+    assert!(result.is_err());
     let line = log.wait_for("Server TLS handshake failed").await;
     assert!(
         line.contains(
@@ -122,40 +128,40 @@ async fn a_server_that_is_refused_says_bad_certificate() {
 }
 
 #[tokio::test]
-async fn silent_connections_give_way_and_end() {
+async fn idle_handshakes_are_evicted_and_time_out() {
     let options = ListenerOptions {
         max_pending_handshakes: 3,
-        handshake_timeout: PATIENCE * 10,
-        ..guarded()
+        handshake_timeout: TIMEOUT * 10,
+        ..tls_options()
     };
     let (address, tasks, _) = start(options).await;
-    let mut silent = Vec::new();
+    let mut idle = Vec::new();
     for _ in 0..6 {
-        silent.push(TcpStream::connect(address).await.unwrap());
+        idle.push(TcpStream::connect(address).await.unwrap());
     }
-    for tcp in silent.iter_mut().take(3) {
-        closed(tcp).await;
+    for tcp in idle.iter_mut().take(3) {
+        wait_for_close(tcp).await;
     }
     let client = client_tls(Some(orderer(0)));
     connect(address, Some(&client), &tasks).await.unwrap();
     let options = ListenerOptions {
         handshake_timeout: Duration::from_millis(50),
-        ..guarded()
+        ..tls_options()
     };
     let (address, _tasks, _) = start(options).await;
     let mut tcp = TcpStream::connect(address).await.unwrap();
-    closed(&mut tcp).await;
-    // Half of a handshake is no better.
+    wait_for_close(&mut tcp).await;
+    // A partial handshake also times out.
     let mut tcp = TcpStream::connect(address).await.unwrap();
     tcp.write_all(&[22, 3, 1, 2, 0]).await.unwrap();
-    closed(&mut tcp).await;
+    wait_for_close(&mut tcp).await;
 }
 
 #[tokio::test]
-async fn connections_are_counted_and_bounded() {
+async fn connections_are_counted_and_limited() {
     let options = ListenerOptions {
         max_connections: 2,
-        ..guarded()
+        ..tls_options()
     };
     let (address, tasks, metrics) = start(options).await;
     let client = client_tls(Some(orderer(0)));
@@ -172,7 +178,7 @@ async fn connections_are_counted_and_bounded() {
     let first = connect(address, Some(&client), &tasks).await.unwrap();
     let second = connect(address, Some(&client), &tasks).await.unwrap();
     wait_until(|| opened(2)).await;
-    // The third may finish its handshake, but is closed.
+    // The third connection exceeds the limit. It may complete its handshake, but is then closed.
     if let Ok(third) = connect(address, Some(&client), &tasks).await {
         wait_until(|| third.is_closed()).await;
     }
@@ -186,32 +192,32 @@ async fn connections_are_counted_and_bounded() {
 }
 
 #[tokio::test]
-async fn stopping_ends_connections_and_frees_the_port() {
-    let (address, tasks, _) = start(guarded()).await;
+async fn shutdown_closes_connections_and_frees_port() {
+    let (address, tasks, _) = start(tls_options()).await;
     let clients = Tasks::new("clients");
     let client = client_tls(Some(orderer(0)));
     let link = connect(address, Some(&client), &clients).await.unwrap();
-    let _silent = TcpStream::connect(address).await.unwrap();
-    let report = tasks.stop(PATIENCE).await;
+    let _idle = TcpStream::connect(address).await.unwrap();
+    let report = tasks.stop(TIMEOUT).await;
     assert!(report.is_clean(), "{report}");
     wait_until(|| link.is_closed()).await;
-    let again = Listener::bind(&address.to_string(), guarded())
+    let rebound = Listener::bind(&address.to_string(), tls_options())
         .await
         .unwrap();
-    // Taken now, and said so.
-    let taken = Listener::bind(&address.to_string(), guarded()).await;
-    assert!(taken.is_err_and(|error| error.to_string().contains(&address.to_string())));
-    drop(again);
+    // Binding the port a second time fails with an error that includes the address.
+    let conflict = Listener::bind(&address.to_string(), tls_options()).await;
+    assert!(conflict.is_err_and(|error| error.to_string().contains(&address.to_string())));
+    drop(rebound);
 }
 
 #[tokio::test]
-async fn without_tls_it_is_plain_http2() {
+async fn listener_without_tls_serves_plain_http2() {
     let (address, tasks, _) = start(ListenerOptions::default()).await;
     let link = connect(address, None, &tasks).await.unwrap();
     let mut client = tonic::client::Grpc::new(link.clone());
     client.ready().await.unwrap();
     let path = tonic::codegen::http::uri::PathAndQuery::from_static("/no.Such/Method");
     let request = tonic::Request::new(bytes::Bytes::new());
-    let refused = client.unary(request, path, crate::raw::RawCodec).await;
-    assert_eq!(refused.unwrap_err().code(), tonic::Code::Unimplemented);
+    let result = client.unary(request, path, crate::raw::RawCodec).await;
+    assert_eq!(result.unwrap_err().code(), tonic::Code::Unimplemented);
 }

@@ -1,47 +1,47 @@
-//! The disk of the consensus log, with a stopwatch: what etcd's log tells of itself, told of ours.
+//! Instruments the WAL's disk I/O to provide the same metrics as etcd's WAL.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::disk::{Disk, File, Folder};
+use quorate_consensus::disk::{DirectoryDisk, Disk, File};
 use quorate_runtime::Clock;
 use quorate_runtime::metrics::Histogram;
 
 use super::Etcd;
 
-/// A folder whose writes and fsyncs are timed and counted.
-pub struct MeasuredDisk {
-    folder: Folder,
-    gauge: Arc<Stopwatch>,
+/// A WAL directory that records the duration of writes and fsyncs, and the number of bytes written.
+pub struct InstrumentedDisk {
+    dir: DirectoryDisk,
+    timer: Arc<IoTimer>,
 }
 
-struct Stopwatch {
+struct IoTimer {
     metrics: Etcd,
     clock: Clock,
 }
 
-impl MeasuredDisk {
-    /// The folder, and where its times go.
-    pub fn new(folder: Folder, metrics: &Etcd, clock: Clock) -> Self {
+impl InstrumentedDisk {
+    /// Wraps `dir` so that its I/O is recorded in `metrics`.
+    pub fn new(dir: DirectoryDisk, metrics: &Etcd, clock: Clock) -> Self {
         Self {
-            folder,
-            gauge: Arc::new(Stopwatch {
+            dir,
+            timer: Arc::new(IoTimer {
                 metrics: metrics.clone(),
                 clock,
             }),
         }
     }
 
-    fn measured(&self, file: Arc<dyn File>) -> Arc<dyn File> {
-        Arc::new(MeasuredFile {
+    fn instrument(&self, file: Arc<dyn File>) -> Arc<dyn File> {
+        Arc::new(InstrumentedFile {
             file,
-            gauge: self.gauge.clone(),
+            timer: self.timer.clone(),
         })
     }
 }
 
-impl Stopwatch {
+impl IoTimer {
     fn time<T>(
         &self,
         histogram: &Histogram,
@@ -49,44 +49,44 @@ impl Stopwatch {
     ) -> io::Result<T> {
         let started: Duration = self.clock.monotonic();
         let result = work();
-        let spent = self.clock.monotonic().saturating_sub(started);
-        histogram.observe(spent.as_secs_f64());
+        let elapsed = self.clock.monotonic().saturating_sub(started);
+        histogram.observe(elapsed.as_secs_f64());
         result
     }
 }
 
-impl Disk for MeasuredDisk {
+impl Disk for InstrumentedDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        self.folder.list()
+        self.dir.list()
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        self.folder.create(name).map(|file| self.measured(file))
+        self.dir.create(name).map(|file| self.instrument(file))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        self.folder.open(name).map(|file| self.measured(file))
+        self.dir.open(name).map(|file| self.instrument(file))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.folder.remove(name)
+        self.dir.remove(name)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.folder.sync()
+        self.dir.sync()
     }
 
-    fn locate(&self, name: &str) -> String {
-        self.folder.locate(name)
+    fn display_path(&self, name: &str) -> String {
+        self.dir.display_path(name)
     }
 }
 
-struct MeasuredFile {
+struct InstrumentedFile {
     file: Arc<dyn File>,
-    gauge: Arc<Stopwatch>,
+    timer: Arc<IoTimer>,
 }
 
-impl File for MeasuredFile {
+impl File for InstrumentedFile {
     fn length(&self) -> io::Result<u64> {
         self.file.length()
     }
@@ -96,8 +96,8 @@ impl File for MeasuredFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let metrics = &self.gauge.metrics;
-        self.gauge
+        let metrics = &self.timer.metrics;
+        self.timer
             .time(&metrics.wal_write, || self.file.write_at(offset, bytes))?;
         let written = i64::try_from(bytes.len()).unwrap_or(i64::MAX);
         metrics.wal_write_bytes.add(written);
@@ -109,35 +109,35 @@ impl File for MeasuredFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.gauge
-            .time(&self.gauge.metrics.wal_fsync, || self.file.sync())
+        self.timer
+            .time(&self.timer.metrics.wal_fsync, || self.file.sync())
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests {
-    use quorate_consensus::{Group, GroupId, Log, LogOptions, Options};
+    use quorate_consensus::{Group, GroupId, Options, Wal, WalOptions};
     use quorate_runtime::Metrics;
 
     use super::*;
     use crate::metrics::OrdererMetrics;
 
     #[test]
-    fn what_the_log_writes_is_shown_under_the_names_of_etcd() {
-        let folder = tempfile::tempdir().unwrap();
+    fn wal_io_is_recorded_in_etcd_metrics() {
+        let dir = tempfile::tempdir().unwrap();
         let metrics = OrdererMetrics::new(&Metrics::new(), false);
-        let disk = MeasuredDisk::new(
-            Folder::open(folder.path()).unwrap(),
+        let disk = InstrumentedDisk::new(
+            DirectoryDisk::open(dir.path()).unwrap(),
             &metrics.etcd,
             Clock::system(),
         );
-        let (log, _) = Log::open(Arc::new(disk), LogOptions::default()).unwrap();
+        let (log, _) = Wal::open(Arc::new(disk), WalOptions::default()).unwrap();
         let before = (
             metrics.etcd.wal_fsync.get_sample_count(),
             metrics.etcd.wal_write_bytes.get(),
         );
-        let (told, durable) = std::sync::mpsc::channel();
+        let (sender, durable) = std::sync::mpsc::channel();
         let id = GroupId([1; 16]);
         let options = Options {
             id: 1,
@@ -151,7 +151,7 @@ mod tests {
         log.append(
             id,
             group.ready().unwrap().unwrap().write.unwrap(),
-            Box::new(move |result| told.send(result).unwrap()),
+            Box::new(move |result| sender.send(result).unwrap()),
         );
         durable.recv().unwrap().unwrap();
         assert!(metrics.etcd.wal_fsync.get_sample_count() > before.0);

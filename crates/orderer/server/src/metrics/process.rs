@@ -1,56 +1,57 @@
-//! Metrics of the process, as Prometheus's client for Go shows them.
+//! Process metrics, under the names used by the Prometheus client library for Go.
 //!
-//! `process_…` are what they say. Of `go_…`, tasks stand in for goroutines and resident anonymous memory for the heap;
-//! what has no counterpart, above all everything about garbage collection, exists and is zero, because tools for Fabric
-//! ask whether it exists.
+//! The `process_*` metrics have their usual meaning. In the `go_*` metrics, Tokio tasks stand in
+//! for goroutines, and resident anonymous memory stands in for the heap. Metrics without an
+//! equivalent, such as those about garbage collection, are exported as zero because Fabric tooling
+//! checks that they exist.
 
 use std::fs;
 
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::{Counter, Gauge, Metric, MetricFamily, MetricType, Quantile, Summary};
 
-/// What Linux counts processor time in, on every architecture that we run on.
+/// The unit of CPU time in `/proc` (`USER_HZ`), which is the same on all supported architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The largest file of `/proc` looked at, in bytes.
+/// The maximum number of bytes parsed from one `/proc` file.
 const MAX_PROC_BYTES: usize = 256 * 1024;
 
-/// A look at the process. What cannot be found out is zero.
+/// A snapshot of this process's resource usage. Values that cannot be determined are zero.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Process {
-    /// Processor time used, in seconds.
+pub struct ProcessStats {
+    /// The CPU time used, in seconds.
     pub cpu_seconds: f64,
-    /// When it was started, in seconds since 1970.
+    /// The process start time, in seconds since the Unix epoch.
     pub start_seconds: f64,
-    /// File descriptors open.
+    /// The number of open file descriptors.
     pub open_fds: f64,
-    /// File descriptors allowed.
+    /// The limit on open file descriptors.
     pub max_fds: f64,
-    /// Memory in the machine's RAM, in bytes.
+    /// The resident memory size, in bytes.
     pub resident_bytes: f64,
-    /// That part of it which is not a file's.
+    /// The resident memory that is not backed by files, in bytes.
     pub anonymous_bytes: f64,
-    /// Addresses used, in bytes.
+    /// The virtual memory size, in bytes.
     pub virtual_bytes: f64,
-    /// Addresses allowed, in bytes.
+    /// The limit on virtual memory, in bytes.
     pub max_virtual_bytes: f64,
-    /// Memory of the stack, in bytes.
+    /// The stack size, in bytes.
     pub stack_bytes: f64,
-    /// Threads.
+    /// The number of operating system threads.
     pub threads: f64,
-    /// Tasks that have not ended.
+    /// The number of live Tokio tasks.
     pub tasks: f64,
-    /// Bytes received by all processes of our network namespace.
+    /// The bytes received by all processes in this network namespace.
     pub network_received: f64,
-    /// Bytes sent by all processes of our network namespace.
+    /// The bytes sent by all processes in this network namespace.
     pub network_sent: f64,
 }
 
-impl Process {
-    /// The process of this moment.
-    pub fn now() -> Self {
-        let stat = proc_file("/proc/self/stat");
-        // The name of the program comes second, in parentheses, and may contain anything.
+impl ProcessStats {
+    /// Reads the current resource usage of this process.
+    pub fn sample() -> Self {
+        let stat = read_proc_file("/proc/self/stat");
+        // The second field is the executable name in parentheses, and may contain any character.
         let stat: Vec<f64> = stat
             .rsplit_once(')')
             .map(|(_, rest)| rest)
@@ -59,22 +60,23 @@ impl Process {
             .skip(1)
             .map(|field| field.parse().unwrap_or_default())
             .collect();
-        // The first of these is the fourth of the manual page.
+        // The first parsed value is field 4 in the numbering of proc(5).
         let field = |number: usize| stat.get(number - 4).copied().unwrap_or_default();
-        let status = proc_file("/proc/self/status");
-        let kilobytes = |name: &str| number_behind(&status, name) * 1024.0;
-        let limits = proc_file("/proc/self/limits");
-        let boot_seconds = number_behind(&proc_file("/proc/stat"), "btime");
-        let (network_received, network_sent) = network(&proc_file("/proc/self/net/netstat"));
+        let status = read_proc_file("/proc/self/status");
+        let kilobytes = |name: &str| number_after(&status, name) * 1024.0;
+        let limits = read_proc_file("/proc/self/limits");
+        let boot_seconds = number_after(&read_proc_file("/proc/stat"), "btime");
+        let (network_received, network_sent) =
+            network_bytes(&read_proc_file("/proc/self/net/netstat"));
         Self {
             cpu_seconds: (field(14) + field(15)) / TICKS_PER_SECOND,
             start_seconds: boot_seconds + field(22) / TICKS_PER_SECOND,
             open_fds: fs::read_dir("/proc/self/fd").map_or(0.0, |entries| entries.count() as f64),
-            max_fds: limit(&limits, "Max open files"),
+            max_fds: soft_limit(&limits, "Max open files"),
             resident_bytes: kilobytes("VmRSS:"),
             anonymous_bytes: kilobytes("RssAnon:"),
             virtual_bytes: field(23),
-            max_virtual_bytes: limit(&limits, "Max address space"),
+            max_virtual_bytes: soft_limit(&limits, "Max address space"),
             stack_bytes: kilobytes("VmStk:"),
             threads: field(20),
             tasks: tokio::runtime::Handle::try_current()
@@ -84,8 +86,8 @@ impl Process {
         }
     }
 
-    /// What Fabric sends to StatsD about Go's runtime.
-    pub(crate) fn go_gauges(&self) -> [(&'static str, f64); 27] {
+    /// Returns the Go runtime gauges that Fabric sends to StatsD, as pairs of name and value.
+    pub(crate) fn statsd_go_gauges(&self) -> [(&'static str, f64); 27] {
         [
             ("go.cgo_calls", 0.0),
             ("go.goroutine_count", self.tasks),
@@ -152,7 +154,7 @@ impl Process {
             ("process_start_time_seconds", self.start_seconds),
             ("process_virtual_memory_bytes", self.virtual_bytes),
             ("process_virtual_memory_max_bytes", self.max_virtual_bytes),
-            // Asked for by one request at a time, namely the one that shows it.
+            // The scrape that reads this metric is itself in flight, so report a constant 1.
             ("promhttp_metric_handler_requests_in_flight", 1.0),
         ]
     }
@@ -169,22 +171,23 @@ impl Process {
     }
 }
 
-fn proc_file(path: &str) -> String {
+fn read_proc_file(path: &str) -> String {
     let mut bytes = fs::read(path).unwrap_or_default();
     bytes.truncate(MAX_PROC_BYTES);
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// The number behind `name` at the beginning of a line.
-fn number_behind(text: &str, name: &str) -> f64 {
+/// Parses the number that follows `name` at the start of a line. Returns zero if there is none.
+fn number_after(text: &str, name: &str) -> f64 {
     text.lines()
         .find_map(|line| line.strip_prefix(name))
         .and_then(|rest| rest.split_whitespace().next()?.parse().ok())
         .unwrap_or_default()
 }
 
-/// A soft limit. What is not limited is shown as the largest 64-bit number, as Go's client does.
-fn limit(text: &str, name: &str) -> f64 {
+/// Parses a soft limit from the text of `/proc/self/limits`. Like the Go client, reports
+/// `unlimited` as `u64::MAX`.
+fn soft_limit(text: &str, name: &str) -> f64 {
     let soft = text
         .lines()
         .find_map(|line| line.strip_prefix(name))
@@ -196,32 +199,33 @@ fn limit(text: &str, name: &str) -> f64 {
     }
 }
 
-/// Bytes received and sent: pairs of lines, the first of names and the second of numbers.
-fn network(text: &str) -> (f64, f64) {
+/// Parses the bytes received and sent from the text of `/proc/self/net/netstat`, in which a line of
+/// names is followed by a line of values.
+fn network_bytes(text: &str) -> (f64, f64) {
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let (Some(names), Some(numbers)) = (lines.next(), lines.next()) else {
         return (0.0, 0.0);
     };
-    let of = |wanted: &str| {
+    let field = |field_name: &str| {
         names
             .split_whitespace()
             .zip(numbers.split_whitespace())
-            .find(|(name, _)| *name == wanted)
+            .find(|(name, _)| *name == field_name)
             .and_then(|(_, number)| number.parse().ok())
             .unwrap_or_default()
     };
-    (of("InOctets"), of("OutOctets"))
+    (field("InOctets"), field("OutOctets"))
 }
 
-/// Asks for all of it whenever somebody reads the metrics.
-pub(super) struct Collected {
-    described: Vec<Desc>,
+/// A Prometheus collector that samples the process statistics on every scrape.
+pub(super) struct ProcessCollector {
+    descriptors: Vec<Desc>,
 }
 
-impl Collected {
+impl ProcessCollector {
     pub(super) fn new() -> Self {
         Self {
-            described: families(&Process::default())
+            descriptors: families(&ProcessStats::default())
                 .iter()
                 .map(|family| {
                     Desc::new(
@@ -230,24 +234,24 @@ impl Collected {
                         Vec::new(),
                         std::collections::HashMap::new(),
                     )
-                    .expect("the names are written in our own source")
+                    .expect("the hard-coded metric names are valid")
                 })
                 .collect(),
         }
     }
 }
 
-impl Collector for Collected {
+impl Collector for ProcessCollector {
     fn desc(&self) -> Vec<&Desc> {
-        self.described.iter().collect()
+        self.descriptors.iter().collect()
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        families(&Process::now())
+        families(&ProcessStats::sample())
     }
 }
 
-fn families(process: &Process) -> Vec<MetricFamily> {
+fn families(process: &ProcessStats) -> Vec<MetricFamily> {
     let mut families = Vec::new();
     for (name, value) in process.gauges() {
         let mut gauge = Gauge::default();
@@ -266,9 +270,9 @@ fn families(process: &Process) -> Vec<MetricFamily> {
         [0.0, 0.25, 0.5, 0.75, 1.0]
             .into_iter()
             .map(|quantile| {
-                let mut shown = Quantile::default();
-                shown.set_quantile(quantile);
-                shown
+                let mut entry = Quantile::default();
+                entry.set_quantile(quantile);
+                entry
             })
             .collect(),
     );
@@ -294,9 +298,9 @@ fn family(name: &str, kind: MetricType, metric: Metric) -> MetricFamily {
     let mut family = MetricFamily::default();
     family.set_name(name.to_owned());
     let help = if name.starts_with("go_") {
-        "Stands in for the metric of Go's runtime; zero where there is no counterpart."
+        "Equivalent of the Go runtime metric, or zero if there is no equivalent."
     } else {
-        "Of the process."
+        "Resource usage of the orderer process."
     };
     family.set_help(help.to_owned());
     family.set_field_type(kind);
@@ -309,8 +313,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_is_seen() {
-        let process = Process::now();
+    fn current_process_stats_are_plausible() {
+        let process = ProcessStats::sample();
         assert!(process.resident_bytes > 1e6, "{process:?}");
         assert!(
             process.virtual_bytes >= process.resident_bytes,
@@ -321,21 +325,21 @@ mod tests {
             process.open_fds >= 3.0 && process.max_fds >= process.open_fds,
             "{process:?}"
         );
-        // Later than 2020, and not in the future by more than clocks differ.
+        // The start time is after 1 January 2020.
         assert!(process.start_seconds > 1.577e9, "{process:?}");
     }
 
     #[test]
-    fn whatever_proc_says_is_survived() {
-        assert_eq!(network("IpExt: InOctets\nIpExt:\n"), (0.0, 0.0));
+    fn unusual_proc_contents_are_tolerated() {
+        assert_eq!(network_bytes("IpExt: InOctets\nIpExt:\n"), (0.0, 0.0));
         assert_eq!(
-            network("TcpExt: A\nTcpExt: 1\nIpExt: X InOctets OutOctets\nIpExt: 9 5 7\n"),
+            network_bytes("TcpExt: A\nTcpExt: 1\nIpExt: X InOctets OutOctets\nIpExt: 9 5 7\n"),
             (5.0, 7.0)
         );
         assert_eq!(
-            limit("Max open files   unlimited  x", "Max open files"),
+            soft_limit("Max open files   unlimited  x", "Max open files"),
             u64::MAX as f64
         );
-        assert_eq!(number_behind("VmRSS:", "VmRSS:"), 0.0);
+        assert_eq!(number_after("VmRSS:", "VmRSS:"), 0.0);
     }
 }

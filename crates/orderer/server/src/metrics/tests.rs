@@ -13,13 +13,13 @@ const RECORDED: &str = include_str!(concat!(
     "/../../../fixtures/fabric/participation/metrics.json"
 ));
 
-const BOARD: &str = include_str!(concat!(
+const DASHBOARD: &str = include_str!(concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../../../deploy/grafana/quorate-orderers.json"
 ));
 
-/// One of everything, with each label's name as its value.
-fn touched() -> OrdererMetrics {
+/// Returns metrics with one recorded series per family, using `x` for every label value.
+fn populated_metrics() -> OrdererMetrics {
     fn counters<const N: usize>(family: &Counters<N>) {
         family.with(["x"; N]).inc();
     }
@@ -31,55 +31,55 @@ fn touched() -> OrdererMetrics {
     }
     let registry = Metrics::new();
     for name in ["logging_entries_checked", "logging_entries_written"] {
-        // As the log itself does.
+        // In production, the logging layer registers these counters.
         registry
-            .counter_family(name, "As counted by the log.", &["level"])
+            .counter_family(name, "Number of log entries.", &["level"])
             .with_label_values(&["info"])
             .inc();
     }
     let metrics = OrdererMetrics::new(&registry, false);
-    metrics.show_version("v2.5.16");
+    metrics.set_version("v2.5.16");
     timings(&metrics.blockcutter.block_fill_duration);
-    let part = &metrics.broadcast;
-    timings(&part.enqueue_duration);
-    timings(&part.validate_duration);
-    counters(&part.processed_count);
-    let part = &metrics.cluster;
-    gauges(&part.egress_queue_capacity);
-    gauges(&part.egress_queue_length);
-    gauges(&part.egress_queue_workers);
-    gauges(&part.egress_stream_count);
-    counters(&part.msg_dropped_count);
-    timings(&part.msg_send_time);
-    let part = &metrics.etcdraft;
+    let group = &metrics.broadcast;
+    timings(&group.enqueue_duration);
+    timings(&group.validate_duration);
+    counters(&group.processed_count);
+    let group = &metrics.cluster;
+    gauges(&group.egress_queue_capacity);
+    gauges(&group.egress_queue_length);
+    gauges(&group.egress_queue_workers);
+    gauges(&group.egress_stream_count);
+    counters(&group.msg_dropped_count);
+    timings(&group.msg_send_time);
+    let group = &metrics.etcdraft;
     for family in [
-        &part.active_nodes,
-        &part.cluster_size,
-        &part.committed_block_number,
-        &part.is_leader,
-        &part.snapshot_block_number,
+        &group.active_nodes,
+        &group.cluster_size,
+        &group.committed_block_number,
+        &group.is_leader,
+        &group.snapshot_block_number,
     ] {
         gauges(family);
     }
     for family in [
-        &part.config_proposals_received,
-        &part.leader_changes,
-        &part.normal_proposals_received,
-        &part.proposal_failures,
+        &group.config_proposals_received,
+        &group.leader_changes,
+        &group.normal_proposals_received,
+        &group.proposal_failures,
     ] {
         counters(family);
     }
-    timings(&part.data_persist_duration);
-    let part = &metrics.deliver;
-    counters(&part.blocks_sent);
-    counters(&part.requests_completed);
-    counters(&part.requests_received);
-    let part = &metrics.grpc;
-    counters(&part.stream_messages_received);
-    counters(&part.stream_messages_sent);
-    counters(&part.stream_requests_completed);
-    counters(&part.stream_requests_received);
-    timings(&part.stream_request_duration);
+    timings(&group.data_persist_duration);
+    let group = &metrics.deliver;
+    counters(&group.blocks_sent);
+    counters(&group.requests_completed);
+    counters(&group.requests_received);
+    let group = &metrics.grpc;
+    counters(&group.stream_messages_received);
+    counters(&group.stream_messages_sent);
+    counters(&group.stream_requests_completed);
+    counters(&group.stream_requests_received);
+    timings(&group.stream_request_duration);
     gauges(&metrics.ledger.blockchain_height);
     timings(&metrics.ledger.blockstorage_commit_time);
     gauges(&metrics.participation.consensus_relation);
@@ -87,7 +87,7 @@ fn touched() -> OrdererMetrics {
     metrics
 }
 
-fn kind(family: &MetricFamily) -> &'static str {
+fn type_name(family: &MetricFamily) -> &'static str {
     match family.get_field_type() {
         MetricType::COUNTER => "counter",
         MetricType::GAUGE => "gauge",
@@ -98,9 +98,9 @@ fn kind(family: &MetricFamily) -> &'static str {
 }
 
 #[test]
-fn names_types_labels_and_buckets_are_those_recorded() {
+fn metrics_match_fabric_recording() {
     let recorded: Vec<Value> = serde_json::from_str(RECORDED).unwrap();
-    let gathered = touched().gather();
+    let gathered = populated_metrics().gather();
     let ours: BTreeMap<&str, &MetricFamily> = gathered
         .iter()
         .map(|family| (family.name(), family))
@@ -110,7 +110,7 @@ fn names_types_labels_and_buckets_are_those_recorded() {
         let family = ours
             .get(name)
             .unwrap_or_else(|| panic!("{name} is missing"));
-        assert_eq!(kind(family), metric["type"], "{name}");
+        assert_eq!(type_name(family), metric["type"], "{name}");
         let sample = &family.get_metric()[0];
         let labels: BTreeSet<&str> = sample.get_label().iter().map(|pair| pair.name()).collect();
         let expected: BTreeSet<&str> = metric["labels"]
@@ -146,32 +146,33 @@ fn names_types_labels_and_buckets_are_those_recorded() {
             assert_eq!(ours, expected, "{name}");
         }
     }
-    // Ours are Fabric's, but for what Fabric has and did not happen to show, and for the log that all channels share.
+    // The only metrics absent from the recording are one that Fabric has but did not emit, and
+    // those of the WAL shared by all channels.
     let known: BTreeSet<&str> = recorded
         .iter()
         .map(|metric| metric["name"].as_str().unwrap())
         .collect();
-    let further: Vec<&&str> = ours.keys().filter(|name| !known.contains(*name)).collect();
+    let extra: Vec<&&str> = ours.keys().filter(|name| !known.contains(*name)).collect();
     assert_eq!(
-        further,
+        extra,
         [
             &"cluster_comm_msg_dropped_count",
-            &"quorate_consensus_log_bytes",
-            &"quorate_consensus_log_needed_bytes",
+            &"quorate_wal_bytes",
+            &"quorate_wal_needed_bytes",
         ]
     );
 }
 
 #[test]
-fn the_text_has_what_fabrics_tools_look_for() {
-    let metrics = touched();
+fn rendered_text_contains_lines_fabric_tools_expect() {
+    let metrics = populated_metrics();
     metrics
         .grpc
         .stream_request_duration
         .with(["orderer_AtomicBroadcast", "Deliver", "OK"])
         .observe(Duration::from_secs(1));
     let text = metrics.render();
-    for part in [
+    for expected in [
         "# TYPE go_gc_duration_seconds summary\n",
         "go_gc_duration_seconds{quantile=\"0.25\"} 0\n",
         "# TYPE grpc_server_stream_request_duration histogram\n",
@@ -182,14 +183,14 @@ fn the_text_has_what_fabrics_tools_look_for() {
         "ledger_blockstorage_commit_time_bucket{channel=\"x\",le=\"0.015\"} 1\n",
         "fabric_version{version=\"v2.5.16\"} 1\n",
     ] {
-        assert!(text.contains(part), "{part}\n{text}");
+        assert!(text.contains(expected), "{expected}\n{text}");
     }
 }
 
 #[test]
-fn the_board_asks_for_metrics_that_there_are() {
+fn dashboard_uses_only_existing_metrics() {
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
-    for name in quorate_testkit::grafana::metrics_of(BOARD) {
+    for name in quorate_testkit::grafana::queried_metrics(DASHBOARD) {
         assert!(metrics.statsd_name(name).is_some(), "{name}");
     }
 }

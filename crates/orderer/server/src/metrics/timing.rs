@@ -1,4 +1,4 @@
-//! Durations: for Prometheus a histogram, for StatsD the single values.
+//! Duration metrics, recorded as histograms for Prometheus and as individual samples for StatsD.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -8,25 +8,26 @@ use std::time::Duration;
 use quorate_runtime::metrics::Histogram;
 use quorate_runtime::metrics::families::HistogramVec;
 
-/// Values of one series kept for StatsD until the next write. Further ones are sampled, each with the same chance.
+/// The maximum number of samples per series kept between two StatsD writes. Beyond this, reservoir
+/// sampling keeps a uniform subset.
 pub(crate) const MAX_SAMPLES: usize = 512;
 
-/// Series kept for StatsD; of further ones nothing is sent.
+/// The maximum number of series for which individual samples are kept for StatsD.
 const MAX_SERIES: usize = 1024;
 
-/// Durations told apart by `N` labels.
+/// A family of duration metrics with `N` labels.
 #[derive(Clone)]
 pub struct Timings<const N: usize> {
     family: HistogramVec,
     name: &'static str,
-    samples: Option<Arc<Samples>>,
+    samples: Option<Arc<SampleRegistry>>,
 }
 
 impl<const N: usize> Timings<N> {
     pub(super) fn new(
         family: HistogramVec,
         name: &'static str,
-        samples: Option<Arc<Samples>>,
+        samples: Option<Arc<SampleRegistry>>,
     ) -> Self {
         Self {
             family,
@@ -35,7 +36,7 @@ impl<const N: usize> Timings<N> {
         }
     }
 
-    /// The one with these labels.
+    /// Returns the duration metric with these label values.
     pub fn with(&self, labels: [&str; N]) -> Timing {
         Timing {
             histogram: self.family.with_label_values(&labels),
@@ -47,15 +48,15 @@ impl<const N: usize> Timings<N> {
     }
 }
 
-/// Where durations of one kind are put; cheap to clone.
+/// A handle for recording the durations of one series. Cheap to clone.
 #[derive(Clone)]
 pub struct Timing {
     histogram: Histogram,
-    series: Option<Arc<Mutex<Series>>>,
+    series: Option<Arc<Mutex<Reservoir>>>,
 }
 
 impl Timing {
-    /// Puts one in.
+    /// Records one duration.
     pub fn observe(&self, duration: Duration) {
         let seconds = duration.as_secs_f64();
         self.histogram.observe(seconds);
@@ -63,86 +64,86 @@ impl Timing {
             series
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
-                .put(seconds);
+                .add(seconds);
         }
     }
 }
 
 #[derive(Default)]
-struct Series {
+struct Reservoir {
     seen: u64,
-    kept: Vec<f64>,
-    random: u64,
+    samples: Vec<f64>,
+    rng_state: u64,
 }
 
-impl Series {
-    fn put(&mut self, value: f64) {
+impl Reservoir {
+    fn add(&mut self, value: f64) {
         self.seen += 1;
-        if self.kept.len() < MAX_SAMPLES {
-            self.kept.push(value);
+        if self.samples.len() < MAX_SAMPLES {
+            self.samples.push(value);
             return;
         }
-        // The n-th value takes a place with the chance of MAX_SAMPLES in n: so all have the same chance. What is chosen
-        // need not be unforeseeable, so a small generator of our own does.
-        self.random = self
-            .random
+        // Reservoir sampling: the n-th value is kept with probability MAX_SAMPLES / n. The choice
+        // need not be unpredictable, so a linear congruential generator is sufficient.
+        self.rng_state = self
+            .rng_state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        let place = (self.random >> 11) % self.seen;
-        if let Some(place) = usize::try_from(place)
+        let slot = (self.rng_state >> 11) % self.seen;
+        if let Some(slot) = usize::try_from(slot)
             .ok()
-            .and_then(|place| self.kept.get_mut(place))
+            .and_then(|slot| self.samples.get_mut(slot))
         {
-            *place = value;
+            *slot = value;
         }
     }
 }
 
-/// Values of one series since the last time.
+/// The durations sampled from one series since the previous StatsD write.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Sampled {
-    /// The family's StatsD name.
+pub(crate) struct SampleBatch {
+    /// The StatsD name of the metric family.
     pub(crate) name: &'static str,
-    /// The values of its labels, in order.
+    /// The label values, in the family's label order.
     pub(crate) labels: Vec<String>,
-    /// How many there were.
+    /// The total number of durations observed, including those that were not sampled.
     pub(crate) seen: u64,
-    /// Those kept, in seconds.
+    /// The sampled durations, in seconds.
     pub(crate) values: Vec<f64>,
 }
 
-type Key = (&'static str, Vec<String>);
+type SeriesKey = (&'static str, Vec<String>);
 
-/// The single values of all series.
+/// The sample reservoirs of all duration series.
 #[derive(Default)]
-pub(crate) struct Samples {
-    series: Mutex<BTreeMap<Key, Arc<Mutex<Series>>>>,
+pub(crate) struct SampleRegistry {
+    series: Mutex<BTreeMap<SeriesKey, Arc<Mutex<Reservoir>>>>,
 }
 
-impl Samples {
-    fn series(&self, name: &'static str, labels: &[&str]) -> Option<Arc<Mutex<Series>>> {
+impl SampleRegistry {
+    fn series(&self, name: &'static str, labels: &[&str]) -> Option<Arc<Mutex<Reservoir>>> {
         let labels = labels.iter().map(|label| (*label).to_owned()).collect();
         let mut all = self.series.lock().unwrap_or_else(PoisonError::into_inner);
-        let room = all.len() < MAX_SERIES;
+        let has_capacity = all.len() < MAX_SERIES;
         match all.entry((name, labels)) {
             Entry::Occupied(entry) => Some(entry.get().clone()),
-            Entry::Vacant(entry) if room => Some(entry.insert(Arc::default()).clone()),
+            Entry::Vacant(entry) if has_capacity => Some(entry.insert(Arc::default()).clone()),
             Entry::Vacant(_) => None,
         }
     }
 
-    /// Takes what has come since the last time.
-    pub(crate) fn take(&self) -> Vec<Sampled> {
+    /// Removes and returns the samples recorded since the previous call.
+    pub(crate) fn take(&self) -> Vec<SampleBatch> {
         let all = self.series.lock().unwrap_or_else(PoisonError::into_inner);
         all.iter()
             .filter_map(|((name, labels), series)| {
                 let mut series = series.lock().unwrap_or_else(PoisonError::into_inner);
                 let seen = std::mem::take(&mut series.seen);
-                (seen > 0).then(|| Sampled {
+                (seen > 0).then(|| SampleBatch {
                     name,
                     labels: labels.clone(),
                     seen,
-                    values: std::mem::take(&mut series.kept),
+                    values: std::mem::take(&mut series.samples),
                 })
             })
             .collect()

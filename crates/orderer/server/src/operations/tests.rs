@@ -13,14 +13,14 @@ use tokio::net::TcpStream;
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::https::{Endpoint, HANDSHAKE_PATIENCE};
+use crate::https::{Endpoint, HANDSHAKE_TIMEOUT};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric");
 
-fn operations() -> Operations {
-    Operations {
+fn operations() -> OperationsApi {
+    OperationsApi {
         overview: Arc::new(|| {
-            Box::pin(std::future::ready(Overview {
+            Box::pin(std::future::ready(OrdererOverview {
                 status: "OK".to_owned(),
                 ready: true,
                 version: "1".to_owned(),
@@ -42,7 +42,7 @@ fn operations() -> Operations {
     }
 }
 
-/// `"time":"…"` varies.
+/// Blanks the value of the JSON field `time`, which differs between runs.
 fn without_time(body: &str) -> String {
     match body.split_once("\"time\":\"") {
         Some((before, after)) => {
@@ -54,35 +54,38 @@ fn without_time(body: &str) -> String {
 }
 
 #[tokio::test]
-async fn the_recorded_exchanges_are_answered_as_recorded() {
+async fn responses_match_fabric_recordings() {
     let text =
         std::fs::read_to_string(format!("{FIXTURES}/participation/operations.json")).unwrap();
     let cases: Vec<Value> = serde_json::from_str(&text).unwrap();
-    // In order: specifications are set and read back.
+    // The cases share one router and run in order, because they set log specifications and read
+    // them back.
     let router = operations().router();
     for case in &cases {
         let name = case["name"].as_str().unwrap();
-        let caller = match name {
-            _ if name.ends_with("-without-client-certificate") => {
-                Caller::Tls { certificate: false }
-            }
-            _ if name.ends_with("-with-client-certificate") => Caller::Tls { certificate: true },
-            _ => Caller::Plain,
+        let security = match name {
+            _ if name.ends_with("-without-client-certificate") => ConnectionSecurity::Tls {
+                has_client_certificate: false,
+            },
+            _ if name.ends_with("-with-client-certificate") => ConnectionSecurity::Tls {
+                has_client_certificate: true,
+            },
+            _ => ConnectionSecurity::Plain,
         };
         let body = case["request_body"].as_str().unwrap_or_default();
         let request = Request::builder()
             .method(case["method"].as_str().unwrap())
             .uri(case["path"].as_str().unwrap())
-            .extension(caller)
+            .extension(security)
             .body(Body::from(body.to_owned()))
             .unwrap();
-        let answer = router.clone().oneshot(request).await.unwrap();
+        let response = router.clone().oneshot(request).await.unwrap();
         assert_eq!(
-            u64::from(answer.status().as_u16()),
+            u64::from(response.status().as_u16()),
             case["status"].as_u64().unwrap(),
             "{name}"
         );
-        let mut headers: BTreeMap<String, String> = answer
+        let mut headers: BTreeMap<String, String> = response
             .headers()
             .iter()
             .map(|(header, value)| (header.to_string(), value.to_str().unwrap().to_owned()))
@@ -100,7 +103,7 @@ async fn the_recorded_exchanges_are_answered_as_recorded() {
         headers.remove("content-length");
         expected.remove("content-length");
         assert_eq!(headers, expected, "{name}");
-        let bytes = to_bytes(answer.into_body(), 1 << 20).await.unwrap();
+        let bytes = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         let text = std::str::from_utf8(&bytes).unwrap();
         if name.contains("metrics") && case["status"] == 200 {
             assert!(text.contains("# TYPE go_gc_duration_seconds summary"));
@@ -115,7 +118,7 @@ async fn the_recorded_exchanges_are_answered_as_recorded() {
 }
 
 #[tokio::test]
-async fn failing_checks_and_readiness_are_told() {
+async fn failed_checks_and_readiness_are_reported() {
     let operations = operations();
     operations
         .health
@@ -125,14 +128,16 @@ async fn failing_checks_and_readiness_are_told() {
     let get = |path: &str| {
         let request = Request::builder()
             .uri(path)
-            .extension(Caller::Tls { certificate: false })
+            .extension(ConnectionSecurity::Tls {
+                has_client_certificate: false,
+            })
             .body(Body::empty())
             .unwrap();
         let router = router.clone();
         async move {
-            let answer = router.oneshot(request).await.unwrap();
-            let status = answer.status().as_u16();
-            let bytes = to_bytes(answer.into_body(), 1 << 20).await.unwrap();
+            let response = router.oneshot(request).await.unwrap();
+            let status = response.status().as_u16();
+            let bytes = to_bytes(response.into_body(), 1 << 20).await.unwrap();
             (status, without_time(std::str::from_utf8(&bytes).unwrap()))
         }
     };
@@ -144,7 +149,7 @@ async fn failing_checks_and_readiness_are_told() {
         )
     );
     assert_eq!(get("/readyz").await.0, 503);
-    readiness.set(quorate_runtime::operations::ReadyReport::new(
+    readiness.set(quorate_runtime::operations::ReadinessReport::new(
         true, "active",
     ));
     let (status, body) = get("/readyz").await;
@@ -152,40 +157,41 @@ async fn failing_checks_and_readiness_are_told() {
 }
 
 #[tokio::test]
-async fn metrics_that_go_elsewhere_are_not_served() {
-    let router = Operations {
+async fn metrics_path_is_absent_without_prometheus() {
+    let router = OperationsApi {
         metrics: None,
         ..operations()
     }
     .router();
     let request = Request::builder()
         .uri("/metrics")
-        .extension(Caller::Plain)
+        .extension(ConnectionSecurity::Plain)
         .body(Body::empty())
         .unwrap();
-    let answer = router.oneshot(request).await.unwrap();
-    assert_eq!(answer.status(), StatusCode::NOT_FOUND);
+    let response = router.oneshot(request).await.unwrap();
+    assert_eq!(response.status(), StatusCode::NOT_FOUND);
 }
 
-fn file(path: &str) -> Vec<u8> {
+fn read_tls_file(path: &str) -> Vec<u8> {
     let tls = "crypto/ordererOrganizations/orderer.test/orderers/orderer0.orderer.test/tls";
     std::fs::read(format!("{FIXTURES}/{tls}/{path}")).unwrap()
 }
 
-async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, path: &str) -> String {
+async fn http_get(mut stream: impl AsyncRead + AsyncWrite + Unpin, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    // A TLS server may end without saying goodbye.
-    let _ = stream.read_to_end(&mut answer).await;
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut response = Vec::new();
+    // A TLS server may close the connection without sending `close_notify`.
+    let _ = stream.read_to_end(&mut response).await;
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 #[tokio::test]
-async fn with_tls_certificates_are_asked_for_where_fabric_asks() {
-    let ca = file("ca.crt");
+async fn tls_requires_client_certificate_on_secured_paths() {
+    let ca = read_tls_file("ca.crt");
     let roots = Roots::from_pem([ca.as_slice()]).unwrap();
-    let credentials = Credentials::from_pem(&file("server.crt"), &file("server.key")).unwrap();
+    let credentials =
+        Credentials::from_pem(&read_tls_file("server.crt"), &read_tls_file("server.key")).unwrap();
     let clock: quorate_identity::tls::Clock = {
         let clock = Clock::system();
         Arc::new(move || quorate_identity::UnixTime(clock.now_micros() / 1_000_000))
@@ -205,20 +211,20 @@ async fn with_tls_certificates_are_asked_for_where_fabric_asks() {
     let address = endpoint.address();
     endpoint.serve(&tasks, Some(server), operations().router());
 
-    for (shown, path, status) in [
+    for (client_credentials, path, status) in [
         (None, "/healthz", 200),
         (None, "/metrics", 401),
         (None, "/logspec", 401),
         (Some(credentials), "/logspec", 200),
     ] {
         let client = ClientTls {
-            credentials: shown,
+            credentials: client_credentials,
             roots: roots.clone(),
             clock: clock.clone(),
             grace: Duration::ZERO,
             alpn: Vec::new(),
         };
-        let (config, _) = client.begin(&[]);
+        let (config, _) = client.handshake_config(&[]);
         let stream = tokio_rustls::TlsConnector::from(config)
             .connect(
                 ServerName::try_from("localhost").unwrap(),
@@ -226,25 +232,29 @@ async fn with_tls_certificates_are_asked_for_where_fabric_asks() {
             )
             .await
             .unwrap();
-        let answer = exchange(stream, path).await;
+        let response = http_get(stream, path).await;
         assert!(
-            answer.starts_with(&format!("HTTP/1.1 {status} ")),
-            "{path}: {answer}"
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{path}: {response}"
         );
     }
 
-    let plain = exchange(TcpStream::connect(address).await.unwrap(), "/healthz").await;
+    let plain = http_get(TcpStream::connect(address).await.unwrap(), "/healthz").await;
     assert_eq!(
         plain,
         "HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
     );
 
-    // Who connects and says nothing does not hold up who stops.
-    let silent = TcpStream::connect(address).await.unwrap();
-    let waiting = format!("connection from {}", silent.local_addr().unwrap());
-    while !tasks.running().iter().any(|task| task.ends_with(&waiting)) {
+    // A client that connects and sends nothing must not delay shutdown.
+    let idle = TcpStream::connect(address).await.unwrap();
+    let task_name = format!("connection from {}", idle.local_addr().unwrap());
+    while !tasks
+        .running()
+        .iter()
+        .any(|task| task.ends_with(&task_name))
+    {
         tokio::task::yield_now().await;
     }
-    let report = tasks.stop(HANDSHAKE_PATIENCE / 2).await;
+    let report = tasks.stop(HANDSHAKE_TIMEOUT / 2).await;
     assert!(report.is_clean(), "{report}");
 }

@@ -1,4 +1,5 @@
-//! How the orderer logs: `FABRIC_LOGGING_SPEC`, `FABRIC_LOGGING_FORMAT` and `Quorate.Log.Format`.
+//! The orderer's logging configuration, from `FABRIC_LOGGING_SPEC`, `FABRIC_LOGGING_FORMAT` and
+//! `Quorate.Log.Format`.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +8,20 @@ use quorate_runtime::telemetry::{self, FabricFormat, Layout, Level, LogSpec};
 
 use super::{LogFormat, Options, OptionsError};
 
-/// The variable with the levels.
+/// The environment variable that sets the log levels.
 pub const LOGGING_SPEC_VARIABLE: &str = "FABRIC_LOGGING_SPEC";
 
-/// The variable with the layout of a line, or `json`.
+/// The environment variable that sets the log line format: a Fabric format string or `json`.
 pub const LOGGING_FORMAT_VARIABLE: &str = "FABRIC_LOGGING_FORMAT";
 
-/// What to hand to [`telemetry::init`]: everything goes to standard error, in Fabric's layout unless something else is
-/// asked for, and is counted in `metrics`. Fabric's own layout has colours only where they are seen.
+/// Builds the options for [`telemetry::init`]. Logs go to standard error, in Fabric's format unless
+/// another is configured, and are counted in `metrics`. The default format uses colours only if
+/// `colours` is `true`.
 ///
 /// # Errors
-/// A variable cannot be understood; the text is Fabric's and names the variable.
-pub fn logging(
+/// Returns an error if an environment variable has an invalid value. The message is Fabric's,
+/// followed by the variable's name.
+pub fn logging_options(
     options: &Options,
     environment: &BTreeMap<String, String>,
     metrics: &Metrics,
@@ -30,34 +33,33 @@ pub fn logging(
             .map(String::as_str)
             .filter(|value| !value.is_empty())
     };
-    let unusable = |name: &str, error: &dyn std::fmt::Display| OptionsError::Unusable {
+    let invalid_variable = |name: &str, error: &dyn std::fmt::Display| OptionsError::Conflict {
         problem: format!("{error}; correct or unset {name}"),
     };
     let spec = match variable(LOGGING_SPEC_VARIABLE) {
         None => LogSpec::default(),
-        Some(text) => {
-            LogSpec::fabric(text).map_err(|error| unusable(LOGGING_SPEC_VARIABLE, &error))?
-        }
+        Some(text) => LogSpec::fabric(text)
+            .map_err(|error| invalid_variable(LOGGING_SPEC_VARIABLE, &error))?,
     };
     let layout = match variable(LOGGING_FORMAT_VARIABLE) {
         _ if options.quorate.log_format == LogFormat::Json => Layout::Json,
         Some("json") => Layout::Json,
         Some("logfmt") => {
-            return Err(unusable(
+            return Err(invalid_variable(
                 LOGGING_FORMAT_VARIABLE,
-                &"the log format logfmt is not supported, only json and layouts",
+                &"the log format logfmt is not supported; use json or a format string",
             ));
         }
         Some(text) => Layout::Fabric(
             text.parse()
-                .map_err(|error| unusable(LOGGING_FORMAT_VARIABLE, &error))?,
+                .map_err(|error| invalid_variable(LOGGING_FORMAT_VARIABLE, &error))?,
         ),
         None if colours => Layout::Fabric(FabricFormat::default()),
         None => Layout::Fabric(FabricFormat::default().without_colours()),
     };
     Ok(telemetry::Options {
         spec,
-        // The specification alone decides.
+        // Only the log specification filters by level.
         console: Some(Level::Trace),
         file: None,
         layout,
@@ -72,26 +74,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_variables_and_the_section_decide() {
-        let with = |variables: &[(&str, &str)], options: &Options, colours: bool| {
+    fn variables_and_config_select_levels_and_format() {
+        let configure = |variables: &[(&str, &str)], options: &Options, colours: bool| {
             let environment = variables
                 .iter()
                 .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
                 .collect();
-            logging(options, &environment, &Metrics::new(), colours)
+            logging_options(options, &environment, &Metrics::new(), colours)
         };
         let mut options = Options::default();
-        let plain = with(&[], &options, true).unwrap();
+        let plain = configure(&[], &options, true).unwrap();
         assert_eq!(plain.spec.to_string(), "info");
         assert!(
             matches!(plain.layout, Layout::Fabric(layout) if layout == FabricFormat::default())
         );
-        let in_a_file = with(&[], &options, false).unwrap();
+        let without_colours = configure(&[], &options, false).unwrap();
         assert!(
-            matches!(in_a_file.layout, Layout::Fabric(layout) if layout != FabricFormat::default())
+            matches!(without_colours.layout, Layout::Fabric(layout) if layout != FabricFormat::default())
         );
         let spec = "orderer.consensus.etcdraft=debug:info";
-        let set = with(
+        let from_variables = configure(
             &[
                 (LOGGING_SPEC_VARIABLE, spec),
                 (LOGGING_FORMAT_VARIABLE, "json"),
@@ -100,18 +102,18 @@ mod tests {
             true,
         )
         .unwrap();
-        assert_eq!(set.spec.to_string(), spec);
-        assert!(matches!(set.layout, Layout::Json));
-        let error = with(&[(LOGGING_SPEC_VARIABLE, "a=loud")], &options, true).unwrap_err();
+        assert_eq!(from_variables.spec.to_string(), spec);
+        assert!(matches!(from_variables.layout, Layout::Json));
+        let error = configure(&[(LOGGING_SPEC_VARIABLE, "a=loud")], &options, true).unwrap_err();
         assert_eq!(
             error.to_string(),
             "invalid logging specification 'a=loud': bad segment 'a=loud'; correct or unset FABRIC_LOGGING_SPEC"
         );
-        assert!(with(&[(LOGGING_FORMAT_VARIABLE, "%{pid}")], &options, true).is_err());
-        assert!(with(&[(LOGGING_FORMAT_VARIABLE, "logfmt")], &options, true).is_err());
+        assert!(configure(&[(LOGGING_FORMAT_VARIABLE, "%{pid}")], &options, true).is_err());
+        assert!(configure(&[(LOGGING_FORMAT_VARIABLE, "logfmt")], &options, true).is_err());
         options.quorate.log_format = LogFormat::Json;
         let layout = [(LOGGING_FORMAT_VARIABLE, "%{message}")];
-        let section = with(&layout, &options, true).unwrap();
-        assert!(matches!(section.layout, Layout::Json));
+        let from_section = configure(&layout, &options, true).unwrap();
+        assert!(matches!(from_section.layout, Layout::Json));
     }
 }

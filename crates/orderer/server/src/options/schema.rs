@@ -1,25 +1,27 @@
-//! How a configuration file becomes [`Options`]: every key, its default, and Fabric's remarks about defaults.
+//! Maps the configuration file to [`Options`]. Defines every key, applies its default, and produces
+//! Fabric's log messages about defaults.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use quorate_consensus::{DEFAULT_LOG_BYTES, MIN_LOG_BYTES};
+use quorate_consensus::{DEFAULT_WAL_BYTES, MIN_WAL_BYTES};
 
-use super::tree::{Node, Report, Section};
+use super::tree::{Diagnostics, Section, YamlNode};
 use super::{
     Ack, Admin, Authentication, Bccsp, BootstrapMethod, CONFIG_DIRECTORIES, CONFIG_FILE,
     CONFIG_PATH_VARIABLE, ChannelParticipation, Cluster, ClusterListener, Consensus, Debug,
-    FileLedger, General, Keepalive, Loaded, LogFormat, MAX_CONFIG_BYTES, Metrics, MetricsProvider,
-    Operations, Options, OptionsError, Profile, Quorate, Statsd, StatsdNetwork, Throttling, Tls,
+    FileLedger, General, Keepalive, LoadedConfig, LogFormat, MAX_CONFIG_BYTES, Metrics,
+    MetricsProvider, Operations, Options, OptionsError, Profile, Quorate, Statsd, StatsdNetwork,
+    Throttling, Tls,
 };
 
-/// Go's `int` where we count in 64 bits, `int32` where gRPC does.
+/// The maximum of Go's 64-bit `int`. Settings that gRPC stores as `int32` use `MAX_INT32` instead.
 const MAX_INT: u64 = i64::MAX as u64;
 const MAX_INT32: u64 = i32::MAX as u64;
 
-/// The sections whose variables are ours beyond doubt.
+/// The top-level sections. An `ORDERER_<SECTION>_…` variable is certainly meant for the orderer.
 const SECTIONS: [&str; 10] = [
     "General",
     "FileLedger",
@@ -33,18 +35,19 @@ const SECTIONS: [&str; 10] = [
     "Kafka",
 ];
 
-/// Finds `orderer.yaml` in the directory of [`CONFIG_PATH_VARIABLE`] or one of [`CONFIG_DIRECTORIES`], and reads it as
-/// [`read`] does.
+/// Finds `orderer.yaml` and parses it with [`parse`]. Searches the directory named by
+/// [`CONFIG_PATH_VARIABLE`] or, if that is unset, [`CONFIG_DIRECTORIES`].
 ///
 /// # Errors
-/// The file is not there, cannot be read, is not YAML, or contains what cannot be used.
-pub fn load(environment: &BTreeMap<String, String>) -> Result<Loaded, OptionsError> {
+/// Returns an error if the file is missing, unreadable or not valid YAML, or if it contains invalid
+/// settings.
+pub fn load(environment: &BTreeMap<String, String>) -> Result<LoadedConfig, OptionsError> {
     let directories: Vec<PathBuf> = match environment.get(CONFIG_PATH_VARIABLE) {
         Some(path) if !path.is_empty() => vec![PathBuf::from(path)],
         _ => CONFIG_DIRECTORIES.iter().map(PathBuf::from).collect(),
     };
-    for directory in &directories {
-        let path = directory.join(CONFIG_FILE);
+    for dir in &directories {
+        let path = dir.join(CONFIG_FILE);
         let unreadable = |source| OptionsError::Unreadable {
             path: path.clone(),
             source,
@@ -61,48 +64,51 @@ pub fn load(environment: &BTreeMap<String, String>) -> Result<Loaded, OptionsErr
         if text.len() as u64 > MAX_CONFIG_BYTES {
             return Err(OptionsError::Yaml {
                 path,
-                reason: format!("it is larger than {MAX_CONFIG_BYTES} bytes"),
+                reason: format!("the file exceeds the limit of {MAX_CONFIG_BYTES} bytes"),
             });
         }
-        // Paths are joined to the directory, and must stay true when the working directory is another one.
-        let directory = std::path::absolute(directory).map_err(unreadable)?;
-        return read(&text, &directory, environment);
+        // Relative paths are joined to this directory and must stay valid if the working directory
+        // changes.
+        let dir = std::path::absolute(dir).map_err(unreadable)?;
+        return parse(&text, &dir, environment);
     }
     let searched: Vec<String> = directories
         .iter()
-        .map(|directory| directory.display().to_string())
+        .map(|dir| dir.display().to_string())
         .collect();
     Err(OptionsError::NotFound {
         searched: searched.join(", "),
     })
 }
 
-/// Reads the text of a configuration file that lies in `directory`, with `ORDERER_…` variables of `environment` laid
-/// over it. Relative paths are joined to `directory`.
+/// Parses the text of a configuration file located in `dir`, and applies the `ORDERER_…` overrides
+/// from `environment`. Relative paths are resolved against `dir`.
 ///
 /// # Errors
-/// The text is not YAML or contains what cannot be used; all problems are reported at once.
-pub fn read(
+/// Returns an error if the text is not valid YAML or contains invalid settings. The error lists all
+/// invalid settings.
+pub fn parse(
     text: &str,
-    directory: &Path,
+    dir: &Path,
     environment: &BTreeMap<String, String>,
-) -> Result<Loaded, OptionsError> {
-    let file = directory.join(CONFIG_FILE);
-    let tree: Option<Node> = serde_saphyr::from_str(text).map_err(|error| OptionsError::Yaml {
-        path: file.clone(),
-        // Without the lines around the error: they may hold a PIN.
-        reason: first_line(&error.to_string()),
-    })?;
-    let report = Report::new(directory, environment);
-    let root = Section::new(&report, String::new(), tree.unwrap_or(Node::Null));
-    let options = all(&report, &root);
-    root.end();
-    report.warn_of_unused_variables(&SECTIONS);
-    match report.finish() {
-        Ok(remarks) => Ok(Loaded {
+) -> Result<LoadedConfig, OptionsError> {
+    let file = dir.join(CONFIG_FILE);
+    let tree: Option<YamlNode> =
+        serde_saphyr::from_str(text).map_err(|error| OptionsError::Yaml {
+            path: file.clone(),
+            // Omit the source excerpt around the error, which may contain a PIN.
+            reason: first_line(&error.to_string()),
+        })?;
+    let diagnostics = Diagnostics::new(dir, environment);
+    let root = Section::new(&diagnostics, String::new(), tree.unwrap_or(YamlNode::Null));
+    let options = parse_options(&diagnostics, &root);
+    root.reject_unknown_keys();
+    diagnostics.warn_about_unknown_variables(&SECTIONS);
+    match diagnostics.finish() {
+        Ok(notices) => Ok(LoadedConfig {
             options,
             file,
-            remarks,
+            notices,
         }),
         Err(problems) => Err(OptionsError::Invalid { problems }),
     }
@@ -116,12 +122,13 @@ fn first_line(text: &str) -> String {
         .to_owned()
 }
 
-fn all(report: &Report<'_>, root: &Section<'_>) -> Options {
-    let general = general(report, root.section("General"));
-    let file_ledger = file_ledger(report, root.section("FileLedger"));
+fn parse_options(diagnostics: &Diagnostics<'_>, root: &Section<'_>) -> Options {
+    let general = general(diagnostics, root.section("General"));
+    let file_ledger = file_ledger(diagnostics, root.section("FileLedger"));
     if root.has("Kafka") {
-        report.warn(
-            "the section Kafka is ignored: ordering by Kafka is not supported, remove it from the configuration",
+        diagnostics.warn(
+            "the section Kafka is ignored: Kafka-based ordering is not supported; remove the \
+             section from the configuration",
         );
     }
     let debug = {
@@ -130,7 +137,7 @@ fn all(report: &Report<'_>, root: &Section<'_>) -> Options {
             broadcast_trace_dir: section.path("BroadcastTraceDir"),
             deliver_trace_dir: section.path("DeliverTraceDir"),
         };
-        section.end();
+        section.reject_unknown_keys();
         debug
     };
     let consensus = consensus(root.section("Consensus"), &file_ledger);
@@ -140,7 +147,7 @@ fn all(report: &Report<'_>, root: &Section<'_>) -> Options {
             listen_address: section.text_or("ListenAddress", &Operations::default().listen_address),
             tls: tls(section.section("TLS")),
         };
-        section.end();
+        section.reject_unknown_keys();
         operations
     };
     let metrics = metrics(root.section("Metrics"));
@@ -149,13 +156,13 @@ fn all(report: &Report<'_>, root: &Section<'_>) -> Options {
         let defaults = ChannelParticipation::default();
         let participation = ChannelParticipation {
             enabled: section.boolean("Enabled"),
-            max_request_body_size: narrow(section.size_or(
+            max_request_body_size: narrow_int(section.size_or(
                 "MaxRequestBodySize",
                 u64::from(u32::MAX),
                 u64::from(defaults.max_request_body_size),
             )),
         };
-        section.end();
+        section.reject_unknown_keys();
         participation
     };
     let admin = {
@@ -164,14 +171,15 @@ fn all(report: &Report<'_>, root: &Section<'_>) -> Options {
             listen_address: section.text_or("ListenAddress", &Admin::default().listen_address),
             tls: tls(section.section("TLS")),
         };
-        // Fabric refuses this too. The admin API has no other authentication, so TLS alone would only look like protection.
+        // Fabric rejects this too. The admin API has no other authentication, so TLS without client
+        // certificates would give a false sense of security.
         if admin.tls.enabled && !admin.tls.client_auth_required {
-            section.refuse(
+            section.reject(
                 "TLS.ClientAuthRequired",
                 "must be true when Admin.TLS is enabled, or any client could join and remove channels",
             );
         }
-        section.end();
+        section.reject_unknown_keys();
         admin
     };
     let quorate = quorate(root.section("Quorate"));
@@ -188,17 +196,17 @@ fn all(report: &Report<'_>, root: &Section<'_>) -> Options {
     }
 }
 
-fn general(report: &Report<'_>, section: Section<'_>) -> General {
+fn general(diagnostics: &Diagnostics<'_>, section: Section<'_>) -> General {
     let defaults = General::default();
-    let listen_address = section.text_or_remark("ListenAddress", &defaults.listen_address);
-    let listen_port = match narrow::<u16>(section.number("ListenPort", u64::from(u16::MAX))) {
+    let listen_address = section.text_or_log_default("ListenAddress", &defaults.listen_address);
+    let listen_port = match narrow_int::<u16>(section.number("ListenPort", u64::from(u16::MAX))) {
         0 => {
-            section.unset("ListenPort", &defaults.listen_port);
+            section.log_default("ListenPort", &defaults.listen_port);
             defaults.listen_port
         }
         port => port,
     };
-    let (bootstrap_method, bootstrap_file) = bootstrap(report, &section);
+    let (bootstrap_method, bootstrap_file) = bootstrap(diagnostics, &section);
     let general = General {
         listen_address,
         listen_port,
@@ -206,60 +214,64 @@ fn general(report: &Report<'_>, section: Section<'_>) -> General {
         cluster: cluster(section.section("Cluster")),
         keepalive: keepalive(section.section("Keepalive")),
         connection_timeout: section.duration_or("ConnectionTimeout", defaults.connection_timeout),
-        max_recv_msg_size: narrow(section.size_or(
+        max_recv_msg_size: narrow_int(section.size_or(
             "MaxRecvMsgSize",
             MAX_INT32,
             u64::from(defaults.max_recv_msg_size),
         )),
-        max_send_msg_size: narrow(section.size_or(
+        max_send_msg_size: narrow_int(section.size_or(
             "MaxSendMsgSize",
             MAX_INT32,
             u64::from(defaults.max_send_msg_size),
         )),
         bootstrap_method,
         bootstrap_file,
-        profile: profile(report, section.section("Profile")),
+        profile: profile(diagnostics, section.section("Profile")),
         local_msp_dir: {
-            let set = section.path("LocalMSPDir");
-            set.unwrap_or_else(|| {
-                section.unset("LocalMSPDir", &defaults.local_msp_dir.display());
-                report.directory().join(&defaults.local_msp_dir)
+            let configured = section.path("LocalMSPDir");
+            configured.unwrap_or_else(|| {
+                section.log_default("LocalMSPDir", &defaults.local_msp_dir.display());
+                diagnostics.dir().join(&defaults.local_msp_dir)
             })
         },
-        local_msp_id: section.text_or_remark("LocalMSPID", &defaults.local_msp_id),
+        local_msp_id: section.text_or_log_default("LocalMSPID", &defaults.local_msp_id),
         bccsp: bccsp(section.section("BCCSP")),
         authentication: authentication(section.section("Authentication")),
         throttling: throttling(section.section("Throttling")),
     };
-    // How Fabric v3 waits between two attempts to reach another orderer; ours have pauses of their own.
+    // Fabric v3's settings for the reconnection backoff between orderers. Quorate uses its own
+    // backoff.
     if section.has("Backoff") {
-        report.info("General.Backoff is ignored: an orderer that cannot be reached is called again within seconds");
+        diagnostics.info(
+            "General.Backoff is ignored: connections to an unreachable orderer are retried \
+             within seconds",
+        );
     }
-    section.end();
+    section.reject_unknown_keys();
     general
 }
 
-/// The method and the file, under their names of today or of Fabric v1.
-fn bootstrap(report: &Report<'_>, section: &Section<'_>) -> (BootstrapMethod, PathBuf) {
+/// Reads the bootstrap method and file, from the current keys or from their Fabric v1 equivalents.
+fn bootstrap(diagnostics: &Diagnostics<'_>, section: &Section<'_>) -> (BootstrapMethod, PathBuf) {
     const METHODS: [(&str, BootstrapMethod); 2] = [
         ("file", BootstrapMethod::File),
         ("none", BootstrapMethod::None),
     ];
     let old_method = section.text("GenesisMethod");
     let method = if section.text("BootstrapMethod").is_empty() && !old_method.is_empty() {
-        report.warn("General.GenesisMethod should be replaced by General.BootstrapMethod");
-        section.word("GenesisMethod", &METHODS)
+        diagnostics.warn("General.GenesisMethod should be replaced by General.BootstrapMethod");
+        section.choice("GenesisMethod", &METHODS)
     } else {
-        section.word("BootstrapMethod", &METHODS)
+        section.choice("BootstrapMethod", &METHODS)
     };
     let old_file = section.path("GenesisFile");
     let file = match (section.path("BootstrapFile"), old_file) {
         (Some(file), _) => file,
         (None, Some(old)) => {
-            report.warn("General.GenesisFile should be replaced by General.BootstrapFile");
+            diagnostics.warn("General.GenesisFile should be replaced by General.BootstrapFile");
             old
         }
-        (None, None) => report.directory().join(General::default().bootstrap_file),
+        (None, None) => diagnostics.dir().join(General::default().bootstrap_file),
     };
     (method, file)
 }
@@ -280,14 +292,15 @@ fn tls(section: Section<'_>) -> Tls {
             ("PrivateKey", &tls.private_key),
         ] {
             if file.is_none() {
-                section.refuse(
+                section.reject(
                     key,
-                    "is not set, but TLS is enabled there; name the PEM file or disable TLS",
+                    "is not set, but TLS is enabled in this section; specify the PEM file or \
+                     disable TLS",
                 );
             }
         }
     }
-    section.end();
+    section.reject_unknown_keys();
     tls
 }
 
@@ -295,13 +308,13 @@ fn cluster(section: Section<'_>) -> Cluster {
     let defaults = Cluster::default();
     let count = |key: &'static str, default: u32| match section.number(key, MAX_INT32) {
         0 => default,
-        count => narrow(count),
+        count => narrow_int(count),
     };
-    // Fabric v3 minds it for BFT channels only.
+    // Accept and ignore this key, which Fabric v3 uses only for BFT channels.
     section.has("ReplicationPolicy");
     let cluster = Cluster {
         listen_address: section.text("ListenAddress"),
-        listen_port: narrow(section.number("ListenPort", u64::from(u16::MAX))),
+        listen_port: narrow_int(section.number("ListenPort", u64::from(u16::MAX))),
         server_certificate: section.path("ServerCertificate"),
         server_private_key: section.path("ServerPrivateKey"),
         client_certificate: section.path("ClientCertificate"),
@@ -316,7 +329,7 @@ fn cluster(section: Section<'_>) -> Cluster {
         ),
         replication_pull_timeout: section.duration_or(
             "ReplicationPullTimeout",
-            // So Fabric's guide calls it.
+            // Fabric's documentation uses this name for the setting.
             section.duration_or("PullTimeout", defaults.replication_pull_timeout),
         ),
         replication_retry_timeout: section.duration_or(
@@ -335,7 +348,7 @@ fn cluster(section: Section<'_>) -> Cluster {
         ),
         tls_handshake_time_shift: section.duration("TLSHandshakeTimeShift"),
     };
-    section.end();
+    section.reject_unknown_keys();
     cluster
 }
 
@@ -345,30 +358,32 @@ fn keepalive(section: Section<'_>) -> Keepalive {
         server_interval: section.duration("ServerInterval"),
         server_timeout: section.duration("ServerTimeout"),
     };
-    section.end();
+    section.reject_unknown_keys();
     keepalive
 }
 
-fn profile(report: &Report<'_>, section: Section<'_>) -> Profile {
+fn profile(diagnostics: &Diagnostics<'_>, section: Section<'_>) -> Profile {
     let profile = Profile {
         enabled: section.boolean("Enabled"),
         address: section.text_or("Address", &Profile::default().address),
     };
     if profile.enabled {
-        report.warn("General.Profile is ignored: Go's profiler does not exist here");
+        diagnostics.warn("General.Profile is ignored: Quorate does not include Go's profiler");
     }
-    section.end();
+    section.reject_unknown_keys();
     profile
 }
 
-/// Fabric itself is lenient here: each build of it knows other keys.
+/// Reads the `BCCSP` section. Unknown keys cause only a warning, because the valid keys differ
+/// between Fabric builds.
 fn bccsp(section: Section<'_>) -> Bccsp {
     let provider = section.text_or("Default", "SW");
     if !provider.eq_ignore_ascii_case("SW") {
-        section.refuse(
+        section.reject(
             "Default",
             &format!(
-                "is `{}`, but only SW is supported: keys are files of the MSP folder",
+                "is `{}`, but only SW is supported: private keys must be files in the MSP \
+                 directory",
                 provider.escape_debug()
             ),
         );
@@ -378,7 +393,7 @@ fn bccsp(section: Section<'_>) -> Bccsp {
     let hash = software.text_or("Hash", "SHA2");
     let security = software.number("Security", MAX_INT32);
     if !hash.eq_ignore_ascii_case("SHA2") || !matches!(security, 0 | 256) {
-        software.refuse(
+        software.reject(
             "Hash",
             &format!(
                 "and Security are `{}` and {security}, but only SHA2 and 256 are supported",
@@ -390,9 +405,9 @@ fn bccsp(section: Section<'_>) -> Bccsp {
     let bccsp = Bccsp {
         key_store: store.path("KeyStore"),
     };
-    store.end_leniently();
-    software.end_leniently();
-    section.end_leniently();
+    store.warn_about_unknown_keys();
+    software.warn_about_unknown_keys();
+    section.warn_about_unknown_keys();
     bccsp
 }
 
@@ -401,43 +416,46 @@ fn authentication(section: Section<'_>) -> Authentication {
     let time_window = section.duration("TimeWindow");
     let authentication = Authentication {
         time_window: if time_window.is_zero() {
-            section.unset("TimeWindow", &"15m0s");
+            section.log_default("TimeWindow", &"15m0s");
             defaults.time_window
         } else {
             time_window
         },
         no_expiration_checks: section.boolean("NoExpirationChecks"),
     };
-    section.end();
+    section.reject_unknown_keys();
     authentication
 }
 
 fn throttling(section: Section<'_>) -> Throttling {
     let throttling = Throttling {
-        rate: narrow(section.number("Rate", MAX_INT32)),
+        rate: narrow_int(section.number("Rate", MAX_INT32)),
         inactivity_timeout: section.duration_or(
             "InactivityTimeout",
             Throttling::default().inactivity_timeout,
         ),
     };
-    section.end();
+    section.reject_unknown_keys();
     throttling
 }
 
-fn file_ledger(report: &Report<'_>, section: Section<'_>) -> FileLedger {
+fn file_ledger(diagnostics: &Diagnostics<'_>, section: Section<'_>) -> FileLedger {
     let location = section.path("Location").unwrap_or_else(|| {
         let default = FileLedger::default().location;
-        section.unset("Location", &default.display());
+        section.log_default("Location", &default.display());
         default
     });
     if !section.text("Prefix").is_empty() {
-        report.warn("FileLedger.Prefix is ignored: ledgers in temporary folders are not supported");
+        diagnostics.warn(
+            "FileLedger.Prefix is ignored: ledgers in temporary directories are not supported",
+        );
     }
-    section.end();
+    section.reject_unknown_keys();
     FileLedger { location }
 }
 
-/// Fabric leaves this section to its consensus plugins, which do not mind further keys.
+/// Reads the `Consensus` section. Unknown keys cause only a warning, because Fabric passes this
+/// section to consensus plugins, which ignore them.
 fn consensus(section: Section<'_>, file_ledger: &FileLedger) -> Consensus {
     let consensus = Consensus {
         wal_dir: section
@@ -451,12 +469,12 @@ fn consensus(section: Section<'_>, file_ledger: &FileLedger) -> Consensus {
         tick_interval_override: Some(section.duration("TickIntervalOverride"))
             .filter(|interval| !interval.is_zero()),
     };
-    section.end_leniently();
+    section.warn_about_unknown_keys();
     consensus
 }
 
 fn metrics(section: Section<'_>) -> Metrics {
-    let provider = section.word(
+    let provider = section.choice(
         "Provider",
         &[
             ("disabled", MetricsProvider::Disabled),
@@ -465,64 +483,66 @@ fn metrics(section: Section<'_>) -> Metrics {
         ],
     );
     let defaults = Statsd::default();
-    let inner = section.section("Statsd");
+    let statsd_section = section.section("Statsd");
     let statsd = Statsd {
-        network: inner.word(
+        network: statsd_section.choice(
             "Network",
             &[("udp", StatsdNetwork::Udp), ("tcp", StatsdNetwork::Tcp)],
         ),
-        address: inner.text_or("Address", &defaults.address),
-        write_interval: inner.duration_or("WriteInterval", defaults.write_interval),
-        prefix: inner.text("Prefix"),
+        address: statsd_section.text_or("Address", &defaults.address),
+        write_interval: statsd_section.duration_or("WriteInterval", defaults.write_interval),
+        prefix: statsd_section.text("Prefix"),
     };
-    inner.end();
-    section.end();
+    statsd_section.reject_unknown_keys();
+    section.reject_unknown_keys();
     Metrics { provider, statsd }
 }
 
 fn quorate(section: Section<'_>) -> Quorate {
-    let ack = section.word(
+    let ack = section.choice(
         "Ack",
         &[("enqueued", Ack::Enqueued), ("committed", Ack::Committed)],
     );
     let log = section.section("Log");
-    let log_format = log.word(
+    let log_format = log.choice(
         "Format",
         &[("fabric", LogFormat::Fabric), ("json", LogFormat::Json)],
     );
-    log.end();
-    let consensus_log_size = section.size_or("ConsensusLogSize", u64::MAX, DEFAULT_LOG_BYTES);
-    if consensus_log_size < MIN_LOG_BYTES {
-        section.refuse(
-            "ConsensusLogSize",
-            &format!("must be at least {} MB", MIN_LOG_BYTES >> 20),
+    log.reject_unknown_keys();
+    let max_wal_bytes = section.size_or("WALSize", u64::MAX, DEFAULT_WAL_BYTES);
+    if max_wal_bytes < MIN_WAL_BYTES {
+        section.reject(
+            "WALSize",
+            &format!("must be at least {} MB", MIN_WAL_BYTES >> 20),
         );
     }
-    section.end();
+    section.reject_unknown_keys();
     Quorate {
         ack,
         log_format,
-        consensus_log_size,
+        max_wal_bytes,
     }
 }
 
-/// A number that has been read with the bound of its type.
-fn narrow<T: TryFrom<u64>>(number: u64) -> T {
+/// Converts a number that was already checked against the range of the target type.
+fn narrow_int<T: TryFrom<u64>>(number: u64) -> T {
     T::try_from(number)
         .ok()
-        .expect("numbers are bounded when they are read")
+        .expect("the number was range-checked when it was parsed")
 }
 
 pub(super) fn cluster_listener(options: &Options) -> Result<Option<ClusterListener>, OptionsError> {
     let cluster = &options.general.cluster;
-    let some = cluster.listen_port != 0
+    let has_listener_settings = cluster.listen_port != 0
         || !cluster.listen_address.is_empty()
         || cluster.server_certificate.is_some()
         || cluster.server_private_key.is_some();
-    if !some {
+    if !has_listener_settings {
         if !options.general.tls.enabled {
-            return Err(refused(
-                "TLS is required for running ordering nodes of cluster type: enable General.TLS, or set General.Cluster's listener with certificates of its own",
+            return Err(conflict_error(
+                "TLS is required for running ordering nodes of cluster type: enable \
+                 General.TLS, or configure a separate listener with its own certificate in \
+                 General.Cluster",
             ));
         }
         return Ok(None);
@@ -538,7 +558,7 @@ pub(super) fn cluster_listener(options: &Options) -> Result<Option<ClusterListen
                 private_key: private_key.clone(),
             }))
         }
-        _ => Err(refused(
+        _ => Err(conflict_error(
             "Options: General.Cluster.ListenPort, General.Cluster.ListenAddress, General.Cluster.ServerCertificate, General.Cluster.ServerPrivateKey, should be defined altogether.",
         )),
     }
@@ -551,18 +571,21 @@ pub(super) fn cluster_client_pair(options: &Options) -> Result<(PathBuf, PathBuf
         (Some(certificate), Some(key)) => Ok((certificate.clone(), key.clone())),
         (None, None) => match (&tls.certificate, &tls.private_key) {
             (Some(certificate), Some(key)) => Ok((certificate.clone(), key.clone())),
-            _ => Err(refused(
-                "General.Cluster.ClientCertificate and General.Cluster.ClientPrivateKey are not set, and General.TLS has no pair to inherit; set them: orderers know each other by these certificates",
+            _ => Err(conflict_error(
+                "General.Cluster.ClientCertificate and General.Cluster.ClientPrivateKey are \
+                 not set, and General.TLS has no certificate and key to fall back on; set \
+                 both, because orderers authenticate each other with these certificates",
             )),
         },
-        _ => Err(refused(
-            "General.Cluster.ClientCertificate and General.Cluster.ClientPrivateKey must be set together, or neither",
+        _ => Err(conflict_error(
+            "General.Cluster.ClientCertificate and General.Cluster.ClientPrivateKey must \
+             both be set or both be unset",
         )),
     }
 }
 
-fn refused(problem: &str) -> OptionsError {
-    OptionsError::Unusable {
+fn conflict_error(problem: &str) -> OptionsError {
+    OptionsError::Conflict {
         problem: problem.to_owned(),
     }
 }

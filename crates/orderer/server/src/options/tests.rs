@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_testkit::hostile::{Shape, torment};
+use quorate_testkit::hostile::{InputFormat, fuzz};
 
 use super::*;
 
-const DIRECTORY: &str = "/etc/orderer";
+const CONFIG_DIR: &str = "/etc/orderer";
 
 fn environment(variables: &[(&str, &str)]) -> BTreeMap<String, String> {
     variables
@@ -18,7 +18,7 @@ fn environment(variables: &[(&str, &str)]) -> BTreeMap<String, String> {
 }
 
 fn options_with(text: &str, variables: &[(&str, &str)]) -> Options {
-    read(text, Path::new(DIRECTORY), &environment(variables))
+    parse(text, Path::new(CONFIG_DIR), &environment(variables))
         .unwrap()
         .options
 }
@@ -27,15 +27,18 @@ fn options(text: &str) -> Options {
     options_with(text, &[])
 }
 
-fn remarks(text: &str, variables: &[(&str, &str)]) -> Vec<Remark> {
-    read(text, Path::new(DIRECTORY), &environment(variables))
+fn notices(text: &str, variables: &[(&str, &str)]) -> Vec<ConfigNotice> {
+    parse(text, Path::new(CONFIG_DIR), &environment(variables))
         .unwrap()
-        .remarks
+        .notices
 }
 
-fn refusal(text: &str) -> String {
-    match read(text, Path::new(DIRECTORY), &BTreeMap::new()) {
-        Ok(loaded) => panic!("accepted: {:?}", loaded.options),
+fn error_message(text: &str) -> String {
+    match parse(text, Path::new(CONFIG_DIR), &BTreeMap::new()) {
+        Ok(loaded) => panic!(
+            "the configuration was unexpectedly accepted: {:?}",
+            loaded.options
+        ),
         Err(error) => error.to_string(),
     }
 }
@@ -44,8 +47,8 @@ fn path(text: &str) -> PathBuf {
     PathBuf::from(text)
 }
 
-/// Every key that Fabric v2.5 knows, in the order of its sample.
-const EVERYTHING: &str = r"---
+/// A configuration that sets every key of Fabric v2.5, in the order of Fabric's sample file.
+const FULL_CONFIG: &str = r"---
 General:
   ListenAddress: 0.0.0.0
   ListenPort: 7150
@@ -140,13 +143,13 @@ Consensus:
   TickIntervalOverride: 642ms
 Quorate:
   Ack: committed
-  ConsensusLogSize: 100 MB
+  WALSize: 100 MB
   Log:
     Format: json
 ";
 
 #[test]
-fn every_key_reaches_its_option() {
+fn every_key_sets_its_option() {
     let tls = Tls {
         enabled: true,
         private_key: Some(path("/etc/orderer/tls/server.key")),
@@ -245,45 +248,48 @@ fn every_key_reaches_its_option() {
         quorate: Quorate {
             ack: Ack::Committed,
             log_format: LogFormat::Json,
-            consensus_log_size: 100 << 20,
+            max_wal_bytes: 100 << 20,
         },
     };
-    let loaded = read(EVERYTHING, Path::new(DIRECTORY), &BTreeMap::new()).unwrap();
+    let loaded = parse(FULL_CONFIG, Path::new(CONFIG_DIR), &BTreeMap::new()).unwrap();
     assert_eq!(loaded.options, expected);
-    assert_eq!(loaded.remarks, []);
+    assert_eq!(loaded.notices, []);
 }
 
 #[test]
-fn nothing_means_the_defaults_and_fabrics_remarks() {
+fn empty_config_yields_defaults_and_fabric_notices() {
     for text in [
         "",
         "---\n",
         "General:\n",
         "General: {}\nConsensus:\nAdmin:\n",
     ] {
-        let loaded = read(text, Path::new(DIRECTORY), &BTreeMap::new()).unwrap();
+        let loaded = parse(text, Path::new(CONFIG_DIR), &BTreeMap::new()).unwrap();
         let mut expected = Options::default();
         expected.general.bootstrap_file = path("/etc/orderer/genesisblock");
         expected.general.local_msp_dir = path("/etc/orderer/msp");
         assert_eq!(loaded.options, expected, "{text}");
-        for remark in [
+        for notice in [
             "General.ListenAddress unset, setting to 127.0.0.1",
             "General.ListenPort unset, setting to 7050",
             "General.LocalMSPID unset, setting to SampleOrg",
             "General.Authentication.TimeWindow unset, setting to 15m0s",
         ] {
             assert!(
-                loaded.remarks.contains(&Remark::Info(remark.to_owned())),
-                "{remark}: {:?}",
-                loaded.remarks
+                loaded
+                    .notices
+                    .contains(&ConfigNotice::Info(notice.to_owned())),
+                "{notice}: {:?}",
+                loaded.notices
             );
         }
     }
 }
 
 #[test]
-fn files_rewritten_by_a_go_encoder_are_read() {
-    // Durations in Go's own form, absent lists gone or empty, nulls, keys in alphabetical order.
+fn go_encoded_config_is_parsed() {
+    // Go's encoder writes Go-style durations, omitted or empty lists, nulls, and keys in
+    // alphabetical order.
     let options = options(
         r#"
 Admin:
@@ -336,14 +342,14 @@ Operations: {ListenAddress: "127.0.0.1:20002", TLS: {Certificate: /t/server.crt,
     // The cluster service shares the general listener and its certificates.
     assert_eq!(options.cluster_listener().unwrap(), None);
     assert_eq!(
-        options.cluster_client_pair().unwrap(),
+        options.cluster_client_cert_and_key().unwrap(),
         (path("/t/server.crt"), path("/t/server.key"))
     );
 }
 
-/// Fabric's server has these values where others are not set.
+/// Like Fabric's server, the orderer uses the defaults when these settings are zero or unset.
 #[test]
-fn zero_is_not_taken_for_no_time_and_no_size() {
+fn zero_timeout_and_size_select_defaults() {
     let text = "General: { ConnectionTimeout: 0s, MaxRecvMsgSize: 0, MaxSendMsgSize: 0 }";
     for general in [options(text).general, options("").general] {
         assert_eq!(general.connection_timeout, Duration::from_secs(5));
@@ -353,7 +359,7 @@ fn zero_is_not_taken_for_no_time_and_no_size() {
 }
 
 #[test]
-fn variables_override_the_file() {
+fn environment_overrides_file() {
     let options = options_with(
         "General:\n  listenport: 1\n  TLS: {Enabled: false}\n",
         &[
@@ -394,8 +400,8 @@ fn variables_override_the_file() {
 }
 
 #[test]
-fn variables_without_a_key_are_warned_of_and_a_platforms_own_are_not() {
-    let remarks = remarks(
+fn unknown_variables_warn_except_platform_ones() {
+    let notices = notices(
         "",
         &[
             ("ORDERER_GENERAL_LISTNPORT", "7050"),
@@ -403,56 +409,62 @@ fn variables_without_a_key_are_warned_of_and_a_platforms_own_are_not() {
             ("ORDERER_SERVICE_HOST", "10.0.0.1"),
         ],
     );
-    let warnings: Vec<&Remark> = remarks
+    let warnings: Vec<&ConfigNotice> = notices
         .iter()
-        .filter(|remark| matches!(remark, Remark::Warning(_)))
+        .filter(|notice| matches!(notice, ConfigNotice::Warning(_)))
         .collect();
     assert_eq!(
         warnings,
-        [&Remark::Warning(
-            "the environment variable ORDERER_GENERAL_LISTNPORT is ignored: it sets no known key; did you mean ORDERER_GENERAL_LISTENPORT?".to_owned()
+        [&ConfigNotice::Warning(
+            "the environment variable ORDERER_GENERAL_LISTNPORT is ignored: it matches no \
+             configuration key; did you mean ORDERER_GENERAL_LISTENPORT?"
+                .to_owned()
         )]
     );
 }
 
 #[test]
-fn what_fabrics_v3_adds_is_understood() {
+fn fabric_v3_keys_are_accepted() {
     let text = "General:
   Throttling: {Rate: 0, InactivityTimeout: 5s}
   Backoff: {BaseDelay: 1s, Multiplier: 1.6, MaxDelay: 2m}
   Cluster:
     ReplicationPolicy: consensus
 ";
-    let loaded = read(text, Path::new(DIRECTORY), &BTreeMap::new()).unwrap();
+    let loaded = parse(text, Path::new(CONFIG_DIR), &BTreeMap::new()).unwrap();
     assert_eq!(loaded.options.general.throttling, Throttling::default());
     assert_eq!(loaded.options.general.cluster, Cluster::default());
-    let warned = |remark: &Remark| matches!(remark, Remark::Warning(_));
-    assert!(!loaded.remarks.iter().any(warned), "{:?}", loaded.remarks);
+    let is_warning = |notice: &ConfigNotice| matches!(notice, ConfigNotice::Warning(_));
+    assert!(
+        !loaded.notices.iter().any(is_warning),
+        "{:?}",
+        loaded.notices
+    );
 }
 
 #[test]
-fn what_fabrics_guide_calls_otherwise_than_its_program_is_understood() {
-    let patience = |cluster: &str| {
+fn pull_timeout_alias_is_accepted() {
+    let pull_timeout = |cluster: &str| {
         let text = format!("General: {{Cluster: {{{cluster}}}}}");
         options(&text).general.cluster.replication_pull_timeout
     };
-    assert_eq!(patience("PullTimeout: 9s"), Duration::from_secs(9));
+    assert_eq!(pull_timeout("PullTimeout: 9s"), Duration::from_secs(9));
     let both = "PullTimeout: 9s, ReplicationPullTimeout: 8s";
-    assert_eq!(patience(both), Duration::from_secs(8));
+    assert_eq!(pull_timeout(both), Duration::from_secs(8));
 }
 
 #[test]
-fn unknown_keys_are_refused_in_fabrics_words() {
+fn unknown_keys_are_rejected_with_fabric_message() {
     assert_eq!(
-        refusal("General:\n  ListnPort: 7050\n"),
+        error_message("General:\n  ListnPort: 7050\n"),
         "Error unmarshaling config into struct: 1 error(s) decoding:\n\n* 'General' has invalid keys: ListnPort (did you mean ListenPort?)"
     );
-    let text = refusal(
+    let text = error_message(
         "Generall: {}\nGeneral:\n  TLS: {enabled: false, Enabled: false}\n  Keepalive: {A: 1, B: 2}\n",
     );
     for line in [
         "* '' has invalid keys: Generall (did you mean General?)",
-        "* 'General.TLS' has invalid keys: Enabled (Enabled is given twice)",
+        "* 'General.TLS' has invalid keys: Enabled (Enabled is specified twice)",
         "* 'General.Keepalive' has invalid keys: A, B",
     ] {
         assert!(text.contains(line), "{text}");
@@ -460,8 +472,8 @@ fn unknown_keys_are_refused_in_fabrics_words() {
 }
 
 #[test]
-fn values_that_cannot_be_used_are_named_all_at_once() {
-    let text = refusal(
+fn all_invalid_values_are_reported_together() {
+    let text = error_message(
         r"
 General:
   ListenPort: 70000
@@ -477,7 +489,7 @@ Quorate: {Ack: never}
 ",
     );
     assert_eq!(text.matches("\n* ").count(), 11, "{text}");
-    for part in [
+    for expected in [
         "'General.ListenPort' is `70000`, which is not a whole number from 0 to 65535",
         "'General.TLS.Enabled' is `perhaps`, which is neither true nor false",
         "'General.TLS.RootCAs' must be a list of file names, but is a section",
@@ -486,36 +498,36 @@ Quorate: {Ack: never}
         "'General.BCCSP.Default' is `PKCS11`, but only SW is supported",
         "'General.Authentication.TimeWindow' is `fortnight`, which is not a duration",
         "'General.Cluster.TLSHandshakeTimeShift' is `-5m`, which must not be negative",
-        "'Operations.TLS.PrivateKey' is not set, but TLS is enabled there",
+        "'Operations.TLS.PrivateKey' is not set, but TLS is enabled in this section",
         "'ChannelParticipation.MaxRequestBodySize' is `5 GB`, which is not a size",
         "'Quorate.Ack' is `never`, but must be one of enqueued, committed",
     ] {
-        assert!(text.contains(part), "{part}\nis not in\n{text}");
+        assert!(text.contains(expected), "{expected}\nnot found in\n{text}");
     }
 }
 
 #[test]
-fn what_is_no_longer_used_is_accepted_with_a_warning() {
+fn obsolete_settings_are_accepted_with_warning() {
     let text = r"
 General: {GenesisMethod: file, GenesisFile: old.block, Profile: {Enabled: true}, Authentication: {TimeWindow: 900}}
 FileLedger: {Prefix: x}
 Kafka: {Version: 0.10.2.0, Whatever: {x: 1}}
 Consensus: {WALDirr: /x}
 ";
-    let loaded = read(text, Path::new(DIRECTORY), &BTreeMap::new()).unwrap();
+    let loaded = parse(text, Path::new(CONFIG_DIR), &BTreeMap::new()).unwrap();
     assert_eq!(
         loaded.options.general.bootstrap_file,
         path("/etc/orderer/old.block")
     );
     let warnings: Vec<&str> = loaded
-        .remarks
+        .notices
         .iter()
-        .filter_map(|remark| match remark {
-            Remark::Warning(text) => Some(text.as_str()),
-            Remark::Info(_) => None,
+        .filter_map(|notice| match notice {
+            ConfigNotice::Warning(text) => Some(text.as_str()),
+            ConfigNotice::Info(_) => None,
         })
         .collect();
-    for part in [
+    for expected in [
         "General.GenesisMethod should be replaced by General.BootstrapMethod",
         "General.GenesisFile should be replaced by General.BootstrapFile",
         "General.Profile is ignored",
@@ -525,31 +537,31 @@ Consensus: {WALDirr: /x}
         "Consensus.WALDirr is not a known key and is ignored (did you mean WALDir?)",
     ] {
         assert!(
-            warnings.iter().any(|warning| warning.starts_with(part)),
-            "{part}: {warnings:?}"
+            warnings.iter().any(|warning| warning.starts_with(expected)),
+            "{expected}: {warnings:?}"
         );
     }
 }
 
 #[test]
-fn the_cluster_listener_is_configured_altogether_or_not_at_all() {
-    let with = |cluster: &str, tls: &str| {
+fn cluster_listener_requires_all_settings_or_none() {
+    let listener_for = |cluster: &str, tls: &str| {
         options(&format!(
             "General:\n  TLS: {{{tls}}}\n  Cluster: {{{cluster}}}\n"
         ))
         .cluster_listener()
     };
     let tls = "Enabled: true, Certificate: c, PrivateKey: k";
-    assert_eq!(with("", tls).unwrap(), None);
+    assert_eq!(listener_for("", tls).unwrap(), None);
     assert!(
-        with("", "")
+        listener_for("", "")
             .unwrap_err()
             .to_string()
             .starts_with("TLS is required")
     );
-    let whole = "ListenAddress: h, ListenPort: 1, ServerCertificate: c, ServerPrivateKey: k";
+    let complete = "ListenAddress: h, ListenPort: 1, ServerCertificate: c, ServerPrivateKey: k";
     assert_eq!(
-        with(whole, "").unwrap(),
+        listener_for(complete, "").unwrap(),
         Some(ClusterListener {
             address: "h".to_owned(),
             port: 1,
@@ -557,29 +569,31 @@ fn the_cluster_listener_is_configured_altogether_or_not_at_all() {
             private_key: path("/etc/orderer/k"),
         })
     );
-    for left_out in 0..4 {
-        let mut parts: Vec<&str> = whole.split(", ").collect();
-        parts.remove(left_out);
-        let error = with(&parts.join(", "), tls).unwrap_err().to_string();
+    for omitted in 0..4 {
+        let mut parts: Vec<&str> = complete.split(", ").collect();
+        parts.remove(omitted);
+        let error = listener_for(&parts.join(", "), tls)
+            .unwrap_err()
+            .to_string();
         assert!(error.ends_with("should be defined altogether."), "{error}");
     }
 }
 
 #[test]
-fn the_file_is_found_where_the_variable_points() {
-    let directory = tempfile::tempdir().unwrap();
-    let variables = environment(&[(CONFIG_PATH_VARIABLE, directory.path().to_str().unwrap())]);
+fn config_is_loaded_from_fabric_cfg_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let variables = environment(&[(CONFIG_PATH_VARIABLE, dir.path().to_str().unwrap())]);
     assert!(matches!(
         load(&variables),
         Err(OptionsError::NotFound { .. })
     ));
-    let file = directory.path().join(CONFIG_FILE);
+    let file = dir.path().join(CONFIG_FILE);
     std::fs::write(&file, "General: {LocalMSPDir: here}\n").unwrap();
     let loaded = load(&variables).unwrap();
     assert_eq!(loaded.file, file);
     assert_eq!(
         loaded.options.general.local_msp_dir,
-        directory.path().join("here")
+        dir.path().join("here")
     );
     std::fs::write(&file, "General: [\n  secret: hunter2\n").unwrap();
     let error = load(&variables).unwrap_err();
@@ -593,33 +607,33 @@ fn the_file_is_found_where_the_variable_points() {
 }
 
 #[test]
-fn files_that_blow_up_are_refused() {
+fn yaml_bombs_are_rejected() {
     let mut bomb = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
     for level in 1..12 {
-        let before = level - 1;
+        let previous = level - 1;
         bomb.push_str(&format!(
             "a{level}: &a{level} [{}]\n",
-            vec![format!("*a{before}"); 10].join(", ")
+            vec![format!("*a{previous}"); 10].join(", ")
         ));
     }
-    assert!(!refusal(&bomb).is_empty());
-    assert!(!refusal(&"[".repeat(100_000)).is_empty());
+    assert!(!error_message(&bomb).is_empty());
+    assert!(!error_message(&"[".repeat(100_000)).is_empty());
 }
 
 #[test]
-fn forged_files_are_read_or_refused() {
-    let sample = [EVERYTHING.as_bytes().to_vec()];
-    torment("orderer.yaml", Shape::Text, &sample, 250, |bytes| {
+fn fuzzed_config_does_not_panic() {
+    let sample = [FULL_CONFIG.as_bytes().to_vec()];
+    fuzz("orderer.yaml", InputFormat::Text, &sample, 250, |bytes| {
         if let Ok(text) = std::str::from_utf8(bytes) {
-            let _ = read(text, Path::new(DIRECTORY), &environment(&[]));
+            let _ = parse(text, Path::new(CONFIG_DIR), &environment(&[]));
         }
     });
 }
 
 #[test]
-fn admin_tls_without_client_authentication_is_refused() {
+fn admin_tls_without_client_auth_is_rejected() {
     let tls = "Enabled: true, Certificate: tls.crt, PrivateKey: tls.key, ClientRootCAs: [ca.crt]";
-    let error = refusal(&format!("Admin: {{TLS: {{{tls}}}}}"));
+    let error = error_message(&format!("Admin: {{TLS: {{{tls}}}}}"));
     assert!(
         error.contains("'Admin.TLS.ClientAuthRequired' must be true"),
         "{error}"

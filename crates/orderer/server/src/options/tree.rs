@@ -1,7 +1,7 @@
-//! The tree of a configuration file with the environment laid over it, and how it is asked.
+//! Typed access to the sections of a configuration file, with overrides from environment variables.
 //!
-//! Whoever asks a [`Section`] for a key makes the key known by asking. So the list of known keys, against which typing
-//! mistakes are found, cannot differ from what is really read.
+//! Reading a key from a [`Section`] registers the key as known. The set of known keys, which is
+//! used to detect typos, therefore always matches the keys that the orderer actually reads.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,195 +12,207 @@ use std::time::Duration;
 use quorate_runtime::config::nearest;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use super::{Remark, value};
+use super::{ConfigNotice, value};
 
-/// The prefix of all variables.
+/// The prefix of all environment variables that override settings.
 const VARIABLE_PREFIX: &str = "ORDERER";
 
-/// A value of the file.
+/// A value in the YAML configuration file.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Node {
+pub(super) enum YamlNode {
     Null,
-    /// A scalar, as text: Fabric's reader converts freely between texts, numbers and booleans.
+    /// A scalar, stored as a string because Fabric's parser converts freely between strings,
+    /// numbers and booleans.
     Text(String),
-    List(Vec<Node>),
-    Map(Vec<(String, Node)>),
+    List(Vec<YamlNode>),
+    Map(Vec<(String, YamlNode)>),
 }
 
-impl Node {
+impl YamlNode {
     fn kind(&self) -> &'static str {
         match self {
-            Node::Null => "nothing",
-            Node::Text(_) => "a plain value",
-            Node::List(_) => "a list",
-            Node::Map(_) => "a section",
+            YamlNode::Null => "null",
+            YamlNode::Text(_) => "a scalar value",
+            YamlNode::List(_) => "a list",
+            YamlNode::Map(_) => "a section",
         }
     }
 }
 
-impl<'de> Deserialize<'de> for Node {
+impl<'de> Deserialize<'de> for YamlNode {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct AnyNode;
-        impl<'de> Visitor<'de> for AnyNode {
-            type Value = Node;
+        struct NodeVisitor;
+        impl<'de> Visitor<'de> for NodeVisitor {
+            type Value = YamlNode;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a value, a list or a section")
             }
 
-            fn visit_bool<E>(self, value: bool) -> Result<Node, E> {
-                Ok(Node::Text(value.to_string()))
+            fn visit_bool<E>(self, value: bool) -> Result<YamlNode, E> {
+                Ok(YamlNode::Text(value.to_string()))
             }
 
-            fn visit_i64<E>(self, value: i64) -> Result<Node, E> {
-                Ok(Node::Text(value.to_string()))
+            fn visit_i64<E>(self, value: i64) -> Result<YamlNode, E> {
+                Ok(YamlNode::Text(value.to_string()))
             }
 
-            fn visit_u64<E>(self, value: u64) -> Result<Node, E> {
-                Ok(Node::Text(value.to_string()))
+            fn visit_u64<E>(self, value: u64) -> Result<YamlNode, E> {
+                Ok(YamlNode::Text(value.to_string()))
             }
 
-            fn visit_i128<E>(self, value: i128) -> Result<Node, E> {
-                Ok(Node::Text(value.to_string()))
+            fn visit_i128<E>(self, value: i128) -> Result<YamlNode, E> {
+                Ok(YamlNode::Text(value.to_string()))
             }
 
-            fn visit_u128<E>(self, value: u128) -> Result<Node, E> {
-                Ok(Node::Text(value.to_string()))
+            fn visit_u128<E>(self, value: u128) -> Result<YamlNode, E> {
+                Ok(YamlNode::Text(value.to_string()))
             }
 
-            fn visit_f64<E>(self, value: f64) -> Result<Node, E> {
-                Ok(Node::Text(value.to_string()))
+            fn visit_f64<E>(self, value: f64) -> Result<YamlNode, E> {
+                Ok(YamlNode::Text(value.to_string()))
             }
 
-            fn visit_str<E>(self, value: &str) -> Result<Node, E> {
-                Ok(Node::Text(value.to_owned()))
+            fn visit_str<E>(self, value: &str) -> Result<YamlNode, E> {
+                Ok(YamlNode::Text(value.to_owned()))
             }
 
-            fn visit_unit<E>(self) -> Result<Node, E> {
-                Ok(Node::Null)
+            fn visit_unit<E>(self) -> Result<YamlNode, E> {
+                Ok(YamlNode::Null)
             }
 
-            fn visit_none<E>(self) -> Result<Node, E> {
-                Ok(Node::Null)
+            fn visit_none<E>(self) -> Result<YamlNode, E> {
+                Ok(YamlNode::Null)
             }
 
-            fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Node, D::Error> {
-                Node::deserialize(deserializer)
+            fn visit_some<D: Deserializer<'de>>(
+                self,
+                deserializer: D,
+            ) -> Result<YamlNode, D::Error> {
+                YamlNode::deserialize(deserializer)
             }
 
-            fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<Node, A::Error> {
+            fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<YamlNode, A::Error> {
                 let mut elements = Vec::new();
                 while let Some(element) = access.next_element()? {
                     elements.push(element);
                 }
-                Ok(Node::List(elements))
+                Ok(YamlNode::List(elements))
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Node, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<YamlNode, A::Error> {
                 let mut members = Vec::new();
-                while let Some((key, member)) = access.next_entry::<Node, Node>()? {
+                while let Some((key, member)) = access.next_entry::<YamlNode, YamlNode>()? {
                     let key = match key {
-                        Node::Text(text) => text,
+                        YamlNode::Text(text) => text,
                         other => {
                             return Err(serde::de::Error::custom(format!(
-                                "a key is {}, but must be a plain name",
+                                "a key must be a plain name, but is {}",
                                 other.kind()
                             )));
                         }
                     };
                     members.push((key, member));
                 }
-                Ok(Node::Map(members))
+                Ok(YamlNode::Map(members))
             }
         }
-        deserializer.deserialize_any(AnyNode)
+        deserializer.deserialize_any(NodeVisitor)
     }
 }
 
-/// What came up while a tree was read.
-pub(super) struct Report<'a> {
+/// Collects the errors and notices that arise while a configuration is parsed. Also holds the
+/// environment and the base directory.
+pub(super) struct Diagnostics<'a> {
     environment: &'a BTreeMap<String, String>,
-    directory: &'a Path,
+    dir: &'a Path,
     problems: RefCell<Vec<String>>,
-    remarks: RefCell<Vec<Remark>>,
-    variables: RefCell<BTreeSet<String>>,
+    notices: RefCell<Vec<ConfigNotice>>,
+    known_variables: RefCell<BTreeSet<String>>,
 }
 
-impl<'a> Report<'a> {
-    pub(super) fn new(directory: &'a Path, environment: &'a BTreeMap<String, String>) -> Self {
+impl<'a> Diagnostics<'a> {
+    pub(super) fn new(dir: &'a Path, environment: &'a BTreeMap<String, String>) -> Self {
         Self {
             environment,
-            directory,
+            dir,
             problems: RefCell::default(),
-            remarks: RefCell::default(),
-            variables: RefCell::default(),
+            notices: RefCell::default(),
+            known_variables: RefCell::default(),
         }
     }
 
-    /// The directory of the file, to which relative paths are joined.
-    pub(super) fn directory(&self) -> &Path {
-        self.directory
+    /// Returns the directory of the configuration file, against which relative paths are resolved.
+    pub(super) fn dir(&self) -> &Path {
+        self.dir
     }
 
-    pub(super) fn problem(&self, text: impl Into<String>) {
+    pub(super) fn add_problem(&self, text: impl Into<String>) {
         self.problems.borrow_mut().push(text.into());
     }
 
     pub(super) fn info(&self, text: impl Into<String>) {
-        self.remarks.borrow_mut().push(Remark::Info(text.into()));
+        self.notices
+            .borrow_mut()
+            .push(ConfigNotice::Info(text.into()));
     }
 
     pub(super) fn warn(&self, text: impl Into<String>) {
-        self.remarks.borrow_mut().push(Remark::Warning(text.into()));
+        self.notices
+            .borrow_mut()
+            .push(ConfigNotice::Warning(text.into()));
     }
 
-    /// Warns of variables that begin like ours and set nothing. Only those that name one of `sections`: a platform that
-    /// runs a service called `orderer` sets `ORDERER_PORT` and others by itself.
-    pub(super) fn warn_of_unused_variables(&self, sections: &[&str]) {
-        let known = self.variables.borrow();
+    /// Warns about `ORDERER_…` variables that match no key. Only variables that name one of
+    /// `sections` are considered, because container platforms set variables such as `ORDERER_PORT`
+    /// for a service called `orderer`.
+    pub(super) fn warn_about_unknown_variables(&self, sections: &[&str]) {
+        let known = self.known_variables.borrow();
         for name in self.environment.keys() {
-            let ours = sections.iter().any(|section| {
+            let is_orderer_variable = sections.iter().any(|section| {
                 name.starts_with(&format!("{VARIABLE_PREFIX}_{}_", section.to_uppercase()))
             });
-            if ours && !known.contains(name) {
-                let meant = nearest(name, known.iter().map(String::as_str))
-                    .map(|meant| format!("; did you mean {meant}?"))
+            if is_orderer_variable && !known.contains(name) {
+                let suggestion = nearest(name, known.iter().map(String::as_str))
+                    .map(|suggestion| format!("; did you mean {suggestion}?"))
                     .unwrap_or_default();
                 self.warn(format!(
-                    "the environment variable {name} is ignored: it sets no known key{meant}"
+                    "the environment variable {name} is ignored: it matches no configuration \
+                     key{suggestion}"
                 ));
             }
         }
     }
 
-    pub(super) fn finish(self) -> Result<Vec<Remark>, Vec<String>> {
+    pub(super) fn finish(self) -> Result<Vec<ConfigNotice>, Vec<String>> {
         let problems = self.problems.into_inner();
         if problems.is_empty() {
-            Ok(self.remarks.into_inner())
+            Ok(self.notices.into_inner())
         } else {
             Err(problems)
         }
     }
 }
 
-/// One section of the file, and the variables that override it.
+/// One section of the configuration file, combined with the environment variables that override it.
 pub(super) struct Section<'a> {
-    report: &'a Report<'a>,
+    diagnostics: &'a Diagnostics<'a>,
     path: String,
-    members: Vec<(String, Node)>,
+    members: Vec<(String, YamlNode)>,
     known: RefCell<Vec<&'static str>>,
 }
 
 impl<'a> Section<'a> {
-    /// The section `node`; `path` is empty for the whole file.
-    pub(super) fn new(report: &'a Report<'a>, path: String, node: Node) -> Self {
+    /// Creates a section from `node`. `path` is the section's dotted name, and is empty for the
+    /// root.
+    pub(super) fn new(diagnostics: &'a Diagnostics<'a>, path: String, node: YamlNode) -> Self {
         let members = match node {
-            Node::Map(members) => members,
-            Node::Null => Vec::new(),
-            // An empty text where a section belongs: Go's encoders write that for nothing.
-            Node::Text(text) if text.is_empty() => Vec::new(),
+            YamlNode::Map(members) => members,
+            YamlNode::Null => Vec::new(),
+            // Go's encoders write an empty string for an absent section.
+            YamlNode::Text(text) if text.is_empty() => Vec::new(),
             other => {
-                report.problem(format!(
+                diagnostics.add_problem(format!(
                     "'{path}' must be a section with keys, but is {}",
                     other.kind()
                 ));
@@ -208,15 +220,15 @@ impl<'a> Section<'a> {
             }
         };
         Self {
-            report,
+            diagnostics,
             path,
             members,
             known: RefCell::default(),
         }
     }
 
-    /// The name of `key` with all sections around it.
-    pub(super) fn name(&self, key: &str) -> String {
+    /// Returns the dotted name of `key`, including all enclosing sections.
+    pub(super) fn qualified_name(&self, key: &str) -> String {
         if self.path.is_empty() {
             key.to_owned()
         } else {
@@ -224,7 +236,7 @@ impl<'a> Section<'a> {
         }
     }
 
-    fn member(&self, key: &'static str) -> Option<&Node> {
+    fn member(&self, key: &'static str) -> Option<&YamlNode> {
         self.known.borrow_mut().push(key);
         self.members
             .iter()
@@ -232,48 +244,49 @@ impl<'a> Section<'a> {
             .map(|(_, node)| node)
     }
 
-    /// A section within this one; empty when the file has none.
+    /// Returns the subsection `key`, which is empty if the file does not contain it.
     pub(super) fn section(&self, key: &'static str) -> Section<'a> {
-        let node = self.member(key).cloned().unwrap_or(Node::Null);
-        Section::new(self.report, self.name(key), node)
+        let node = self.member(key).cloned().unwrap_or(YamlNode::Null);
+        Section::new(self.diagnostics, self.qualified_name(key), node)
     }
 
-    /// Makes `key` known and tells whether the file has it with any content.
+    /// Registers `key` as known, and returns `true` if the file gives it a non-null value.
     pub(super) fn has(&self, key: &'static str) -> bool {
-        !matches!(self.member(key), None | Some(Node::Null))
+        !matches!(self.member(key), None | Some(YamlNode::Null))
     }
 
-    /// The override from the environment. An empty variable does not count, as in Fabric.
-    fn variable(&self, key: &str) -> Option<&'a str> {
+    /// Returns the value of the environment variable that overrides `key`. As in Fabric, an empty
+    /// variable is ignored.
+    fn env_override(&self, key: &str) -> Option<&'a str> {
         let name = format!(
             "{VARIABLE_PREFIX}_{}",
-            self.name(key).replace('.', "_").to_uppercase()
+            self.qualified_name(key).replace('.', "_").to_uppercase()
         );
-        let found = self.report.environment.get(&name).map(String::as_str);
-        self.report.variables.borrow_mut().insert(name);
+        let found = self.diagnostics.environment.get(&name).map(String::as_str);
+        self.diagnostics.known_variables.borrow_mut().insert(name);
         found.filter(|value| !value.is_empty())
     }
 
-    /// A text; empty when not set.
+    /// Returns the string value of `key`, or an empty string if the key is unset.
     pub(super) fn text(&self, key: &'static str) -> String {
         let node = self.member(key);
-        if let Some(text) = self.variable(key) {
+        if let Some(text) = self.env_override(key) {
             return text.to_owned();
         }
         match node {
-            None | Some(Node::Null) => String::new(),
-            Some(Node::Text(text)) => text.clone(),
+            None | Some(YamlNode::Null) => String::new(),
+            Some(YamlNode::Text(text)) => text.clone(),
             Some(other) => {
-                self.refuse(
+                self.reject(
                     key,
-                    &format!("must be a plain value, but is {}", other.kind()),
+                    &format!("must be a scalar value, but is {}", other.kind()),
                 );
                 String::new()
             }
         }
     }
 
-    /// A text, or `default` when it is not set.
+    /// Returns the string value of `key`, or `default` if the key is unset.
     pub(super) fn text_or(&self, key: &'static str, default: &str) -> String {
         let text = self.text(key);
         if text.is_empty() {
@@ -283,36 +296,38 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// A text, or `default` with Fabric's remark about it.
-    pub(super) fn text_or_remark(&self, key: &'static str, default: &str) -> String {
+    /// Returns the string value of `key`. If the key is unset, records Fabric's notice about the
+    /// default and returns `default`.
+    pub(super) fn text_or_log_default(&self, key: &'static str, default: &str) -> String {
         let text = self.text(key);
         if text.is_empty() {
-            self.unset(key, &default);
+            self.log_default(key, &default);
             return default.to_owned();
         }
         text
     }
 
-    /// A path, made absolute; `None` when not set.
+    /// Returns the value of `key` as a path resolved against the configuration directory, or `None`
+    /// if the key is unset.
     pub(super) fn path(&self, key: &'static str) -> Option<PathBuf> {
         let text = self.text(key);
-        (!text.is_empty()).then(|| self.report.directory.join(text))
+        (!text.is_empty()).then(|| self.diagnostics.dir.join(text))
     }
 
-    /// A list of paths, made absolute.
+    /// Returns the value of `key` as a list of paths resolved against the configuration directory.
     pub(super) fn paths(&self, key: &'static str) -> Vec<PathBuf> {
         let node = self.member(key);
-        let elements = match (self.variable(key), node) {
-            (Some(text), _) => value::list(text),
-            (None, Some(Node::Text(text))) => value::list(text),
-            (None, None | Some(Node::Null)) => Vec::new(),
-            (None, Some(Node::List(elements))) => elements
+        let elements = match (self.env_override(key), node) {
+            (Some(text), _) => value::parse_list(text),
+            (None, Some(YamlNode::Text(text))) => value::parse_list(text),
+            (None, None | Some(YamlNode::Null)) => Vec::new(),
+            (None, Some(YamlNode::List(elements))) => elements
                 .iter()
                 .filter_map(|element| match element {
-                    Node::Text(text) => Some(text.clone()),
-                    Node::Null => None,
+                    YamlNode::Text(text) => Some(text.clone()),
+                    YamlNode::Null => None,
                     other => {
-                        self.refuse(
+                        self.reject(
                             key,
                             &format!(
                                 "must be a list of file names, but contains {}",
@@ -324,7 +339,7 @@ impl<'a> Section<'a> {
                 })
                 .collect(),
             (None, Some(other)) => {
-                self.refuse(
+                self.reject(
                     key,
                     &format!("must be a list of file names, but is {}", other.kind()),
                 );
@@ -334,52 +349,56 @@ impl<'a> Section<'a> {
         elements
             .into_iter()
             .filter(|element| !element.is_empty())
-            .map(|element| self.report.directory.join(element))
+            .map(|element| self.diagnostics.dir.join(element))
             .collect()
     }
 
-    /// A boolean, false when not set.
+    /// Returns the boolean value of `key`, or `false` if the key is unset.
     pub(super) fn boolean(&self, key: &'static str) -> bool {
         let text = self.text(key);
-        self.read(key, &text, value::boolean(&text))
+        self.value_or_reject(key, &text, value::parse_bool(&text))
             .unwrap_or_default()
     }
 
-    /// A number up to `max`, 0 when not set.
+    /// Returns the integer value of `key`, which must not exceed `max`, or 0 if the key is unset.
     pub(super) fn number(&self, key: &'static str, max: u64) -> u64 {
         let text = self.text(key);
-        self.read(key, &text, value::number(&text, max))
+        self.value_or_reject(key, &text, value::parse_number(&text, max))
             .unwrap_or_default()
     }
 
-    /// A number of bytes up to `max`, `default` when not set or zero.
+    /// Returns the value of `key` as a size of at most `max` bytes, or `default` if the key is
+    /// unset or zero.
     pub(super) fn size_or(&self, key: &'static str, max: u64, default: u64) -> u64 {
         let text = self.text(key);
-        match self.read(key, &text, value::size(&text, max)) {
+        match self.value_or_reject(key, &text, value::parse_size(&text, max)) {
             None | Some(0) => default,
             Some(size) => size,
         }
     }
 
-    /// A duration, zero when not set.
+    /// Returns the value of `key` as a duration, or zero if the key is unset.
     pub(super) fn duration(&self, key: &'static str) -> Duration {
         let text = self.text(key);
         if text.is_empty() {
             return Duration::ZERO;
         }
-        let Some((duration, bare)) = self.read(key, &text, value::duration(&text)) else {
+        let Some((duration, is_unitless)) =
+            self.value_or_reject(key, &text, value::parse_duration(&text))
+        else {
             return Duration::ZERO;
         };
-        if bare {
-            self.report.warn(format!(
-                "{} is {text} without a unit, which means nanoseconds; write for example {text}s",
-                self.name(key)
+        if is_unitless {
+            self.diagnostics.warn(format!(
+                "{} is {text} without a unit, which means nanoseconds; add a unit, for \
+                 example {text}s",
+                self.qualified_name(key)
             ));
         }
         duration
     }
 
-    /// A duration, or `default` when it is not set or zero.
+    /// Returns the value of `key` as a duration, or `default` if the key is unset or zero.
     pub(super) fn duration_or(&self, key: &'static str, default: Duration) -> Duration {
         let duration = self.duration(key);
         if duration.is_zero() {
@@ -389,18 +408,19 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// One of some words, compared in any case; the first one when not set.
-    pub(super) fn word<T: Copy>(&self, key: &'static str, words: &[(&str, T)]) -> T {
+    /// Returns the entry of `choices` whose name matches the value of `key`, ignoring case. Returns
+    /// the first entry if the key is unset.
+    pub(super) fn choice<T: Copy>(&self, key: &'static str, choices: &[(&str, T)]) -> T {
         let text = self.text(key);
-        let found = words
+        let found = choices
             .iter()
-            .find(|(word, _)| word.eq_ignore_ascii_case(&text));
-        if let Some((_, meaning)) = found {
-            return *meaning;
+            .find(|(label, _)| label.eq_ignore_ascii_case(&text));
+        if let Some((_, value)) = found {
+            return *value;
         }
         if !text.is_empty() {
-            let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-            self.refuse(
+            let known: Vec<&str> = choices.iter().map(|(label, _)| *label).collect();
+            self.reject(
                 key,
                 &format!(
                     "is `{}`, but must be one of {}",
@@ -409,36 +429,44 @@ impl<'a> Section<'a> {
                 ),
             );
         }
-        words[0].1
+        choices[0].1
     }
 
-    /// Fabric's remark about a default.
-    pub(super) fn unset(&self, key: &str, default: &dyn fmt::Display) {
-        self.report
-            .info(format!("{} unset, setting to {default}", self.name(key)));
+    /// Records Fabric's notice that `key` is unset and takes the value `default`.
+    pub(super) fn log_default(&self, key: &str, default: &dyn fmt::Display) {
+        self.diagnostics.info(format!(
+            "{} unset, setting to {default}",
+            self.qualified_name(key)
+        ));
     }
 
-    /// Says that the value of `key` cannot be used.
-    pub(super) fn refuse(&self, key: &str, reason: &str) {
-        self.report
-            .problem(format!("'{}' {reason}", self.name(key)));
+    /// Records an error about the value of `key`.
+    pub(super) fn reject(&self, key: &str, reason: &str) {
+        self.diagnostics
+            .add_problem(format!("'{}' {reason}", self.qualified_name(key)));
     }
 
-    fn read<T>(&self, key: &str, text: &str, value: Result<T, value::ValueError>) -> Option<T> {
+    fn value_or_reject<T>(
+        &self,
+        key: &str,
+        text: &str,
+        value: Result<T, value::ValueError>,
+    ) -> Option<T> {
         value
             .map_err(|error| {
-                self.refuse(key, &format!("is `{}`, which {error}", text.escape_debug()));
+                self.reject(key, &format!("is `{}`, which {error}", text.escape_debug()));
             })
             .ok()
     }
 
-    /// Refuses the keys that nobody asked for, in Fabric's words.
-    pub(super) fn end(self) {
-        let strangers = self.strangers();
-        if !strangers.is_empty() {
-            let names: Vec<&str> = strangers.iter().map(|(name, _)| name.as_str()).collect();
-            let hints: Vec<&str> = strangers.iter().map(|(_, hint)| hint.as_str()).collect();
-            self.report.problem(format!(
+    /// Records an error, with Fabric's message, if the section contains keys that were never read.
+    /// Call this after reading all keys.
+    pub(super) fn reject_unknown_keys(self) {
+        let unknown_keys = self.unknown_keys();
+        if !unknown_keys.is_empty() {
+            let names: Vec<&str> = unknown_keys.iter().map(|(name, _)| name.as_str()).collect();
+            let hints: Vec<&str> = unknown_keys.iter().map(|(_, hint)| hint.as_str()).collect();
+            self.diagnostics.add_problem(format!(
                 "'{}' has invalid keys: {}{}",
                 self.path,
                 names.join(", "),
@@ -447,35 +475,37 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// As [`Section::end`], where Fabric itself is lenient: the keys are only warned of.
-    pub(super) fn end_leniently(self) {
-        for (name, hint) in self.strangers() {
-            self.report.warn(format!(
+    /// Like [`Section::reject_unknown_keys`], but records only warnings. Used for sections in which
+    /// Fabric tolerates unknown keys.
+    pub(super) fn warn_about_unknown_keys(self) {
+        for (name, hint) in self.unknown_keys() {
+            self.diagnostics.warn(format!(
                 "{} is not a known key and is ignored{hint}",
-                self.name(&name)
+                self.qualified_name(&name)
             ));
         }
     }
 
-    /// Keys that nobody asked for, and keys written twice in different cases, each with a hint.
-    fn strangers(&self) -> Vec<(String, String)> {
+    /// Returns the keys that were never read, and keys that appear twice in different letter case,
+    /// each with a hint for the user.
+    fn unknown_keys(&self) -> Vec<(String, String)> {
         let known = self.known.borrow();
         let mut seen: Vec<&str> = Vec::new();
-        let mut strangers = BTreeMap::new();
+        let mut unknown_keys = BTreeMap::new();
         for (key, _) in &self.members {
             match known.iter().find(|known| known.eq_ignore_ascii_case(key)) {
                 Some(known) if seen.contains(known) => {
-                    strangers.insert(key.clone(), format!(" ({known} is given twice)"));
+                    unknown_keys.insert(key.clone(), format!(" ({known} is specified twice)"));
                 }
                 Some(known) => seen.push(known),
                 None => {
                     let hint = nearest(key, known.iter().copied())
-                        .map(|meant| format!(" (did you mean {meant}?)"))
+                        .map(|suggestion| format!(" (did you mean {suggestion}?)"))
                         .unwrap_or_default();
-                    strangers.insert(key.clone(), hint);
+                    unknown_keys.insert(key.clone(), hint);
                 }
             }
         }
-        strangers.into_iter().collect()
+        unknown_keys.into_iter().collect()
     }
 }

@@ -1,105 +1,110 @@
-//! From a chain on disk to a running consenter.
+//! Starts a consenter from a channel's ledger on disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use quorate_consensus::snapshots::SnapshotFiles;
-use quorate_consensus::{Entries, Group, GroupError, LogError, Options as GroupOptions, Snapshot};
+use quorate_consensus::{
+    EntryReader, Group, GroupError, Options as GroupOptions, Snapshot, WalError,
+};
 use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, ConfigError, raft_config};
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::BlockHeader;
 use quorate_identity::UnixTime;
-use quorate_identity::mutual_tls::CertificateFacts;
+use quorate_identity::mutual_tls::CertificateSummary;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::blocking;
 
 use super::incarnation::{Incarnation, IncarnationError};
 use super::wiring::{ChannelPeers, ChannelReplication};
-use super::{LOG, Premises};
+use super::{LOG, RegistrarContext};
 use crate::channel::consenters::{Consenters, ConsentersError};
-use crate::channel::core::{Setup, SetupError};
-use crate::channel::{ChannelHandle, ChannelMetrics, Creation, Start, start};
+use crate::channel::core::{ChannelSetup, SetupError};
+use crate::channel::{ChannelCreator, ChannelHandle, ChannelMetrics, ChannelStart, start};
 use crate::cluster::{Member, ROTATION_OVERLAP};
 use crate::store::{BlockStore, StoreError, StoredBlock};
 
-/// Bytes of entries in one append message to another consenter. One entry is a block, and a larger one travels alone.
+/// Maximum size of the entries in one Raft append message, in bytes. Each entry is a block, and a
+/// larger entry is sent alone.
 const MAX_APPEND_BYTES: u64 = 1 << 20;
 
-/// So many former configurations are looked at for ourselves, at most: who was rotated is mostly started again soon.
-const MAX_FORMER_CONFIGURATIONS: usize = 16;
+/// Maximum number of previous configurations searched for a certificate rotation. A rotated orderer
+/// is usually restarted soon after the update.
+const MAX_PREVIOUS_CONFIGS: usize = 16;
 
-/// Why a channel that is on disk cannot be served.
+/// The reason why a channel on disk cannot be started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The ledger.
-    #[error("the ledger cannot be used")]
+    /// The block store failed.
+    #[error("cannot access the ledger")]
     Store(#[from] StoreError),
-    /// There is no configuration block.
+    /// The ledger contains no configuration block.
     #[error(
-        "the ledger has {height} blocks and no configuration block among them; remove the channel and join it again"
+        "the ledger has {height} blocks but no configuration block: remove the channel and \
+         join it again"
     )]
     NoConfiguration {
-        /// Blocks in the ledger.
+        /// The number of blocks in the ledger.
         height: u64,
     },
-    /// A block of ours cannot be read.
-    #[error("block {number} of the ledger cannot be understood")]
+    /// A block in the ledger cannot be decoded.
+    #[error("cannot decode block {number} of the ledger")]
     Block {
-        /// Which.
+        /// The block number.
         number: u64,
-        /// Why.
+        /// The decoding error.
         #[source]
         source: block::BlockError,
     },
-    /// The configuration.
-    #[error("the configuration in block {number} cannot be used")]
+    /// The channel configuration is invalid.
+    #[error("the configuration in block {number} is invalid")]
     Config {
-        /// The configuration block.
+        /// The number of the configuration block.
         number: u64,
-        /// Why.
+        /// The validation error.
         #[source]
         source: ConfigError,
     },
-    /// Block metadata and configuration.
-    #[error("the consenters of the channel cannot be told")]
+    /// The block metadata and the configuration disagree on the consenters.
+    #[error("cannot determine the channel's consenter set")]
     Consenters(#[from] ConsentersError),
-    /// The Raft group.
-    #[error("the channel's Raft group cannot be started")]
+    /// The Raft group cannot be created or recovered.
+    #[error("cannot start the channel's Raft group")]
     Group(#[from] GroupError),
-    /// The log.
-    #[error("the consensus log cannot be read")]
-    Log(#[from] LogError),
-    /// The name of the group.
+    /// The WAL cannot be read.
+    #[error("cannot read the WAL")]
+    Log(#[from] WalError),
+    /// The file that stores the Raft group's ID cannot be read or written.
     #[error(transparent)]
     Incarnation(#[from] IncarnationError),
-    /// The folder for snapshots.
-    #[error("the folder of the channel's snapshots cannot be used")]
+    /// The snapshot directory cannot be opened.
+    #[error("cannot open the channel's snapshot directory")]
     Snapshots(#[source] std::io::Error),
-    /// The channel itself.
+    /// The channel state machine cannot be constructed.
     #[error(transparent)]
     Setup(#[from] SetupError),
 }
 
-/// When an orderer made the first message of a block, in seconds since the epoch.
-fn made_at(block: &StoredBlock) -> Option<i64> {
+/// Returns the timestamp of a block's first message, as Unix time in seconds.
+fn created_at(block: &StoredBlock) -> Option<i64> {
     let data = block.block().data?;
     let envelope = RawEnvelope::decode(data.data.first()?.clone()).ok()?;
     let header = EnvelopeParts::parse(&envelope).ok()?.channel_header;
-    header.timestamp.map(|made| made.seconds)
+    header.timestamp.map(|timestamp| timestamp.seconds)
 }
 
-/// A chain on disk, with the configuration in force at its end.
-pub(super) struct Chain {
+/// A channel's ledger, with the configuration in effect at its newest block.
+pub(super) struct StoredChain {
     pub(super) store: BlockStore,
     pub(super) config: Arc<ChannelConfig>,
     newest: Arc<StoredBlock>,
     last_config: u64,
 }
 
-impl Chain {
-    /// Reads the end of a chain; `None` if it has no blocks yet.
+impl StoredChain {
+    /// Reads the newest block and the current configuration. Returns `None` if the ledger is empty.
     pub(super) fn read(store: BlockStore) -> Result<Option<Self>, StartError> {
         let height = store.height();
         let Some(newest) = height.checked_sub(1) else {
@@ -131,56 +136,72 @@ impl Chain {
         })
     }
 
-    /// Our Raft id in this channel, if we are one of its consenters. We are recognised by the public key of the
-    /// certificate that our cluster listener shows.
-    pub(super) fn raft_id(&self, premises: &Premises) -> Result<Option<u64>, StartError> {
+    /// Returns this orderer's Raft ID if it is a consenter of the channel. The orderer is
+    /// identified by the public key of its cluster listener's certificate.
+    pub(super) fn raft_id(&self, context: &RegistrarContext) -> Result<Option<u64>, StartError> {
         let consenters = Consenters::new(self.metadata()?.as_ref(), self.config.raft_metadata())?;
-        Ok(consenters.find(|consenter| premises.is_ours(&consenter.server_tls_cert)))
+        Ok(consenters.find(|consenter| context.is_own_certificate(&consenter.server_tls_cert)))
     }
 
-    /// Where the channel has a consenter with another TLS certificate that we were before: we can be so again with that
-    /// certificate only. To be asked where we are none.
+    /// Returns the address of the consenter that this orderer would be if it had the TLS
+    /// certificate that the channel lists. Call this only if the orderer is not a consenter.
     ///
-    /// Either the channel has changed and our files have not, and then a former configuration has us; or the other way round,
-    /// and then we have been in the Raft group, and a consenter has our name.
-    pub(super) fn rotated_at(&self, premises: &Premises) -> Result<Option<String>, StartError> {
+    /// There are two cases. If the channel was updated but the orderer's files were not, a previous
+    /// configuration lists the orderer. If the files were updated but the channel was not, the
+    /// orderer has been in the Raft group and exactly one consenter has its common name.
+    pub(super) fn find_rotated_address(
+        &self,
+        context: &RegistrarContext,
+    ) -> Result<Option<String>, StartError> {
         let mut number = self.last_config;
-        for _ in 0..MAX_FORMER_CONFIGURATIONS {
-            let Some((block, former)) = self.before(number)? else {
+        for _ in 0..MAX_PREVIOUS_CONFIGS {
+            let Some((block, previous)) = self.previous_config(number)? else {
                 break;
             };
             number = block.number();
-            let mut consenters = former.raft_metadata().consenters.iter();
-            if let Some(own) = consenters.find(|one| premises.is_ours(&one.server_tls_cert)) {
-                let mut present = self.config.raft_metadata().consenters.iter();
-                let rotated = present.any(|one| (&one.host, one.port) == (&own.host, own.port));
+            let mut consenters = previous.raft_metadata().consenters.iter();
+            if let Some(own) =
+                consenters.find(|consenter| context.is_own_certificate(&consenter.server_tls_cert))
+            {
+                let mut current = self.config.raft_metadata().consenters.iter();
+                let rotated = current
+                    .any(|consenter| (&consenter.host, consenter.port) == (&own.host, own.port));
                 return Ok(rotated.then(|| format!("{}:{}", own.host, own.port)));
             }
         }
-        // A file that cannot be read is no reason not to follow.
-        let incarnation = premises.incarnations.read(self.config.channel_id()).ok();
+        // An unreadable incarnation file must not prevent the orderer from following the channel.
+        let incarnation = context.incarnations.read(self.config.channel_id()).ok();
         if !incarnation
             .flatten()
-            .is_some_and(|incarnation| incarnation.has_begun())
+            .is_some_and(|incarnation| incarnation.has_started())
         {
             return Ok(None);
         }
-        let mut namesakes = self.config.raft_metadata().consenters.iter().filter(|one| {
-            let name = CertificateFacts::read(&one.server_tls_cert).map(|facts| facts.common_name);
-            let own = premises.own_certificate.as_ref();
-            name.is_ok_and(|name| {
-                !name.is_empty() && own.is_some_and(|own| own.common_name == name)
-            })
-        });
-        Ok(match (namesakes.next(), namesakes.next()) {
+        let mut same_name = self
+            .config
+            .raft_metadata()
+            .consenters
+            .iter()
+            .filter(|consenter| {
+                let name = CertificateSummary::parse(&consenter.server_tls_cert)
+                    .map(|certificate| certificate.common_name);
+                let own = context.own_certificate.as_ref();
+                name.is_ok_and(|name| {
+                    !name.is_empty() && own.is_some_and(|own| own.common_name == name)
+                })
+            });
+        Ok(match (same_name.next(), same_name.next()) {
             (Some(only), None) => Some(format!("{}:{}", only.host, only.port)),
             _ => None,
         })
     }
 
-    /// The configuration that was in force until the configuration block `number`, with its block; none if that was the first
-    /// one, or what was before is kept no longer.
-    fn before(&self, number: u64) -> Result<Option<(Arc<StoredBlock>, ChannelConfig)>, StartError> {
+    /// Returns the configuration that preceded configuration block `number`, with its block.
+    /// Returns `None` if there is none or it was pruned.
+    fn previous_config(
+        &self,
+        number: u64,
+    ) -> Result<Option<(Arc<StoredBlock>, ChannelConfig)>, StartError> {
         let Some(last) = number.checked_sub(1) else {
             return Ok(None);
         };
@@ -199,49 +220,53 @@ impl Chain {
         }))
     }
 
-    /// The consenters with the certificates that they had before they were rotated, as far as that was so lately that the
-    /// former ones still count. `None` if none was.
-    fn lately_rotated(
+    /// Returns the consenters with their certificates from before any rotation that is still within
+    /// [`ROTATION_OVERLAP`], or `None` if there is no such rotation.
+    fn members_before_recent_rotation(
         &self,
         members: &Consenters,
         now: UnixTime,
     ) -> Result<Option<Vec<Member>>, StartError> {
         let mut earlier = Vec::new();
         let mut number = self.last_config;
-        for _ in 0..MAX_FORMER_CONFIGURATIONS {
+        for _ in 0..MAX_PREVIOUS_CONFIGS {
             let block = self.store.read(number)?;
-            let made = block.and_then(|block| made_at(&block));
-            if made.is_none_or(|made| now.0.abs_diff(made) >= ROTATION_OVERLAP.as_secs()) {
+            let timestamp = block.and_then(|block| created_at(&block));
+            if timestamp
+                .is_none_or(|timestamp| now.0.abs_diff(timestamp) >= ROTATION_OVERLAP.as_secs())
+            {
                 break;
             }
-            let Some((block, former)) = self.before(number)? else {
+            let Some((block, previous)) = self.previous_config(number)? else {
                 break;
             };
             number = block.number();
-            // Who cannot be told is not known by a former certificate; that is no reason not to order.
+            // If the previous consenter set is unreadable, its certificates are not accepted. That
+            // must not prevent ordering.
             let metadata = block::consenter_metadata(&block.block()).ok().flatten();
-            let Ok(former) = Consenters::new(metadata.as_ref(), former.raft_metadata()) else {
+            let Ok(previous) = Consenters::new(metadata.as_ref(), previous.raft_metadata()) else {
                 break;
             };
-            earlier.push(former);
+            earlier.push(previous);
         }
         Ok(members.before_rotation(&earlier))
     }
 
-    /// The header of the newest block.
+    /// Returns the header of the newest block.
     pub(super) fn newest_header(&self) -> BlockHeader {
         self.newest.header().clone()
     }
 
-    /// Starts our part in the channel as its consenter `raft_id`; `creation` creates channels if it is a system channel.
+    /// Starts the channel with this orderer as consenter `raft_id`. `creator` is used only if this
+    /// is a system channel.
     pub(super) fn serve(
         self,
         raft_id: u64,
-        premises: &Arc<Premises>,
-        creation: Arc<dyn Creation>,
+        context: &Arc<RegistrarContext>,
+        creator: Arc<dyn ChannelCreator>,
         tasks: &Tasks,
     ) -> Result<ChannelHandle, StartError> {
-        let creation = self.config.consortiums().map(|_| creation);
+        let creator = self.config.consortiums().map(|_| creator);
         let name = self.config.channel_id().to_owned();
         let metadata = self.metadata()?;
         let raft_index = metadata.as_ref().map_or(0, |metadata| metadata.raft_index);
@@ -260,117 +285,123 @@ impl Chain {
             max_size_per_message: MAX_APPEND_BYTES,
         };
         let members = Consenters::new(metadata.as_ref(), self.config.raft_metadata())?;
-        let now = UnixTime(premises.clock.now_seconds());
-        if let Some(former) = self.lately_rotated(&members, now)? {
-            // The transport learns the present ones from the channel, and so what has changed.
-            premises.transport.configure(&name, &former);
+        let now = UnixTime(context.clock.now_seconds());
+        if let Some(previous) = self.members_before_recent_rotation(&members, now)? {
+            // The channel then configures the current certificates, from which the transport
+            // detects the rotation.
+            context.transport.configure(&name, &previous);
         }
-        let (incarnation, group, born) =
-            self.group(&name, options, members.ids(), raft_index, premises)?;
+        let (incarnation, group, is_new_group) =
+            self.open_group(&name, options, members.ids(), raft_index, context)?;
         let id = incarnation.group();
         let covered = group.snapshot().map_or(0, |snapshot| snapshot.index);
         let snapshots =
-            SnapshotFiles::open(premises.snapshots.join(&name)).map_err(StartError::Snapshots)?;
+            SnapshotFiles::open(context.snapshot_dir.join(&name)).map_err(StartError::Snapshots)?;
         let snapshot_block = group.snapshot().and_then(|snapshot| {
             StoredBlock::decode(snapshot.data.clone())
                 .ok()
                 .map(|block| block.number())
         });
-        let channels = match &creation {
-            Some(_) => premises.ledgers.channels()?.into_iter().collect(),
+        let channels = match &creator {
+            Some(_) => context.ledgers.channels()?.into_iter().collect(),
             None => BTreeSet::new(),
         };
-        let setup = Setup {
+        let setup = ChannelSetup {
             raft_id,
             config: self.config,
             newest: self.newest,
             last_config: self.last_config,
-            bytes_since_snapshot: premises.log.entry_bytes(id, covered + 1),
+            bytes_since_snapshot: context.log.entry_bytes(id, covered + 1),
             snapshot_block: snapshot_block.unwrap_or(0),
             group,
-            born,
-            signer: premises.signer.clone(),
-            entropy: premises.entropy.clone(),
-            rules: premises.rules,
-            tick_override: premises.tick_override,
-            eviction_suspicion: premises.eviction_suspicion,
+            is_new_group,
+            signer: context.signer.clone(),
+            entropy: context.entropy.clone(),
+            rules: context.rules,
+            tick_override: context.tick_override,
+            eviction_suspicion: context.eviction_suspicion,
             channels,
         };
         let peers = Arc::new(ChannelPeers {
             channel: name.clone(),
-            transport: premises.transport.clone(),
-            disowned: AtomicBool::new(false),
+            transport: context.transport.clone(),
+            rejected_as_non_member: AtomicBool::new(false),
         });
         let replication = Arc::new(ChannelReplication {
             channel: name.clone(),
             store: self.store.clone(),
-            premises: premises.clone(),
+            context: context.clone(),
         });
-        let (marking, marked) = (tasks.clone(), (premises.clone(), name));
-        let begun = move || {
-            if !incarnation.has_begun() {
-                let (premises, channel) = marked;
-                marking.spawn("mark of a Raft group's beginning", async move {
-                    let marked = blocking("mark of a Raft group's beginning", move || {
-                        premises.incarnations.begun(&channel, incarnation)
+        let (spawner, mark) = (tasks.clone(), (context.clone(), name));
+        let on_first_write = move || {
+            if !incarnation.has_started() {
+                let (context, channel) = mark;
+                spawner.spawn("mark Raft group as started", async move {
+                    let mark = blocking("mark Raft group as started", move || {
+                        context.incarnations.mark_started(&channel, incarnation)
                     });
-                    marked.await.unwrap_or(Ok(()))
+                    mark.await.unwrap_or(Ok(()))
                 });
             }
         };
         let handle = start(
-            Start {
+            ChannelStart {
                 setup,
                 store: self.store,
-                log: premises.log.clone(),
+                log: context.log.clone(),
                 group: id,
                 snapshots,
                 peers,
                 replication,
-                creation,
-                clock: premises.clock.clone(),
-                metrics: ChannelMetrics::of(&premises.metrics),
-                begun: Some(Box::new(begun)),
+                creator,
+                clock: context.clock.clone(),
+                metrics: ChannelMetrics::new(&context.metrics),
+                on_first_write: Some(Box::new(on_first_write)),
             },
             tasks,
         )?;
         Ok(handle)
     }
 
-    /// The channel's Raft group: as the log has it; new where the channel is; and silent in elections where the log has
-    /// lost it, or Fabric's program has kept it. Also whether it is born now.
-    fn group(
+    /// Opens the channel's Raft group, and also returns whether the group is newly created.
+    ///
+    /// The group is recovered from the WAL if possible. If its WAL is lost or was written by
+    /// Fabric, the member starts in recovery and does not vote. Otherwise it creates a group for a
+    /// new channel, continues after a restore, or joins the existing group.
+    fn open_group(
         &self,
         name: &str,
         options: GroupOptions,
         members: &[u64],
         raft_index: u64,
-        premises: &Premises,
+        context: &RegistrarContext,
     ) -> Result<(Incarnation, Group, bool), StartError> {
-        let incarnation = match premises.incarnations.read(name)? {
-            Some(kept) => kept,
-            None => premises.incarnations.draw(name, &premises.entropy)?,
+        let incarnation = match context.incarnations.read(name)? {
+            Some(existing) => existing,
+            None => context.incarnations.generate(name, &context.entropy)?,
         };
         let id = incarnation.group();
-        let entries: Arc<dyn Entries> = Arc::new(premises.log.clone());
+        let entries: Arc<dyn EntryReader> = Arc::new(context.log.clone());
         let continues = incarnation.continues_after(self.newest.number());
-        let (group, born) = if let Some(recovered) = premises.claim(id)? {
+        let (group, is_new_group) = if let Some(recovered) = context.claim_group(id)? {
             (
                 Group::recover(recovered, options, raft_index, entries)?,
                 false,
             )
-        } else if incarnation.has_begun() {
+        } else if incarnation.has_started() {
             tracing::error!(target: LOG, channel = name,
-                "The consensus log of channel {name} in Consensus.WALDir ({}) is lost: this orderer takes no part in \
-                 elections until a leader has given back what it may have confirmed. Restore the log if it was only moved \
-                 away; otherwise nothing has to be done while more than half of the consenters run besides this one. If so \
-                 many have lost theirs that no leader can be elected, all of them begin a new Raft group with `quorate \
-                 orderer restore --begin-at`",
-                premises.wal.display());
-            (Group::forgotten(id, options, entries)?, false)
+                "The WAL of channel {name} in Consensus.WALDir ({}) is lost: this orderer \
+                 takes no part in elections until a leader has restored the entries that it \
+                 may have acknowledged. If the WAL was only moved, put it back. Otherwise no \
+                 action is needed as long as the other running consenters are a majority. If \
+                 too many consenters have lost their WALs to elect a leader, start a new Raft \
+                 group on all of them with `quorate orderer restore --begin-at`",
+                context.wal_dir.display());
+            (Group::rejoin_after_wal_loss(id, options, entries)?, false)
         } else if continues && raft_index > 0 {
             tracing::warn!(target: LOG, channel = name,
-                "Channel {name} goes on from block [{}], as it was restored on all consenters that had lost their logs",
+                "Channel {name} continues from block [{}] with a new Raft group, because it \
+                 was restored on all consenters after WAL loss",
                 self.newest.number());
             let snapshot = Snapshot {
                 index: raft_index,
@@ -378,20 +409,22 @@ impl Chain {
                 members: members.to_vec(),
                 data: self.newest.encoded().clone(),
             };
-            (Group::continued(id, options, snapshot, entries)?, false)
-        } else if !continues && premises.wal.join(name).is_dir() {
-            // We write nothing there: Fabric's program has made promises here, and its log is not read.
+            (Group::from_snapshot(id, options, snapshot, entries)?, false)
+        } else if !continues && context.wal_dir.join(name).is_dir() {
+            // Only Fabric creates this directory. Its WAL is not read, but may record votes and
+            // acknowledgements.
             tracing::warn!(target: LOG, channel = name,
-                "Fabric's orderer has ordered channel {name} here, and its log in {} is not read: this orderer takes no part \
-                 in elections until a leader has given it what may have been confirmed",
-                premises.wal.join(name).display());
-            (Group::forgotten(id, options, entries)?, false)
+                "A Fabric orderer previously served channel {name} here, and Quorate does \
+                 not read its WAL in {}: this orderer takes no part in elections until a \
+                 leader has restored the entries that it may have acknowledged",
+                context.wal_dir.join(name).display());
+            (Group::rejoin_after_wal_loss(id, options, entries)?, false)
         } else if self.store.height() == 1 {
             (Group::create(id, options, members, entries)?, true)
         } else {
             (Group::join(id, options, entries)?, false)
         };
-        Ok((incarnation, group, born))
+        Ok((incarnation, group, is_new_group))
     }
 }
 
@@ -402,8 +435,8 @@ mod tests {
     use crate::store::Ledgers;
 
     fn fixture(path: &str) -> StoredBlock {
-        let folder = env!("CARGO_MANIFEST_DIR");
-        let path = format!("{folder}/../../../fixtures/fabric/{path}.block");
+        let dir = env!("CARGO_MANIFEST_DIR");
+        let path = format!("{dir}/../../../fixtures/fabric/{path}.block");
         StoredBlock::decode(std::fs::read(path).unwrap().into()).unwrap()
     }
 
@@ -415,9 +448,9 @@ mod tests {
     }
 
     #[test]
-    fn whoever_was_rotated_lately_is_found_in_the_chain() {
-        let folder = tempfile::tempdir().unwrap();
-        let ledgers = Ledgers::open(folder.path()).unwrap();
+    fn recent_rotation_is_found_in_ledger() {
+        let dir = tempfile::tempdir().unwrap();
+        let ledgers = Ledgers::open(dir.path()).unwrap();
         let store = ledgers.get_or_create("fixture").unwrap();
         let blocks = [
             "genesis/fixture",
@@ -436,34 +469,37 @@ mod tests {
             store.append(block).unwrap();
         }
         store.sync().unwrap();
-        let chain = Chain::read(store).unwrap().unwrap();
-        let made = made_at(&blocks[9]).unwrap();
-        let rotated = |now| chain.lately_rotated(&consenters(&blocks[9]), UnixTime(now));
-        let before = consenters(&blocks[6]).members();
-        assert_eq!(rotated(made).unwrap(), Some(before));
+        let chain = StoredChain::read(store).unwrap().unwrap();
+        let timestamp = created_at(&blocks[9]).unwrap();
+        let rotated =
+            |now| chain.members_before_recent_rotation(&consenters(&blocks[9]), UnixTime(now));
+        let expected = consenters(&blocks[6]).members();
+        assert_eq!(rotated(timestamp).unwrap(), Some(expected));
         let overlap = i64::try_from(ROTATION_OVERLAP.as_secs()).unwrap();
-        assert_eq!(rotated(made + overlap).unwrap(), None);
+        assert_eq!(rotated(timestamp + overlap).unwrap(), None);
     }
 
     #[test]
-    fn whoever_was_rotated_before_the_chain_was_pruned_is_not_looked_for() {
-        let folder = tempfile::tempdir().unwrap();
-        let ledgers = Ledgers::open_with(folder.path(), 30_000, None).unwrap();
+    fn rotation_search_stops_at_pruned_blocks() {
+        let dir = tempfile::tempdir().unwrap();
+        let ledgers = Ledgers::open_with(dir.path(), 30_000, None).unwrap();
         let store = ledgers.get_or_create("fixture").unwrap();
         for number in 0..25 {
             let block = fixture(&format!("chain/{number:02}"));
             store.append(&block).unwrap();
         }
         store.sync().unwrap();
-        // The configuration in force is that of block 15, which is kept; what was before it is not.
+        // The current configuration block (15) is retained, but the blocks before it are pruned.
         assert!(store.prune(24).unwrap().first > 16);
-        let chain = Chain::read(store).unwrap().unwrap();
+        let chain = StoredChain::read(store).unwrap().unwrap();
         assert_eq!(chain.last_config, 15);
-        assert!(chain.before(15).unwrap().is_none());
+        assert!(chain.previous_config(15).unwrap().is_none());
         let metadata = chain.metadata().unwrap();
         let members = Consenters::new(metadata.as_ref(), chain.config.raft_metadata()).unwrap();
-        let made = made_at(&chain.store.read(15).unwrap().unwrap()).unwrap();
-        let rotated = chain.lately_rotated(&members, UnixTime(made)).unwrap();
+        let timestamp = created_at(&chain.store.read(15).unwrap().unwrap()).unwrap();
+        let rotated = chain
+            .members_before_recent_rotation(&members, UnixTime(timestamp))
+            .unwrap();
         assert_eq!(rotated, None);
     }
 }

@@ -1,7 +1,8 @@
-//! A channel that this orderer knows of and leaves to others. Only where there is a system channel: without one, it follows.
+//! A channel that this orderer knows but does not serve. Channels are inactive only if there is a
+//! system channel. Without one, the orderer follows them instead.
 //!
-//! Clients learn that somebody else has to be asked (`SERVICE_UNAVAILABLE`); other orderers, who ask for whatever there is,
-//! get the blocks that are here.
+//! Clients get `SERVICE_UNAVAILABLE`, so that they try another orderer. Other orderers can still
+//! pull the blocks that are in the local ledger.
 
 use std::sync::Arc;
 
@@ -16,102 +17,106 @@ use crate::broadcast::Unserved;
 use crate::deliver;
 use crate::store::BlockStore;
 
-/// What this orderer has of such a channel.
+/// The ledger and configuration of a channel that this orderer does not serve.
 pub(super) struct Inactive {
     store: BlockStore,
-    /// The configuration in force at the chain's end when that was looked at last.
-    known: ArcSwap<Known>,
-    standing: Standing,
+    /// The configuration at the end of the ledger when it was last read.
+    cached: ArcSwap<CachedConfig>,
+    status: InactiveStatus,
     reason: String,
-    /// It stays so: whatever the channel becomes is another part.
+    /// Always `true`, because a channel that becomes active gets a new role object.
     outage: watch::Sender<bool>,
-    rotated_at: Option<String>,
+    rotated_address: Option<String>,
 }
 
-struct Known {
-    /// The number of its block; `None` while there are no blocks.
+struct CachedConfig {
+    /// The number of the configuration block, or `None` while the ledger is empty.
     block: Option<u64>,
     config: Arc<ChannelConfig>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    /// Others serve it.
-    Left,
-    /// Others serve it, and we fetch blocks of it.
+enum InactiveStatus {
+    /// Other orderers serve the channel, and the tracker periodically checks whether this orderer
+    /// was added.
+    Tracked,
+    /// Other orderers serve the channel, and this orderer is pulling its blocks.
     Fetching,
-    /// It is a system channel that was joined: we serve it after a restart.
-    Restart,
+    /// A system channel that was joined at run time and is served after a restart.
+    AwaitingRestart,
 }
 
 impl Inactive {
-    /// A channel that names other orderers; `fetching` if blocks of it are going to be copied. `config` is the one in force
-    /// at the chain's end.
+    /// Creates an inactive channel whose consenters are other orderers. `config` is the
+    /// configuration at the end of the ledger, and `fetching` says whether blocks will be pulled.
     pub(super) fn new(
         name: &str,
         store: BlockStore,
         config: Arc<ChannelConfig>,
         fetching: bool,
     ) -> Self {
-        let standing = if fetching {
-            Standing::Fetching
+        let status = if fetching {
+            InactiveStatus::Fetching
         } else {
-            Standing::Left
+            InactiveStatus::Tracked
         };
         let reason = format!("channel {name} is not serviced by me");
-        Self::with(store, config, standing, reason)
+        Self::with_status(store, config, status, reason)
     }
 
-    /// A system channel that was joined while the process ran.
+    /// Creates the placeholder for a system channel that was joined at run time.
     pub(super) fn until_restart(store: BlockStore, config: Arc<ChannelConfig>) -> Self {
         let reason = "system channel creation pending: server requires restart".to_owned();
-        Self::with(store, config, Standing::Restart, reason)
+        Self::with_status(store, config, InactiveStatus::AwaitingRestart, reason)
     }
 
-    fn with(
+    fn with_status(
         store: BlockStore,
         config: Arc<ChannelConfig>,
-        standing: Standing,
+        status: InactiveStatus,
         reason: String,
     ) -> Self {
         let block = last_config(&store);
         Self {
             store,
-            known: ArcSwap::from_pointee(Known { block, config }),
-            standing,
+            cached: ArcSwap::from_pointee(CachedConfig { block, config }),
+            status,
             reason,
             outage: watch::Sender::new(true),
-            rotated_at: None,
+            rotated_address: None,
         }
     }
 
-    /// Others serve it only because the channel has another TLS certificate for the consenter at this address, which we were.
-    pub(super) fn after_rotation(self, address: Option<String>) -> Self {
+    /// Records that the channel is inactive only because it lists a different TLS certificate for
+    /// this orderer's consenter entry at `address`.
+    pub(super) fn with_rotated_address(self, address: Option<String>) -> Self {
         Self {
-            rotated_at: address,
+            rotated_address: address,
             ..self
         }
     }
 
-    /// Where we would be a consenter if we showed another TLS certificate.
-    pub(super) fn rotated_at(&self) -> Option<&str> {
-        self.rotated_at.as_deref()
+    /// Returns the address of the consenter that this orderer would be with the right TLS
+    /// certificate, if any.
+    pub(super) fn rotated_address(&self) -> Option<&str> {
+        self.rotated_address.as_deref()
     }
 
-    /// What operators are told.
+    /// Returns the consensus relation that the participation API reports.
     pub(super) fn relation(&self) -> ConsensusRelation {
-        match self.standing {
-            Standing::Restart => ConsensusRelation::Consenter,
-            Standing::Left | Standing::Fetching => ConsensusRelation::ConfigTracker,
+        match self.status {
+            InactiveStatus::AwaitingRestart => ConsensusRelation::Consenter,
+            InactiveStatus::Tracked | InactiveStatus::Fetching => ConsensusRelation::ConfigTracker,
         }
     }
 
-    /// Whether somebody should ask now and then if we are wanted.
-    pub(super) fn is_left(&self) -> bool {
-        self.standing == Standing::Left
+    /// Returns whether the tracker should periodically check if this orderer was added to the
+    /// channel.
+    pub(super) fn is_tracked(&self) -> bool {
+        self.status == InactiveStatus::Tracked
     }
 
-    /// What clients are told.
+    /// Returns the rejection details for Broadcast clients.
     pub(super) fn unserved(&self) -> Unserved {
         Unserved {
             config: Some(deliver::Channel::config(self)),
@@ -120,31 +125,33 @@ impl Inactive {
     }
 }
 
-/// The number of the block whose configuration is in force at the chain's end. Never blocks.
+/// Returns the number of the ledger's newest configuration block. Never blocks.
 fn last_config(store: &BlockStore) -> Option<u64> {
     store.newest()?.last_config()
 }
 
 impl deliver::Channel for Inactive {
-    /// Blocks are fetched while others read them, and whoever reads now may go on when we serve the channel again. So it is
-    /// the chain that says what is in force.
+    /// Returns the configuration at the end of the ledger. It is refreshed from the ledger because
+    /// blocks may be pulled while clients read, and a reader may continue after the channel becomes
+    /// active again.
     fn config(&self) -> Arc<ChannelConfig> {
-        let known = self.known.load();
+        let cached = self.cached.load();
         let block = last_config(&self.store);
-        if block == known.block {
-            return known.config.clone();
+        if block == cached.block {
+            return cached.config.clone();
         }
         let read = block.map(|number| self.store.read(number));
         let config = match read {
             Some(Ok(Some(block))) => ChannelConfig::from_block(&block.block()).map(Arc::new),
-            // The chain was removed, or its disk fails: then nobody is given much more.
-            _ => return known.config.clone(),
+            // The ledger was removed or its disk is failing, so readers get few further blocks
+            // anyway.
+            _ => return cached.config.clone(),
         };
         let config = config.unwrap_or_else(|reason| {
-            error!(target: LOG, "The configuration of channel {} cannot be used: {reason}", self.store.channel());
-            known.config.clone()
+            error!(target: LOG, "The configuration of channel {} is invalid: {reason}", self.store.channel());
+            cached.config.clone()
         });
-        self.known.store(Arc::new(Known {
+        self.cached.store(Arc::new(CachedConfig {
             block,
             config: config.clone(),
         }));
@@ -168,7 +175,7 @@ mod tests {
     use crate::store::{Ledgers, StoredBlock};
 
     #[test]
-    fn readers_are_judged_by_the_blocks_that_were_fetched() {
+    fn config_follows_fetched_blocks() {
         let block = |number: u64| {
             let path = format!(
                 "{}/../../../fixtures/fabric/chain/{number:02}.block",
@@ -176,13 +183,13 @@ mod tests {
             );
             StoredBlock::decode(std::fs::read(path).unwrap().into()).unwrap()
         };
-        let folder = tempfile::tempdir().unwrap();
-        let ledgers = Ledgers::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let ledgers = Ledgers::open(dir.path()).unwrap();
         let store = ledgers.get_or_create("fixture").unwrap();
         store.append(&block(0)).unwrap();
         let config = ChannelConfig::from_block(&block(0).block()).unwrap();
         let inactive = Inactive::new("fixture", store.clone(), Arc::new(config), true);
-        // Blocks 6 and 13 change the configuration.
+        // Blocks 6 and 13 are configuration blocks.
         for (number, sequence) in (1..=14).zip([0, 0, 0, 0, 0, 1, 1, 1, 1, 1, 1, 1, 2, 2]) {
             store.append(&block(number)).unwrap();
             assert_eq!(inactive.config().sequence(), sequence, "block {number}");

@@ -1,12 +1,13 @@
-//! Under which name a channel's Raft group stands in the shared log, and whether it has begun to make promises.
+//! Stores the ID of each channel's Raft group in the shared WAL, and whether the group has started.
 //!
-//! The name is kept beside the ledgers, in `<FileLedger.Location>/incarnation/<channel>.incarnation`, and not in
-//! `Consensus.WALDir`: what it has to tell is that the log lost something, so it must not be lost together with it. It is
-//! written before the group is, and marked when the group's first write was durable: only then could the group have voted
-//! or confirmed anything. So whoever finds the mark and no such group in the log knows that promises were forgotten.
+//! The file is `<FileLedger.Location>/incarnation/<channel>.incarnation`. It is kept outside
+//! `Consensus.WALDir` because its purpose is to detect the loss of the WAL. It is written before
+//! the group is created, and marked as started once the group's first write is durable. Only then
+//! can the group have voted or acknowledged entries. So a started mark without a group in the WAL
+//! means that Raft state was lost.
 //!
-//! Leaving a channel deletes the file. A channel that is joined again gets another name, and nothing of its former life
-//! can be mistaken for the present one.
+//! Removing a channel deletes the file. A channel that is joined again gets a new group ID, so that
+//! its old Raft state cannot be mistaken for the new.
 
 use std::path::{Path, PathBuf};
 
@@ -14,103 +15,108 @@ use quorate_consensus::GroupId;
 use quorate_runtime::Entropy;
 use serde::{Deserialize, Serialize};
 
-use crate::store::{Marks, StoreError};
+use crate::store::{MarkerFiles, StoreError};
 
-/// The folder in `FileLedger.Location`, and what its files end with.
+/// The name of the directory in `FileLedger.RecordLocation`, and the extension of its files.
 const KIND: &str = "incarnation";
 const VERSION: u32 = 1;
-/// A longer file is not one of ours.
+/// Larger files are rejected as corrupt.
 const MAX_FILE_BYTES: usize = 4096;
 
-/// The file cannot be used.
+/// An error in reading or writing an incarnation file, which stores the ID of a channel's Raft
+/// group.
 #[derive(Debug, thiserror::Error)]
 pub enum IncarnationError {
-    /// The disk's.
+    /// A disk operation failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Somebody else's, or damaged.
+    /// The file is corrupt or has an unknown format.
     #[error(
-        "{} cannot be read: {reason}. Restore it from a copy; if there is none, remove the channel from this orderer and \
-         join it again with its newest configuration block",
+        "cannot read {}: {reason}. Restore the file from a backup, or remove the channel \
+         from this orderer and join it again with its newest configuration block",
         .path.display()
     )]
-    Damaged {
-        /// The file.
+    Corrupt {
+        /// The path of the incarnation file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the defect.
         reason: String,
     },
 }
 
-/// The names of all channels' groups.
+/// The directory of incarnation files, which store the Raft group ID of each channel.
 pub struct Incarnations {
-    marks: Marks,
+    files: MarkerFiles,
 }
 
-/// The name of one channel's group.
+/// The Raft group ID of one channel, and whether the group has started.
 pub(super) struct Incarnation {
-    state: State,
+    state: IncarnationFile,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct State {
+struct IncarnationFile {
     version: u32,
     group: String,
     begun: bool,
-    /// The newest block, where all consenters begin a new group because none has its log any more.
+    /// The number of the block after which all consenters start a new group, because all of them
+    /// lost their WAL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     continues_after: Option<u64>,
 }
 
 impl Incarnations {
-    /// Opens the folder in `FileLedger.Location`, creating it if need be.
+    /// Opens the incarnation directory in `FileLedger.RecordLocation`, creating it if necessary.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns an error if the directory cannot be created or opened.
     pub fn open(location: &Path) -> Result<Self, StoreError> {
         Ok(Self {
-            marks: Marks::open(location, KIND)?,
+            files: MarkerFiles::open(location, KIND)?,
         })
     }
 
-    /// What was kept of a channel; `None` if nothing was.
+    /// Reads a channel's incarnation, or returns `None` if it has no file.
     pub(super) fn read(&self, channel: &str) -> Result<Option<Incarnation>, IncarnationError> {
-        let Some(text) = self.marks.read(channel)? else {
+        let Some(text) = self.files.read(channel)? else {
             return Ok(None);
         };
-        let damaged = |reason: String| IncarnationError::Damaged {
-            path: self.marks.path(channel),
+        let corrupt = |reason: String| IncarnationError::Corrupt {
+            path: self.files.path(channel),
             reason,
         };
         if text.len() > MAX_FILE_BYTES {
-            return Err(damaged(format!("it has {} bytes", text.len())));
+            return Err(corrupt(format!(
+                "the file is too large ({} bytes)",
+                text.len()
+            )));
         }
-        let state: State =
-            serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
+        let state: IncarnationFile =
+            serde_json::from_slice(&text).map_err(|error| corrupt(error.to_string()))?;
         if state.version != VERSION {
-            return Err(damaged(format!(
-                "it has version {}, and this program knows {VERSION}",
+            return Err(corrupt(format!(
+                "the file has version {}, but only version {VERSION} is supported",
                 state.version
             )));
         }
         let incarnation = Incarnation { state };
         if incarnation.parse().is_none() {
-            return Err(damaged(
-                "the group's name is not 32 hexadecimal digits".to_owned(),
+            return Err(corrupt(
+                "the group ID is not 32 hexadecimal digits".to_owned(),
             ));
         }
         Ok(Some(incarnation))
     }
 
-    /// A new name for a channel's group, durable when this returns.
-    pub(super) fn draw(
+    /// Generates a new group ID for a channel and stores it durably.
+    pub(super) fn generate(
         &self,
         channel: &str,
         entropy: &Entropy,
     ) -> Result<Incarnation, IncarnationError> {
         let incarnation = Incarnation {
-            state: State {
+            state: IncarnationFile {
                 version: VERSION,
                 group: hex::encode(entropy.bytes::<16>()),
                 begun: false,
@@ -121,42 +127,44 @@ impl Incarnations {
         Ok(incarnation)
     }
 
-    /// Notes that whatever the channel's group may have promised is not known here, unless its name is: the member keeps
-    /// silent in elections then. Whether it had to be noted.
+    /// Marks a channel's Raft group as started, so that the member does not vote unless the WAL
+    /// contains the group. Returns `false` if the file was already marked as started or continued.
     ///
     /// # Errors
-    /// The disk's; a file that is not ours.
+    /// Returns an error if the file is corrupt or cannot be read or written.
     pub fn mark_lost(&self, channel: &str, entropy: &Entropy) -> Result<bool, IncarnationError> {
-        let known = match self.read(channel)? {
-            Some(known) if known.has_begun() || known.state.continues_after.is_some() => {
+        let existing = match self.read(channel)? {
+            Some(existing)
+                if existing.has_started() || existing.state.continues_after.is_some() =>
+            {
                 return Ok(false);
             }
-            // An attempt that was interrupted may have left it so.
-            Some(known) => known,
-            None => self.draw(channel, entropy)?,
+            // An interrupted earlier call may have generated the ID without marking it.
+            Some(existing) => existing,
+            None => self.generate(channel, entropy)?,
         };
-        self.begun(channel, known)?;
+        self.mark_started(channel, existing)?;
         Ok(true)
     }
 
-    /// Notes that all consenters of the channel begin a new group, after block `newest`: whatever the former one promised
-    /// is given up.
+    /// Records that all consenters of the channel start a new Raft group after block `newest`. The
+    /// previous group's votes and entries are abandoned.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns an error if the file cannot be written.
     pub fn mark_continued(
         &self,
         channel: &str,
         newest: u64,
         entropy: &Entropy,
     ) -> Result<(), IncarnationError> {
-        let mut drawn = self.draw(channel, entropy)?;
-        drawn.state.continues_after = Some(newest);
-        self.save(channel, &drawn)
+        let mut generated = self.generate(channel, entropy)?;
+        generated.state.continues_after = Some(newest);
+        self.save(channel, &generated)
     }
 
-    /// The group's first write is durable.
-    pub(super) fn begun(
+    /// Records that the group's first WAL write is durable.
+    pub(super) fn mark_started(
         &self,
         channel: &str,
         mut incarnation: Incarnation,
@@ -165,26 +173,30 @@ impl Incarnations {
         self.save(channel, &incarnation)
     }
 
-    /// Forgets a channel's name; durable when this returns.
-    pub(super) fn forget(&self, channel: &str) -> Result<(), IncarnationError> {
-        Ok(self.marks.remove(channel)?)
+    /// Durably deletes a channel's incarnation file.
+    pub(super) fn remove(&self, channel: &str) -> Result<(), IncarnationError> {
+        Ok(self.files.remove(channel)?)
     }
 
-    /// The channels that have a name.
+    /// Returns the names of the channels that have an incarnation file.
     pub(super) fn channels(&self) -> Result<Vec<String>, IncarnationError> {
-        Ok(self.marks.channels()?)
+        Ok(self.files.channels()?)
     }
 
     fn save(&self, channel: &str, incarnation: &Incarnation) -> Result<(), IncarnationError> {
-        let text = serde_json::to_vec(&incarnation.state).expect("texts and numbers are JSON");
-        Ok(self.marks.save(channel, &text)?)
+        let text = serde_json::to_vec(&incarnation.state)
+            .expect("strings and numbers always serialise to JSON");
+        Ok(self.files.save(channel, &text)?)
     }
 }
 
 impl Incarnation {
-    /// The group's name.
+    /// Returns the ID of the Raft group in the WAL.
     pub(super) fn group(&self) -> GroupId {
-        GroupId(self.parse().expect("checked when it was read or drawn"))
+        GroupId(
+            self.parse()
+                .expect("the group ID was validated when it was read or generated"),
+        )
     }
 
     fn parse(&self) -> Option<[u8; 16]> {
@@ -193,13 +205,14 @@ impl Incarnation {
         Some(bytes)
     }
 
-    /// Whether the group is to begin anew with a chain that ends with block `newest`.
+    /// Returns whether a new Raft group should be started on a ledger that ends with block
+    /// `newest`.
     pub(super) fn continues_after(&self, newest: u64) -> bool {
         !self.state.begun && self.state.continues_after == Some(newest)
     }
 
-    /// Whether the group's first write was durable once.
-    pub(super) fn has_begun(&self) -> bool {
+    /// Returns whether the group has ever made a durable WAL write.
+    pub(super) fn has_started(&self) -> bool {
         self.state.begun
     }
 }
@@ -211,58 +224,64 @@ mod tests {
     use crate::store::Ledgers;
 
     #[test]
-    fn a_name_lives_until_the_channel_is_left() {
+    fn group_id_persists_until_removed() {
         let location = tempfile::tempdir().unwrap();
         let entropy = Entropy::seeded(1);
-        let names = Incarnations::open(location.path()).unwrap();
-        assert!(names.read("one").unwrap().is_none());
-        let drawn = names.draw("one", &entropy).unwrap();
-        let group = drawn.group();
-        let read = names.read("one").unwrap().unwrap();
-        assert!(read.group() == group && !read.has_begun());
-        names.begun("one", read).unwrap();
-        let names = Incarnations::open(location.path()).unwrap();
-        let read = names.read("one").unwrap().unwrap();
-        assert!(read.group() == group && read.has_begun());
-        assert_eq!(names.channels().unwrap(), ["one"]);
-        names.forget("one").unwrap();
-        names.forget("one").unwrap();
-        assert!(names.read("one").unwrap().is_none());
-        assert!(names.channels().unwrap().is_empty());
-        assert!(names.draw("one", &entropy).unwrap().group() != group);
+        let incarnations = Incarnations::open(location.path()).unwrap();
+        assert!(incarnations.read("one").unwrap().is_none());
+        let generated = incarnations.generate("one", &entropy).unwrap();
+        let group = generated.group();
+        let read = incarnations.read("one").unwrap().unwrap();
+        assert!(read.group() == group && !read.has_started());
+        incarnations.mark_started("one", read).unwrap();
+        let incarnations = Incarnations::open(location.path()).unwrap();
+        let read = incarnations.read("one").unwrap().unwrap();
+        assert!(read.group() == group && read.has_started());
+        assert_eq!(incarnations.channels().unwrap(), ["one"]);
+        incarnations.remove("one").unwrap();
+        incarnations.remove("one").unwrap();
+        assert!(incarnations.read("one").unwrap().is_none());
+        assert!(incarnations.channels().unwrap().is_empty());
+        assert!(incarnations.generate("one", &entropy).unwrap().group() != group);
     }
 
     #[test]
-    fn a_loss_is_marked_however_often_that_was_interrupted() {
+    fn mark_lost_is_idempotent_and_resumable() {
         let location = tempfile::tempdir().unwrap();
         let entropy = Entropy::seeded(1);
-        let names = Incarnations::open(location.path()).unwrap();
-        // The first half of it.
-        let drawn = names.draw("one", &entropy).unwrap();
-        assert!(names.mark_lost("one", &entropy).unwrap());
-        let read = names.read("one").unwrap().unwrap();
-        assert!(read.group() == drawn.group() && read.has_begun());
-        assert!(!names.mark_lost("one", &entropy).unwrap());
-        // Who begins anew together with all others has nothing to remember.
-        names.mark_continued("two", 7, &entropy).unwrap();
-        assert!(!names.mark_lost("two", &entropy).unwrap());
-        assert!(names.read("two").unwrap().unwrap().continues_after(7));
+        let incarnations = Incarnations::open(location.path()).unwrap();
+        // Simulate a call that was interrupted after generating the ID.
+        let generated = incarnations.generate("one", &entropy).unwrap();
+        assert!(incarnations.mark_lost("one", &entropy).unwrap());
+        let read = incarnations.read("one").unwrap().unwrap();
+        assert!(read.group() == generated.group() && read.has_started());
+        assert!(!incarnations.mark_lost("one", &entropy).unwrap());
+        // A group that restarts on all consenters has no Raft state to lose.
+        incarnations.mark_continued("two", 7, &entropy).unwrap();
+        assert!(!incarnations.mark_lost("two", &entropy).unwrap());
+        assert!(
+            incarnations
+                .read("two")
+                .unwrap()
+                .unwrap()
+                .continues_after(7)
+        );
     }
 
     #[test]
-    fn a_name_is_no_channel() {
+    fn incarnation_file_is_not_listed_as_channel() {
         let location = tempfile::tempdir().unwrap();
         let ledgers = Ledgers::open(location.path()).unwrap();
-        let names = Incarnations::open(location.path()).unwrap();
-        names.draw("one", &Entropy::seeded(1)).unwrap();
+        let incarnations = Incarnations::open(location.path()).unwrap();
+        incarnations.generate("one", &Entropy::seeded(1)).unwrap();
         assert!(ledgers.channels().unwrap().is_empty());
         assert!(ledgers.join_blocks().unwrap().is_empty());
     }
 
     #[test]
-    fn what_is_not_ours_is_refused() {
+    fn invalid_file_is_rejected() {
         let location = tempfile::tempdir().unwrap();
-        let names = Incarnations::open(location.path()).unwrap();
+        let incarnations = Incarnations::open(location.path()).unwrap();
         let long = format!(
             r#"{{"version":1,"group":"00000000000000000000000000000000","begun":true}}{}"#,
             " ".repeat(MAX_FILE_BYTES)
@@ -276,10 +295,10 @@ mod tests {
             &long,
         ] {
             std::fs::write(location.path().join("incarnation/one.incarnation"), text).unwrap();
-            let Err(error) = names.read("one") else {
-                panic!("{text} was read");
+            let Err(error) = incarnations.read("one") else {
+                panic!("invalid file was accepted: {text}");
             };
-            assert!(matches!(error, IncarnationError::Damaged { .. }), "{error}");
+            assert!(matches!(error, IncarnationError::Corrupt { .. }), "{error}");
         }
     }
 }

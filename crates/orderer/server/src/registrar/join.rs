@@ -1,4 +1,4 @@
-//! What a block must be to be joined with.
+//! Validates the configuration block with which an orderer joins a channel.
 
 use std::sync::Arc;
 
@@ -10,26 +10,28 @@ use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope, WireError};
 use quorate_fabric::proto::common::Block;
 use quorate_identity::UnixTime;
 
-use super::Premises;
+use super::RegistrarContext;
 use crate::admin::JoinError;
 use crate::store::StoredBlock;
 
-/// A block that a channel can be joined with.
+/// A validated configuration block with which a channel can be joined.
 pub(crate) struct JoinBlock {
     pub(crate) channel: String,
     pub(crate) block: StoredBlock,
     pub(crate) config: Arc<ChannelConfig>,
-    /// Whether the configuration names us as a consenter.
+    /// Whether the configuration lists this orderer as a consenter.
     pub(crate) is_member: bool,
 }
 
 impl JoinBlock {
-    /// Judges the bytes that somebody wants us to join with. Signatures are not checked: whoever joins a channel trusts
-    /// where the block came from. Everything that follows it is checked against it.
+    /// Decodes and validates a join block.
+    ///
+    /// Signatures are not verified, because the operator who joins the channel trusts the block's
+    /// source. Blocks that are pulled later are verified against it.
     ///
     /// # Errors
-    /// Why it cannot be joined with.
-    pub(super) fn judge(bytes: Bytes, premises: &Premises) -> Result<Self, JoinError> {
+    /// Returns an error if the bytes are not a usable configuration block of an etcdraft channel.
+    pub(super) fn validate(bytes: Bytes, context: &RegistrarContext) -> Result<Self, JoinError> {
         let block = Block::decode(bytes.clone())
             .map_err(|_| JoinError::NotABlock(WireError::Malformed.to_string()))?;
         let invalid = |reason: String| JoinError::InvalidBlock(reason);
@@ -42,8 +44,9 @@ impl JoinBlock {
         if block.metadata.is_none() {
             return Err(invalid("block has no metadata".to_owned()));
         }
-        if config::is_system_channel(&block) && !config::names_orderers(&block) {
-            // Fabric's v3 says so of every system channel. Here it holds for one that nobody orders.
+        if config::is_system_channel(&block) && !config::has_orderer_group(&block) {
+            // Fabric v3 returns this error for every system channel. Here it applies only to a
+            // system channel without orderers.
             return Err(invalid(
                 "invalid config: contains consortiums: system channel not supported".to_owned(),
             ));
@@ -52,7 +55,7 @@ impl JoinBlock {
             if error.is_incompatible() {
                 JoinError::Failed(format!(
                     "failed creating ledger resources: error checking bundle for channel: {}: {error}",
-                    name_of(&block)
+                    channel_name(&block)
                 ))
             } else {
                 invalid(error.to_string())
@@ -69,7 +72,7 @@ impl JoinBlock {
                 config.consensus_type()
             )));
         }
-        let now = UnixTime(premises.clock.now_seconds());
+        let now = UnixTime(context.clock.now_seconds());
         raft_config::check(&config, now).map_err(|error| {
             JoinError::Failed(format!(
                 "failed to determine cluster membership from join-block: failed to validate config metadata of ordering config: {error}"
@@ -77,7 +80,7 @@ impl JoinBlock {
         })?;
         let channel = config.channel_id().to_owned();
         let block = StoredBlock::new(&block).map_err(|error| invalid(error.to_string()))?;
-        let is_member = premises.is_member(&config);
+        let is_member = context.is_member(&config);
         Ok(Self {
             channel,
             block,
@@ -86,14 +89,16 @@ impl JoinBlock {
         })
     }
 
-    /// The number of the last block that has to be there before the channel has been joined.
+    /// Returns the number of the join block, which the ledger must reach before onboarding is
+    /// complete.
     pub(crate) fn number(&self) -> u64 {
         self.block.number()
     }
 }
 
-/// The channel's name, for a message about a configuration that cannot be used.
-fn name_of(block: &Block) -> String {
+/// Returns the channel name from the block's first envelope, for error messages about an invalid
+/// configuration.
+fn channel_name(block: &Block) -> String {
     let first = block.data.as_ref().and_then(|data| data.data.first());
     first
         .and_then(|bytes| RawEnvelope::decode(bytes.clone()).ok())

@@ -1,9 +1,13 @@
-//! How an orderer that comes late to a network with a system channel gets all channels.
+//! Replicates all channels to an orderer that joins an existing network with a system channel.
 //!
-//! It has a configuration block of the system channel, and trusts it. First the system chain is copied up to that block,
-//! whose hash proves that it is the right one; then each channel that the chain has created gets its first block here;
-//! then the channels that name this orderer are copied as far as they are. All of it can be repeated: what is there is
-//! not fetched again. Start reading at [`onboard`]; [`probe`] is also how the tracker finds out whether we are wanted.
+//! The orderer starts from a trusted configuration block of the system channel. It first pulls the
+//! system channel up to that block, whose hash authenticates the chain. It then writes the genesis
+//! block of every channel that the system channel created. Finally it pulls all blocks of the
+//! channels that list it as a consenter. Onboarding is resumable and does not fetch existing blocks
+//! again.
+//!
+//! Start reading at [`onboard`]. The tracker also uses [`probe`] to detect that this orderer was
+//! added to a channel.
 
 use std::collections::BTreeMap;
 
@@ -11,137 +15,143 @@ use quorate_fabric::config::{ChannelConfig, ConfigError, CreatedChannel, Orderer
 use quorate_runtime::tasks::{TaskFailure, blocking};
 use tracing::{info, warn};
 
-use super::consenter::{Chain, StartError};
+use super::consenter::{StartError, StoredChain};
 use super::join::JoinBlock;
-use super::{Premises, system};
-use crate::replication::{ChainVerifier, PullFailure, Puller};
+use super::{RegistrarContext, system};
+use crate::replication::{ChainVerifier, PullError, Puller};
 use crate::store::{BlockStore, StoreError, StoredBlock};
 
-/// The name under which operators know these log lines.
+/// The log target, which is the name of Fabric's logger for the same messages.
 const LOG: &str = "orderer.common.cluster";
 
-/// Blocks that are written before the disk is waited for: they can be had again.
-const BLOCKS_A_SYNC: u64 = 100;
+/// Number of blocks appended between syncs. Blocks lost in a crash can be pulled again.
+const BLOCKS_PER_SYNC: u64 = 100;
 
-/// Why not all channels could be had.
+/// The reason why onboarding could not replicate the channels.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OnboardingError {
-    /// The disk's.
-    #[error("the blocks of channel {channel} cannot be stored")]
+    /// A ledger cannot be read or written.
+    #[error("cannot store the blocks of channel {channel}")]
     Store {
-        /// Which.
+        /// The channel's name.
         channel: String,
-        /// Why.
+        /// The block store's error.
         #[source]
         source: StoreError,
     },
-    /// What is here already.
-    #[error("the ledger of channel {channel} cannot be continued")]
+    /// The existing ledger of a channel is unusable.
+    #[error("cannot resume from the existing ledger of channel {channel}")]
     Ledger {
-        /// Which.
+        /// The channel's name.
         channel: String,
-        /// Why.
+        /// The error from reading the ledger.
         #[source]
         source: StartError,
     },
-    /// The others did not give it.
+    /// A block of the system channel could not be pulled from the other orderers.
     #[error(
-        "block {number} of the system channel {channel} cannot be had from the orderers that its configuration block names; \
-         start again when they can be reached"
+        "cannot pull block {number} of the system channel {channel} from the orderers listed \
+         in its configuration block: restart this orderer when they are reachable"
     )]
     Pull {
-        /// The system channel.
+        /// The system channel's name.
         channel: String,
-        /// The block.
+        /// The block number.
         number: u64,
-        /// Why.
+        /// The last error from pulling the block.
         #[source]
-        source: PullFailure,
+        source: PullError,
     },
-    /// A block that creates a channel.
-    #[error("block {number} of the system channel {channel} cannot be understood")]
+    /// A channel creation block of the system channel is invalid.
+    #[error("cannot decode block {number} of the system channel {channel}")]
     Creation {
-        /// The system channel.
+        /// The system channel's name.
         channel: String,
-        /// The block.
+        /// The block number.
         number: u64,
-        /// Why.
+        /// The decoding error.
         #[source]
         source: ConfigError,
     },
-    /// A part of us panicked.
+    /// A blocking task panicked.
     #[error(transparent)]
     Panicked(#[from] TaskFailure),
 }
 
-/// Copies the system channel up to the block with which it was joined, and the channels that name us as far as they are.
-pub(super) async fn onboard(premises: &Premises, join: JoinBlock) -> Result<(), OnboardingError> {
+/// Pulls the system channel up to its join block, then all blocks of the channels that list this
+/// orderer as a consenter.
+pub(super) async fn onboard(
+    context: &RegistrarContext,
+    join: JoinBlock,
+) -> Result<(), OnboardingError> {
     let (name, number) = (join.channel.clone(), join.number());
     info!(target: LOG, "Will now replicate chains");
     let sources = join.config.orderer_endpoints();
-    let store = open(premises, &name).await?;
+    let store = open_ledger(context, &name).await?;
     let verifier = verifier(&name, &store)
         .await?
         .expect(number, *join.block.header_hash())
-        .ahead(join.config.clone());
-    let mut puller = puller(premises, &name, sources.clone(), Some(verifier));
-    copy(&name, &store, &mut puller, number + 1)
+        .newer_config(join.config.clone());
+    let mut puller = puller(context, &name, sources.clone(), Some(verifier));
+    copy_blocks(&name, &store, &mut puller, number + 1)
         .await?
         .map_err(|(number, source)| OnboardingError::Pull {
             channel: name.clone(),
             number,
             source,
         })?;
-    // Only now is it certain that this is the chain that the block belongs to.
-    let channels = created(premises, &name, &store, number).await?;
-    info!(target: LOG, "Discovered {} channels: {}", channels.len(), listed(&channels));
+    // The chain is authenticated only now that it has reached the join block's hash.
+    let channels = created(context, &name, &store, number).await?;
+    info!(target: LOG, "Discovered {} channels: {}", channels.len(), format_names(&channels));
     for channel in channels {
-        if probe(premises, &channel, sources.clone()).await {
-            replicate(premises, &channel, sources.clone()).await?;
+        if probe(context, &channel, sources.clone()).await {
+            replicate(context, &channel, sources.clone()).await?;
         }
     }
     Ok(())
 }
 
-/// Whether the newest configuration of a channel names us, as far as anybody says. Nothing that is answered here is
-/// believed: blocks are judged by the chain before them when they are copied.
+/// Returns whether the other orderers report a newest configuration that lists this orderer as a
+/// consenter. The response is only a hint, because blocks are verified against the preceding chain
+/// when they are pulled.
 pub(super) async fn probe(
-    premises: &Premises,
+    context: &RegistrarContext,
     channel: &str,
     sources: Vec<OrdererEndpoint>,
 ) -> bool {
     info!(target: LOG, "Probing whether I should pull channel {channel}");
-    let asked = puller(premises, channel, sources, None)
+    let config_block = puller(context, channel, sources, None)
         .last_config_block(None)
         .await;
-    is_wanted(channel, asked, |config| premises.is_member(config))
+    should_pull(channel, config_block, |config| context.is_member(config))
 }
 
-/// What the answer to [`probe`]'s question means; says why we are not wanted.
-fn is_wanted(
+/// Interprets the configuration block that [`probe`] fetched, and logs the reason if the channel is
+/// skipped.
+fn should_pull(
     channel: &str,
-    asked: Result<StoredBlock, PullFailure>,
+    config_block: Result<StoredBlock, PullError>,
     is_member: impl Fn(&ChannelConfig) -> bool,
 ) -> bool {
-    let not_mine = |reason: &str| {
+    let log_not_member = |reason: &str| {
         info!(target: LOG, "I do not belong to channel {channel} or am forbidden pulling it ({reason}), skipping chain retrieval");
         false
     };
-    match asked {
+    match config_block {
         Ok(block) => match ChannelConfig::from_block(&block.block()) {
             Ok(config) if is_member(&config) => {
                 info!(target: LOG, "I need to pull channel {channel}");
                 true
             }
-            Ok(_) => not_mine("not in the channel"),
+            Ok(_) => log_not_member("not in the channel"),
             Err(reason) => {
-                warn!(target: LOG, "The newest configuration of channel {channel} cannot be used: {reason}");
+                warn!(target: LOG, "The newest configuration of channel {channel} is invalid: {reason}");
                 false
             }
         },
-        Err(forbidden @ PullFailure::Forbidden) => not_mine(&forbidden.to_string()),
-        Err(reason @ PullFailure::ServiceUnavailable) => {
+        Err(forbidden @ PullError::Forbidden) => log_not_member(&forbidden.to_string()),
+        Err(reason @ PullError::ServiceUnavailable) => {
             info!(target: LOG, "All orderers in the system channel are either down, or do not service channel {channel} ({reason}), skipping chain retrieval");
             false
         }
@@ -152,22 +162,22 @@ fn is_wanted(
     }
 }
 
-/// Copies a channel as far as anybody has it. That it does not succeed is told: the rest comes later, through consensus or
-/// by the tracker.
+/// Pulls a channel up to the greatest height of any source. A failure to pull is only logged,
+/// because Raft or the tracker supplies the remaining blocks later.
 async fn replicate(
-    premises: &Premises,
+    context: &RegistrarContext,
     channel: &str,
     sources: Vec<OrdererEndpoint>,
 ) -> Result<(), OnboardingError> {
     info!(target: LOG, "Pulling channel {channel}");
-    let store = open(premises, channel).await?;
+    let store = open_ledger(context, channel).await?;
     let verifier = verifier(channel, &store).await?;
-    let mut puller = puller(premises, channel, sources, Some(verifier));
+    let mut puller = puller(context, channel, sources, Some(verifier));
     let pulled = match puller.heights().await {
         Ok(heights) => {
             let height = heights.into_values().max().unwrap_or_default();
             info!(target: LOG, "Latest block height for channel {channel} is {height}");
-            copy(channel, &store, &mut puller, height).await?
+            copy_blocks(channel, &store, &mut puller, height).await?
         }
         Err(failure) => Err((store.height(), failure)),
     };
@@ -177,13 +187,14 @@ async fn replicate(
     Ok(())
 }
 
-/// Copies blocks until there are `height` of them; what is copied is durable then. The inner error is the others'.
-async fn copy(
+/// Pulls blocks until the ledger reaches `height`, and syncs them. The outer error is a local
+/// failure, and the inner error is a failure to pull.
+async fn copy_blocks(
     channel: &str,
     store: &BlockStore,
     puller: &mut Puller,
     height: u64,
-) -> Result<Result<(), (u64, PullFailure)>, OnboardingError> {
+) -> Result<Result<(), (u64, PullError)>, OnboardingError> {
     let failed = |source| OnboardingError::Store {
         channel: channel.to_owned(),
         source,
@@ -198,7 +209,7 @@ async fn copy(
             }
         }
         info!(target: LOG, "Committed block [{number}] for channel {channel}");
-        if number % BLOCKS_A_SYNC == BLOCKS_A_SYNC - 1 {
+        if number % BLOCKS_PER_SYNC == BLOCKS_PER_SYNC - 1 {
             sync(store).await?.map_err(failed)?;
         }
     }
@@ -208,12 +219,15 @@ async fn copy(
 
 async fn sync(store: &BlockStore) -> Result<Result<u64, StoreError>, TaskFailure> {
     let store = store.clone();
-    blocking("sync of blocks", move || store.sync()).await
+    blocking("sync blocks", move || store.sync()).await
 }
 
-async fn open(premises: &Premises, channel: &str) -> Result<BlockStore, OnboardingError> {
-    let (ledgers, name) = (premises.ledgers.clone(), channel.to_owned());
-    blocking("opening a ledger", move || ledgers.get_or_create(&name))
+async fn open_ledger(
+    context: &RegistrarContext,
+    channel: &str,
+) -> Result<BlockStore, OnboardingError> {
+    let (ledgers, name) = (context.ledgers.clone(), channel.to_owned());
+    blocking("open ledger", move || ledgers.get_or_create(&name))
         .await?
         .map_err(|source| OnboardingError::Store {
             channel: channel.to_owned(),
@@ -221,10 +235,10 @@ async fn open(premises: &Premises, channel: &str) -> Result<BlockStore, Onboardi
         })
 }
 
-/// Judges blocks by the chain that is here.
+/// Creates a verifier that continues from the end of the local ledger.
 async fn verifier(channel: &str, store: &BlockStore) -> Result<ChainVerifier, OnboardingError> {
     let store = store.clone();
-    let read = blocking("reading a ledger", move || Chain::read(store)).await?;
+    let read = blocking("read ledger", move || StoredChain::read(store)).await?;
     let found = read.map_err(|source| OnboardingError::Ledger {
         channel: channel.to_owned(),
         source,
@@ -239,23 +253,24 @@ async fn verifier(channel: &str, store: &BlockStore) -> Result<ChainVerifier, On
 }
 
 fn puller(
-    premises: &Premises,
+    context: &RegistrarContext,
     channel: &str,
     sources: Vec<OrdererEndpoint>,
     verifier: Option<ChainVerifier>,
 ) -> Puller {
-    Puller::new(premises.puller.clone(), channel, sources, verifier)
+    Puller::new(context.puller.clone(), channel, sources, verifier)
 }
 
-/// The channels that the system chain has created up to that block; each has its first block here afterwards.
+/// Writes the genesis block of every channel that the system channel created up to block `last`,
+/// and returns the channels' names.
 async fn created(
-    premises: &Premises,
+    context: &RegistrarContext,
     system: &str,
     store: &BlockStore,
     last: u64,
 ) -> Result<Vec<String>, OnboardingError> {
-    let (ledgers, store, system) = (premises.ledgers.clone(), store.clone(), system.to_owned());
-    blocking("reading the system channel", move || {
+    let (ledgers, store, system) = (context.ledgers.clone(), store.clone(), system.to_owned());
+    blocking("read system channel", move || {
         let mut channels = BTreeMap::new();
         for number in 0..=last {
             let read = store.read(number);
@@ -272,16 +287,18 @@ async fn created(
             })?;
             if let Some(created) = created {
                 info!(target: LOG, "Block {number} contains channel {}", created.channel_id);
-                // Who asks for a channel that exists gets nothing.
+                // Only the first creation request for a channel takes effect.
                 channels
                     .entry(created.channel_id.clone())
                     .or_insert(created);
             }
         }
         for (channel, created) in &channels {
-            system::begin(&ledgers, created).map_err(|source| OnboardingError::Store {
-                channel: channel.clone(),
-                source,
+            system::write_genesis_block(&ledgers, created).map_err(|source| {
+                OnboardingError::Store {
+                    channel: channel.clone(),
+                    source,
+                }
             })?;
         }
         Ok(channels.into_keys().collect())
@@ -289,32 +306,32 @@ async fn created(
     .await?
 }
 
-/// Names as Fabric's log lines have them: `[a b c]`.
-pub(super) fn listed(names: &[String]) -> String {
+/// Formats names as Fabric's log messages do: `[a b c]`.
+pub(super) fn format_names(names: &[String]) -> String {
     format!("[{}]", names.join(" "))
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use quorate_testkit::ear::Ear;
+    use quorate_testkit::log_capture::LogCapture;
 
     use super::*;
 
     #[test]
-    fn whoever_is_not_wanted_says_whether_it_was_forbidden_to_look() {
+    fn skipped_channel_logs_the_reason() {
         let path = format!(
             "{}/../../../fixtures/fabric/genesis/fixture.block",
             env!("CARGO_MANIFEST_DIR")
         );
-        let others = StoredBlock::decode(std::fs::read(path).unwrap().into()).unwrap();
-        let log = Ear::open(|of| of.target() == LOG);
-        // Scripts look for both.
-        for (asked, reason) in [
-            (Ok(others), "not in the channel"),
-            (Err(PullFailure::Forbidden), "forbidden pulling the channel"),
+        let genesis = StoredBlock::decode(std::fs::read(path).unwrap().into()).unwrap();
+        let log = LogCapture::start(|metadata| metadata.target() == LOG);
+        // Scripts match both reasons.
+        for (config_block, reason) in [
+            (Ok(genesis), "not in the channel"),
+            (Err(PullError::Forbidden), "forbidden pulling the channel"),
         ] {
-            assert!(!is_wanted("fixture", asked, |_| false));
+            assert!(!should_pull("fixture", config_block, |_| false));
             let line = format!(
                 "INFO I do not belong to channel fixture or am forbidden pulling it ({reason}), skipping chain retrieval"
             );

@@ -1,86 +1,91 @@
-//! Channels as people see them who look after the orderer.
+//! Builds the channel status reports for operators.
 
 use quorate_consensus::GroupState;
 use quorate_identity::UnixTime;
 
-use super::{Part, Registrar, describe};
-use crate::channel::Standing;
+use super::{ChannelRole, Registrar, channel_info};
+use crate::channel::RaftStatus;
 use crate::cluster::Member;
 use crate::status::{ChannelOverview, ConsenterOverview, RaftOverview};
 
 impl Registrar {
-    /// What there is to know about a channel; `None` if there is no such channel.
+    /// Returns the detailed status of a channel, or `None` if the channel does not exist.
     pub async fn overview(&self, channel: &str) -> Option<ChannelOverview> {
-        let part = self.part(channel)?;
-        let info = describe(channel, &part);
+        let role = self.role(channel)?;
+        let info = channel_info(channel, &role);
         let mut overview = ChannelOverview {
             consensus_relation: info.consensus_relation.as_str().to_owned(),
             status: info.status.as_str().to_owned(),
             height: info.height,
-            first_block: self.store(channel).map_or(0, |store| store.first()),
+            first_block: self.store(channel).map_or(0, |store| store.first_block()),
             reason: None,
             advice: None,
             replication: None,
             raft: None,
         };
-        match part {
-            Part::Consenter(consenter) => {
-                if let Some(standing) = consenter.handle.standing().await {
-                    overview.replication = standing.progress;
-                    let own = |one: &&Member| one.id == standing.status.id;
-                    let own = standing.consenters.iter().find(own);
-                    let former = own.filter(|own| !self.premises.shows_those_of(own));
-                    overview.advice = former.map(|own| rotated(&own.address()));
-                    let rotated = self.premises.transport.rotated(channel);
-                    let shown_until = |id| {
-                        if id == standing.status.id {
-                            let own = self.premises.own_certificate.as_ref();
+        match role {
+            ChannelRole::Consenter(consenter) => {
+                if let Some(raft_status) = consenter.handle.raft_status().await {
+                    overview.replication = raft_status.progress;
+                    let own = |member: &&Member| member.id == raft_status.status.id;
+                    let own = raft_status.consenters.iter().find(own);
+                    let mismatched = own.filter(|own| !self.context.presents_certificates_of(own));
+                    overview.advice = mismatched.map(|own| rotated(&own.address()));
+                    let rotated = self.context.transport.rotated(channel);
+                    let certificate_expiry = |id| {
+                        if id == raft_status.status.id {
+                            let own = self.context.own_certificate.as_ref();
                             return own.map(|own| own.not_after);
                         }
-                        self.premises.transport.shown_until(channel, id)
+                        self.context.transport.peer_certificate_expiry(channel, id)
                     };
-                    overview.raft = Some(raft(&standing, &rotated, shown_until));
+                    overview.raft = Some(raft_overview(&raft_status, &rotated, certificate_expiry));
                 }
             }
-            Part::Follower(follower) => {
+            ChannelRole::Follower(follower) => {
                 overview.replication = follower.state().progress;
-                overview.advice = follower.rotated_at().map(rotated);
+                overview.advice = follower.rotated_address().map(rotated);
             }
-            Part::Inactive(inactive) => overview.advice = inactive.rotated_at().map(rotated),
-            Part::Failed { reason, .. } => overview.reason = Some(reason),
-            Part::Leaving(_) => {}
+            ChannelRole::Inactive(inactive) => {
+                overview.advice = inactive.rotated_address().map(rotated)
+            }
+            ChannelRole::Failed { reason, .. } => overview.reason = Some(reason),
+            ChannelRole::Removing(_) => {}
         }
         Some(overview)
     }
 
-    /// Why a channel has failed, if it has.
-    pub fn failure(&self, channel: &str) -> Option<String> {
-        match self.part(channel)? {
-            Part::Failed { reason, .. } => Some(reason),
+    /// Returns the reason why a channel has failed, or `None` if it has not.
+    pub fn failure_reason(&self, channel: &str) -> Option<String> {
+        match self.role(channel)? {
+            ChannelRole::Failed { reason, .. } => Some(reason),
             _ => None,
         }
     }
 }
 
-/// What to do where the channel has another certificate for this orderer than it shows.
+/// Returns the advice for an orderer whose TLS certificate differs from the one that the channel
+/// lists for `address`.
 pub(super) fn rotated(address: &str) -> String {
     format!(
-        "the channel has another TLS certificate for {address} than this orderer shows: give it that one (General.TLS, \
-         General.Cluster) and start it again, before anything is done to another orderer"
+        "the channel has another TLS certificate for {address} than the one this orderer \
+         presents: install the channel's certificate (General.TLS, General.Cluster) and \
+         restart this orderer before you change any other orderer"
     )
 }
 
-/// `rotated` are those whom we still know by their former certificates.
-fn raft(
-    standing: &Standing,
+/// Builds the Raft part of a channel's status. `rotated` lists the consenters that still use their
+/// certificates from before a rotation.
+fn raft_overview(
+    raft_status: &RaftStatus,
     rotated: &[u64],
-    shown_until: impl Fn(u64) -> Option<UnixTime>,
+    certificate_expiry: impl Fn(u64) -> Option<UnixTime>,
 ) -> RaftOverview {
-    let status = &standing.status;
-    let leads = status.role.state == GroupState::Leader;
+    let status = &raft_status.status;
+    let is_leader = status.role.state == GroupState::Leader;
     let lag = |id: u64| {
         let member = status.members.iter().find(|member| member.id == id)?;
-        leads.then(|| status.commit.saturating_sub(member.matched))
+        is_leader.then(|| status.commit.saturating_sub(member.matched))
     };
     RaftOverview {
         id: status.id,
@@ -96,10 +101,10 @@ fn raft(
         commit: status.commit,
         applied: status.applied,
         log: (status.first, status.last),
-        snapshot_block: standing.snapshot_block,
-        votes: standing.remembers,
-        active: standing.active.clone(),
-        consenters: standing
+        snapshot_block: raft_status.snapshot_block,
+        votes: raft_status.can_vote,
+        active: raft_status.active.clone(),
+        consenters: raft_status
             .consenters
             .iter()
             .map(|member| ConsenterOverview {
@@ -110,9 +115,10 @@ fn raft(
                 } else {
                     lag(member.id)
                 },
-                certificate_expires: shown_until(member.id).map(|UnixTime(end)| end),
-                // A leader hears from everybody, and others from few.
-                rotated: leads && member.id != status.id && rotated.contains(&member.id),
+                certificate_expires: certificate_expiry(member.id).map(|UnixTime(end)| end),
+                // Only the leader exchanges messages with every consenter, so only it can report
+                // this reliably.
+                rotated: is_leader && member.id != status.id && rotated.contains(&member.id),
             })
             .collect(),
     }

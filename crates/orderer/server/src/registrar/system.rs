@@ -1,8 +1,9 @@
-//! The system channel: how it begins, creates channels, and ends.
+//! The life cycle of the system channel: bootstrapping or joining it, creating channels, and
+//! removing it.
 //!
-//! It is the one whose configuration has consortiums. However it comes here, from `General.BootstrapFile` or through the
-//! participation API, its block is kept like any other join block until the channel is complete, so that a crash at any
-//! moment costs nothing but time.
+//! The system channel is the channel whose configuration has consortiums. Its block comes from
+//! `General.BootstrapFile` or the participation API. Like any join block, it stays on disk until
+//! onboarding is complete, so onboarding can resume after a crash.
 
 use std::sync::Arc;
 
@@ -16,34 +17,36 @@ use quorate_runtime::tasks::blocking;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
 
-use super::desk::{Desk, Request, STOP_PATIENCE, done, erase, flatten};
 use super::inactive::Inactive;
 use super::join::JoinBlock;
+use super::task::{
+    RegistrarRequest, RegistrarTask, STOP_TIMEOUT, erase_channel, flatten, flatten_unit,
+};
 use super::tracker::Tracker;
-use super::{LOG, Part, RegistrarError, onboarding};
+use super::{ChannelRole, LOG, RegistrarError, onboarding};
 use crate::admin::RemoveError;
-use crate::channel::Creation;
+use crate::channel::ChannelCreator;
 use crate::store::{Ledgers, StoreError, StoredBlock};
 
-/// The block of `General.BootstrapFile`, found usable.
+/// A summary of the validated block in `General.BootstrapFile`.
 #[derive(Debug, Clone)]
 pub struct BootstrapBlock {
     /// The system channel's name.
     pub channel: String,
-    /// The block's number: 0 begins a network, a later one joins it.
+    /// The block number. Block 0 starts a new network, and a later block joins an existing one.
     pub number: u64,
 }
 
-/// Why a block cannot be used as a bootstrap block.
+/// The reason why a file cannot be used as a bootstrap block.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
-    /// The bytes are none.
+    /// The bytes cannot be decoded as a block.
     #[error("it is not a block")]
     NotABlock,
-    /// It is one of another kind, or its configuration cannot be used.
+    /// The block is not a configuration block, or its configuration is invalid.
     #[error("{0}")]
     Unusable(String),
-    /// It is an application channel's.
+    /// The block belongs to an application channel.
     #[error(
         "the block isn't a system channel block because it lacks ConsortiumsConfig; to start without a system channel, \
          set General.BootstrapMethod to none and join the channel with osnadmin or quorate channel join"
@@ -52,11 +55,13 @@ pub enum BootstrapError {
 }
 
 impl BootstrapBlock {
-    /// Judges the bytes of such a file. Signatures are not looked at: whoever names the file trusts it.
+    /// Validates the contents of a bootstrap file. Signatures are not verified, because the
+    /// operator who configures the file trusts it.
     ///
     /// # Errors
-    /// [`BootstrapError`].
-    pub fn judge(bytes: &Bytes) -> Result<Self, BootstrapError> {
+    /// Returns an error if the bytes are not a valid configuration block of an etcdraft system
+    /// channel.
+    pub fn validate(bytes: &Bytes) -> Result<Self, BootstrapError> {
         let unusable =
             |reason: &dyn std::fmt::Display| BootstrapError::Unusable(reason.to_string());
         let block = Block::decode(bytes.clone()).map_err(|_| BootstrapError::NotABlock)?;
@@ -66,11 +71,11 @@ impl BootstrapBlock {
         }
         if config.consensus_type() != ETCDRAFT {
             return Err(BootstrapError::Unusable(format!(
-                "the consensus type is {}, and this orderer serves {ETCDRAFT} only",
+                "the consensus type is {}, but this orderer supports only {ETCDRAFT}",
                 config.consensus_type()
             )));
         }
-        // Better now than when everything else runs.
+        // Detect these errors now rather than after the services have started.
         raft_config::options(config.raft_metadata()).map_err(|error| unusable(&error))?;
         block::check_data_hash(&block).map_err(|error| unusable(&error))?;
         let stored = StoredBlock::new(&block).map_err(|error| unusable(&error))?;
@@ -81,35 +86,41 @@ impl BootstrapBlock {
     }
 }
 
-/// Makes a created channel's first block durable, unless the channel has blocks.
-pub(super) fn begin(ledgers: &Ledgers, channel: &CreatedChannel) -> Result<(), StoreError> {
+/// Durably writes the genesis block of a created channel, unless the channel already has blocks.
+pub(super) fn write_genesis_block(
+    ledgers: &Ledgers,
+    channel: &CreatedChannel,
+) -> Result<(), StoreError> {
     let store = ledgers.get_or_create(&channel.channel_id)?;
     if store.height() == 0 {
-        let genesis = StoredBlock::new(&channel.genesis).expect("it was made with all its parts");
+        let genesis =
+            StoredBlock::new(&channel.genesis).expect("a generated genesis block is complete");
         store.append(&genesis)?;
     }
-    // Also what is there: it may be what a process wrote that died before it was durable.
+    // Sync an existing block too, because a previous process may have crashed before syncing it.
     store.sync()?;
     Ok(())
 }
 
-/// Creates the channels of the system channel's blocks.
-pub(super) struct ChannelCreation {
+/// Creates the channels that system channel blocks request, and has the registrar start them.
+pub(super) struct RegistrarChannelCreator {
     pub(super) ledgers: Ledgers,
-    pub(super) requests: mpsc::Sender<Request>,
+    pub(super) requests: mpsc::Sender<RegistrarRequest>,
 }
 
-impl Creation for ChannelCreation {
+impl ChannelCreator for RegistrarChannelCreator {
     fn create(&self, channel: CreatedChannel) -> BoxFuture<'static, Result<(), String>> {
         let (ledgers, requests) = (self.ledgers.clone(), self.requests.clone());
         Box::pin(async move {
             let name = channel.channel_id.clone();
-            let begun = blocking("writing a genesis block", move || begin(&ledgers, &channel));
-            flatten(begun.await)?;
+            let written = blocking("write genesis block", move || {
+                write_genesis_block(&ledgers, &channel)
+            });
+            flatten(written.await)?;
             let (reply, started) = oneshot::channel();
             let stopping = || "the orderer is stopping".to_owned();
             requests
-                .send(Request::Created(name, reply))
+                .send(RegistrarRequest::Created(name, reply))
                 .await
                 .map_err(|_| stopping())?;
             started.await.map_err(|_| stopping())
@@ -117,11 +128,12 @@ impl Creation for ChannelCreation {
     }
 }
 
-impl Desk {
-    /// Finds the system channel, and brings it as far as it has to be before any channel is opened.
+impl RegistrarTask {
+    /// Finds the system channel and completes its onboarding. This must happen before any channel
+    /// is opened.
     pub(super) async fn open_system(&mut self) -> Result<(), RegistrarError> {
-        let ledgers = self.premises.ledgers.clone();
-        let (found, mut joins) = blocking("search for a system channel", move || {
+        let ledgers = self.context.ledgers.clone();
+        let (found, mut joins) = blocking("find system channel", move || {
             let joins = ledgers.join_blocks()?;
             Ok::<_, StoreError>((system_channels(&ledgers, &joins)?, joins))
         })
@@ -139,19 +151,22 @@ impl Desk {
         if let Some(bytes) = joins.remove(&name) {
             let unusable = |reason: String| RegistrarError::SystemChannel {
                 channel: name.clone(),
-                reason: format!("its join block cannot be used: {reason}"),
+                reason: format!("its join block is invalid: {reason}"),
             };
-            let join = JoinBlock::judge(bytes, &self.premises)
+            let join = JoinBlock::validate(bytes, &self.context)
                 .map_err(|reason| unusable(reason.to_string()))?;
             if join.channel != name {
-                return Err(unusable(format!("it is that of channel {}", join.channel)));
+                return Err(unusable(format!(
+                    "the block belongs to channel {}",
+                    join.channel
+                )));
             }
-            self.begin_system(join).await?;
+            self.initialise_system_ledger(join).await?;
         }
-        let ledgers = self.premises.ledgers.clone();
+        let ledgers = self.context.ledgers.clone();
         let channel = name.clone();
-        let genesis = blocking("reading a genesis block", move || {
-            // It may have been pruned: it is only told here.
+        let genesis = blocking("read genesis block", move || {
+            // The genesis block may have been pruned. It is needed only for the log message.
             ledgers.get(&channel).ok()??.read(0).ok()?
         })
         .await?;
@@ -163,14 +178,14 @@ impl Desk {
         Ok(())
     }
 
-    /// From the block with which the system channel was joined to a chain that can be opened.
-    async fn begin_system(&mut self, join: JoinBlock) -> Result<(), RegistrarError> {
+    /// Builds the system channel's ledger from its join block, then deletes the join block.
+    async fn initialise_system_ledger(&mut self, join: JoinBlock) -> Result<(), RegistrarError> {
         let name = join.channel.clone();
         info!(target: LOG, "Join-block was found for the system channel: {name}, number: {}", join.number());
-        let ledgers = self.premises.ledgers.clone();
+        let ledgers = self.context.ledgers.clone();
         if join.number() == 0 {
             let (ledgers, channel) = (ledgers.clone(), name.clone());
-            blocking("writing a genesis block", move || {
+            blocking("write genesis block", move || {
                 let store = ledgers.get_or_create(&channel)?;
                 if store.height() == 0 {
                     store.append(&join.block)?;
@@ -180,31 +195,32 @@ impl Desk {
             .await??;
             info!(target: LOG, "Initialized the system channel '{name}' from bootstrap block");
         } else {
-            onboarding::onboard(&self.premises, join).await?;
+            onboarding::onboard(&self.context, join).await?;
         }
-        blocking("removal of a join block", move || {
+        blocking("remove join block", move || {
             ledgers.remove_join_block(&name)
         })
         .await??;
         Ok(())
     }
 
-    /// What looks for channels that want us; nothing without a system channel.
+    /// Returns the tracker that detects when inactive channels add this orderer, or `None` if there
+    /// is no system channel.
     pub(super) fn tracker(&self) -> Option<Tracker> {
         self.system.as_ref().map(|_| Tracker {
-            premises: self.premises.clone(),
+            context: self.context.clone(),
             table: self.table.clone(),
             requests: self.requests.clone(),
         })
     }
 
-    /// Keeps a system channel's block for the next start.
-    pub(super) async fn join_system(&mut self, join: JoinBlock) -> Result<Part, String> {
+    /// Joins a system channel, which stays inactive until the next restart.
+    pub(super) async fn join_system(&mut self, join: JoinBlock) -> Result<ChannelRole, String> {
         let name = join.channel.clone();
         info!(target: LOG, "Joining system channel '{name}', with config block number: {}", join.number());
-        let (ledgers, channel) = (self.premises.ledgers.clone(), name.clone());
+        let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
         let (number, block, config) = (join.number(), join.block, join.config);
-        let opened = blocking("writing a genesis block", move || {
+        let opened = blocking("write genesis block", move || {
             let store = ledgers.get_or_create(&channel)?;
             if number == 0 {
                 store.append(&block)?;
@@ -215,55 +231,57 @@ impl Desk {
         let store = flatten(opened.await)?;
         self.system = Some(name);
         info!(target: LOG, "System channel creation pending: server requires restart!");
-        Ok(Part::Inactive(Arc::new(Inactive::until_restart(
+        Ok(ChannelRole::Inactive(Arc::new(Inactive::until_restart(
             store, config,
         ))))
     }
 
-    /// A channel was created: its first block is durable.
-    pub(super) async fn created(&mut self, name: &str) {
+    /// Starts a channel that the system channel created. Its genesis block is already durable.
+    pub(super) async fn on_channel_created(&mut self, name: &str) {
         if self.entries.contains_key(name) {
             return;
         }
         self.open_channel(name, None).await;
-        // Whoever reads the log finds it in the table.
+        // Publish first, so that a script that sees the log line finds the channel.
         self.publish();
         info!(target: LOG, "Created and started new channel {name}");
     }
 
-    /// The newest configuration of a channel names us, says another orderer.
-    pub(super) async fn wanted(&mut self, name: &str) {
-        let part = self.entries.get(name).map(|entry| &entry.part);
-        if matches!(part, Some(Part::Inactive(inactive)) if inactive.is_left()) {
-            self.change(name, crate::follower::Target::Newest).await;
+    /// Starts pulling an inactive channel after another orderer reported that its newest
+    /// configuration lists this orderer.
+    pub(super) async fn on_maybe_member(&mut self, name: &str) {
+        let role = self.entries.get(name).map(|entry| &entry.role);
+        if matches!(role, Some(ChannelRole::Inactive(inactive)) if inactive.is_tracked()) {
+            self.change_role(name, crate::follower::FollowTarget::Newest)
+                .await;
         }
     }
 
-    /// Leaves the system channel, and with it the channels that only it kept here. From then on there is none.
-    pub(super) async fn leave_system(&mut self, name: &str) -> Result<(), RemoveError> {
+    /// Removes the system channel and all inactive channels. The orderer then runs without a system
+    /// channel.
+    pub(super) async fn remove_system_channel(&mut self, name: &str) -> Result<(), RemoveError> {
         info!(target: LOG, channel = %name, "Removing system channel {name}");
         self.system = None;
-        // What others serve is of no use to anybody here. The system channel goes first: should we die in between, the
-        // rest is followed, as without a system channel.
-        let others = self
-            .entries
-            .iter()
-            .filter(|(other, entry)| *other != name && matches!(entry.part, Part::Inactive(_)));
-        let leaving: Vec<String> = std::iter::once(name.to_owned())
+        // Inactive channels are useless without a system channel. Remove the system channel first,
+        // so that after a crash the remaining channels are followed as on any orderer without one.
+        let others = self.entries.iter().filter(|(other, entry)| {
+            *other != name && matches!(entry.role, ChannelRole::Inactive(_))
+        });
+        let to_remove: Vec<String> = std::iter::once(name.to_owned())
             .chain(others.map(|(other, _)| other.clone()))
             .collect();
         let mut failures = Vec::new();
-        for channel in leaving {
+        for channel in to_remove {
             let Some(entry) = self.entries.remove(&channel) else {
                 continue;
             };
-            self.premises.transport.remove(&channel);
-            self.premises.trust.forget(&channel);
-            entry.tasks.stop(STOP_PATIENCE).await;
-            let (premises, erased) = (self.premises.clone(), channel.clone());
-            let erased = blocking("removal of a channel", move || erase(&premises, &erased)).await;
-            if let Err(reason) = done(erased) {
-                error!(target: LOG, channel = %channel, "Channel {channel} could not be removed: {reason}");
+            self.context.transport.remove(&channel);
+            self.context.trust.remove_channel(&channel);
+            entry.tasks.stop(STOP_TIMEOUT).await;
+            let (context, erased) = (self.context.clone(), channel.clone());
+            let erased = blocking("erase channel", move || erase_channel(&context, &erased)).await;
+            if let Err(reason) = flatten_unit(erased) {
+                error!(target: LOG, channel = %channel, "Failed to remove channel {channel}: {reason}");
                 failures.push(channel.clone());
                 self.removal_failed(&channel, entry, reason);
             }
@@ -280,7 +298,8 @@ impl Desk {
     }
 }
 
-/// The channels whose configuration, or join block, has consortiums. A chain that cannot be read is not for us to report.
+/// Returns the channels whose configuration or join block has consortiums. Unreadable ledgers are
+/// skipped here and reported when the channel is opened.
 fn system_channels(
     ledgers: &Ledgers,
     joins: &std::collections::BTreeMap<String, Bytes>,

@@ -1,23 +1,23 @@
-//! What others see of the registrar's work.
+//! Tests of the registrar's externally visible behaviour.
 
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
 
 use quorate_runtime::Metrics;
-use quorate_testkit::ear::Ear;
+use quorate_testkit::log_capture::LogCapture;
 use tokio::time::timeout;
 
 use super::*;
 use crate::cluster::TransportOptions;
-use crate::cluster::tests::{PATIENCE, file, orderer};
+use crate::cluster::tests::{TIMEOUT, orderer, read_fixture};
 use crate::deliver::Channels as _;
 use crate::replication::tests::context;
-use crate::service::report;
+use crate::service::readiness_report;
 use crate::store::StoredBlock;
 
-/// What orderer 0 has when it starts for the first time.
-fn premises(folder: &Path, tasks: &Tasks) -> Premises {
+/// Builds the registrar context of orderer0 at its first start.
+fn registrar_context(dir: &Path, tasks: &Tasks) -> RegistrarContext {
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
     let puller = context(tasks);
     let (signer, clock, entropy) = (
@@ -25,14 +25,14 @@ fn premises(folder: &Path, tasks: &Tasks) -> Premises {
         puller.clock.clone(),
         puller.entropy.clone(),
     );
-    let rules = Rules::default();
-    Premises {
-        ledgers: Ledgers::open(folder).unwrap(),
-        log: Log::in_memory(),
+    let rules = ValidationRules::default();
+    RegistrarContext {
+        ledgers: Ledgers::open(dir).unwrap(),
+        log: Wal::in_memory(),
         recovered: Mutex::default(),
-        incarnations: Incarnations::open(folder).unwrap(),
-        wal: folder.join("wal"),
-        snapshots: folder.join("snapshots"),
+        incarnations: Incarnations::open(dir).unwrap(),
+        wal_dir: dir.join("wal"),
+        snapshot_dir: dir.join("snapshots"),
         transport: Transport::new(
             TransportOptions::default(),
             None,
@@ -42,10 +42,10 @@ fn premises(folder: &Path, tasks: &Tasks) -> Premises {
             tasks,
         ),
         puller,
-        trust: Arc::new(Trust::new(Vec::new(), Vec::new()).unwrap()),
-        checker: Checker::new(1, rules, signer.clone(), entropy.clone(), clock.clone()),
+        trust: Arc::new(TrustStore::new(Vec::new(), Vec::new()).unwrap()),
+        checker: MessageValidator::new(1, rules, signer.clone(), entropy.clone(), clock.clone()),
         signer,
-        own_certificate: Some(CertificateFacts::read(orderer(0).certificate()).unwrap()),
+        own_certificate: Some(CertificateSummary::parse(orderer(0).certificate()).unwrap()),
         rules,
         tick_override: None,
         eviction_suspicion: Duration::from_secs(600),
@@ -56,49 +56,55 @@ fn premises(folder: &Path, tasks: &Tasks) -> Premises {
     }
 }
 
-/// Scripts wait for these lines, and ask at once.
+/// Scripts wait for these log lines and then query the channel at once.
 #[tokio::test]
-async fn a_channel_is_followed_when_the_log_says_that_its_raft_node_has_stopped() {
+async fn follower_is_published_before_stop_is_logged() {
     const CHANNEL: &str = "fixture1";
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new("test");
-    let registrar = Registrar::start(premises(folder.path(), &tasks), &tasks)
+    let registrar = Registrar::start(registrar_context(dir.path(), &tasks), &tasks)
         .await
         .unwrap();
-    let genesis = file("genesis/fixture1.block").into();
+    let genesis = read_fixture("genesis/fixture1.block").into();
     registrar.join(genesis).await.unwrap();
 
-    let (asked, (found, mut answers)) = (registrar.clone(), mpsc::unbounded_channel());
-    let _ear = Ear::attentive(
-        |of| of.target().starts_with("orderer."),
+    let (observer, (found, mut observations)) = (registrar.clone(), mpsc::unbounded_channel());
+    let _capture = LogCapture::with_callback(
+        |metadata| metadata.target().starts_with("orderer."),
         move |line| {
             let awaited = [
                 "Raft node stopped channel=fixture1 node=1",
                 "Created and started a follower.Chain for channel fixture1",
             ];
             if let Some(awaited) = awaited.into_iter().find(|text| line.contains(text)) {
-                let channel = asked.channel(CHANNEL).unwrap();
-                let _ = found.send((awaited, channel.is_for_orderers()));
+                let channel = observer.channel(CHANNEL).unwrap();
+                let _ = found.send((awaited, channel.is_orderers_only()));
             }
         },
     );
-    // An append message of consenter 2 for consenter 9.
-    let astray = Bytes::from_static(&[0x08, 3, 0x10, 9, 0x18, 2, 0x20, 1]);
+    // A Raft append message from consenter 2, addressed to consenter 9.
+    let misaddressed = Bytes::from_static(&[0x08, 3, 0x10, 9, 0x18, 2, 0x20, 1]);
     let consenter = registrar.consenter(CHANNEL).unwrap();
-    consenter.step(2, astray, Bytes::new());
+    consenter.step(2, misaddressed, Bytes::new());
     for awaited in ["Raft node stopped", "Created and started"] {
-        let (line, is_followed) = timeout(PATIENCE, answers.recv()).await.unwrap().unwrap();
+        let (line, is_followed) = timeout(TIMEOUT, observations.recv())
+            .await
+            .unwrap()
+            .unwrap();
         assert!(line.starts_with(awaited), "{line}");
-        assert!(is_followed, "when the log said: {line}");
+        assert!(
+            is_followed,
+            "the channel was not yet followed when this was logged: {line}"
+        );
     }
-    tasks.stop(PATIENCE).await;
+    tasks.stop(TIMEOUT).await;
 }
 
-/// A chain of one or two blocks that has orderer 0 among its three consenters.
-fn begin_chain(premises: &Premises, height: usize) {
-    let store = premises.ledgers.get_or_create("fixture").unwrap();
+/// Writes a ledger of one or two blocks in which orderer0 is one of three consenters.
+fn write_chain(resources: &RegistrarContext, height: usize) {
+    let store = resources.ledgers.get_or_create("fixture").unwrap();
     for block in &["genesis/fixture", "config-updates/01-batch-size"][..height] {
-        let block = file(&format!("{block}.block"));
+        let block = read_fixture(&format!("{block}.block"));
         store
             .append(&StoredBlock::decode(block.into()).unwrap())
             .unwrap();
@@ -106,43 +112,44 @@ fn begin_chain(premises: &Premises, height: usize) {
     store.sync().unwrap();
 }
 
-/// What `/readyz` says first, where nobody else runs.
-async fn ready_at_first(premises: Premises, tasks: Tasks) -> (String, String) {
-    let registrar = Registrar::start(premises, &tasks).await.unwrap();
+/// Returns the initial status and reason that `/readyz` reports while no other orderer runs.
+async fn initial_readiness(resources: RegistrarContext, tasks: Tasks) -> (String, String) {
+    let registrar = Registrar::start(resources, &tasks).await.unwrap();
     assert!(registrar.consenter("fixture").is_some());
-    let report = report(&registrar);
+    let report = readiness_report(&registrar);
     assert!(!report.ready);
-    tasks.stop(PATIENCE).await;
+    tasks.stop(TIMEOUT).await;
     let reason = report.detail.get("reason").map(ToString::to_string);
     (report.status, reason.unwrap_or_default())
 }
 
-/// The one keeps a rolling update from going on, and the other must not: it is ready as soon as there is a leader.
+/// WAL loss must block a rolling update. A joining orderer must not, because it is ready as soon as
+/// there is a leader.
 #[tokio::test]
-async fn who_has_lost_a_log_is_told_from_who_joins() {
-    for (height, lost, fabrics, wanted) in [
-        (2, true, false, "forgetful"),
-        (2, false, true, "forgetful"),
-        (1, false, true, "forgetful"),
+async fn readiness_distinguishes_wal_loss_from_joining() {
+    for (height, wal_lost, has_fabric_wal, expected) in [
+        (2, true, false, "recovering"),
+        (2, false, true, "recovering"),
+        (1, false, true, "recovering"),
         (2, false, false, "leaderless"),
     ] {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let tasks = Tasks::new("test");
-        let premises = premises(folder.path(), &tasks);
-        begin_chain(&premises, height);
-        if lost {
-            let (incarnations, entropy) = (&premises.incarnations, &premises.entropy);
+        let resources = registrar_context(dir.path(), &tasks);
+        write_chain(&resources, height);
+        if wal_lost {
+            let (incarnations, entropy) = (&resources.incarnations, &resources.entropy);
             assert!(incarnations.mark_lost("fixture", entropy).unwrap());
         }
-        if fabrics {
-            // Where Fabric's program has its log of the channel.
-            std::fs::create_dir_all(premises.wal.join("fixture")).unwrap();
+        if has_fabric_wal {
+            // Fabric keeps the channel's WAL in this directory.
+            std::fs::create_dir_all(resources.wal_dir.join("fixture")).unwrap();
         }
-        let (status, reason) = ready_at_first(premises, tasks).await;
-        assert_eq!(status, wanted);
+        let (status, reason) = initial_readiness(resources, tasks).await;
+        assert_eq!(status, expected);
         assert_eq!(
-            reason.contains("log of channel fixture until"),
-            lost || fabrics,
+            reason.contains("no WAL for channel fixture and is waiting"),
+            wal_lost || has_fabric_wal,
             "{reason}"
         );
     }

@@ -1,7 +1,7 @@
-//! Notices that a channel which others serve wants this orderer.
+//! Detects that an inactive channel has added this orderer as a consenter.
 //!
-//! Where there is a system channel, nobody copies the blocks of a channel that does not name it; so nothing here says when
-//! that changes. The other orderers are asked, now and then.
+//! With a system channel, an orderer does not follow the channels of which it is not a consenter,
+//! so it would not see the change. The tracker therefore polls the other orderers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,38 +12,39 @@ use quorate_fabric::config::ChannelConfig;
 use tokio::sync::mpsc;
 use tracing::{debug, info};
 
-use super::desk::Request;
-use super::onboarding::{self, listed};
-use super::{Part, Premises, Table};
+use super::onboarding::{self, format_names};
+use super::task::RegistrarRequest;
+use super::{ChannelRole, ChannelTable, RegistrarContext};
 use crate::deliver::Channel as _;
 
 const LOG: &str = "orderer.common.onboarding";
 
-/// The pause before the others are asked for the first time, and the shortest one.
-const FIRST_PAUSE: Duration = Duration::from_secs(10);
+/// The delay before the first poll, and the minimum interval between polls.
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How much longer than the pause the channels have been the same: who waits for hours is asked for less often than who
-/// was added minutes ago.
-const PATIENCE: u32 = 10;
+/// The poll interval is the time since the set of tracked channels last changed, divided by this
+/// value. A recently added channel is thus polled more often than one that has been inactive for
+/// hours.
+const POLL_INTERVAL_DIVISOR: u32 = 10;
 
-/// Asks until there is no system channel any more.
+/// Polls the inactive channels for as long as there is a system channel.
 pub(super) struct Tracker {
-    pub(super) premises: Arc<Premises>,
-    pub(super) table: Arc<ArcSwap<Table>>,
-    pub(super) requests: mpsc::Sender<Request>,
+    pub(super) context: Arc<RegistrarContext>,
+    pub(super) table: Arc<ArcSwap<ChannelTable>>,
+    pub(super) requests: mpsc::Sender<RegistrarRequest>,
 }
 
 impl Tracker {
     pub(super) async fn run(self) {
-        let clock = self.premises.clock.clone();
+        let clock = self.context.clock.clone();
         let mut tracked = BTreeSet::new();
         let mut since = clock.monotonic();
         loop {
-            let same_for = clock.monotonic().saturating_sub(since);
+            let unchanged_for = clock.monotonic().saturating_sub(since);
             clock
-                .sleep(pause(same_for, self.premises.refresh_interval))
+                .sleep(poll_interval(unchanged_for, self.context.refresh_interval))
                 .await;
-            let Some((system, channels)) = self.inactive() else {
+            let Some((system, channels)) = self.tracked_channels() else {
                 return;
             };
             if channels != tracked {
@@ -55,37 +56,43 @@ impl Tracker {
                 continue;
             }
             let names: Vec<String> = tracked.iter().cloned().collect();
-            info!(target: LOG, "Found {} inactive chains: {}", names.len(), listed(&names));
+            info!(target: LOG, "Found {} inactive chains: {}", names.len(), format_names(&names));
             for name in names {
                 let sources = system.orderer_endpoints();
-                if onboarding::probe(&self.premises, &name, sources).await {
-                    // Nobody listens any more when the process stops.
-                    let _ = self.requests.send(Request::Wanted(name)).await;
+                if onboarding::probe(&self.context, &name, sources).await {
+                    // The receiver is gone if the process is shutting down.
+                    let _ = self
+                        .requests
+                        .send(RegistrarRequest::MaybeMember(name))
+                        .await;
                 }
             }
         }
     }
 
-    /// The system channel's configuration, and the channels that are left to others.
-    fn inactive(&self) -> Option<(Arc<ChannelConfig>, BTreeSet<String>)> {
+    /// Returns the system channel's configuration and the names of the inactive channels to poll.
+    fn tracked_channels(&self) -> Option<(Arc<ChannelConfig>, BTreeSet<String>)> {
         let table = self.table.load();
-        let system = match table.parts.get(table.system.as_ref()?)? {
-            Part::Consenter(consenter) => consenter.handle.config(),
-            Part::Inactive(inactive) => inactive.config(),
-            // The channels' own addresses may be all that is known; without any, nobody can be asked.
+        let system = match table.roles.get(table.system.as_ref()?)? {
+            ChannelRole::Consenter(consenter) => consenter.handle.config(),
+            ChannelRole::Inactive(inactive) => inactive.config(),
+            // The system channel supplies the orderer addresses, so polling is impossible without
+            // it.
             _ => return None,
         };
-        let left = table.parts.iter().filter_map(|(name, part)| match part {
-            Part::Inactive(inactive) if inactive.is_left() => Some(name.clone()),
+        let tracked = table.roles.iter().filter_map(|(name, role)| match role {
+            ChannelRole::Inactive(inactive) if inactive.is_tracked() => Some(name.clone()),
             _ => None,
         });
-        Some((system, left.collect()))
+        Some((system, tracked.collect()))
     }
 }
 
-/// How long to wait while nothing has changed for that long.
-fn pause(same_for: Duration, longest: Duration) -> Duration {
-    (same_for / PATIENCE).max(FIRST_PAUSE).min(longest)
+/// Returns the poll interval after the tracked channels have been unchanged for `unchanged_for`.
+fn poll_interval(unchanged_for: Duration, max_interval: Duration) -> Duration {
+    (unchanged_for / POLL_INTERVAL_DIVISOR)
+        .max(MIN_POLL_INTERVAL)
+        .min(max_interval)
 }
 
 #[cfg(test)]
@@ -93,13 +100,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longer_nothing_happens_the_less_often_others_are_asked() {
+    fn poll_interval_grows_while_nothing_changes() {
         let (second, minute) = (Duration::from_secs(1), Duration::from_secs(60));
-        let longest = 5 * minute;
-        assert_eq!(pause(Duration::ZERO, longest), 10 * second);
-        assert_eq!(pause(minute, longest), 10 * second);
-        assert_eq!(pause(10 * minute, longest), minute);
-        assert_eq!(pause(600 * minute, longest), longest);
-        assert_eq!(pause(Duration::ZERO, second), second);
+        let max_interval = 5 * minute;
+        assert_eq!(poll_interval(Duration::ZERO, max_interval), 10 * second);
+        assert_eq!(poll_interval(minute, max_interval), 10 * second);
+        assert_eq!(poll_interval(10 * minute, max_interval), minute);
+        assert_eq!(poll_interval(600 * minute, max_interval), max_interval);
+        assert_eq!(poll_interval(Duration::ZERO, second), second);
     }
 }

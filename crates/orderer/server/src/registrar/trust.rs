@@ -1,5 +1,5 @@
-//! Whose TLS certificates count: those that the configuration of the process names, and those of the organisations of
-//! every channel, as their configurations change.
+//! Maintains the trusted TLS CAs: those in the orderer's configuration, and those of the
+//! organisations in every channel's current configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -10,64 +10,67 @@ use quorate_identity::mutual_tls::{MutualTlsError, Roots};
 
 use super::LOG;
 
-/// Keeps pools of trusted CA certificates up to date.
+/// The pools of trusted TLS CA certificates, kept up to date as channel configurations change.
 #[derive(Debug)]
-pub struct Trust {
-    clients: Pool,
-    cluster: Pool,
-    channels: Mutex<BTreeMap<String, Authorities>>,
+pub struct TrustStore {
+    clients: CaPool,
+    cluster: CaPool,
+    channels: Mutex<BTreeMap<String, ChannelCas>>,
 }
 
 #[derive(Debug)]
-struct Pool {
+struct CaPool {
     roots: Roots,
-    /// PEM texts that count whatever the channels say.
+    /// The PEM certificates from the orderer's configuration, which are always trusted.
     fixed: Vec<Vec<u8>>,
-    /// Those of the channels: most channels name the same, and reading them again for each would cost more than all else.
-    learnt: Mutex<BTreeSet<Bytes>>,
+    /// The PEM certificates from all channels, deduplicated. Most channels list the same CAs, and
+    /// parsing them again for each channel would dominate the cost.
+    from_channels: Mutex<BTreeSet<Bytes>>,
 }
 
-/// The TLS authorities of one channel's organisations, as PEM texts.
+/// The TLS CA certificates of one channel's organisations, in PEM.
 #[derive(Debug, PartialEq, Eq)]
-struct Authorities {
+struct ChannelCas {
     all: Vec<Bytes>,
     orderers: Vec<Bytes>,
 }
 
-impl Trust {
-    /// `clients`: PEM texts of those who may vouch for clients of the general listener; `cluster`: for other orderers.
+impl TrustStore {
+    /// Creates the pools from PEM certificates. `clients` are the CAs for clients of the general
+    /// listener, and `cluster` the CAs for other orderers.
     ///
     /// # Errors
-    /// One of them holds no certificate.
+    /// Returns an error if one of the PEM texts contains no certificate.
     pub fn new(clients: Vec<Vec<u8>>, cluster: Vec<Vec<u8>>) -> Result<Self, MutualTlsError> {
         Ok(Self {
-            clients: Pool::new(clients)?,
-            cluster: Pool::new(cluster)?,
+            clients: CaPool::new(clients)?,
+            cluster: CaPool::new(cluster)?,
             channels: Mutex::default(),
         })
     }
 
-    /// Who vouches for clients.
+    /// Returns the CAs that are trusted for client certificates.
     pub fn clients(&self) -> Roots {
         self.clients.roots.clone()
     }
 
-    /// Who vouches for other orderers.
+    /// Returns the CAs that are trusted for the certificates of other orderers.
     pub fn cluster(&self) -> Roots {
         self.cluster.roots.clone()
     }
 
-    /// A channel has this configuration now.
-    pub(super) fn learn(&self, channel: &str, config: &ChannelConfig) {
+    /// Replaces the CAs of a channel with those in `config`.
+    pub(super) fn update_channel(&self, channel: &str, config: &ChannelConfig) {
         let pems = |msp_id: &str| -> Vec<Bytes> {
             let Some(msp) = config.membership().msp(msp_id) else {
                 return Vec::new();
             };
-            let authorities = msp.tls_roots().iter().chain(msp.tls_intermediates());
-            authorities.map(|one| Bytes::from(one.to_pem())).collect()
+            let cas = msp.tls_roots().iter().chain(msp.tls_intermediates());
+            cas.map(|certificate| Bytes::from(certificate.to_pem()))
+                .collect()
         };
         let orderers = config.orderer().organisations.values();
-        let found = Authorities {
+        let found = ChannelCas {
             orderers: orderers
                 .flat_map(|orderer| pems(&orderer.organisation.msp_id))
                 .collect(),
@@ -84,47 +87,54 @@ impl Trust {
         }
     }
 
-    /// We have nothing to do with a channel any more.
-    pub(super) fn forget(&self, channel: &str) {
+    /// Stops trusting the CAs of a removed channel.
+    pub(super) fn remove_channel(&self, channel: &str) {
         let mut channels = self.lock();
         if channels.remove(channel).is_some() {
             self.refresh(&channels);
         }
     }
 
-    fn refresh(&self, channels: &BTreeMap<String, Authorities>) {
+    fn refresh(&self, channels: &BTreeMap<String, ChannelCas>) {
         let all = channels.values().flat_map(|channel| &channel.all);
         self.clients.replace(all);
         let orderers = channels.values().flat_map(|channel| &channel.orderers);
         self.cluster.replace(orderers);
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Authorities>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, ChannelCas>> {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Pool {
+impl CaPool {
     fn new(fixed: Vec<Vec<u8>>) -> Result<Self, MutualTlsError> {
         Ok(Self {
             roots: Roots::from_pem(fixed.iter().map(Vec::as_slice))?,
             fixed,
-            learnt: Mutex::default(),
+            from_channels: Mutex::default(),
         })
     }
 
-    fn replace<'a>(&self, learnt: impl Iterator<Item = &'a Bytes>) {
-        let learnt: BTreeSet<Bytes> = learnt.cloned().collect();
-        let mut known = self.learnt.lock().unwrap_or_else(PoisonError::into_inner);
-        if *known == learnt {
+    fn replace<'a>(&self, from_channels: impl Iterator<Item = &'a Bytes>) {
+        let from_channels: BTreeSet<Bytes> = from_channels.cloned().collect();
+        let mut current = self
+            .from_channels
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if *current == from_channels {
             return;
         }
-        *known = learnt;
+        *current = from_channels;
         let fixed = self.fixed.iter().map(Vec::as_slice);
-        let learnt = known.iter();
-        if let Err(error) = self.roots.replace(fixed.chain(learnt.map(|pem| &pem[..]))) {
-            // They were read as certificates when the configuration was checked.
-            tracing::error!(target: LOG, "TLS authorities of a channel cannot be used: {error}");
+        let from_channels = current.iter();
+        if let Err(error) = self
+            .roots
+            .replace(fixed.chain(from_channels.map(|pem| &pem[..])))
+        {
+            // This is unexpected, because the certificates were parsed when the configuration was
+            // validated.
+            tracing::error!(target: LOG, "Cannot load the TLS CA certificates of a channel: {error}");
         }
     }
 }

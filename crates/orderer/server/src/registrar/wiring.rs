@@ -1,5 +1,5 @@
-//! What a channel's core needs of the outside, made from what the process has: the transport for its messages, pullers for
-//! blocks that it lacks.
+//! Implements the channel driver's traits with the process-wide cluster transport and block
+//! pullers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,21 +9,22 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_fabric::config::ChannelConfig;
 
-use super::{LOG, Premises};
-use crate::channel::{Belonging, Peers, Replication};
-use crate::cluster::{ForwardError, Member, Sent, Transaction, Transport};
+use super::{LOG, RegistrarContext};
+use crate::channel::{BlockFetcher, MembershipStatus, Peers};
+use crate::cluster::{ForwardError, Member, SendOutcome, Transaction, Transport};
 use crate::replication::{ChainVerifier, Puller};
 use crate::store::{BlockStore, StoredBlock};
 
-/// Blocks handed to a channel at once, so that it goes on with others things between them.
-const MAX_FETCHED: u64 = 100;
+/// Maximum number of blocks returned by one fetch, so that the channel can do other work between
+/// fetches.
+const MAX_BLOCKS_PER_FETCH: u64 = 100;
 
-/// The other consenters of one channel, through the transport of all.
+/// Connects one channel to its other consenters through the shared transport.
 pub(super) struct ChannelPeers {
     pub(super) channel: String,
     pub(super) transport: Transport,
-    /// Somebody has refused us as a stranger since we were asked.
-    pub(super) disowned: AtomicBool,
+    /// Whether a peer has rejected this orderer as a non-member since the flag was last read.
+    pub(super) rejected_as_non_member: AtomicBool,
 }
 
 impl Peers for ChannelPeers {
@@ -32,28 +33,28 @@ impl Peers for ChannelPeers {
     }
 
     fn send(&self, to: u64, payload: Vec<Bytes>, metadata: Bytes) {
-        // Raft repeats what matters, and the transport has counted the loss.
+        // Other losses need no handling, because Raft retransmits and the transport counts them.
         let sent = self.transport.send(&self.channel, to, &payload, &metadata);
-        if sent == Sent::Disowned {
-            self.disowned.store(true, Ordering::Relaxed);
+        if sent == SendOutcome::RejectedAsNonMember {
+            self.rejected_as_non_member.store(true, Ordering::Relaxed);
         }
     }
 
-    fn disowned(&self) -> bool {
-        self.disowned.swap(false, Ordering::Relaxed)
+    fn take_non_member_rejection(&self) -> bool {
+        self.rejected_as_non_member.swap(false, Ordering::Relaxed)
     }
 
     fn rotated(&self) -> Vec<u64> {
         self.transport.rotated(&self.channel)
     }
 
-    fn lost(&self, id: u64, patience: Duration) -> BoxFuture<'static, ()> {
+    fn wait_unreachable(&self, id: u64, timeout: Duration) -> BoxFuture<'static, ()> {
         let (transport, channel) = (self.transport.clone(), self.channel.clone());
-        Box::pin(async move { transport.lost(&channel, id, patience).await })
+        Box::pin(async move { transport.wait_unreachable(&channel, id, timeout).await })
     }
 
-    fn checks(&self, to: u64) -> bool {
-        self.transport.checks(&self.channel, to)
+    fn validates_forwarded(&self, to: u64) -> bool {
+        self.transport.validates_forwarded(&self.channel, to)
     }
 
     fn forward(
@@ -66,16 +67,16 @@ impl Peers for ChannelPeers {
     }
 }
 
-/// Blocks of one channel as other orderers have them.
+/// Fetches the blocks of one channel from other orderers.
 pub(super) struct ChannelReplication {
     pub(super) channel: String,
     pub(super) store: BlockStore,
-    pub(super) premises: Arc<Premises>,
+    pub(super) context: Arc<RegistrarContext>,
 }
 
 impl ChannelReplication {
-    /// The end of our chain: the configuration in force and the newest block.
-    fn end(&self) -> Option<(Arc<ChannelConfig>, Arc<StoredBlock>)> {
+    /// Returns the current configuration and the newest block of the local ledger.
+    fn ledger_tip(&self) -> Option<(Arc<ChannelConfig>, Arc<StoredBlock>)> {
         let newest = self
             .store
             .read(self.store.height().checked_sub(1)?)
@@ -86,14 +87,14 @@ impl ChannelReplication {
     }
 
     fn puller(&self) -> Option<(Puller, Arc<ChannelConfig>)> {
-        let (config, newest) = self.end()?;
+        let (config, newest) = self.ledger_tip()?;
         let verifier = ChainVerifier::new(
             &self.channel,
             Some(config.clone()),
             Some(newest.header().clone()),
         );
         let puller = Puller::new(
-            self.premises.puller.clone(),
+            self.context.puller.clone(),
             &self.channel,
             config.orderer_endpoints(),
             Some(verifier),
@@ -102,26 +103,26 @@ impl ChannelReplication {
     }
 }
 
-impl Replication for ChannelReplication {
+impl BlockFetcher for ChannelReplication {
     fn fetch(&self, first: u64, last: u64) -> BoxFuture<'static, Vec<StoredBlock>> {
-        let own = Self {
+        let this = Self {
             channel: self.channel.clone(),
             store: self.store.clone(),
-            premises: self.premises.clone(),
+            context: self.context.clone(),
         };
-        let clock = self.premises.clock.clone();
-        let retry = self.premises.puller.options.retry_timeout;
+        let clock = self.context.clock.clone();
+        let retry = self.context.puller.options.retry_timeout;
         let channel = self.channel.clone();
         Box::pin(async move {
-            // Not before somebody waits for the blocks: those that were fetched last are appended until then, and what comes
-            // has to follow them.
-            let Some((mut puller, _)) = own.puller() else {
-                // Our own chain cannot be read: the next append will say so.
-                tracing::error!(target: LOG, %channel, "The end of the chain cannot be read; no blocks are pulled");
+            // Create the puller only when the future is polled. By then the previously fetched
+            // blocks are appended, and the new blocks must follow them.
+            let Some((mut puller, _)) = this.puller() else {
+                // The local ledger is unreadable, and the next append reports the error.
+                tracing::error!(target: LOG, %channel, "Cannot read the end of the ledger, so no blocks are pulled");
                 return std::future::pending().await;
             };
             let mut blocks = Vec::new();
-            let end = last.min(first.saturating_add(MAX_FETCHED - 1));
+            let end = last.min(first.saturating_add(MAX_BLOCKS_PER_FETCH - 1));
             for number in first..=end {
                 loop {
                     match puller.pull(number).await {
@@ -129,7 +130,7 @@ impl Replication for ChannelReplication {
                             blocks.push(block);
                             break;
                         }
-                        // What there is already is of use.
+                        // Return the blocks that were already pulled.
                         Err(_) if !blocks.is_empty() => return blocks,
                         Err(_) => clock.sleep(retry).await,
                     }
@@ -139,43 +140,48 @@ impl Replication for ChannelReplication {
         })
     }
 
-    fn belonging(&self) -> BoxFuture<'static, Option<Belonging>> {
+    fn check_membership(&self) -> BoxFuture<'static, Option<MembershipStatus>> {
         let puller = self.puller();
-        // A leader that orders its own removal has the block that says so, and may never hear that its term is over.
-        let known = self.store.last_config_number().unwrap_or(0);
-        let premises = self.premises.clone();
+        // A leader that orders its own removal has that block, but may never learn that its term
+        // has ended.
+        let own_config_block = self.store.last_config_number().unwrap_or(0);
+        let context = self.context.clone();
         Box::pin(async move {
             let (puller, trusted) = puller?;
-            // Proved, or anybody who answers could keep us from ordering for a while.
+            // Verify the block, or any responder could make this orderer stop ordering for a while.
             let block = puller.last_config_block(Some(&trusted)).await.ok()?;
-            judge(&block, known, &trusted, |config| premises.is_member(config))
+            membership_status(&block, own_config_block, &trusted, |config| {
+                context.is_member(config)
+            })
         })
     }
 }
 
-/// What the newest configuration block that others show says of us; `own` is the configuration that we have, of block `known`.
-fn judge(
+/// Determines this orderer's membership from `newest`, the newest configuration block of the other
+/// orderers. `own_config` is the local configuration, from block `own_config_block`. Returns `None`
+/// if `newest` is older, invalid or from another channel.
+fn membership_status(
     newest: &StoredBlock,
-    known: u64,
-    own: &ChannelConfig,
+    own_config_block: u64,
+    own_config: &ChannelConfig,
     is_member: impl Fn(&ChannelConfig) -> bool,
-) -> Option<Belonging> {
+) -> Option<MembershipStatus> {
     let number = newest.number();
-    let is_member = if number == known {
-        // Not what they show: nobody signs a first block, so it could say anything.
-        is_member(own)
+    let is_member = if number == own_config_block {
+        // Use the local configuration, because a genesis block is unsigned and could be forged.
+        is_member(own_config)
     } else {
         let config = ChannelConfig::from_block(&newest.block()).ok()?;
-        // The same orderers may have signed it for another channel.
-        if number < known || config.channel_id() != own.channel_id() {
+        // The same orderers may have signed the block for another channel.
+        if number < own_config_block || config.channel_id() != own_config.channel_id() {
             return None;
         }
         is_member(&config)
     };
     Some(if is_member {
-        Belonging::Member(number)
+        MembershipStatus::Member(number)
     } else {
-        Belonging::Evicted(number)
+        MembershipStatus::Evicted(number)
     })
 }
 
@@ -185,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_newer_configuration_of_the_channel_evicts() {
+    fn only_newer_config_of_same_channel_evicts() {
         let block = |number: u64| {
             let path = format!(
                 "{}/../../../fixtures/fabric/chain/{number:02}.block",
@@ -195,11 +201,14 @@ mod tests {
         };
         let ours = ChannelConfig::from_block(&block(0).block()).unwrap();
         let another = ChannelConfig::new("another", ours.proto().clone()).unwrap();
-        let judged =
-            |known, own: &ChannelConfig| judge(&block(28), known, own, |one| one.sequence() == 0);
-        assert_eq!(judged(0, &ours), Some(Belonging::Evicted(28)));
-        assert_eq!(judged(28, &ours), Some(Belonging::Member(28)));
-        assert_eq!(judged(29, &ours), None);
-        assert_eq!(judged(0, &another), None);
+        let status = |own_config_block, own: &ChannelConfig| {
+            membership_status(&block(28), own_config_block, own, |config| {
+                config.sequence() == 0
+            })
+        };
+        assert_eq!(status(0, &ours), Some(MembershipStatus::Evicted(28)));
+        assert_eq!(status(28, &ours), Some(MembershipStatus::Member(28)));
+        assert_eq!(status(29, &ours), None);
+        assert_eq!(status(0, &another), None);
     }
 }

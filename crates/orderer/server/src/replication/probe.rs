@@ -1,4 +1,4 @@
-//! Talking to one orderer: connecting, asking how far it is, reading its blocks.
+//! The Deliver client for one orderer: connects, probes its height and reads its blocks.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,117 +21,130 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::{LOG, PullFailure, Puller};
-use crate::cluster::{Destination, Link, Unconnected, dial};
-use crate::grpc::{AtomicBroadcastClient, DeliverResponse, Lasting, lasting};
+use super::{LOG, PullError, Puller};
+use crate::cluster::{ConnectError, Destination, Link, dial};
+use crate::grpc::{
+    AtomicBroadcastClient, DeliverResponse, RequestStreamGuard, single_request_stream,
+};
 use crate::listener::go_duration;
 use crate::store::StoredBlock;
 
-/// Orderers that are asked at the same time.
+/// Maximum number of orderers that are probed concurrently.
 pub(super) const MAX_PROBES: usize = 16;
-/// How a handshake ends with somebody who does not speak TLS.
+/// The error text of a TLS handshake with a server that does not use TLS.
 pub(super) const NO_TLS: &str = "first record does not look like a TLS handshake";
-/// Bytes of a nonce in a signature header, as Fabric's.
+/// The length of the nonce in a signature header, as in Fabric.
 const NONCE_BYTES: usize = 24;
 
-/// An orderer that answered.
-pub(super) struct Probed {
+/// An orderer that responded to a probe, with its newest block.
+pub(super) struct ProbedOrderer {
     pub(super) endpoint: String,
     link: Link,
     pub(super) newest: StoredBlock,
     pub(super) last: u64,
 }
 
-type Answer = (OrdererEndpoint, Result<Probed, PullFailure>);
+type ProbeResult = (OrdererEndpoint, Result<ProbedOrderer, PullError>);
 
-/// A block, and the bytes that came.
-pub(super) struct Received {
+/// A decoded block together with its bytes as received.
+pub(super) struct ReceivedBlock {
     pub(super) block: Block,
     encoded: Bytes,
 }
 
-impl Received {
-    /// What came from there, if it is the block of that number.
-    fn numbered(self, number: u64, endpoint: &str) -> Result<Self, PullFailure> {
+impl ReceivedBlock {
+    /// Returns the block if it has the expected `number`, and an error that names `endpoint`
+    /// otherwise.
+    fn expect_number(self, number: u64, endpoint: &str) -> Result<Self, PullError> {
         match &self.block.header {
             Some(header) if header.number == number => Ok(self),
-            header => Err(PullFailure::BadBlock(format!(
+            header => Err(PullError::BadBlock(format!(
                 "got unexpected sequence from {endpoint} - ({}) instead of ({number})",
                 header.as_ref().map_or(0, |header| header.number)
             ))),
         }
     }
 
-    pub(super) fn stored(self) -> Result<StoredBlock, PullFailure> {
-        StoredBlock::received(&self.block, self.encoded)
-            .map_err(|error| PullFailure::BadBlock(error.to_string()))
+    pub(super) fn into_stored(self) -> Result<StoredBlock, PullError> {
+        StoredBlock::from_decoded(&self.block, self.encoded)
+            .map_err(|error| PullError::BadBlock(error.to_string()))
     }
 }
 
-/// Blocks coming from one orderer.
-pub(super) struct Session {
+/// An open Deliver stream from one orderer.
+pub(super) struct PullSession {
     pub(super) endpoint: String,
-    /// The newest block when it was asked.
+    /// The number of the orderer's newest block when it was probed.
     pub(super) last: u64,
-    /// The block that comes next.
+    /// The number of the next block on the stream.
     pub(super) next: u64,
-    /// When it was asked for them, by the monotonic clock.
-    pub(super) began: Duration,
-    answers: Answers,
-    _request: Lasting,
+    /// The monotonic time at which the stream was opened.
+    pub(super) started_at: Duration,
+    responses: DeliverStream,
+    _request: RequestStreamGuard,
 }
 
-/// What an orderer answers, in order.
-type Answers = Pin<Box<dyn Stream<Item = Result<DeliverResponse, tonic::Status>> + Send + Sync>>;
+/// The responses of a Deliver stream.
+type DeliverStream =
+    Pin<Box<dyn Stream<Item = Result<DeliverResponse, tonic::Status>> + Send + Sync>>;
 
-/// Reads on while earlier blocks are verified and stored, up to so many bytes ahead, or one block that is longer.
-fn read_ahead(mut answers: Answers, bytes: usize, tasks: &Tasks) -> Answers {
+/// Prefetches up to `bytes` bytes of blocks, or one larger block, while earlier blocks are verified
+/// and stored.
+fn read_ahead(mut responses: DeliverStream, bytes: usize, tasks: &Tasks) -> DeliverStream {
     let budget = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
-    let room = Arc::new(Semaphore::new(budget as usize));
-    // Bounded by the room.
-    let (read, wanted) = mpsc::unbounded_channel();
-    tasks.spawn("blocks that are read ahead", async move {
+    let semaphore = Arc::new(Semaphore::new(budget as usize));
+    // The semaphore limits the size of this queue.
+    let (sender, receiver) = mpsc::unbounded_channel();
+    tasks.spawn("prefetch blocks", async move {
         let reading = async {
-            while let Some(answer) = answers.next().await {
-                let length = match &answer {
+            while let Some(response) = responses.next().await {
+                let length = match &response {
                     Ok(DeliverResponse::Block(block)) => block.len(),
                     _ => 0,
                 };
                 let length = u32::try_from(length).unwrap_or(u32::MAX);
-                let taken = room.clone().acquire_many_owned(length.clamp(1, budget));
-                let taken = taken.await.expect("the semaphore is never closed");
-                if read.send((answer, taken)).is_err() {
+                let permit = semaphore
+                    .clone()
+                    .acquire_many_owned(length.clamp(1, budget));
+                let permit = permit.await.expect("the semaphore is never closed");
+                if sender.send((response, permit)).is_err() {
                     return;
                 }
             }
         };
         tokio::select! {
             () = reading => {}
-            // Nobody wants more.
-            () = read.closed() => {}
+            // The consumer has dropped the stream.
+            () = sender.closed() => {}
         }
     });
-    let answers = UnboundedReceiverStream::new(wanted);
-    Box::pin(answers.map(|(answer, _taken)| answer))
+    let responses = UnboundedReceiverStream::new(receiver);
+    Box::pin(responses.map(|(response, _permit)| response))
 }
 
 impl Puller {
-    /// Asks all sources, and if they have nothing whoever was read from last; those that have block `wanted` are returned, at
-    /// least one.
-    pub(super) async fn probe(&self, wanted: u64) -> Result<Vec<Probed>, PullFailure> {
-        let mut answers = self.ask(self.sources.clone(), wanted).await;
-        if answers.iter().all(|(_, answer)| answer.is_err()) {
-            let is_asked = |one: &OrdererEndpoint| {
+    /// Probes all sources and returns those that have block `requested`, at least one. If no source
+    /// has it, also probes the orderer that was last read from.
+    pub(super) async fn probe(&self, requested: u64) -> Result<Vec<ProbedOrderer>, PullError> {
+        let mut results = self.probe_all(self.sources.clone(), requested).await;
+        if results.iter().all(|(_, response)| response.is_err()) {
+            let is_source = |candidate: &OrdererEndpoint| {
                 let mut sources = self.sources.iter();
-                sources.any(|source| source.address == one.address)
+                sources.any(|source| source.address == candidate.address)
             };
-            let former = self.former.clone().filter(|former| !is_asked(former));
-            answers.extend(self.ask(former.into_iter().collect(), wanted).await);
+            let previous = self
+                .previous_source
+                .clone()
+                .filter(|previous| !is_source(previous));
+            results.extend(
+                self.probe_all(previous.into_iter().collect(), requested)
+                    .await,
+            );
         }
-        let (mut found, mut failures) = (Vec::<Probed>::new(), Vec::new());
-        for (source, answer) in answers {
+        let (mut found, mut failures) = (Vec::<ProbedOrderer>::new(), Vec::new());
+        for (source, response) in results {
             let (channel, endpoint) = (&self.channel, &source.address);
-            match answer {
+            match response {
                 Ok(probed) if found.iter().any(|known| known.endpoint == probed.endpoint) => {
                     tracing::warn!(target: LOG, %channel, "Duplicate endpoint found({endpoint}), skipping it");
                 }
@@ -141,10 +154,10 @@ impl Puller {
                 }
                 Err(failure) => {
                     match &failure {
-                        PullFailure::Behind { .. } => {
+                        PullError::Behind { .. } => {
                             tracing::debug!(target: LOG, %channel, "Skipping pulling from {endpoint}: {failure}");
                         }
-                        PullFailure::Connection(_) => {
+                        PullError::Connection(_) => {
                             tracing::warn!(target: LOG, %channel, "Failed connecting to {endpoint}: {failure}");
                         }
                         _ => {
@@ -158,31 +171,33 @@ impl Puller {
         if !found.is_empty() {
             return Ok(found);
         }
-        // Who has nothing new for us was reached.
+        // An orderer that is merely behind was reachable, so do not log a connection failure.
         let behind = failures
             .iter()
-            .position(|failure| matches!(failure, PullFailure::Behind { .. }));
+            .position(|failure| matches!(failure, PullError::Behind { .. }));
         if let Some(behind) = behind {
             return Err(failures.swap_remove(behind));
         }
         let endpoints: Vec<_> = self.sources.iter().map(|source| &source.address).collect();
         tracing::warn!(target: LOG, channel = %self.channel, "Could not connect to any endpoint of {endpoints:?}");
-        let telling = [
-            PullFailure::Forbidden,
-            PullFailure::ServiceUnavailable,
-            PullFailure::NotFound,
+        let by_priority = [
+            PullError::Forbidden,
+            PullError::ServiceUnavailable,
+            PullError::NotFound,
         ];
-        let told = telling
+        let most_specific = by_priority
             .into_iter()
             .find(|failure| failures.contains(failure));
-        Err(told.or(failures.pop()).unwrap_or(PullFailure::NoSources))
+        Err(most_specific
+            .or(failures.pop())
+            .unwrap_or(PullError::NoSources))
     }
 
-    async fn ask(&self, sources: Vec<OrdererEndpoint>, wanted: u64) -> Vec<Answer> {
+    async fn probe_all(&self, sources: Vec<OrdererEndpoint>, requested: u64) -> Vec<ProbeResult> {
         stream::iter(sources)
             .map(|source| async move {
-                let answer = self.probe_one(&source, wanted).await;
-                (source, answer)
+                let response = self.probe_one(&source, requested).await;
+                (source, response)
             })
             .buffered(MAX_PROBES)
             .collect()
@@ -192,23 +207,23 @@ impl Puller {
     async fn probe_one(
         &self,
         source: &OrdererEndpoint,
-        wanted: u64,
-    ) -> Result<Probed, PullFailure> {
+        requested: u64,
+    ) -> Result<ProbedOrderer, PullError> {
         let link = self.dial(source).await?;
         let newest = seek_position::Type::Newest(SeekNewest {});
         let mut session = self
             .seek(&source.address, link.clone(), (newest, u64::MAX), 0)
             .await?;
-        let newest = self.next_block(&mut session).await?.stored()?;
+        let newest = self.next_block(&mut session).await?.into_stored()?;
         let last = newest.number();
-        if last < wanted {
-            return Err(PullFailure::Behind {
-                wanted,
+        if last < requested {
+            return Err(PullError::Behind {
+                requested,
                 endpoint: source.address.clone(),
                 last,
             });
         }
-        Ok(Probed {
+        Ok(ProbedOrderer {
             endpoint: source.address.clone(),
             link,
             newest,
@@ -216,9 +231,13 @@ impl Puller {
         })
     }
 
-    /// Asks for all blocks from `number` on.
-    pub(super) async fn open(&self, probed: Probed, number: u64) -> Result<Session, PullFailure> {
-        let Probed {
+    /// Opens a stream of all blocks from `number` on.
+    pub(super) async fn open(
+        &self,
+        probed: ProbedOrderer,
+        number: u64,
+    ) -> Result<PullSession, PullError> {
+        let ProbedOrderer {
             endpoint,
             link,
             last,
@@ -229,20 +248,21 @@ impl Puller {
         let session = self
             .seek(&endpoint, link, (position, u64::MAX), number)
             .await?;
-        let answers = read_ahead(session.answers, self.options.buffer_bytes, &self.tasks);
-        Ok(Session {
+        let responses = read_ahead(session.responses, self.options.buffer_bytes, &self.tasks);
+        Ok(PullSession {
             last,
-            answers,
+            responses,
             ..session
         })
     }
 
-    /// One block of an orderer that has answered. That it has it no more is no reason for alarm: nobody copies it from there.
-    pub(super) async fn single(
+    /// Fetches one block from a probed orderer. A pruned block is not logged as an error, because
+    /// this call is not used to replicate the chain.
+    pub(super) async fn fetch_block(
         &self,
-        probed: &Probed,
+        probed: &ProbedOrderer,
         number: u64,
-    ) -> Result<StoredBlock, PullFailure> {
+    ) -> Result<StoredBlock, PullError> {
         if number == probed.last {
             return Ok(probed.newest.clone());
         }
@@ -252,21 +272,21 @@ impl Puller {
             .seek(endpoint, link, (position, number), number)
             .await?;
         let received = self.next_block(&mut session).await?;
-        received.numbered(number, endpoint)?.stored()
+        received.expect_number(number, endpoint)?.into_stored()
     }
 
-    /// The block that comes next, which must be the one of that number.
+    /// Receives the next block of the stream, which must have the given `number`.
     pub(super) async fn receive(
         &self,
-        session: &mut Session,
+        session: &mut PullSession,
         number: u64,
-    ) -> Result<Received, PullFailure> {
+    ) -> Result<ReceivedBlock, PullError> {
         let received = self
             .next_block(session)
             .await
             .map_err(|failure| match failure {
-                PullFailure::NotFound if number <= session.last => PullFailure::Pruned {
-                    wanted: number,
+                PullError::NotFound if number <= session.last => PullError::Pruned {
+                    requested: number,
                     endpoint: session.endpoint.clone(),
                     last: session.last,
                 },
@@ -275,51 +295,56 @@ impl Puller {
         let received = received.inspect_err(|failure| {
             let (channel, endpoint) = (&self.channel, &session.endpoint);
             if number > session.last {
-                // It has given all that it had. Whoever follows waits so between any two blocks.
+                // The orderer has sent all its blocks. A follower that is up to date waits like
+                // this before every new block.
                 tracing::debug!(target: LOG, %channel, "No further block from {endpoint}: {failure}");
             } else {
                 tracing::error!(target: LOG, %channel, "Failed receiving next block from {endpoint}: {failure}");
             }
         })?;
-        received.numbered(number, &session.endpoint)
+        received.expect_number(number, &session.endpoint)
     }
 
-    async fn dial(&self, source: &OrdererEndpoint) -> Result<Link, PullFailure> {
-        let broken = |text: String| PullFailure::Connection(text);
-        let destination = Destination::parse(&source.address)
-            .ok_or_else(|| broken(format!("{} is not host:port", source.address)))?;
+    async fn dial(&self, source: &OrdererEndpoint) -> Result<Link, PullError> {
+        let connection_error = |text: String| PullError::Connection(text);
+        let destination = Destination::parse(&source.address).ok_or_else(|| {
+            connection_error(format!(
+                "the address {} does not have the form host:port",
+                source.address
+            ))
+        })?;
         let tls = match &self.tls {
             None => None,
             Some(tls) => {
-                let authorities = source.authorities.iter().chain(&self.extra_roots);
-                let pool: Pool = authorities.cloned().collect();
+                let cas = source.tls_cas.iter().chain(&self.extra_roots);
+                let pool: Pool = cas.cloned().collect();
                 Some(ClientTls {
                     roots: Roots::from(pool),
                     ..tls.clone()
                 })
             }
         };
-        let patience = self.options.dial_timeout;
+        let limit = self.options.dial_timeout;
         let dialling = async {
             match dial(&destination, tls.as_ref(), &self.tasks).await {
-                Err(Unconnected(reason)) if self.plaintext && reason.ends_with(NO_TLS) => {
+                Err(ConnectError(reason)) if self.plaintext && reason.ends_with(NO_TLS) => {
                     dial(&destination, None, &self.tasks).await
                 }
                 dialled => dialled,
             }
         };
-        let (link, driver) = match timeout(patience, dialling).await {
+        let (link, driver) = match timeout(limit, dialling).await {
             Ok(Ok(dialled)) => dialled,
-            Ok(Err(Unconnected(reason))) => return Err(broken(reason.to_string())),
+            Ok(Err(ConnectError(reason))) => return Err(connection_error(reason.to_string())),
             Err(_) => {
-                return Err(broken(format!(
+                return Err(connection_error(format!(
                     "no connection within {}",
-                    go_duration(patience)
+                    go_duration(limit)
                 )));
             }
         };
         let shutdown = self.tasks.shutdown().clone();
-        // It ends when the last user of the link is gone.
+        // The task exits when the last clone of the link is dropped.
         self.tasks.spawn(
             format!("replication from {destination}"),
             async move {
@@ -335,34 +360,35 @@ impl Puller {
         Ok(link)
     }
 
-    /// Asks for the blocks from `start` up to that of the number `stop`.
+    /// Opens a Deliver stream for the blocks from `start` up to and including block `stop`.
     async fn seek(
         &self,
         endpoint: &str,
         link: Link,
         (start, stop): (seek_position::Type, u64),
         next: u64,
-    ) -> Result<Session, PullFailure> {
+    ) -> Result<PullSession, PullError> {
         let request = self.request(start, stop)?;
-        let (requests, lasting) = lasting(request);
+        let (requests, keep_open) = single_request_stream(request);
         let mut client = AtomicBroadcastClient::new(link, self.options.max_message_size);
-        let patience = self.options.pull_timeout;
-        match timeout(patience, client.deliver(requests)).await {
-            Ok(Ok(answers)) => Ok(Session {
+        let limit = self.options.pull_timeout;
+        match timeout(limit, client.deliver(requests)).await {
+            Ok(Ok(responses)) => Ok(PullSession {
                 endpoint: endpoint.to_owned(),
                 last: 0,
                 next,
-                began: self.clock.monotonic(),
-                answers: Box::pin(answers),
-                _request: lasting,
+                started_at: self.clock.monotonic(),
+                responses: Box::pin(responses),
+                _request: keep_open,
             }),
-            Ok(Err(status)) => Err(told(&status)),
-            Err(_) => Err(PullFailure::Silence(go_duration(patience).to_string())),
+            Ok(Err(status)) => Err(status_error(&status)),
+            Err(_) => Err(PullError::Timeout(go_duration(limit).to_string())),
         }
     }
 
-    /// A signed request for everything from `start` to `stop`, bound to our TLS certificate.
-    fn request(&self, start: seek_position::Type, stop: u64) -> Result<RawEnvelope, PullFailure> {
+    /// Builds a signed seek request for the blocks from `start` to `stop`, bound to this orderer's
+    /// TLS certificate.
+    fn request(&self, start: seek_position::Type, stop: u64) -> Result<RawEnvelope, PullError> {
         let position = |at| Some(SeekPosition { r#type: Some(at) });
         let seek = SeekInfo {
             start: position(start),
@@ -382,52 +408,57 @@ impl Puller {
                 seconds: now.div_euclid(1_000_000),
                 nanos: i32::try_from(now.rem_euclid(1_000_000) * 1_000).unwrap_or(0),
             }),
-            tls_cert_hash: certificate.map_or_else(Vec::new, |own| {
-                SecureHash::of(own.certificate()).as_bytes().to_vec()
+            tls_cert_hash: certificate.map_or_else(Vec::new, |credentials| {
+                SecureHash::sha256(credentials.certificate())
+                    .as_bytes()
+                    .to_vec()
             }),
             ..ChannelHeader::default()
         };
         let nonce: [u8; NONCE_BYTES] = self.entropy.bytes();
         let signer = Arc::clone(&self.signer);
         envelope::sign(&header, seek.encode_to_vec(), &nonce, &*signer)
-            .map_err(|error| PullFailure::Unsigned(error.to_string()))
+            .map_err(|error| PullError::Signing(error.to_string()))
     }
 
-    async fn next_block(&self, session: &mut Session) -> Result<Received, PullFailure> {
-        let patience = self.options.pull_timeout;
-        let answer = match timeout(patience, session.answers.next()).await {
-            Ok(Some(Ok(answer))) => answer,
+    async fn next_block(&self, session: &mut PullSession) -> Result<ReceivedBlock, PullError> {
+        let limit = self.options.pull_timeout;
+        let response = match timeout(limit, session.responses.next()).await {
+            Ok(Some(Ok(response))) => response,
             Ok(None) => {
-                return Err(PullFailure::Connection(
-                    "the stream was closed by the other side".to_owned(),
+                return Err(PullError::Connection(
+                    "the stream was closed by the peer".to_owned(),
                 ));
             }
-            Ok(Some(Err(status))) => return Err(told(&status)),
-            Err(_) => return Err(PullFailure::Silence(go_duration(patience).to_string())),
+            Ok(Some(Err(status))) => return Err(status_error(&status)),
+            Err(_) => return Err(PullError::Timeout(go_duration(limit).to_string())),
         };
-        match answer {
+        match response {
             DeliverResponse::Block(encoded) => {
                 let block = Block::decode(encoded.clone())
-                    .map_err(|error| PullFailure::BadBlock(error.to_string()))?;
+                    .map_err(|error| PullError::BadBlock(error.to_string()))?;
                 let missing = match &block {
                     Block { data: None, .. } => "block data is nil",
                     Block { header: None, .. } => "block header is nil",
                     Block {
                         metadata: Some(metadata),
                         ..
-                    } if !metadata.metadata.is_empty() => return Ok(Received { block, encoded }),
+                    } if !metadata.metadata.is_empty() => {
+                        return Ok(ReceivedBlock { block, encoded });
+                    }
                     _ => "block metadata is empty",
                 };
-                Err(PullFailure::BadBlock(missing.to_owned()))
+                Err(PullError::BadBlock(missing.to_owned()))
             }
             DeliverResponse::Status(status) => {
                 let failure = match status {
-                    Status::Forbidden => PullFailure::Forbidden,
-                    Status::NotFound => PullFailure::NotFound,
-                    Status::ServiceUnavailable => PullFailure::ServiceUnavailable,
-                    other => PullFailure::Status(other.as_str_name().to_owned()),
+                    Status::Forbidden => PullError::Forbidden,
+                    Status::NotFound => PullError::NotFound,
+                    Status::ServiceUnavailable => PullError::ServiceUnavailable,
+                    other => PullError::Status(other.as_str_name().to_owned()),
                 };
-                // Two spaces, as Go prints a message and then goes on.
+                // The two spaces match Fabric's output, where Go prints a protobuf message with a
+                // trailing space.
                 tracing::warn!(target: LOG, channel = %self.channel, "Received status:{}  from {}: {failure}", status.as_str_name(), session.endpoint);
                 Err(failure)
             }
@@ -435,8 +466,8 @@ impl Puller {
     }
 }
 
-fn told(status: &tonic::Status) -> PullFailure {
-    PullFailure::Connection(format!(
+fn status_error(status: &tonic::Status) -> PullError {
+    PullError::Connection(format!(
         "rpc error: code = {:?} desc = {}",
         status.code(),
         status.message()

@@ -1,75 +1,83 @@
-//! How far a replication is, how fast, and how long it will take.
+//! Estimates the progress, rate and remaining time of block replication.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The rate is that of so much time.
-const WINDOW: Duration = Duration::from_secs(10);
+/// The period over which the block rate is averaged.
+const RATE_WINDOW: Duration = Duration::from_secs(10);
 
-/// The least time between two looks at the rate.
-const STEP: Duration = Duration::from_millis(250);
+/// The minimum interval between two samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often the log tells of it.
-const REPORT: Duration = Duration::from_secs(10);
+/// The interval between progress messages in the log.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// After so long without a block nothing comes. Consenters take blocks in pieces, and there is a while between two of them.
-pub(super) const SILENCE: Duration = Duration::from_secs(30);
+/// Replication counts as stalled after this long without a block. Consenters fetch blocks in
+/// batches, so shorter gaps are normal.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where a replication stands.
+/// The progress of a channel's block replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Progress {
-    /// Blocks that are here.
+    /// The number of blocks in the local ledger.
     pub height: u64,
-    /// Blocks that are to be here.
+    /// The ledger height to reach.
     pub target: u64,
-    /// Blocks that have come per second, in the last seconds.
+    /// The number of blocks received per second, averaged over the last few seconds.
     pub blocks_per_second: u64,
-    /// Seconds until the target is reached at this rate; `None` while nothing comes.
+    /// The estimated seconds until the target is reached, or `None` while no blocks arrive.
     pub seconds_left: Option<u64>,
 }
 
-/// Watches a replication.
+/// Estimates the rate of block replication from samples of the ledger height.
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
-    /// How many blocks there were, and since when.
+pub(crate) struct RateEstimator {
+    /// Ledger heights, each with the time at which it was first observed.
     samples: VecDeque<(Duration, u64)>,
-    looked: Option<Duration>,
-    reported: Option<Duration>,
+    last_sampled: Option<Duration>,
+    last_logged: Option<Duration>,
 }
 
-/// What is new after a look.
-pub(crate) struct Look {
+/// The result of sampling the ledger height.
+pub(crate) struct ProgressSample {
     pub(crate) progress: Progress,
-    /// Whether the log should tell of it now.
-    pub(crate) is_due: bool,
+    /// Whether the progress should be logged now.
+    pub(crate) should_log: bool,
 }
 
-impl Pace {
-    /// Looks at the time `now` (of a clock that never goes back); `None` when the last look was only just before.
-    pub(crate) fn look(&mut self, now: Duration, height: u64, target: u64) -> Option<Look> {
-        let is_soon = |at: Duration| now.saturating_sub(at) < STEP;
-        if self.looked.is_some_and(is_soon) && height < target {
+impl RateEstimator {
+    /// Records the ledger height at monotonic time `now` and returns the progress. Returns `None`
+    /// if the previous sample is too recent and the target is not reached.
+    pub(crate) fn sample(
+        &mut self,
+        now: Duration,
+        height: u64,
+        target: u64,
+    ) -> Option<ProgressSample> {
+        let is_recent = |at: Duration| now.saturating_sub(at) < SAMPLE_INTERVAL;
+        if self.last_sampled.is_some_and(is_recent) && height < target {
             return None;
         }
-        self.looked = Some(now);
-        let is_long_ago = |at: Duration| now.saturating_sub(at) >= SILENCE;
+        self.last_sampled = Some(now);
+        let is_stale = |at: Duration| now.saturating_sub(at) >= STALL_TIMEOUT;
         let newest = self.samples.back();
-        if newest.is_some_and(|(at, known)| *known == height && is_long_ago(*at)) {
-            // When blocks come again, their rate is not that of the time without.
+        if newest.is_some_and(|(at, sampled_height)| *sampled_height == height && is_stale(*at)) {
+            // Drop the old samples, so that the stall does not lower the rate once blocks arrive
+            // again.
             self.samples.clear();
         }
         let newest = self.samples.back();
-        if newest.is_none_or(|(_, known)| *known != height) {
+        if newest.is_none_or(|(_, sampled_height)| *sampled_height != height) {
             self.samples.push_back((now, height));
         }
         while self.samples.len() > 2
             && self
                 .samples
                 .front()
-                .is_some_and(|(at, _)| now.saturating_sub(*at) > WINDOW)
+                .is_some_and(|(at, _)| now.saturating_sub(*at) > RATE_WINDOW)
         {
             self.samples.pop_front();
         }
@@ -77,27 +85,30 @@ impl Pace {
         let millis = u64::try_from(now.saturating_sub(since).as_millis()).unwrap_or(u64::MAX);
         let blocks = height.saturating_sub(from);
         let rate = (blocks.saturating_mul(1000)).checked_div(millis);
-        let left = target.saturating_sub(height);
+        let remaining = target.saturating_sub(height);
         let progress = Progress {
             height,
             target,
             blocks_per_second: rate.unwrap_or(0),
             seconds_left: match blocks {
-                _ if left == 0 => Some(0),
+                _ if remaining == 0 => Some(0),
                 0 => None,
-                blocks => Some(left.saturating_mul(millis) / blocks / 1000),
+                blocks => Some(remaining.saturating_mul(millis) / blocks / 1000),
             },
         };
-        let reported = self.reported.get_or_insert(now);
-        let is_due = now.saturating_sub(*reported) >= REPORT;
-        if is_due {
-            *reported = now;
+        let last_logged = self.last_logged.get_or_insert(now);
+        let should_log = now.saturating_sub(*last_logged) >= LOG_INTERVAL;
+        if should_log {
+            *last_logged = now;
         }
-        if left == 0 {
-            // It is over. Should there be more one day, that is another one.
+        if remaining == 0 {
+            // Replication is complete, so the next one starts with fresh state.
             *self = Self::default();
         }
-        Some(Look { progress, is_due })
+        Some(ProgressSample {
+            progress,
+            should_log,
+        })
     }
 }
 
@@ -114,13 +125,13 @@ impl std::fmt::Display for Progress {
             "{height} of {target} blocks, {blocks_per_second} blocks/s"
         )?;
         match seconds_left {
-            Some(seconds) => write!(f, ", about {} left", human(*seconds)),
-            None => f.write_str(", nothing has come lately"),
+            Some(seconds) => write!(f, ", about {} left", format_duration(*seconds)),
+            None => f.write_str(", no blocks received recently"),
         }
     }
 }
 
-fn human(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     match (seconds / 3600, seconds % 3600 / 60, seconds % 60) {
         (0, 0, seconds) => format!("{seconds} s"),
         (0, minutes, seconds) => format!("{minutes} min {seconds} s"),
@@ -135,70 +146,80 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_that_of_the_last_seconds() {
-        let mut pace = Pace::default();
+    fn rate_covers_recent_window() {
+        let mut estimator = RateEstimator::default();
         let second = Duration::from_secs;
-        let first = pace.look(second(100), 0, 10_000).unwrap();
+        let first = estimator.sample(second(100), 0, 10_000).unwrap();
         assert_eq!(first.progress.seconds_left, None);
-        assert!(pace.look(second(100), 1, 10_000).is_none());
-        for passed in 1..=30 {
-            let look = pace
-                .look(second(100 + passed), passed * 100, 10_000)
+        assert!(estimator.sample(second(100), 1, 10_000).is_none());
+        for elapsed in 1..=30 {
+            let sample = estimator
+                .sample(second(100 + elapsed), elapsed * 100, 10_000)
                 .unwrap();
-            assert_eq!(look.progress.blocks_per_second, 100);
-            assert_eq!(look.progress.seconds_left, Some(100 - passed));
-            assert_eq!(look.is_due, passed % 10 == 0, "{passed}");
+            assert_eq!(sample.progress.blocks_per_second, 100);
+            assert_eq!(sample.progress.seconds_left, Some(100 - elapsed));
+            assert_eq!(sample.should_log, elapsed % 10 == 0, "{elapsed}");
         }
-        // It stops.
-        for passed in 31..=60 {
-            pace.look(second(100 + passed), 3000, 10_000);
+        // Replication stalls.
+        for elapsed in 31..=60 {
+            estimator.sample(second(100 + elapsed), 3000, 10_000);
         }
-        let stuck = pace.look(second(161), 3000, 10_000).unwrap().progress;
+        let stuck = estimator
+            .sample(second(161), 3000, 10_000)
+            .unwrap()
+            .progress;
         assert_eq!((stuck.blocks_per_second, stuck.seconds_left), (0, None));
         assert_eq!(
             stuck.to_string(),
-            "3000 of 10000 blocks, 0 blocks/s, nothing has come lately"
+            "3000 of 10000 blocks, 0 blocks/s, no blocks received recently"
         );
-        let over = pace.look(second(161), 10_000, 10_000).unwrap().progress;
-        assert_eq!(over.seconds_left, Some(0));
+        let finished = estimator
+            .sample(second(161), 10_000, 10_000)
+            .unwrap()
+            .progress;
+        assert_eq!(finished.seconds_left, Some(0));
     }
 
     #[test]
-    fn who_takes_blocks_in_pieces_is_not_told_that_nothing_comes() {
-        let mut pace = Pace::default();
-        for passed in 0..100 {
-            let look = pace.look(Duration::from_secs(passed), passed / 20 * 100, 1000);
-            let left = look.unwrap().progress.seconds_left;
-            assert_eq!(left.is_some(), passed >= 20, "{passed}");
+    fn batched_fetches_are_not_reported_as_stalled() {
+        let mut estimator = RateEstimator::default();
+        for elapsed in 0..100 {
+            let sample = estimator.sample(Duration::from_secs(elapsed), elapsed / 20 * 100, 1000);
+            let remaining = sample.unwrap().progress.seconds_left;
+            assert_eq!(remaining.is_some(), elapsed >= 20, "{elapsed}");
         }
     }
 
     #[test]
-    fn time_in_which_there_was_nothing_to_come_or_nothing_came_does_not_count() {
-        let mut pace = Pace::default();
-        let mut look = |at, height, target| pace.look(Duration::from_secs(at), height, target);
-        look(0, 100, 100).unwrap();
-        let behind = look(3600, 101, 1101).unwrap();
-        assert_eq!((behind.progress.seconds_left, behind.is_due), (None, false));
-        let comes = look(3601, 201, 1101).unwrap().progress;
+    fn idle_and_stalled_periods_do_not_lower_rate() {
+        let mut estimator = RateEstimator::default();
+        let mut sample =
+            |at, height, target| estimator.sample(Duration::from_secs(at), height, target);
+        sample(0, 100, 100).unwrap();
+        let behind = sample(3600, 101, 1101).unwrap();
         assert_eq!(
-            (comes.blocks_per_second, comes.seconds_left),
+            (behind.progress.seconds_left, behind.should_log),
+            (None, false)
+        );
+        let flowing = sample(3601, 201, 1101).unwrap().progress;
+        assert_eq!(
+            (flowing.blocks_per_second, flowing.seconds_left),
             (100, Some(9))
         );
         for at in 3602..=5400 {
-            look(at, 201, 1101);
+            sample(at, 201, 1101);
         }
-        let again = look(5401, 301, 1101).unwrap().progress;
+        let resumed = sample(5401, 301, 1101).unwrap().progress;
         assert_eq!(
-            (again.blocks_per_second, again.seconds_left),
+            (resumed.blocks_per_second, resumed.seconds_left),
             (3, Some(240))
         );
     }
 
     #[test]
-    fn times_are_for_people() {
+    fn durations_are_human_readable() {
         for (seconds, text) in [(5, "5 s"), (65, "1 min 5 s"), (7265, "2 h 1 min")] {
-            assert_eq!(human(seconds), text);
+            assert_eq!(format_duration(seconds), text);
         }
     }
 }

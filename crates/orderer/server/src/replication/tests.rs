@@ -1,4 +1,5 @@
-//! The chain that Fabric's orderers made, pulled over real connections from orderers of all kinds.
+//! Tests that pull a chain recorded from Fabric over real connections, from healthy and faulty
+//! orderers.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -17,16 +18,16 @@ use quorate_fabric::proto::orderer::{BroadcastResponse, SeekInfo, seek_position}
 use quorate_identity::SecureHash;
 use quorate_identity::x509::Certificate;
 use quorate_runtime::Metrics;
-use quorate_testkit::ear::Ear;
+use quorate_testkit::log_capture::LogCapture;
 use quorate_testkit::paused::pace_clock;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tonic::service::Routes;
 
 use super::*;
-use crate::assembly::{NONCE_BYTES, Tip, finish};
-use crate::cluster::tests::{FIXTURES, PATIENCE, client_tls, file, orderer, server_tls};
-use crate::follower::{self, FollowerStart, Target};
+use crate::assembly::{NONCE_BYTES, Tip, finalise_block};
+use crate::cluster::tests::{FIXTURES, TIMEOUT, client_tls, orderer, read_fixture, server_tls};
+use crate::follower::{self, FollowTarget, FollowerStart};
 use crate::grpc::{
     AtomicBroadcastServer, Broadcast, Caller, Deliver, DeliverResponse, Requests, Responses,
 };
@@ -41,10 +42,10 @@ const LAST_CONFIG: u64 = 28;
 /// For the tests in which the pull timeout must expire. They run on a paused clock.
 const SHORT_PULL_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The recorded blocks as they came.
+/// Returns the recorded blocks as Fabric delivered them.
 fn chain() -> Vec<Bytes> {
     (0..HEIGHT)
-        .map(|number| file(&format!("chain/{number:02}.block")).into())
+        .map(|number| read_fixture(&format!("chain/{number:02}.block")).into())
         .collect()
 }
 
@@ -55,25 +56,25 @@ fn decoded() -> Vec<Block> {
         .collect()
 }
 
-/// What an orderer of the tests gives out.
+/// The behaviour of a fake orderer.
 #[derive(Default)]
 struct Behaviour {
     blocks: Vec<Bytes>,
-    /// Older blocks were pruned.
+    /// The first available block. Earlier blocks count as pruned.
     first: usize,
-    /// Answers with this instead.
+    /// If set, every request gets this status instead of blocks.
     status: Option<Status>,
-    /// Ends each stream after so many blocks; 0: never.
-    ends_after: usize,
-    /// Falls silent after so many blocks; 0: never.
-    sleeps_after: usize,
-    /// Takes so long for each block.
-    pause: Duration,
-    /// Speaks no TLS.
+    /// Closes each stream after this many blocks, or never if 0.
+    close_after: usize,
+    /// Stalls each stream after this many blocks, or never if 0.
+    stall_after: usize,
+    /// The delay before each block.
+    delay: Duration,
+    /// Whether the orderer listens without TLS.
     plaintext: bool,
-    /// Says nothing.
+    /// Whether the orderer never responds.
     silent: AtomicBool,
-    /// Streams of blocks that began.
+    /// The number of block streams that were opened.
     streams: AtomicUsize,
 }
 
@@ -95,20 +96,20 @@ impl Deliver for Server {
                 assert_eq!(header.channel_id, CHANNEL);
                 assert_eq!(header.header_type, 5);
                 assert_eq!(caller.certificate.is_none(), behaviour.plaintext);
-                if let Some(shown) = &caller.certificate {
+                if let Some(certificate) = &caller.certificate {
                     assert_eq!(
                         header.tls_cert_hash,
-                        SecureHash::of(&shown.der).as_bytes().as_slice()
+                        SecureHash::sha256(&certificate.der).as_bytes().as_slice()
                     );
                 }
                 let seek = SeekInfo::decode(parts.data.clone()).unwrap();
-                answer(&behaviour, &seek)
+                respond(&behaviour, &seek)
             })
             .boxed()
     }
 }
 
-fn answer(behaviour: &Behaviour, seek: &SeekInfo) -> Responses<DeliverResponse> {
+fn respond(behaviour: &Behaviour, seek: &SeekInfo) -> Responses<DeliverResponse> {
     if behaviour.silent.load(Ordering::Relaxed) {
         return stream::pending().boxed();
     }
@@ -131,19 +132,19 @@ fn answer(behaviour: &Behaviour, seek: &SeekInfo) -> Responses<DeliverResponse> 
         .iter()
         .map(|block| Ok(DeliverResponse::Block(block.clone())))
         .collect();
-    if !behaviour.pause.is_zero() && blocks.len() > 1 {
-        let pause = behaviour.pause;
-        let slowly = stream::iter(blocks).then(move |block| async move {
-            tokio::time::sleep(pause).await;
+    if !behaviour.delay.is_zero() && blocks.len() > 1 {
+        let delay = behaviour.delay;
+        let delayed = stream::iter(blocks).then(move |block| async move {
+            tokio::time::sleep(delay).await;
             block
         });
-        return slowly.boxed();
+        return delayed.boxed();
     }
-    if behaviour.sleeps_after > 0 {
-        let some = stream::iter(blocks).take(behaviour.sleeps_after);
+    if behaviour.stall_after > 0 {
+        let some = stream::iter(blocks).take(behaviour.stall_after);
         return some.chain(stream::pending()).boxed();
     }
-    match behaviour.ends_after {
+    match behaviour.close_after {
         0 => stream::iter(blocks).chain(stream::pending()).boxed(),
         limit => stream::iter(blocks)
             .take(limit)
@@ -152,7 +153,7 @@ fn answer(behaviour: &Behaviour, seek: &SeekInfo) -> Responses<DeliverResponse> 
     }
 }
 
-/// An orderer of the tests, at whose address.
+/// Starts a fake orderer and returns its address and its shared behaviour.
 async fn serve(index: u64, behaviour: Behaviour, tasks: &Tasks) -> (String, Arc<Behaviour>) {
     let behaviour = Arc::new(behaviour);
     let metrics = OrdererMetrics::new(&Metrics::new(), false).grpc;
@@ -180,30 +181,31 @@ fn honest() -> Behaviour {
 }
 
 fn sources(addresses: &[&str]) -> Vec<OrdererEndpoint> {
-    let ca =
-        file("crypto/ordererOrganizations/orderer.test/msp/tlscacerts/tlsca.orderer.test-cert.pem");
-    let authorities: Arc<[Certificate]> = [Certificate::from_pem(&ca).unwrap()].into();
+    let ca = read_fixture(
+        "crypto/ordererOrganizations/orderer.test/msp/tlscacerts/tlsca.orderer.test-cert.pem",
+    );
+    let cas: Arc<[Certificate]> = [Certificate::from_pem(&ca).unwrap()].into();
     addresses
         .iter()
         .map(|address| OrdererEndpoint {
             address: (*address).to_owned(),
-            authorities: authorities.clone(),
+            tls_cas: cas.clone(),
         })
         .collect()
 }
 
 fn msp(index: u64) -> LocalMsp {
-    let folder = format!(
+    let dir = format!(
         "{FIXTURES}/crypto/ordererOrganizations/orderer.test/orderers/orderer{index}.orderer.test/msp"
     );
-    LocalMsp::load(Path::new(&folder), "OrdererOrgMSP").unwrap()
+    LocalMsp::load(Path::new(&dir), "OrdererOrgMSP").unwrap()
 }
 
 pub(crate) fn context(tasks: &Tasks) -> PullerContext {
     PullerContext {
         options: PullerOptions {
-            dial_timeout: PATIENCE,
-            pull_timeout: PATIENCE,
+            dial_timeout: TIMEOUT,
+            pull_timeout: TIMEOUT,
             retry_timeout: Duration::from_millis(20),
             max_retries: 5,
             buffer_bytes: 64 * 1024,
@@ -219,21 +221,26 @@ pub(crate) fn context(tasks: &Tasks) -> PullerContext {
     }
 }
 
-fn fresh() -> ChainVerifier {
+fn new_verifier() -> ChainVerifier {
     ChainVerifier::new(CHANNEL, None, None)
 }
 
 fn puller(tasks: &Tasks, addresses: &[&str]) -> Puller {
-    Puller::new(context(tasks), CHANNEL, sources(addresses), Some(fresh()))
+    Puller::new(
+        context(tasks),
+        CHANNEL,
+        sources(addresses),
+        Some(new_verifier()),
+    )
 }
 
 async fn pull_all(puller: Puller) -> Vec<StoredBlock> {
     let pulling = puller.blocks(0, HEIGHT).map(Result::unwrap).collect();
-    timeout(PATIENCE, pulling).await.unwrap()
+    timeout(TIMEOUT, pulling).await.unwrap()
 }
 
 #[tokio::test]
-async fn who_has_pruned_a_block_is_left_for_another() {
+async fn puller_skips_orderer_that_pruned_the_block() {
     let tasks = Tasks::new("");
     let pruned = || Behaviour {
         first: 20,
@@ -241,34 +248,36 @@ async fn who_has_pruned_a_block_is_left_for_another() {
     };
     let (without, _) = serve(0, pruned(), &tasks).await;
     let mut alone = puller(&tasks, &[&without]);
-    let Err(refused) = timeout(PATIENCE, alone.pull(0)).await.unwrap() else {
-        panic!("a pruned block came");
+    let Err(error) = timeout(TIMEOUT, alone.pull(0)).await.unwrap() else {
+        panic!("a pruned block was delivered");
     };
     assert!(
         matches!(
-            &refused,
-            PullFailure::Pruned {
-                wanted: 0,
+            &error,
+            PullError::Pruned {
+                requested: 0,
                 last: 31,
                 ..
             }
         ),
-        "{refused}"
+        "{error}"
     );
     let (with, _) = serve(1, honest(), &tasks).await;
-    assert_whole(&pull_all(puller(&tasks, &[&without, &with])).await);
+    assert_complete_chain(&pull_all(puller(&tasks, &[&without, &with])).await);
 
-    // Several that have pruned it and are faster do not take turns for ever, and whoever has it is not left for them.
-    let (either, _) = serve(2, pruned(), &tasks).await;
-    let mut puller = puller(&tasks, &[&without, &either, &with]);
+    // The puller must not cycle forever between faster orderers that pruned the block, nor leave
+    // the orderer that has it for them.
+    let (also_pruned, _) = serve(2, pruned(), &tasks).await;
+    let mut puller = puller(&tasks, &[&without, &also_pruned, &with]);
     puller.rates = BTreeMap::from([(with.clone(), 1)]);
     puller.pull(0).await.unwrap();
-    assert!(!puller.may_be_faster_than(&with, 1, SLOW));
+    assert!(!puller.may_be_faster_than(&with, 1, SLOW_BATCH_THRESHOLD));
 }
 
-/// `General.TLS` may be off where the cluster has a listener of its own: blocks come from the other one all the same.
+/// `General.TLS` may be disabled if the cluster has its own listener. Blocks are still pulled from
+/// the general listener.
 #[tokio::test]
-async fn orderers_without_tls_for_clients_are_asked_without_by_their_like() {
+async fn plaintext_fallback_is_used_only_when_enabled() {
     let tasks = Tasks::new("");
     let without = Behaviour {
         plaintext: true,
@@ -276,52 +285,53 @@ async fn orderers_without_tls_for_clients_are_asked_without_by_their_like() {
     };
     let (without, _) = serve(0, without, &tasks).await;
     let (with, _) = serve(1, honest(), &tasks).await;
-    let refused = puller(&tasks, &[&without]).heights().await.unwrap_err();
-    assert!(refused.to_string().ends_with(probe::NO_TLS), "{refused}");
+    let error = puller(&tasks, &[&without]).heights().await.unwrap_err();
+    assert!(error.to_string().ends_with(probe::NO_TLS), "{error}");
     for address in [&without, &with] {
         let mut ours = puller(&tasks, &[address]);
         ours.plaintext = true;
-        assert_whole(&pull_all(ours).await);
+        assert_complete_chain(&pull_all(ours).await);
     }
 }
 
 #[tokio::test]
-async fn who_is_slow_is_left_for_whoever_may_be_faster() {
+async fn puller_switches_away_from_slow_orderer() {
     let tasks = Tasks::new("");
     let slow = Behaviour {
-        pause: Duration::from_millis(250),
+        delay: Duration::from_millis(250),
         ..honest()
     };
-    let (slow, slowly) = serve(0, slow, &tasks).await;
-    let (fast, quickly) = serve(1, honest(), &tasks).await;
+    let (slow, slow_server) = serve(0, slow, &tasks).await;
+    let (fast, fast_server) = serve(1, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&slow, &fast]);
     puller.tried = BTreeSet::from([fast]);
-    // Slowness is measured per batch. A batch that ends by size just before `SLOW` has elapsed would hide it.
-    puller.options.buffer_bytes = VERIFIED_TOGETHER;
-    assert_whole(&pull_all(puller).await);
-    let streams = |of: &Behaviour| of.streams.load(Ordering::Relaxed);
-    assert_eq!((streams(&slowly), streams(&quickly)), (1, 1));
+    // Slowness is measured per batch. A batch that ends by size just before `SLOW_BATCH_THRESHOLD`
+    // has elapsed would hide it.
+    puller.options.buffer_bytes = MAX_VERIFY_BATCH_BYTES;
+    assert_complete_chain(&pull_all(puller).await);
+    let streams = |behaviour: &Behaviour| behaviour.streams.load(Ordering::Relaxed);
+    assert_eq!((streams(&slow_server), streams(&fast_server)), (1, 1));
 }
 
-/// A follower asks again and again, for as long as it lives.
+/// A follower probes repeatedly for its whole lifetime, so a leak would accumulate.
 #[tokio::test]
-async fn nothing_is_left_of_a_question_that_was_answered() {
-    let (servers, tasks) = (Tasks::new("servers"), Tasks::new("questions"));
+async fn completed_probe_leaks_no_tasks() {
+    let (servers, tasks) = (Tasks::new("servers"), Tasks::new("probes"));
     let (address, _) = serve(1, honest(), &servers).await;
     let puller = puller(&tasks, &[&address]);
     for _ in 0..3 {
         puller.heights().await.unwrap();
     }
-    let over = async {
+    let finished = async {
         while !tasks.running().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let over = timeout(PATIENCE, over).await;
-    assert!(over.is_ok(), "{:?}", tasks.running());
+    let finished = timeout(TIMEOUT, finished).await;
+    assert!(finished.is_ok(), "{:?}", tasks.running());
 }
 
-fn assert_whole(pulled: &[StoredBlock]) {
+fn assert_complete_chain(pulled: &[StoredBlock]) {
     let expected = decoded();
     assert_eq!(pulled.len(), expected.len());
     for (pulled, expected) in pulled.iter().zip(expected) {
@@ -330,10 +340,10 @@ fn assert_whole(pulled: &[StoredBlock]) {
 }
 
 #[test]
-fn fabrics_chain_is_believed_however_it_is_cut() {
+fn fabric_chain_verifies_with_any_batch_size() {
     let blocks = decoded();
     for size in [1, 3, 7, 32] {
-        let mut verifier = fresh();
+        let mut verifier = new_verifier();
         for batch in blocks.chunks(size) {
             verifier.verify(batch).unwrap();
         }
@@ -342,17 +352,17 @@ fn fabrics_chain_is_believed_however_it_is_cut() {
 }
 
 #[test]
-fn changed_missing_and_unsigned_blocks_are_not_believed() {
-    let refused = |change: &dyn Fn(&mut Vec<Block>)| {
+fn modified_missing_and_unsigned_blocks_are_rejected() {
+    let verify_tampered = |change: &dyn Fn(&mut Vec<Block>)| {
         let mut blocks = decoded();
         change(&mut blocks);
-        let mut verifier = fresh();
+        let mut verifier = new_verifier();
         let error = verifier.verify(&blocks).unwrap_err();
-        // Nothing of it counts.
+        // A failed batch leaves the verifier unchanged.
         assert!(verifier.config().is_none());
         error
     };
-    let error = refused(&|blocks| {
+    let error = verify_tampered(&|blocks| {
         let data = blocks[3].data.as_mut().unwrap();
         data.data[0] = Bytes::from_static(b"another");
     });
@@ -360,10 +370,10 @@ fn changed_missing_and_unsigned_blocks_are_not_believed() {
         error.to_string().contains("doesn't match claimed hash"),
         "{error}"
     );
-    let error = refused(&|blocks| drop(blocks.remove(4)));
+    let error = verify_tampered(&|blocks| drop(blocks.remove(4)));
     assert!(matches!(error, VerifyError::Block(_)), "{error}");
-    // A whole forged end of the chain has the right hashes and nobody's signature.
-    let error = refused(&|blocks| {
+    // A forged last block has consistent hashes but no valid signature.
+    let error = verify_tampered(&|blocks| {
         let last = blocks.last_mut().unwrap();
         let data = last.data.as_mut().unwrap();
         data.data[0] = Bytes::from_static(b"another");
@@ -371,21 +381,21 @@ fn changed_missing_and_unsigned_blocks_are_not_believed() {
         last.header.as_mut().unwrap().data_hash = hash.to_vec().into();
     });
     assert!(matches!(error, VerifyError::Block(_)), "{error}");
-    let error = refused(&|blocks| {
+    let error = verify_tampered(&|blocks| {
         blocks.last_mut().unwrap().metadata = Some(BlockMetadata {
             metadata: vec![Bytes::new(); 5],
         });
     });
     assert!(matches!(error, VerifyError::Block(_)), "{error}");
-    // In the middle, signatures of configuration blocks count.
-    let error = refused(&|blocks| {
+    // Signatures of configuration blocks are verified in the middle of a batch too.
+    let error = verify_tampered(&|blocks| {
         blocks[6].metadata = Some(BlockMetadata {
             metadata: vec![Bytes::new(); 5],
         });
     });
     assert!(matches!(error, VerifyError::Block(_)), "{error}");
     assert!(matches!(
-        fresh().verify(&decoded()[5..]).unwrap_err(),
+        new_verifier().verify(&decoded()[5..]).unwrap_err(),
         VerifyError::NoConfig { .. }
     ));
     let mut other = ChainVerifier::new("another", None, None);
@@ -393,24 +403,24 @@ fn changed_missing_and_unsigned_blocks_are_not_believed() {
 }
 
 #[test]
-fn a_chain_must_lead_to_the_block_that_is_expected() {
+fn chain_must_contain_expected_block() {
     let blocks = decoded();
     let hash = block::header_hash(blocks[13].header.as_ref().unwrap());
-    assert!(fresh().expect(13, hash).verify(&blocks).is_ok());
-    let error = fresh().expect(14, hash).verify(&blocks).unwrap_err();
+    assert!(new_verifier().expect(13, hash).verify(&blocks).is_ok());
+    let error = new_verifier().expect(14, hash).verify(&blocks).unwrap_err();
     assert!(matches!(error, VerifyError::Unexpected { number: 14, .. }));
 }
 
 #[tokio::test]
-async fn the_whole_chain_is_pulled() {
+async fn whole_chain_is_pulled_over_one_stream() {
     let tasks = Tasks::new("test");
     let (address, behaviour) = serve(1, honest(), &tasks).await;
     let puller = puller(&tasks, &[&address]);
     let heights = puller.heights().await.unwrap();
     assert_eq!(heights, BTreeMap::from([(address.clone(), HEIGHT)]));
-    assert_whole(&pull_all(puller).await);
+    assert_complete_chain(&pull_all(puller).await);
     assert_eq!(behaviour.streams.load(Ordering::Relaxed), 1);
-    // Its connections end with it.
+    // Dropping the puller closes its connections.
     let ended = async {
         while tasks
             .running()
@@ -420,11 +430,11 @@ async fn the_whole_chain_is_pulled() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, ended).await.unwrap();
+    timeout(TIMEOUT, ended).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn others_are_asked_when_one_fails() {
+async fn puller_fails_over_past_faulty_orderers() {
     pace_clock();
     let tasks = Tasks::new("test");
     let short = Behaviour {
@@ -432,11 +442,11 @@ async fn others_are_asked_when_one_fails() {
         ..Behaviour::default()
     };
     let breaking = Behaviour {
-        ends_after: 2,
+        close_after: 2,
         ..honest()
     };
-    let sleeping = Behaviour {
-        sleeps_after: 3,
+    let stalling = Behaviour {
+        stall_after: 3,
         ..honest()
     };
     let mut forged = chain();
@@ -447,7 +457,7 @@ async fn others_are_asked_when_one_fails() {
         blocks: forged,
         ..Behaviour::default()
     };
-    let refusing = Behaviour {
+    let rejecting = Behaviour {
         status: Some(Status::Forbidden),
         ..Behaviour::default()
     };
@@ -455,17 +465,21 @@ async fn others_are_asked_when_one_fails() {
         silent: AtomicBool::new(true),
         ..Behaviour::default()
     };
-    let babbling = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let babbler = babbling.local_addr().unwrap().to_string();
-    tasks.spawn("babble", async move {
-        while let Ok((mut tcp, _)) = babbling.accept().await {
+    let garbage_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let garbage_address = garbage_listener.local_addr().unwrap().to_string();
+    tasks.spawn("send garbage", async move {
+        while let Ok((mut tcp, _)) = garbage_listener.accept().await {
             let _ = tokio::io::AsyncWriteExt::write_all(&mut tcp, &[0xff; 4096]).await;
         }
     });
-    let mut addresses = vec!["127.0.0.1:1".to_owned(), "nonsense".to_owned(), babbler];
+    let mut addresses = vec![
+        "127.0.0.1:1".to_owned(),
+        "nonsense".to_owned(),
+        garbage_address,
+    ];
     for (index, behaviour) in [0, 1, 2, 3, 4, 0]
         .into_iter()
-        .zip([short, breaking, lying, refusing, silent, sleeping])
+        .zip([short, breaking, lying, rejecting, silent, stalling])
     {
         addresses.push(serve(index, behaviour, &tasks).await.0);
     }
@@ -475,14 +489,14 @@ async fn others_are_asked_when_one_fails() {
     puller.options.pull_timeout = SHORT_PULL_TIMEOUT;
     puller.options.max_retries = 0;
     puller.options.buffer_bytes = 16 * 1024;
-    assert_whole(&pull_all(puller).await);
+    assert_complete_chain(&pull_all(puller).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_has_everything_waits_for_more_without_alarm() {
+async fn up_to_date_puller_logs_no_errors() {
     pace_clock();
     let tasks = Tasks::new("test");
-    let log = Ear::open(|of| of.target() == LOG);
+    let log = LogCapture::start(|metadata| metadata.target() == LOG);
     let (address, _) = serve(1, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&address]);
     for number in 0..HEIGHT {
@@ -490,53 +504,57 @@ async fn whoever_has_everything_waits_for_more_without_alarm() {
     }
     puller.options.pull_timeout = SHORT_PULL_TIMEOUT;
     let failure = puller.pull(HEIGHT).await.unwrap_err();
-    assert!(matches!(failure, PullFailure::Behind { .. }), "{failure}");
-    let said = log.take();
-    assert!(said.iter().any(|line| line.starts_with("DEBUG No further")));
-    let alarm = said.iter().find(|line| line.starts_with("ERROR"));
-    assert_eq!(alarm, None, "{said:#?}");
+    assert!(matches!(failure, PullError::Behind { .. }), "{failure}");
+    let logged = log.take();
+    assert!(
+        logged
+            .iter()
+            .any(|line| line.starts_with("DEBUG No further"))
+    );
+    let error_line = logged.iter().find(|line| line.starts_with("ERROR"));
+    assert_eq!(error_line, None, "{logged:#?}");
 }
 
 #[tokio::test]
-async fn what_orderers_say_is_a_value() {
+async fn deliver_statuses_map_to_errors() {
     let tasks = Tasks::new("test");
-    let log = Ear::open(|of| of.target() == LOG);
+    let log = LogCapture::start(|metadata| metadata.target() == LOG);
     for (status, expected) in [
-        (Status::Forbidden, PullFailure::Forbidden),
-        (Status::NotFound, PullFailure::NotFound),
-        (Status::ServiceUnavailable, PullFailure::ServiceUnavailable),
+        (Status::Forbidden, PullError::Forbidden),
+        (Status::NotFound, PullError::NotFound),
+        (Status::ServiceUnavailable, PullError::ServiceUnavailable),
         (
             Status::BadRequest,
-            PullFailure::Status("BAD_REQUEST".to_owned()),
+            PullError::Status("BAD_REQUEST".to_owned()),
         ),
     ] {
-        let refusing = Behaviour {
+        let rejecting = Behaviour {
             status: Some(status),
             ..Behaviour::default()
         };
-        let (address, _) = serve(1, refusing, &tasks).await;
-        // Who cannot be reached says nothing about the channel.
+        let (address, _) = serve(1, rejecting, &tasks).await;
+        // An unreachable orderer must not mask the status that the other one returns.
         let mut puller = puller(&tasks, &[&address, "127.0.0.1:1"]);
         puller.options.max_retries = 2;
         let heights = puller.heights().await;
-        if matches!(expected, PullFailure::Status(_)) {
+        if matches!(expected, PullError::Status(_)) {
             assert!(heights.is_err());
         } else {
             assert_eq!(heights.unwrap_err(), expected);
             assert_eq!(puller.pull(0).await.unwrap_err(), expected);
         }
         if status == Status::Forbidden {
-            // Fabric's specs look for it, two spaces included.
+            // Fabric's integration tests match this line, including the two spaces.
             let line = format!(
                 "WARN Received status:FORBIDDEN  from {address}: forbidden pulling the channel channel={CHANNEL}"
             );
-            let said = log.take();
-            assert!(said.contains(&line), "{said:#?}");
+            let logged = log.take();
+            assert!(logged.contains(&line), "{logged:#?}");
         }
     }
-    let mut nobody = puller(&tasks, &[]);
-    nobody.options.max_retries = 1;
-    assert_eq!(nobody.pull(0).await.unwrap_err(), PullFailure::NoSources);
+    let mut no_sources = puller(&tasks, &[]);
+    no_sources.options.max_retries = 1;
+    assert_eq!(no_sources.pull(0).await.unwrap_err(), PullError::NoSources);
     let (address, _) = serve(1, honest(), &tasks).await;
     let mut ahead = puller(&tasks, &[&address]);
     ahead.options.max_retries = 1;
@@ -548,7 +566,7 @@ async fn what_orderers_say_is_a_value() {
 }
 
 #[tokio::test]
-async fn the_last_config_block_tells_who_is_still_a_consenter() {
+async fn last_config_block_is_fetched_and_verified() {
     let tasks = Tasks::new("test");
     let (address, _) = serve(1, honest(), &tasks).await;
     let behind = Behaviour {
@@ -574,14 +592,15 @@ async fn the_last_config_block_tells_who_is_still_a_consenter() {
     };
     let (address, _) = serve(1, lying, &tasks).await;
     let puller = self::puller(&tasks, &[&address]);
-    let refused = puller.last_config_block(Some(&genesis)).await.unwrap_err();
-    assert!(matches!(refused, PullFailure::Unverified(_)), "{refused}");
+    let error = puller.last_config_block(Some(&genesis)).await.unwrap_err();
+    assert!(matches!(error, PullError::Unverified(_)), "{error}");
 }
 
-/// The first block of the recorded chain, and two after it that name a second organisation of orderers. Each of them is signed
-/// by an orderer of one of these MSPs.
+/// Returns the recorded genesis block and two configuration blocks that list a second orderer
+/// organisation. Each of the two is signed by an orderer of the corresponding MSP in `msps`.
 fn signed_by(msps: [&str; 2]) -> Vec<Bytes> {
-    let both = Block::decode(&file("config-updates/25-add-orderer-org2.block")[..]).unwrap();
+    let both =
+        Block::decode(&read_fixture("config-updates/25-add-orderer-org2.block")[..]).unwrap();
     let envelopes = both.data.unwrap().data;
     let mut newest = StoredBlock::decode(chain().swap_remove(0)).unwrap();
     let mut blocks = vec![newest.encoded().clone()];
@@ -590,19 +609,19 @@ fn signed_by(msps: [&str; 2]) -> Vec<Bytes> {
             "OrdererOrgMSP" => "orderer.test/orderers/orderer0.orderer.test",
             _ => "orderer2.test/orderers/orderer5.orderer2.test",
         };
-        let folder = format!("{FIXTURES}/crypto/ordererOrganizations/{orderer}/msp");
-        let signer = LocalMsp::load(Path::new(&folder), msp).unwrap();
-        let mut tip = Tip::of(&newest);
+        let dir = format!("{FIXTURES}/crypto/ordererOrganizations/{orderer}/msp");
+        let signer = LocalMsp::load(Path::new(&dir), msp).unwrap();
+        let mut tip = Tip::from_block(&newest);
         let block = tip.propose(envelopes.clone());
         let (consenters, nonce) = (Default::default(), [7; NONCE_BYTES]);
-        newest = finish(block, tip.number, &consenters, &signer, nonce).unwrap();
+        newest = finalise_block(block, tip.number, &consenters, &signer, nonce).unwrap();
         blocks.push(newest.encoded().clone());
     }
     blocks
 }
 
 #[tokio::test]
-async fn who_came_later_is_known_by_the_configuration_before() {
+async fn new_signer_is_verified_through_earlier_config() {
     let tasks = Tasks::new("test");
     let genesis = ChannelConfig::from_block(&decoded()[0]).unwrap();
     let known = |channel: &str, sequence: u64| {
@@ -610,47 +629,48 @@ async fn who_came_later_is_known_by_the_configuration_before() {
         config.sequence = sequence;
         ChannelConfig::new(channel, config).unwrap()
     };
-    for (first, trusted, proved) in [
+    for (first, trusted, verifiable) in [
         ("OrdererOrgMSP", known(CHANNEL, 0), true),
         ("OrdererOrg2MSP", known(CHANNEL, 0), false),
-        // The configuration before is of another channel, or no newer than what is known.
+        // The earlier configuration belongs to another channel, or is not newer than the trusted
+        // one.
         ("OrdererOrgMSP", known("another", 0), false),
         ("OrdererOrgMSP", known(CHANNEL, 25), false),
     ] {
-        let newcomers = Behaviour {
+        let new_consenters = Behaviour {
             blocks: signed_by([first, "OrdererOrg2MSP"]),
             ..Behaviour::default()
         };
-        let (address, _) = serve(1, newcomers, &tasks).await;
+        let (address, _) = serve(1, new_consenters, &tasks).await;
         let puller = puller(&tasks, &[&address]);
         let found = puller.last_config_block(Some(&trusted)).await;
         match found {
-            Ok(block) => assert!(proved && block.number() == 2),
-            Err(refused) => {
-                assert!(!proved, "{refused}");
-                assert!(matches!(refused, PullFailure::Unverified(_)), "{refused}");
+            Ok(block) => assert!(verifiable && block.number() == 2),
+            Err(error) => {
+                assert!(!verifiable, "{error}");
+                assert!(matches!(error, PullError::Unverified(_)), "{error}");
             }
         }
     }
 }
 
-/// The chain with other blocks from `first` on, signed by a consenter.
+/// Returns an orderer whose chain diverges at block `first`, with valid consenter signatures.
 fn forked(first: u64) -> Behaviour {
     let mut blocks = decoded();
     blocks.truncate(usize::try_from(first).unwrap());
     for number in first..HEIGHT {
         let previous = block::header_hash(blocks.last().unwrap().header.as_ref().unwrap());
         let data = vec![Bytes::from_static(b"another")];
-        let mut made = block::new_block(number, &previous, data);
+        let mut forged = block::new_block(number, &previous, data);
         block::sign(
-            &mut made,
+            &mut forged,
             LAST_CONFIG,
             &Default::default(),
             &[7; 24],
             &msp(1),
         )
         .unwrap();
-        blocks.push(made);
+        blocks.push(forged);
     }
     Behaviour {
         blocks: blocks
@@ -666,85 +686,90 @@ fn last_config() -> Arc<ChannelConfig> {
     Arc::new(ChannelConfig::from_block(&decoded()[number]).unwrap())
 }
 
-/// Of an orderer that joins with the last configuration block.
-fn joining(tasks: &Tasks, addresses: &[&str]) -> Puller {
-    let verifier = fresh().ahead(last_config());
+/// Returns the puller of an orderer that joins with the last configuration block.
+fn joining_puller(tasks: &Tasks, addresses: &[&str]) -> Puller {
+    let verifier = new_verifier().newer_config(last_config());
     Puller::new(context(tasks), CHANNEL, sources(addresses), Some(verifier))
 }
 
 #[tokio::test]
-async fn a_fork_is_left_for_the_chain_that_most_have() {
+async fn majority_chain_is_preferred_over_fork() {
     let tasks = Tasks::new("");
-    let log = Ear::open(|of| of.target() == LOG);
-    // The fork is longer.
-    let most = || Behaviour {
+    let log = LogCapture::start(|metadata| metadata.target() == LOG);
+    // The fork is longer than the majority's chain.
+    let majority = || Behaviour {
         blocks: chain()[..31].to_vec(),
         ..Behaviour::default()
     };
-    let (one, _) = serve(1, most(), &tasks).await;
-    let (two, _) = serve(2, most(), &tasks).await;
+    let (server1, _) = serve(1, majority(), &tasks).await;
+    let (server2, _) = serve(2, majority(), &tasks).await;
     let (fork, _) = serve(0, forked(29), &tasks).await;
-    let mut puller = joining(&tasks, &[&one, &two, &fork]);
-    // Nobody else is fast: it is the first choice.
-    puller.rates = BTreeMap::from([(one, 1), (two, 1)]);
+    let mut puller = joining_puller(&tasks, &[&server1, &server2, &fork]);
+    // Mark the others as slow, so that the forked orderer is chosen first.
+    puller.rates = BTreeMap::from([(server1, 1), (server2, 1)]);
     let pulling = puller.blocks(0, 31).map(Result::unwrap);
-    let pulled: Vec<_> = timeout(PATIENCE, pulling.collect()).await.unwrap();
+    let pulled: Vec<_> = timeout(TIMEOUT, pulling.collect()).await.unwrap();
     let pulled: Vec<Block> = pulled.iter().map(StoredBlock::block).collect();
     assert_eq!(pulled, decoded()[..31]);
-    let said = log.take();
-    let heard = |parts: [&str; 2]| {
-        let mut lines = said.iter();
+    let logged = log.take();
+    let was_logged = |parts: [&str; 2]| {
+        let mut lines = logged.iter();
         lines.any(|line| parts.iter().all(|part| line.contains(*part)))
     };
     let outvoted = format!("ERROR {fork} does not have block [30] of ");
-    assert!(heard([&outvoted, "It is not taken"]), "{said:#?}");
+    assert!(
+        was_logged([&outvoted, "Its chain is not pulled"]),
+        "{logged:#?}"
+    );
     let named = format!("does not have block [30] of {fork}: these are two forks");
-    assert!(heard([&named, "It is taken"]), "{said:#?}");
+    assert!(was_logged([&named, "Its chain is pulled"]), "{logged:#?}");
 }
 
 #[tokio::test]
-async fn nothing_is_taken_of_two_forks_until_more_than_half_have_one() {
+async fn fork_without_majority_is_not_pulled() {
     let tasks = Tasks::new("");
-    let log = Ear::open(|of| of.target() == LOG);
-    let (one, _) = serve(1, honest(), &tasks).await;
+    let log = LogCapture::start(|metadata| metadata.target() == LOG);
+    let (server1, _) = serve(1, honest(), &tasks).await;
     let (fork, _) = serve(0, forked(29), &tasks).await;
-    let mut puller = joining(&tasks, &[&one, &fork]);
+    let mut puller = joining_puller(&tasks, &[&server1, &fork]);
     puller.options.max_retries = 2;
-    let refused = puller.pull(0).await.unwrap_err();
-    assert!(matches!(refused, PullFailure::Fork(_)), "{refused}");
-    let refused = refused.to_string();
-    for named in [one.as_str(), &fork, "[31]"] {
-        assert!(refused.contains(named), "{refused}");
+    let error = puller.pull(0).await.unwrap_err();
+    assert!(matches!(error, PullError::Fork(_)), "{error}");
+    let error = error.to_string();
+    for named in [server1.as_str(), &fork, "[31]"] {
+        assert!(error.contains(named), "{error}");
     }
-    // Whoever asks again does not hear of it again at once.
+    // An immediate retry does not log the fork again.
     puller.pull(0).await.unwrap_err();
-    let said = log.take();
-    let alarms = said.iter().filter(|line| line.contains("It is not taken"));
-    let alarms = alarms.filter(|line| line.starts_with("ERROR"));
-    assert_eq!(alarms.count(), 1, "{said:#?}");
+    let logged = log.take();
+    let error_lines = logged
+        .iter()
+        .filter(|line| line.contains("Its chain is not pulled"));
+    let error_lines = error_lines.filter(|line| line.starts_with("ERROR"));
+    assert_eq!(error_lines.count(), 1, "{logged:#?}");
 
-    // Where nobody else can be asked there is nothing to compare.
-    let alone = joining(&tasks, &[&fork, "127.0.0.1:1"]);
+    // With only one reachable orderer, there is nothing to compare with.
+    let alone = joining_puller(&tasks, &[&fork, "127.0.0.1:1"]);
     let pulled = pull_all(alone).await;
     assert_ne!(pulled[29].block(), decoded()[29]);
 
-    // Whose ledger goes beyond the fork has a say as well.
+    // A local ledger that extends past the fork point counts as a vote.
     let end = decoded()[30].header.clone();
     let verifier = ChainVerifier::new(CHANNEL, Some(last_config()), end);
-    let known = sources(&[&one, &fork]);
+    let known = sources(&[&server1, &fork]);
     let mut late = Puller::new(context(&tasks), CHANNEL, known, Some(verifier));
     late.tried = BTreeSet::from([fork.clone()]);
     assert_eq!(late.pull(31).await.unwrap().block(), decoded()[31]);
 
-    let (two, _) = serve(2, honest(), &tasks).await;
-    puller.update_sources(sources(&[&one, &two, &fork]));
-    assert_whole(&pull_all(puller).await);
+    let (server2, _) = serve(2, honest(), &tasks).await;
+    puller.update_sources(sources(&[&server1, &server2, &fork]));
+    assert_complete_chain(&pull_all(puller).await);
 }
 
 #[tokio::test]
-async fn a_block_that_nobody_signed_is_no_objection() {
+async fn unsigned_block_is_ignored_in_fork_check() {
     let tasks = Tasks::new("");
-    let log = Ear::open(|of| of.target() == LOG);
+    let log = LogCapture::start(|metadata| metadata.target() == LOG);
     let mut lying = forked(31);
     let mut last = Block::decode(lying.blocks[31].clone()).unwrap();
     last.metadata = Some(BlockMetadata {
@@ -752,22 +777,23 @@ async fn a_block_that_nobody_signed_is_no_objection() {
     });
     lying.blocks[31] = last.encode_to_vec().into();
     let (liar, _) = serve(0, lying, &tasks).await;
-    let (one, _) = serve(1, honest(), &tasks).await;
-    let mut puller = joining(&tasks, &[&liar, &one]);
+    let (server1, _) = serve(1, honest(), &tasks).await;
+    let mut puller = joining_puller(&tasks, &[&liar, &server1]);
     puller.tried = BTreeSet::from([liar.clone()]);
-    assert_whole(&pull_all(puller).await);
-    let said = log.take();
+    assert_complete_chain(&pull_all(puller).await);
+    let logged = log.take();
     let line = format!(
-        "ERROR Block [31] of {liar} is not that of {one}, and is not signed as the channel demands: it does not count channel={CHANNEL}"
+        "ERROR Ignoring block [31] of {liar}: it differs from the block of {server1} and \
+         does not satisfy the channel's block validation policy channel={CHANNEL}"
     );
-    assert!(said.contains(&line), "{said:#?}");
+    assert!(logged.contains(&line), "{logged:#?}");
 }
 
-/// It may have pruned what one that catches up has come to.
+/// One orderer may have pruned the newest block of another orderer that is still catching up.
 #[tokio::test]
-async fn who_cannot_be_compared_is_no_reason_for_alarm() {
+async fn impossible_fork_check_logs_no_errors() {
     let tasks = Tasks::new("");
-    let log = Ear::open(|of| of.target() == LOG);
+    let log = LogCapture::start(|metadata| metadata.target() == LOG);
     let pruned = Behaviour {
         first: 20,
         ..honest()
@@ -781,30 +807,30 @@ async fn who_cannot_be_compared_is_no_reason_for_alarm() {
     let mut puller = puller(&tasks, &[&pruned, &late]);
     puller.tried = BTreeSet::from([pruned]);
     puller.pull(0).await.unwrap();
-    let said = log.take();
-    let alarm = said.iter().find(|line| line.starts_with("ERROR"));
-    assert_eq!(alarm, None, "{said:#?}");
+    let logged = log.take();
+    let error_line = logged.iter().find(|line| line.starts_with("ERROR"));
+    assert_eq!(error_line, None, "{logged:#?}");
 }
 
 #[tokio::test]
-async fn orderers_take_turns() {
+async fn puller_rotates_sources() {
     let tasks = Tasks::new("");
-    let (first, one) = serve(1, honest(), &tasks).await;
-    let (second, two) = serve(2, honest(), &tasks).await;
+    let (first, server1) = serve(1, honest(), &tasks).await;
+    let (second, server2) = serve(2, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&first, &second]);
     let (clock, time) = Clock::manual(0);
     puller.clock = clock;
     puller.options.buffer_bytes = 1;
     puller.pull(0).await.unwrap();
-    time.advance(TURN);
+    time.advance(SOURCE_ROTATION_INTERVAL);
     puller.pull(1).await.unwrap();
     puller.pull(2).await.unwrap();
-    assert_eq!(one.streams.load(Ordering::Relaxed), 1);
-    assert_eq!(two.streams.load(Ordering::Relaxed), 1);
+    assert_eq!(server1.streams.load(Ordering::Relaxed), 1);
+    assert_eq!(server2.streams.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
-async fn who_was_read_from_is_asked_while_no_new_source_is_there() {
+async fn previous_source_is_used_while_new_sources_are_down() {
     let tasks = Tasks::new("");
     let (first, _) = serve(1, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&first]);
@@ -813,47 +839,47 @@ async fn who_was_read_from_is_asked_while_no_new_source_is_there() {
     puller.update_sources(sources(&["127.0.0.1:1"]));
     puller.pull(1).await.unwrap();
 
-    let (second, asked) = serve(2, honest(), &tasks).await;
+    let (second, second_server) = serve(2, honest(), &tasks).await;
     puller.update_sources(sources(&[&second]));
     puller.pull(2).await.unwrap();
-    assert_eq!(asked.streams.load(Ordering::Relaxed), 1);
+    assert_eq!(second_server.streams.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
-async fn new_sources_count_from_then_on() {
+async fn updated_sources_take_effect() {
     let tasks = Tasks::new("test");
-    let (first, one) = serve(1, honest(), &tasks).await;
-    let (second, two) = serve(2, honest(), &tasks).await;
+    let (first, server1) = serve(1, honest(), &tasks).await;
+    let (second, server2) = serve(2, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&first]);
     puller.options.buffer_bytes = 1;
     let genesis = puller.pull(0).await.unwrap();
-    // Whoever could not store it may have it again.
+    // A caller that failed to store the block can pull it again.
     assert_eq!(puller.pull(0).await.unwrap(), genesis);
     puller.update_sources(sources(&[&second]));
     puller.pull(1).await.unwrap();
     puller.update_sources(sources(&[&second]));
     puller.pull(2).await.unwrap();
-    assert_eq!(one.streams.load(Ordering::Relaxed), 1);
-    assert_eq!(two.streams.load(Ordering::Relaxed), 1);
+    assert_eq!(server1.streams.load(Ordering::Relaxed), 1);
+    assert_eq!(server2.streams.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
-async fn who_follows_and_gets_no_blocks_says_so() {
+async fn stalled_follower_reports_progress() {
     let tasks = Tasks::new("test");
     let genesis = StoredBlock::decode(chain().swap_remove(0)).unwrap();
-    // Nobody is where its orderers are said to be.
+    // Point the channel's orderer endpoints at an unreachable address.
     let config = ChannelConfig::from_block(&genesis.block()).unwrap();
     let mut config = config.proto().clone();
     let channel = config.channel_group.as_mut().unwrap();
     let orderers = channel.groups.get_mut("Orderer").unwrap();
     let organisation = orderers.groups.get_mut("OrdererOrg").unwrap();
-    let nowhere = OrdererAddresses {
+    let unreachable = OrdererAddresses {
         addresses: vec!["127.0.0.1:1".to_owned()],
     };
-    organisation.values.get_mut("Endpoints").unwrap().value = nowhere.encode_to_vec();
+    organisation.values.get_mut("Endpoints").unwrap().value = unreachable.encode_to_vec();
 
-    let folder = tempfile::tempdir().unwrap();
-    let ledgers = Ledgers::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let ledgers = Ledgers::open(dir.path()).unwrap();
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
     let (clock, time) = Clock::manual(0);
     let start = FollowerStart {
@@ -862,30 +888,37 @@ async fn who_follows_and_gets_no_blocks_says_so() {
         ledgers,
         config: Arc::new(ChannelConfig::new(CHANNEL, config).unwrap()),
         chain_config: None,
-        target: Target::Block(genesis),
+        target: FollowTarget::Block(genesis),
         puller: PullerContext {
             clock,
             ..context(&tasks)
         },
         metrics: metrics.replication.clone(),
         is_member: Arc::new(|_| false),
-        stays: true,
-        creation: None,
-        removed: Box::new(|| ()),
-        ended: Box::new(|| ()),
+        keep_following: true,
+        creator: None,
+        on_removed: Box::new(|| ()),
+        on_finished: Box::new(|| ()),
     };
     let follower = follower::start(start, &tasks);
-    let told = async {
+    let progress_result = async {
         loop {
             if let Some(progress) = follower.state().progress {
                 return progress;
             }
-            time.advance(progress::SILENCE);
+            time.advance(progress::STALL_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let told = timeout(PATIENCE, told).await.unwrap();
-    assert_eq!((told.height, told.target, told.seconds_left), (0, 1, None));
-    let shown = format!("quorate_replication_seconds_left{{channel=\"{CHANNEL}\"}} -1\n");
-    assert!(metrics.render().contains(&shown), "{}", metrics.render());
+    let progress_result = timeout(TIMEOUT, progress_result).await.unwrap();
+    assert_eq!(
+        (
+            progress_result.height,
+            progress_result.target,
+            progress_result.seconds_left
+        ),
+        (0, 1, None)
+    );
+    let metric = format!("quorate_replication_seconds_left{{channel=\"{CHANNEL}\"}} -1\n");
+    assert!(metrics.render().contains(&metric), "{}", metrics.render());
 }

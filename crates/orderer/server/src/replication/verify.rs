@@ -1,8 +1,9 @@
-//! Which blocks are believed.
+//! Verifies pulled blocks.
 //!
-//! The hash chain makes the last block's signature speak for all before it; a configuration block is judged by the
-//! configuration before it and is itself the measure for what follows. So a batch costs one signature check, and one
-//! more for each configuration block.
+//! Because of the hash chain, the signature of the last block in a batch authenticates all earlier
+//! blocks. A configuration block is verified against the preceding configuration and then governs
+//! the following blocks. A batch therefore costs one signature check, plus one for each
+//! configuration block.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -14,48 +15,47 @@ use quorate_fabric::proto::common::{Block, BlockHeader};
 
 const BLOCK_VALIDATION: &str = "/Channel/Orderer/BlockValidation";
 
-/// Why blocks are not believed.
+/// The reason why blocks failed verification.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum VerifyError {
-    /// A block is not well formed, not in its place, or not signed by those who must.
+    /// A block is malformed, does not follow the previous block, or lacks the required signatures.
     #[error("{0}")]
     Block(BlockError),
-    /// The configuration in a configuration block cannot be used.
-    #[error("the config block [{number}] holds a configuration that cannot be used: {source}")]
+    /// A configuration block contains an invalid configuration.
+    #[error("the config block [{number}] contains an invalid configuration: {source}")]
     Config {
-        /// The block's number.
+        /// The block number.
         number: u64,
-        /// What is wrong with it.
+        /// The configuration error.
         source: ConfigError,
     },
-    /// The configuration in force does not say who makes blocks.
+    /// The current configuration has no `BlockValidation` policy.
     #[error("policy {BLOCK_VALIDATION} wasn't found")]
     NoPolicy,
-    /// No configuration is known by which the block could be judged.
-    #[error(
-        "block [{number}] cannot be judged: no configuration of the channel is known before it"
-    )]
+    /// No earlier configuration is known against which the block could be verified.
+    #[error("cannot verify block [{number}]: no earlier configuration of the channel is known")]
     NoConfig {
-        /// The block's number.
+        /// The block number.
         number: u64,
     },
-    /// The chain is not the one that was to be followed.
+    /// The block is not the expected one, so it belongs to a different chain.
     #[error(
-        "block [{number}] is not the one that this orderer was told to expect; its hash is {found}, not {expected}"
+        "block [{number}] is not the expected block: its hash is {found} instead of \
+         {expected}"
     )]
     Unexpected {
-        /// The block's number.
+        /// The block number.
         number: u64,
-        /// Hexadecimal hash of its header.
+        /// The block's header hash, in hexadecimal.
         found: String,
-        /// Hexadecimal hash of the expected header.
+        /// The expected header hash, in hexadecimal.
         expected: String,
     },
-    /// The block is not a configuration block.
+    /// A configuration block was expected, but the block is of another type.
     #[error("block [{number}] is not a config block")]
     NotConfig {
-        /// The block's number.
+        /// The block number.
         number: u64,
     },
 }
@@ -66,20 +66,24 @@ impl From<BlockError> for VerifyError {
     }
 }
 
-/// Believes the blocks of one chain, one batch after the other.
+/// Verifies the blocks of one chain, batch by batch.
 #[derive(Clone)]
 pub struct ChainVerifier {
     channel: String,
     config: Option<Arc<ChannelConfig>>,
     previous: Option<BlockHeader>,
     expected: BTreeMap<u64, Hash>,
-    /// Known from elsewhere, until the chain has come so far.
-    ahead: Option<Arc<ChannelConfig>>,
+    /// A newer configuration from another source, such as a join block. It is cleared when the
+    /// chain reaches it.
+    newer_config: Option<Arc<ChannelConfig>>,
 }
 
 impl ChainVerifier {
-    /// Continues a chain whose last block has the header `previous` and whose configuration is `config`. A new chain has
-    /// neither: its genesis block is then taken for what it says, so [`ChainVerifier::expect`] something of it.
+    /// Creates a verifier that continues after the block with header `previous`, under
+    /// configuration `config`.
+    ///
+    /// Both are `None` for an empty ledger. The genesis block is then accepted without
+    /// verification, so pin a block hash with [`ChainVerifier::expect`].
     #[must_use]
     pub fn new(
         channel: &str,
@@ -91,47 +95,51 @@ impl ChainVerifier {
             config,
             previous,
             expected: BTreeMap::new(),
-            ahead: None,
+            newer_config: None,
         }
     }
 
-    /// Requires block `number` to have this header hash, as a join block's hash is known before its chain is.
+    /// Requires block `number` to have the given header hash. This anchors the chain to a join
+    /// block, whose hash is known in advance.
     #[must_use]
     pub fn expect(mut self, number: u64, header_hash: Hash) -> Self {
         self.expected.insert(number, header_hash);
         self
     }
 
-    /// Names the newest configuration that is known, such as a join block's. What the chain has not come to yet is judged by it
-    /// where orderers contradict each other; what is believed is judged by the chain alone.
+    /// Sets the newest known configuration, such as that of a join block.
+    ///
+    /// It is used only to check the signatures of conflicting blocks during fork detection. Pulled
+    /// blocks are always verified against the chain itself.
     #[must_use]
-    pub(crate) fn ahead(mut self, config: Arc<ChannelConfig>) -> Self {
-        self.ahead = Some(config);
+    pub(crate) fn newer_config(mut self, config: Arc<ChannelConfig>) -> Self {
+        self.newer_config = Some(config);
         self
     }
 
-    /// The header of the last believed block.
+    /// Returns the header of the last verified block.
     pub(super) fn previous(&self) -> Option<&BlockHeader> {
         self.previous.as_ref()
     }
 
-    /// The newest configuration that is known.
+    /// Returns the newest known configuration, which may be ahead of the verified blocks.
     pub(super) fn newest_config(&self) -> Option<&Arc<ChannelConfig>> {
-        self.ahead.as_ref().or(self.config.as_ref())
+        self.newer_config.as_ref().or(self.config.as_ref())
     }
 
-    /// The configuration in force after the last believed block.
+    /// Returns the configuration in effect after the last verified block.
     #[must_use]
     pub fn config(&self) -> Option<&Arc<ChannelConfig>> {
         self.config.as_ref()
     }
 
-    /// Believes the blocks, which follow each other and those believed before, or none of them.
+    /// Verifies a batch of consecutive blocks that follows the previously verified blocks. The
+    /// verifier advances only if the whole batch is valid.
     ///
     /// # Errors
-    /// [`VerifyError`] naming the first that is wrong.
+    /// Returns an error that describes an invalid block of the batch.
     pub fn verify<B: Borrow<Block>>(&mut self, blocks: &[B]) -> Result<(), VerifyError> {
-        hashes(self.previous.as_ref(), blocks)?;
+        verify_hashes(self.previous.as_ref(), blocks)?;
         let mut config = self.config.clone();
         for (index, block) in blocks.iter().map(Borrow::borrow).enumerate() {
             let header = block::header(block)?;
@@ -150,29 +158,30 @@ impl ChainVerifier {
             let is_last = index + 1 == blocks.len();
             if is_config || is_last {
                 match &config {
-                    Some(config) => signed(block, config)?,
-                    // Nobody signs a genesis block.
+                    Some(config) => verify_block_signatures(block, config)?,
+                    // Genesis blocks are unsigned.
                     None if number == 0 && is_config => {}
                     None => return Err(VerifyError::NoConfig { number }),
                 }
             }
-            // A block that creates another channel is signed like a configuration block, but leaves this channel as it is.
+            // A channel creation block is verified like a configuration block, but does not change
+            // this channel's configuration.
             if is_config && !matches!(CreatedChannel::from_block(block), Ok(Some(_))) {
-                config = Some(Arc::new(self.read(number, block)?));
+                config = Some(Arc::new(self.parse_config(number, block)?));
             }
         }
         if let Some(last) = blocks.last() {
             self.previous.clone_from(&last.borrow().header);
             self.config = config;
             let sequence = self.config.as_ref().map(|config| config.sequence());
-            if self.ahead.as_ref().map(|config| config.sequence()) <= sequence {
-                self.ahead = None;
+            if self.newer_config.as_ref().map(|config| config.sequence()) <= sequence {
+                self.newer_config = None;
             }
         }
         Ok(())
     }
 
-    fn read(&self, number: u64, block: &Block) -> Result<ChannelConfig, VerifyError> {
+    fn parse_config(&self, number: u64, block: &Block) -> Result<ChannelConfig, VerifyError> {
         let config = ChannelConfig::from_block(block)
             .map_err(|source| VerifyError::Config { number, source })?;
         if config.channel_id() != self.channel {
@@ -186,8 +195,8 @@ impl ChainVerifier {
     }
 }
 
-/// Checks that the blocks' data is what their headers say and that each follows the one before.
-pub(super) fn hashes<B: Borrow<Block>>(
+/// Checks that each block's data matches its header and that each block links to the previous one.
+pub(super) fn verify_hashes<B: Borrow<Block>>(
     previous: Option<&BlockHeader>,
     blocks: &[B],
 ) -> Result<(), VerifyError> {
@@ -202,8 +211,9 @@ pub(super) fn hashes<B: Borrow<Block>>(
     Ok(())
 }
 
-/// Checks a configuration block that is looked at alone.
-pub(super) fn config_block(
+/// Verifies a single configuration block outside its chain. Signatures are checked only if
+/// `trusted` is given.
+pub(super) fn verify_config_block(
     block: &Block,
     trusted: Option<&ChannelConfig>,
 ) -> Result<(), VerifyError> {
@@ -213,16 +223,19 @@ pub(super) fn config_block(
         return Err(VerifyError::NotConfig { number });
     }
     match trusted {
-        // Nobody signs a genesis block.
-        Some(config) if number > 0 => signed(block, config),
+        // Genesis blocks are unsigned.
+        Some(config) if number > 0 => verify_block_signatures(block, config),
         _ => Ok(()),
     }
 }
 
-pub(crate) fn signed(block: &Block, config: &ChannelConfig) -> Result<(), VerifyError> {
-    let rule = config
+pub(crate) fn verify_block_signatures(
+    block: &Block,
+    config: &ChannelConfig,
+) -> Result<(), VerifyError> {
+    let policy = config
         .policies()
         .get(BLOCK_VALIDATION)
         .ok_or(VerifyError::NoPolicy)?;
-    Ok(block::verify_signatures(block, &rule)?)
+    Ok(block::verify_signatures(block, &policy)?)
 }

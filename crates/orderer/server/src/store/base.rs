@@ -1,15 +1,16 @@
-//! Where a chain begins whose oldest blocks were pruned.
+//! The base file, which records where a pruned chain starts.
 //!
 //! ```text
-//! magic · CRC-32C of what follows · first block u64 · its file u32 · hash of the block before it
-//! count u32 · count × (length u32 · common.Block)       the kept blocks
+//! magic · CRC-32C of the rest · first block u64 · its block file u32 · hash of the preceding block
+//! count u32 · count × (length u32 · common.Block)       the retained blocks
 //! ```
 //!
-//! The file is written before the first block file goes, so that a prune which was interrupted is finished at the next
-//! start. It only ever moves forward. Kept are the genesis block and the configuration in force where the chain begins:
-//! the one identifies the channel, and without the other nothing that follows could be judged.
+//! The base file is written before any block file is deleted, so an interrupted prune is completed
+//! at the next startup. The base only moves forward. Two blocks are retained: the genesis block,
+//! which identifies the channel, and the config block in effect at the start of the chain, which is
+//! needed to verify the blocks that follow.
 //!
-//! A chain without this file begins with block 0 in file 0, as Fabric's do.
+//! A chain without a base file starts with block 0 in block file 0, as in Fabric.
 
 use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write as _};
@@ -17,69 +18,73 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::files::sync_folder;
+use super::files::sync_dir;
 use super::{StoreError, StoredBlock};
 
-/// The file's name in a channel's folder. Fabric's code looks only at names that begin with `blockfile_`.
+/// The name of the base file in a channel's directory. Fabric ignores it because the name does not
+/// start with `blockfile_`.
 pub(super) const FILE_NAME: &str = "base.quorate";
 
-const UNFINISHED: &str = "base.quorate~";
+const TEMP_FILE_NAME: &str = "base.quorate~";
 const MAGIC: [u8; 8] = *b"QRTBAS\x00\x01";
 const FIXED_BYTES: usize = 8 + 4 + 8 + 4 + 32 + 4;
 
-/// The genesis block and one configuration block.
-const MAX_KEPT: u32 = 2;
+/// The maximum number of pruned blocks retained in the base file: the genesis block and one config
+/// block.
+const MAX_RETAINED_BLOCKS: u32 = 2;
 
-/// The beginning of a chain.
+/// The start of a chain, which moves forward when old blocks are pruned.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Base {
-    /// The first block that is in the block files.
+pub(super) struct ChainBase {
+    /// The number of the first block in the block files.
     pub(super) first: u64,
-    /// The block file that it begins.
+    /// The number of the block file that starts with the first block.
     pub(super) file: u32,
-    /// The hash of the block before it; `None` where nothing was pruned.
-    pub(super) previous: Option<[u8; 32]>,
-    /// Older blocks that are still there, by ascending number.
-    pub(super) kept: Vec<StoredBlock>,
+    /// The header hash of the last pruned block, or `None` if nothing was pruned.
+    pub(super) previous_hash: Option<[u8; 32]>,
+    /// The blocks retained from the pruned range, in ascending order.
+    pub(super) retained: Vec<StoredBlock>,
 }
 
-impl Base {
-    /// Reads the beginning of the chain in `folder`.
-    pub(super) fn read(folder: &Path, channel: &str) -> Result<Self, StoreError> {
-        let path = folder.join(FILE_NAME);
+impl ChainBase {
+    /// Reads the base file in `dir`. Returns the base of an unpruned chain if the file does not
+    /// exist.
+    pub(super) fn read(dir: &Path, channel: &str) -> Result<Self, StoreError> {
+        let path = dir.join(FILE_NAME);
         let bytes = match fs::read(&path) {
             Ok(bytes) => Bytes::from(bytes),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => return Err(StoreError::io("read", &path, error)),
         };
-        Self::decode(&bytes).ok_or_else(|| StoreError::Damaged {
+        Self::decode(&bytes).ok_or_else(|| StoreError::Corrupt {
             channel: channel.to_owned(),
             path,
             offset: 0,
-            reason: "it does not say where the pruned chain begins".to_owned(),
+            reason: "the base file, which records where the pruned chain starts, is invalid"
+                .to_owned(),
         })
     }
 
-    /// Writes it, durable when this returns.
-    pub(super) fn write(&self, folder: &Path) -> Result<(), StoreError> {
-        let (path, unfinished) = (folder.join(FILE_NAME), folder.join(UNFINISHED));
+    /// Atomically and durably writes the base file in `dir`.
+    pub(super) fn write(&self, dir: &Path) -> Result<(), StoreError> {
+        let (path, temp_path) = (dir.join(FILE_NAME), dir.join(TEMP_FILE_NAME));
         let write = || -> std::io::Result<()> {
             let mut file = OpenOptions::new()
                 .write(true)
                 .create(true)
                 .truncate(true)
-                .open(&unfinished)?;
+                .open(&temp_path)?;
             file.write_all(&self.encode())?;
             file.sync_all()?;
-            fs::rename(&unfinished, &path)
+            fs::rename(&temp_path, &path)
         };
         write().map_err(|error| StoreError::io("write", &path, error))?;
-        sync_folder(folder)
+        sync_dir(dir)
     }
 
-    /// The kept block of that number.
-    pub(super) fn kept(&self, number: u64) -> Option<&StoredBlock> {
-        self.kept.iter().find(|block| block.number() == number)
+    /// Returns the retained block with this number, if any.
+    pub(super) fn retained(&self, number: u64) -> Option<&StoredBlock> {
+        self.retained.iter().find(|block| block.number() == number)
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -88,12 +93,12 @@ impl Base {
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&self.first.to_le_bytes());
         out.extend_from_slice(&self.file.to_le_bytes());
-        out.extend_from_slice(&self.previous.unwrap_or_default());
-        let count = u32::try_from(self.kept.len()).expect("two blocks are kept");
+        out.extend_from_slice(&self.previous_hash.unwrap_or_default());
+        let count = u32::try_from(self.retained.len()).expect("at most two blocks are retained");
         out.extend_from_slice(&count.to_le_bytes());
-        for block in &self.kept {
-            let length = u32::try_from(block.encoded().len())
-                .expect("a block of gigabytes is not taken into the chain");
+        for block in &self.retained {
+            let length =
+                u32::try_from(block.encoded().len()).expect("a stored block is smaller than 4 GiB");
             out.extend_from_slice(&length.to_le_bytes());
             out.extend_from_slice(block.encoded());
         }
@@ -106,35 +111,36 @@ impl Base {
         if bytes.len() < FIXED_BYTES || bytes[..8] != MAGIC {
             return None;
         }
-        let word = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
-        if word(8)? != crc32c::crc32c(&bytes[12..]) {
+        let read_u32 =
+            |offset: usize| Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?));
+        if read_u32(8)? != crc32c::crc32c(&bytes[12..]) {
             return None;
         }
         let first = u64::from_le_bytes(*bytes[12..].first_chunk()?);
-        let (file, count) = (word(20)?, word(56)?);
-        if count > MAX_KEPT || first == 0 {
+        let (file, count) = (read_u32(20)?, read_u32(56)?);
+        if count > MAX_RETAINED_BLOCKS || first == 0 {
             return None;
         }
-        let mut kept = Vec::new();
-        let mut at = FIXED_BYTES;
+        let mut retained = Vec::new();
+        let mut offset = FIXED_BYTES;
         for _ in 0..count {
-            let length = word(at)? as usize;
-            let end = at.checked_add(4)?.checked_add(length)?;
+            let length = read_u32(offset)? as usize;
+            let end = offset.checked_add(4)?.checked_add(length)?;
             if end > bytes.len() {
                 return None;
             }
-            let block = StoredBlock::decode(bytes.slice(at + 4..end)).ok()?;
+            let block = StoredBlock::decode(bytes.slice(offset + 4..end)).ok()?;
             if block.number() >= first {
                 return None;
             }
-            kept.push(block);
-            at = end;
+            retained.push(block);
+            offset = end;
         }
-        (at == bytes.len()).then_some(Self {
+        (offset == bytes.len()).then_some(Self {
             first,
             file,
-            previous: Some(*bytes[24..].first_chunk()?),
-            kept,
+            previous_hash: Some(*bytes[24..].first_chunk()?),
+            retained,
         })
     }
 }
@@ -142,44 +148,60 @@ impl Base {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use quorate_testkit::hostile::{Shape, torment};
+    use quorate_testkit::hostile::{InputFormat, fuzz};
 
     use super::*;
 
-    fn recorded(number: u64) -> StoredBlock {
-        let chain = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric/chain");
+    fn recorded_block(number: u64) -> StoredBlock {
+        let chain = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../fixtures/fabric/chain"
+        );
         let bytes = fs::read(format!("{chain}/{number:02}.block")).unwrap();
         StoredBlock::decode(bytes.into()).unwrap()
     }
 
-    /// Forgeries whose checksum is right: those that are not, the parser never sees.
+    /// Fuzzes the parser with inputs whose checksum is corrected, because other inputs are rejected
+    /// before parsing.
     #[test]
-    fn a_forged_beginning_is_refused_or_makes_sense() {
-        let samples = [vec![], vec![recorded(0)], vec![recorded(0), recorded(15)]].map(|kept| {
-            let base = Base {
+    fn fuzzed_base_file_is_rejected_or_consistent() {
+        let samples = [
+            vec![],
+            vec![recorded_block(0)],
+            vec![recorded_block(0), recorded_block(15)],
+        ]
+        .map(|retained| {
+            let base = ChainBase {
                 first: 20,
                 file: 3,
-                previous: Some([7; 32]),
-                kept,
+                previous_hash: Some([7; 32]),
+                retained,
             };
-            assert_eq!(Base::decode(&base.encode().into()), Some(base.clone()));
+            assert_eq!(ChainBase::decode(&base.encode().into()), Some(base.clone()));
             base.encode()
         });
-        let mut read = 0;
-        let what = "beginning of a pruned chain";
-        torment(what, Shape::Plain, &samples, 10_000, |bytes| {
-            let mut forged = bytes.to_vec();
-            if forged.len() >= FIXED_BYTES {
-                forged[..8].copy_from_slice(&MAGIC);
-                let checksum = crc32c::crc32c(&forged[12..]);
-                forged[8..12].copy_from_slice(&checksum.to_le_bytes());
+        let mut decoded = 0;
+        let name = "beginning of a pruned chain";
+        fuzz(name, InputFormat::Plain, &samples, 10_000, |bytes| {
+            let mut mutated = bytes.to_vec();
+            if mutated.len() >= FIXED_BYTES {
+                mutated[..8].copy_from_slice(&MAGIC);
+                let checksum = crc32c::crc32c(&mutated[12..]);
+                mutated[8..12].copy_from_slice(&checksum.to_le_bytes());
             }
-            if let Some(base) = Base::decode(&forged.into()) {
-                assert!(base.kept.len() <= MAX_KEPT as usize);
-                assert!(base.kept.iter().all(|block| block.number() < base.first));
-                read += 1;
+            if let Some(base) = ChainBase::decode(&mutated.into()) {
+                assert!(base.retained.len() <= MAX_RETAINED_BLOCKS as usize);
+                assert!(
+                    base.retained
+                        .iter()
+                        .all(|block| block.number() < base.first)
+                );
+                decoded += 1;
             }
         });
-        assert!(read > samples.len(), "no forgery came as far as the parser");
+        assert!(
+            decoded > samples.len(),
+            "no mutated input reached the parser"
+        );
     }
 }

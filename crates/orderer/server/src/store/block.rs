@@ -1,24 +1,25 @@
-//! A block as it is stored and sent.
+//! The encoded form in which blocks are cached and sent.
 
 use bytes::Bytes;
 use prost::Message;
 use quorate_fabric::block as rules;
 use quorate_fabric::proto::common::{Block, BlockHeader, BlockMetadata};
 
-/// Why bytes are not a block.
+/// An error from decoding or validating the structure of a block.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BlockFormatError {
-    /// Not a `common.Block` message.
-    #[error("not a block: {0}")]
+    /// The bytes are not a valid `common.Block` message.
+    #[error("cannot decode the block: {0}")]
     Protobuf(#[from] prost::DecodeError),
-    /// The part of a block without which it has no place in a chain is missing.
+    /// The block lacks its header or its data. Contains the name of the missing part.
     #[error("the block has no {0}")]
     Missing(&'static str),
 }
 
-/// A block in its encoded form, with the few facts that are needed without decoding it.
+/// An encoded block, together with the header fields and metadata that callers need without
+/// decoding it.
 ///
-/// Cheap to clone: the bytes are shared.
+/// Cheap to clone, because the bytes are shared.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StoredBlock {
     header: BlockHeader,
@@ -28,41 +29,43 @@ pub struct StoredBlock {
 }
 
 impl StoredBlock {
-    /// The stored form of `block`.
+    /// Encodes `block` for storage.
     ///
     /// # Errors
-    /// A block without header or data has no place in a chain.
+    /// Returns an error if the block has no header or no data.
     pub fn new(block: &Block) -> Result<Self, BlockFormatError> {
         let encoded = match &block.metadata {
             Some(_) => block.encode_to_vec(),
-            // A block file does not tell absent metadata from empty ones.
+            // The block file format cannot distinguish absent metadata from empty metadata.
             None => Block {
                 metadata: Some(BlockMetadata::default()),
                 ..block.clone()
             }
             .encode_to_vec(),
         };
-        Self::encoded_as(block, encoded.into())
+        Self::with_encoding(block, encoded.into())
     }
 
-    /// The stored form of a block that was decoded from `encoded`: these bytes, unless there is more in them than the block.
+    /// Creates a stored block from `block` and the bytes from which it was decoded. Reuses
+    /// `encoded` unless the bytes contain extra fields or the block lacks metadata, in which case
+    /// the block is encoded again.
     ///
     /// # Errors
-    /// As for [`StoredBlock::new`].
-    pub(crate) fn received(block: &Block, encoded: Bytes) -> Result<Self, BlockFormatError> {
+    /// Returns an error if the block has no header or no data.
+    pub(crate) fn from_decoded(block: &Block, encoded: Bytes) -> Result<Self, BlockFormatError> {
         if block.metadata.is_some() && block.encoded_len() == encoded.len() {
-            Self::encoded_as(block, encoded)
+            Self::with_encoding(block, encoded)
         } else {
             Self::new(block)
         }
     }
 
-    fn encoded_as(block: &Block, encoded: Bytes) -> Result<Self, BlockFormatError> {
+    fn with_encoding(block: &Block, encoded: Bytes) -> Result<Self, BlockFormatError> {
         let header = block
             .header
             .as_ref()
             .ok_or(BlockFormatError::Missing("header"))?;
-        // Shared, the hashes would keep alive all that the block was decoded from.
+        // Copy the hashes, because shared slices would keep the whole source buffer alive.
         let header = BlockHeader {
             number: header.number,
             previous_hash: Bytes::copy_from_slice(&header.previous_hash),
@@ -79,43 +82,45 @@ impl StoredBlock {
         })
     }
 
-    /// Reads a `common.Block` message, as it comes from another orderer or from a file.
+    /// Decodes a `common.Block` message received from another orderer or read from a file.
     ///
     /// # Errors
-    /// Bytes that are not a block, and what [`StoredBlock::new`] refuses.
+    /// Returns an error if the bytes are not a block, or if the block has no header or no data.
     pub fn decode(encoded: Bytes) -> Result<Self, BlockFormatError> {
-        Self::received(&Block::decode(encoded.clone())?, encoded)
+        Self::from_decoded(&Block::decode(encoded.clone())?, encoded)
     }
 
-    /// The block's number.
+    /// Returns the block number.
     pub fn number(&self) -> u64 {
         self.header.number
     }
 
-    /// The block's header.
+    /// Returns the block header.
     pub fn header(&self) -> &BlockHeader {
         &self.header
     }
 
-    /// SHA-256 of the header's ASN.1 form: what the next block names as its previous hash.
+    /// Returns the SHA-256 hash of the ASN.1-encoded header, which the next block stores as its
+    /// previous hash.
     pub fn header_hash(&self) -> &[u8; 32] {
         &self.header_hash
     }
 
-    /// The number of the config block that was in force when this block was made (its own number, if it is one), as
-    /// its metadata say; `None` if they do not.
+    /// Returns the last config index from the block's metadata: the number of the config block in
+    /// effect for this block. A config block refers to itself. Returns `None` if the metadata has
+    /// no such index.
     pub fn last_config(&self) -> Option<u64> {
         self.last_config
     }
 
-    /// The whole block as a `common.Block` message, metadata included.
+    /// Returns the encoded `common.Block` message, including its metadata.
     pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
 
-    /// The decoded block. Its parts share the encoded bytes.
+    /// Decodes the block. The result shares its byte fields with the encoded form.
     pub fn block(&self) -> Block {
-        Block::decode(self.encoded.clone()).expect("the bytes were encoded from a block")
+        Block::decode(self.encoded.clone()).expect("the stored bytes are a valid encoded block")
     }
 }
 

@@ -1,4 +1,4 @@
-//! One channel's chain of blocks.
+//! The block store of one channel: appending, syncing, reading and pruning.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -15,26 +15,28 @@ use quorate_runtime::metrics::IntGauge;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::base::Base;
-use super::files::{self, Readers, Record};
-use super::index::{Index, Location};
-use super::recovery::{self, Recovered};
+use super::base::ChainBase;
+use super::files::{self, BlockFileReader, RecordRead};
+use super::index::{BlockIndex, RecordLocation};
+use super::recovery::{self, RecoveredChain};
 use super::{StoreError, StoredBlock, format};
 use crate::metrics::{Ledger as LedgerMetrics, Timing};
 
-/// How many bytes of recent blocks a chain keeps in memory; the newest block is kept even when it alone is larger.
+/// The maximum size of a chain's in-memory cache of recent blocks, in bytes. The newest block is
+/// cached even if it alone exceeds the limit.
 pub const MAX_RECENT_BYTES: usize = 2 * 1024 * 1024;
 
-/// How many recent blocks a chain keeps in memory.
+/// The maximum number of blocks in a chain's in-memory cache of recent blocks.
 pub const MAX_RECENT_BLOCKS: usize = 256;
 
-/// How many appended blocks wait for a sync to have their commit time measured; further ones are not measured.
-const MAX_MEASURED: usize = 256;
+/// The maximum number of unsynced blocks whose commit time is tracked. Further blocks are not
+/// timed.
+const MAX_TIMED_APPENDS: usize = 256;
 
-/// The chain of one channel. Cheap to clone; all clones are the same chain.
+/// The chain of blocks of one channel. Cheap to clone, and all clones share the same chain.
 ///
-/// One owner appends (the channel's loop, or the follower that fetches blocks); anybody reads, and no reader waits
-/// for the writer.
+/// A single owner appends blocks: the channel's task, or the follower that fetches blocks. Any
+/// number of readers may read concurrently without waiting for the writer.
 #[derive(Clone)]
 pub struct BlockStore {
     inner: Arc<Inner>,
@@ -42,46 +44,48 @@ pub struct BlockStore {
 
 struct Inner {
     channel: String,
-    folder: PathBuf,
-    index: Index,
-    readers: Readers,
-    /// Where the chain begins; replaced when old blocks are pruned.
-    base: ArcSwap<Base>,
-    /// One prune at a time.
-    pruning: Mutex<()>,
-    recent: Mutex<Recent>,
+    dir: PathBuf,
+    index: BlockIndex,
+    readers: BlockFileReader,
+    /// The start of the chain. Replaced when old blocks are pruned.
+    base: ArcSwap<ChainBase>,
+    /// Serialises prune operations.
+    prune_lock: Mutex<()>,
+    recent: Mutex<RecentBlocks>,
     writer: Mutex<Writer>,
-    syncs: Syncs,
-    /// The height to read; [`Inner::announce`] tells those who wait for it.
+    sync_gate: SyncGate,
+    /// The current height, for lock-free reads. [`Inner::height_sender`] notifies the tasks that
+    /// wait for it to change.
     height: AtomicU64,
     synced: AtomicU64,
-    /// Gone once the channel was removed.
-    announce: Mutex<Option<watch::Sender<u64>>>,
-    measured: Option<Measured>,
+    /// Publishes the height to waiting tasks. `None` once the channel has been removed.
+    height_sender: Mutex<Option<watch::Sender<u64>>>,
+    metrics: Option<ChainMetrics>,
 }
 
-/// The chain's metrics.
-struct Measured {
-    metrics: LedgerMetrics,
+/// The ledger metrics of one channel.
+struct ChainMetrics {
+    ledger: LedgerMetrics,
     height: IntGauge,
     commit_time: Timing,
 }
 
 struct Writer {
-    state: State,
+    state: WriterState,
     file: u32,
     size: u64,
     max_file_bytes: u64,
-    /// The next block's previous hash; `None` before the first block.
+    /// The header hash of the newest block, which the next block must reference. `None` in an empty
+    /// chain.
     newest_hash: Option<[u8; 32]>,
     newest_last_config: Option<u64>,
-    /// When the blocks that are not durable yet began to be written.
-    begun: Vec<Instant>,
+    /// The times at which the appends of the unsynced blocks started.
+    append_times: Vec<Instant>,
 }
 
-/// Whether the chain can be extended.
-enum State {
-    /// Yes: by writing to the last block file, or to one that will be created.
+/// Whether blocks can still be appended to the chain.
+enum WriterState {
+    /// Blocks can be appended. Holds the last block file once it has been opened.
     Ready(Option<Arc<File>>),
     Stopped {
         reason: String,
@@ -89,18 +93,18 @@ enum State {
     Removed,
 }
 
-/// Syncs of block files: one at a time, and none after one that has failed. The system tells of a failure once, and whoever
-/// asks at the same moment would hear that all is well.
+/// Serialises the fsyncs of block files, and fails all fsyncs after the first failure. The kernel
+/// reports a write-back error only once, so a concurrent or later fsync could falsely succeed.
 #[derive(Default)]
-struct Syncs {
+struct SyncGate {
     has_failed: Mutex<bool>,
 }
 
-impl Syncs {
+impl SyncGate {
     fn sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut has_failed = lock(&self.has_failed);
         if *has_failed {
-            return Err(io::Error::other("an earlier sync has failed"));
+            return Err(io::Error::other("an earlier fsync failed"));
         }
         let outcome = sync();
         *has_failed = outcome.is_err();
@@ -109,172 +113,179 @@ impl Syncs {
 }
 
 #[derive(Default)]
-struct Recent {
-    /// With consecutive numbers.
+struct RecentBlocks {
+    /// The cached blocks, with consecutive numbers, oldest first.
     blocks: VecDeque<Arc<StoredBlock>>,
     bytes: usize,
 }
 
 impl BlockStore {
-    /// Opens the chain in `folder`, which exists. `max_file_bytes` is [`files::MAX_FILE_BYTES`] except in tests.
+    /// Opens the chain in the existing directory `dir`. `max_file_bytes` is
+    /// [`files::MAX_FILE_BYTES`] except in tests.
     pub(super) fn open(
-        folder: &Path,
+        dir: &Path,
         channel: &str,
         max_file_bytes: u64,
         metrics: Option<&LedgerMetrics>,
     ) -> Result<Self, StoreError> {
-        let Recovered {
+        let RecoveredChain {
             index,
             file,
             size,
             newest,
             base,
-        } = recovery::open(folder, channel)?;
+        } = recovery::open(dir, channel)?;
         let height = newest
             .as_ref()
             .map_or(base.first, |block| block.number() + 1);
         let writer = Writer {
-            state: State::Ready(None),
+            state: WriterState::Ready(None),
             file,
             size,
             max_file_bytes,
             newest_hash: newest
                 .as_ref()
-                .map_or(base.previous, |block| Some(*block.header_hash())),
+                .map_or(base.previous_hash, |block| Some(*block.header_hash())),
             newest_last_config: newest.as_ref().and_then(StoredBlock::last_config),
-            begun: Vec::new(),
+            append_times: Vec::new(),
         };
-        let measured = metrics.map(|metrics| Measured {
+        let chain_metrics = metrics.map(|metrics| ChainMetrics {
             height: metrics.blockchain_height.with([channel]),
             commit_time: metrics.blockstorage_commit_time.with([channel]),
-            metrics: metrics.clone(),
+            ledger: metrics.clone(),
         });
-        let mut recent = Recent::default();
+        let mut recent = RecentBlocks::default();
         if let Some(newest) = newest {
             recent.push(Arc::new(newest));
         }
         let store = Self {
             inner: Arc::new(Inner {
                 channel: channel.to_owned(),
-                folder: folder.to_owned(),
+                dir: dir.to_owned(),
                 index,
-                readers: Readers::new(folder),
+                readers: BlockFileReader::new(dir),
                 base: ArcSwap::from_pointee(base),
-                pruning: Mutex::default(),
+                prune_lock: Mutex::default(),
                 recent: Mutex::new(recent),
                 writer: Mutex::new(writer),
-                syncs: Syncs::default(),
+                sync_gate: SyncGate::default(),
                 height: AtomicU64::new(height),
                 synced: AtomicU64::new(height),
-                announce: Mutex::new(Some(watch::Sender::new(height))),
-                measured,
+                height_sender: Mutex::new(Some(watch::Sender::new(height))),
+                metrics: chain_metrics,
             }),
         };
-        store.inner.show(height);
+        store.inner.set_height_metric(height);
         Ok(store)
     }
 
-    /// The channel's name.
+    /// Returns the channel name.
     pub fn channel(&self) -> &str {
         &self.inner.channel
     }
 
-    /// How many blocks the chain has: the number of the next one.
+    /// Returns the height of the chain, which is the number of the next block to append.
     pub fn height(&self) -> u64 {
         self.inner.height.load(Ordering::Acquire)
     }
 
-    /// The oldest block from which on all are there: 0, unless older ones were pruned.
-    pub fn first(&self) -> u64 {
+    /// Returns the number of the first block in the block files. This is 0 unless older blocks were
+    /// pruned.
+    pub fn first_block(&self) -> u64 {
         self.inner.base.load().first
     }
 
-    /// A view of the height that can be awaited. It becomes closed when the channel is removed.
+    /// Subscribes to changes of the chain's height. The watch is closed when the channel is
+    /// removed.
     pub fn watch_height(&self) -> watch::Receiver<u64> {
-        match &*lock(&self.inner.announce) {
+        match &*lock(&self.inner.height_sender) {
             Some(sender) => sender.subscribe(),
             None => watch::channel(self.height()).1,
         }
     }
 
-    /// Writes the next block. It is readable at once, and survives the end of the process; it survives the end of the
-    /// machine only after [`BlockStore::sync`], so that several blocks can share one.
+    /// Appends the next block. The block is readable immediately and survives a process crash. It
+    /// survives a power failure only after [`BlockStore::sync`], which allows several blocks to
+    /// share one fsync.
     ///
-    /// That a block is read before it is durable here does no harm: it comes from a log, or from an orderer, that
-    /// keeps it until it is.
+    /// Reading a block before it is durable is safe, because its source (the WAL or another
+    /// orderer) keeps the block until then.
     ///
     /// # Errors
-    /// A block that is not the next one is refused and changes nothing. After an error of the disk the store is
-    /// stopped: every later call fails too.
+    /// Returns an error and changes nothing if the block is not the next one in the chain. An I/O
+    /// error stops the store, and all later appends fail too.
     pub fn append(&self, block: &StoredBlock) -> Result<(), StoreError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let inner = &*self.inner;
         let mut writer = lock(&inner.writer);
         let height = self.height();
-        inner.check_next(&writer, height, block)?;
-        let record = format::record(&block.block());
-        let file = writer.ready(inner)?;
+        inner.check_is_next(&writer, height, block)?;
+        let record = format::encode_record(&block.block());
+        let file = writer.current_file(inner)?;
         match inner.write(&mut writer, file, height, &record) {
             Ok(()) => {
                 writer.newest_hash = Some(*block.header_hash());
                 writer.newest_last_config = block.last_config();
                 lock(&inner.recent).push(Arc::new(block.clone()));
-                if writer.begun.len() < MAX_MEASURED {
-                    writer.begun.push(begun);
+                if writer.append_times.len() < MAX_TIMED_APPENDS {
+                    writer.append_times.push(started);
                 }
                 inner.height.store(height + 1, Ordering::Release);
-                inner.show(height + 1);
-                if let Some(announce) = &*lock(&inner.announce) {
-                    announce.send_replace(height + 1);
+                inner.set_height_metric(height + 1);
+                if let Some(sender) = &*lock(&inner.height_sender) {
+                    sender.send_replace(height + 1);
                 }
                 Ok(())
             }
-            Err(error) => Err(inner.stop(&mut writer, error)),
+            Err(error) => Err(inner.stop_writes(&mut writer, error)),
         }
     }
 
-    /// Makes everything appended so far durable; returns the height that is. Blocks may be appended meanwhile.
+    /// Makes all blocks appended so far durable, and returns the durable height. Blocks may be
+    /// appended concurrently.
     ///
     /// # Errors
-    /// As for [`BlockStore::append`].
+    /// Returns an error if the fsync fails or the store has been stopped or removed. A failed fsync
+    /// stops the store.
     pub fn sync(&self) -> Result<u64, StoreError> {
         let inner = &*self.inner;
-        let (file, number, height, begun) = {
+        let (file, number, height, append_times) = {
             let mut writer = lock(&inner.writer);
             let height = self.height();
-            let begun = std::mem::take(&mut writer.begun);
+            let append_times = std::mem::take(&mut writer.append_times);
             if self.synced_height() >= height {
-                inner.measure(&begun);
+                inner.record_commit_times(&append_times);
                 return Ok(height);
             }
-            let file = writer.ready(inner)?;
-            (file, writer.file, height, begun)
+            let file = writer.current_file(inner)?;
+            (file, writer.file, height, append_times)
         };
         let synced = inner
-            .syncs
+            .sync_gate
             .sync(|| file.sync_data())
-            .map_err(|error| StoreError::io("sync", files::path(&inner.folder, number), error))
-            .and_then(|()| inner.index.promise_synced(height));
+            .map_err(|error| StoreError::io("sync", files::path(&inner.dir, number), error))
+            .and_then(|()| inner.index.mark_blocks_synced(height));
         match synced {
             Ok(()) => {
                 inner.synced.fetch_max(height, Ordering::AcqRel);
-                inner.measure(&begun);
+                inner.record_commit_times(&append_times);
                 Ok(height)
             }
-            Err(error) => Err(inner.stop(&mut lock(&inner.writer), error)),
+            Err(error) => Err(inner.stop_writes(&mut lock(&inner.writer), error)),
         }
     }
 
-    /// The height up to which blocks are known to be durable.
+    /// Returns the height below which all blocks are known to be durable.
     pub fn synced_height(&self) -> u64 {
         self.inner.synced.load(Ordering::Acquire)
     }
 
-    /// The block of that number, or `None` at and above the height. Recent blocks come from memory, others from the
-    /// disk, which may block for as long as a disk does.
+    /// Returns block `number`, or `None` if `number` is at or above the height. Recent blocks come
+    /// from memory. Older blocks are read with blocking disk I/O.
     ///
     /// # Errors
-    /// The disk's, and damage found on it; the channel's removal.
+    /// Returns an error if an I/O operation fails, the block is corrupt or was pruned, or the
+    /// channel was removed.
     pub fn read(&self, number: u64) -> Result<Option<Arc<StoredBlock>>, StoreError> {
         match self.read_recent(number) {
             Some(block) => Ok(Some(block)),
@@ -283,108 +294,118 @@ impl BlockStore {
         }
     }
 
-    /// The block of that number, if it is among the recent ones in memory. Never blocks.
+    /// Returns block `number` if it is in the in-memory cache of recent blocks. Performs no I/O.
     pub fn read_recent(&self, number: u64) -> Option<Arc<StoredBlock>> {
         lock(&self.inner.recent).get(number)
     }
 
-    /// The newest block; `None` in an empty chain. Always in memory.
+    /// Returns the newest block, or `None` if the chain is empty. Performs no I/O.
     pub fn newest(&self) -> Option<Arc<StoredBlock>> {
         lock(&self.inner.recent).blocks.back().cloned()
     }
 
-    /// The number of the config block in force at the chain's end, as the newest block's metadata say; `None` in an
-    /// empty chain.
+    /// Returns the number of the config block currently in effect, according to the newest block's
+    /// metadata. Returns `None` if the chain is empty.
     pub fn last_config_number(&self) -> Option<u64> {
         lock(&self.inner.writer).newest_last_config
     }
 
-    /// Removes old blocks for good: the whole block files that hold nothing but blocks below `below`. The file that is being written stays, and so do the genesis
-    /// block and the configuration in force at the first block that is left.
+    /// Permanently deletes the block files that contain only blocks numbered lower than `below`.
+    /// The file being written is never deleted. The genesis block and the config block in effect at
+    /// the first remaining block stay readable.
     ///
-    /// What was begun is finished after a crash. Asking again for what is gone changes nothing, and a block that is gone
-    /// does not come back.
+    /// A prune that is interrupted by a crash is completed at the next startup. Pruning an already
+    /// pruned range has no effect.
     ///
     /// # Errors
-    /// The disk's; a chain that has no such block.
-    pub fn prune(&self, below: u64) -> Result<Pruned, StoreError> {
+    /// Returns an error if an I/O operation fails or a block that must be retained cannot be read.
+    pub fn prune(&self, below: u64) -> Result<PruneSummary, StoreError> {
         let inner = &*self.inner;
-        let _alone = lock(&inner.pruning);
+        let _guard = lock(&inner.prune_lock);
         let base = inner.base.load_full();
-        let unchanged = Pruned {
+        let unchanged = PruneSummary {
             first: base.first,
             files: 0,
             bytes: 0,
         };
-        let Some(first) = inner.first_left(&base, below, self.synced_height())? else {
+        let Some(first_block) =
+            inner.first_block_after_prune(&base, below, self.synced_height())?
+        else {
             return Ok(unchanged);
         };
-        let file = inner.location(first)?.file;
-        let before = self.read_there(first - 1)?;
-        let config = before.last_config().ok_or_else(|| StoreError::Damaged {
-            channel: inner.channel.clone(),
-            path: inner.folder.clone(),
-            offset: 0,
-            reason: format!("block {} names no configuration block", first - 1),
-        })?;
-        let mut kept = vec![StoredBlock::clone(&*self.read_there(0)?)];
+        let file = inner.location(first_block)?.file;
+        let last_pruned = self.read_existing(first_block - 1)?;
+        let config = last_pruned
+            .last_config()
+            .ok_or_else(|| StoreError::Corrupt {
+                channel: inner.channel.clone(),
+                path: inner.dir.clone(),
+                offset: 0,
+                reason: format!(
+                    "block {} has no last config index in its metadata",
+                    first_block - 1
+                ),
+            })?;
+        let mut retained = vec![StoredBlock::clone(&*self.read_existing(0)?)];
         if config != 0 {
-            kept.push(StoredBlock::clone(&*self.read_there(config)?));
+            retained.push(StoredBlock::clone(&*self.read_existing(config)?));
         }
-        let next = Base {
-            first,
+        let next = ChainBase {
+            first: first_block,
             file,
-            previous: Some(*before.header_hash()),
-            kept,
+            previous_hash: Some(*last_pruned.header_hash()),
+            retained,
         };
-        next.write(&inner.folder)?;
-        // From here on nobody looks into the files that go.
+        next.write(&inner.dir)?;
+        // From here on, no reader opens the files that are about to be deleted.
         inner.base.store(Arc::new(next));
-        inner.readers.forget_before(file);
-        lock(&inner.recent).forget_before(first);
-        let (files, bytes) = files::remove_before(&inner.folder, file)?;
+        inner.readers.close_before(file);
+        lock(&inner.recent).evict_before(first_block);
+        let (files, bytes) = files::remove_before(&inner.dir, file)?;
         tracing::info!(
             channel = inner.channel,
-            first,
+            first_block,
             files,
             bytes,
-            "Old blocks were pruned; the chain begins later now"
+            "Pruned old blocks from the ledger"
         );
-        Ok(Pruned {
-            first,
+        Ok(PruneSummary {
+            first: first_block,
             files,
             bytes,
         })
     }
 
-    /// The first block that [`BlockStore::prune`] would leave, and the block file that it begins.
+    /// Returns the number of the first block that [`BlockStore::prune`] would keep, and the number
+    /// of the block file that starts with that block.
     ///
     /// # Errors
-    /// As for [`BlockStore::prune`].
-    pub fn prunable(&self, below: u64) -> Result<(u64, u32), StoreError> {
+    /// Returns an error if an I/O operation fails or the block index is corrupt.
+    pub fn prune_boundary(&self, below: u64) -> Result<(u64, u32), StoreError> {
         let inner = &*self.inner;
         let base = inner.base.load_full();
-        match inner.first_left(&base, below, self.synced_height())? {
-            Some(first) => Ok((first, inner.location(first)?.file)),
+        match inner.first_block_after_prune(&base, below, self.synced_height())? {
+            Some(first_block) => Ok((first_block, inner.location(first_block)?.file)),
             None => Ok((base.first, base.file)),
         }
     }
 
-    fn read_there(&self, number: u64) -> Result<Arc<StoredBlock>, StoreError> {
-        self.read(number)?.ok_or_else(|| StoreError::Index {
+    fn read_existing(&self, number: u64) -> Result<Arc<StoredBlock>, StoreError> {
+        self.read(number)?.ok_or_else(|| StoreError::CorruptIndex {
             path: self.inner.index.path().to_owned(),
             number,
         })
     }
 
-    /// Lets nobody write any more, and tells those who wait for the height: the files are about to be removed.
+    /// Rejects all further writes and closes the height watch, before the channel's files are
+    /// deleted.
     pub(super) fn close(&self) {
-        lock(&self.inner.writer).state = State::Removed;
-        *lock(&self.inner.recent) = Recent::default();
-        lock(&self.inner.announce).take();
-        if let Some(measured) = &self.inner.measured {
-            let height = &measured.metrics.blockchain_height;
-            height.forget([&self.inner.channel]);
+        lock(&self.inner.writer).state = WriterState::Removed;
+        *lock(&self.inner.recent) = RecentBlocks::default();
+        lock(&self.inner.height_sender).take();
+        if let Some(chain_metrics) = &self.inner.metrics {
+            let height = &chain_metrics.ledger.blockchain_height;
+            height.remove([&self.inner.channel]);
         }
     }
 }
@@ -399,30 +420,31 @@ impl std::fmt::Debug for BlockStore {
 }
 
 impl Inner {
-    fn show(&self, height: u64) {
-        if let Some(measured) = &self.measured {
-            measured
+    fn set_height_metric(&self, height: u64) {
+        if let Some(metrics) = &self.metrics {
+            metrics
                 .height
                 .set(i64::try_from(height).unwrap_or(i64::MAX));
         }
     }
 
-    /// Blocks that began then have become durable now.
-    fn measure(&self, begun: &[Instant]) {
-        if let Some(measured) = &self.measured {
-            for begun in begun {
-                measured.commit_time.observe(begun.elapsed());
+    /// Records the commit time of blocks that have just become durable, given the times at which
+    /// their appends started.
+    fn record_commit_times(&self, append_times: &[Instant]) {
+        if let Some(metrics) = &self.metrics {
+            for append_times in append_times {
+                metrics.commit_time.observe(append_times.elapsed());
             }
         }
     }
 
-    fn check_next(
+    fn check_is_next(
         &self,
         writer: &Writer,
         height: u64,
         block: &StoredBlock,
     ) -> Result<(), StoreError> {
-        let not_next = |reason: String| StoreError::NotNext {
+        let not_next = |reason: String| StoreError::NotNextBlock {
             channel: self.channel.clone(),
             number: block.number(),
             reason,
@@ -434,20 +456,24 @@ impl Inner {
             && block.header().previous_hash[..] != hash[..]
         {
             return Err(not_next(format!(
-                "its previous hash is {}, and the hash of block {} is {}",
+                "its previous hash is {}, but the hash of block {} is {}",
                 hex::encode(&block.header().previous_hash),
                 height - 1,
                 hex::encode(hash)
             )));
         }
-        // A record's length has 32 bits in the index. Blocks of gigabytes pass no limit that a channel can have.
+        // The index stores a record's length in 32 bits. No channel's size limits allow a block
+        // this large.
         if block.encoded().len() > u32::MAX as usize / 2 {
-            return Err(not_next("it is too long".to_owned()));
+            return Err(not_next(
+                "the block exceeds the size limit of 2 GiB".to_owned(),
+            ));
         }
         Ok(())
     }
 
-    /// Writes a record at the end of the last file, or at the beginning of the next one, and its entry.
+    /// Appends a record to the last block file, or to a new file if the last one is full, and
+    /// writes the record's index entry.
     fn write(
         &self,
         writer: &mut Writer,
@@ -456,16 +482,16 @@ impl Inner {
         record: &[u8],
     ) -> Result<(), StoreError> {
         if writer.size > 0 && writer.size + record.len() as u64 > writer.max_file_bytes {
-            file = self.next_file(writer, &file, number)?;
+            file = self.rotate_file(writer, &file, number)?;
         }
-        file.write_all_at(record, writer.size).map_err(|error| {
-            StoreError::io("write", files::path(&self.folder, writer.file), error)
-        })?;
-        let (length, prefix) = format::varint(record).expect("a record begins with its length");
-        let location = Location {
+        file.write_all_at(record, writer.size)
+            .map_err(|error| StoreError::io("write", files::path(&self.dir, writer.file), error))?;
+        let (length, prefix) =
+            format::decode_varint(record).expect("a record starts with its length");
+        let location = RecordLocation {
             file: writer.file,
             offset: writer.size + prefix as u64,
-            length: u32::try_from(length).expect("the length was checked"),
+            length: u32::try_from(length).expect("the block size was checked before writing"),
             checksum: crc32c::crc32c(&record[prefix..]),
         };
         self.index.put(number, &location)?;
@@ -473,39 +499,41 @@ impl Inner {
         Ok(())
     }
 
-    /// Begins the next file. All blocks and entries so far become durable first: only the last file can be torn.
-    fn next_file(
+    /// Starts the next block file. All existing blocks and index entries are synced first, so that
+    /// only the last file can have a torn write.
+    fn rotate_file(
         &self,
         writer: &mut Writer,
         file: &File,
         height: u64,
     ) -> Result<Arc<File>, StoreError> {
-        self.syncs.sync(|| file.sync_data()).map_err(|error| {
-            StoreError::io("sync", files::path(&self.folder, writer.file), error)
-        })?;
-        self.index.promise_synced(height)?;
-        self.index.settle(height)?;
+        self.sync_gate
+            .sync(|| file.sync_data())
+            .map_err(|error| StoreError::io("sync", files::path(&self.dir, writer.file), error))?;
+        self.index.mark_blocks_synced(height)?;
+        self.index.sync_entries(height)?;
         self.synced.fetch_max(height, Ordering::AcqRel);
         let next = writer.file + 1;
-        let file = Arc::new(files::open_for_writing(&self.folder, next)?);
-        files::sync_folder(&self.folder)?;
+        let file = Arc::new(files::open_for_writing(&self.dir, next)?);
+        files::sync_dir(&self.dir)?;
         writer.file = next;
         writer.size = 0;
-        writer.state = State::Ready(Some(file.clone()));
+        writer.state = WriterState::Ready(Some(file.clone()));
         Ok(file)
     }
 
-    /// Refuses everything from now on: what the disk holds after a failed write or sync is anybody's guess, and a
-    /// second sync that succeeds proves nothing.
-    fn stop(&self, writer: &mut Writer, error: StoreError) -> StoreError {
-        if matches!(writer.state, State::Ready(_)) {
-            let reason = quorate_runtime::tasks::chain(&error);
+    /// Stops the store so that all further writes fail. After a failed write or fsync the state on
+    /// disk is unknown, and a later successful fsync proves nothing.
+    fn stop_writes(&self, writer: &mut Writer, error: StoreError) -> StoreError {
+        if matches!(writer.state, WriterState::Ready(_)) {
+            let reason = quorate_runtime::tasks::error_chain(&error);
             tracing::error!(
                 channel = self.channel,
                 reason,
-                "The ledger cannot be written any more; the channel stops until the orderer is started again"
+                "Cannot write to the ledger; the channel is stopped until the orderer is \
+                 restarted"
             );
-            writer.state = State::Stopped { reason };
+            writer.state = WriterState::Stopped { reason };
         }
         error
     }
@@ -514,16 +542,16 @@ impl Inner {
         let removed = || StoreError::Removed {
             channel: self.channel.clone(),
         };
-        if lock(&self.announce).is_none() {
+        if lock(&self.height_sender).is_none() {
             return Err(removed());
         }
-        let damaged_index = || StoreError::Index {
+        let damaged_index = || StoreError::CorruptIndex {
             path: self.index.path().to_owned(),
             number,
         };
         let pruned = || {
             let base = self.base.load();
-            (number < base.first).then(|| match base.kept(number) {
+            (number < base.first).then(|| match base.retained(number) {
                 Some(block) => Ok(block.clone()),
                 None => Err(StoreError::Pruned {
                     channel: self.channel.clone(),
@@ -542,20 +570,20 @@ impl Inner {
         });
         let (location, body) = match read {
             Ok(read) => read,
-            Err(_) if lock(&self.announce).is_none() => return Err(removed()),
-            // It may have been pruned since we looked.
+            Err(_) if lock(&self.height_sender).is_none() => return Err(removed()),
+            // The block may have been pruned since the check above.
             Err(error) => return pruned().unwrap_or(Err(error)),
         };
-        let damaged = |reason: &str| StoreError::Damaged {
+        let damaged = |reason: &str| StoreError::Corrupt {
             channel: self.channel.clone(),
-            path: files::path(&self.folder, location.file),
+            path: files::path(&self.dir, location.file),
             offset: location.offset,
             reason: format!("block {number}: {reason}"),
         };
         if crc32c::crc32c(&body) != location.checksum {
-            return Err(damaged("its bytes are not those that were written"));
+            return Err(damaged("checksum mismatch"));
         }
-        let block = format::block(&body).map_err(|error| damaged(error.0))?;
+        let block = format::decode_body(&body).map_err(|error| damaged(error.0))?;
         let stored = StoredBlock::new(&block).map_err(|error| damaged(&error.to_string()))?;
         if stored.number() != number {
             return Err(damaged_index());
@@ -563,34 +591,36 @@ impl Inner {
         Ok(stored)
     }
 
-    /// Where a block is that is in the block files.
-    fn location(&self, number: u64) -> Result<Location, StoreError> {
+    /// Returns the location of block `number` in the block files, repairing its index entry if
+    /// necessary.
+    fn location(&self, number: u64) -> Result<RecordLocation, StoreError> {
         match self.index.get(number)? {
             Some(location) => Ok(location),
-            None => self.mend(number),
+            None => self.repair_index_entry(number),
         }
     }
 
-    /// Makes the index's entry of a block anew, from the block files behind the nearest entry before it that is good.
-    fn mend(&self, number: u64) -> Result<Location, StoreError> {
+    /// Rebuilds the index entry of block `number` by scanning the block files from the nearest
+    /// earlier valid entry.
+    fn repair_index_entry(&self, number: u64) -> Result<RecordLocation, StoreError> {
         let base = self.base.load_full();
-        let damaged = || StoreError::Index {
+        let damaged = || StoreError::CorruptIndex {
             path: self.index.path().to_owned(),
             number,
         };
-        let mut known = None;
-        for before in (base.first..number).rev() {
-            known = self.index.get(before)?;
-            if known.is_some() {
+        let mut valid_entry = None;
+        for earlier in (base.first..number).rev() {
+            valid_entry = self.index.get(earlier)?;
+            if valid_entry.is_some() {
                 break;
             }
         }
-        let (mut next, mut file, mut offset) = match known {
+        let (mut next, mut file, mut offset) = match valid_entry {
             Some(location) => {
                 let body = self
                     .readers
                     .read(location.file, location.offset, location.length)?;
-                let block = format::block(&body).map_err(|_| damaged())?;
+                let block = format::decode_body(&body).map_err(|_| damaged())?;
                 let number = block.header.as_ref().map_or(0, |header| header.number);
                 let next = number.checked_add(1).ok_or_else(damaged)?;
                 (next, location.file, location.end())
@@ -598,15 +628,15 @@ impl Inner {
             None => (base.first, base.file, 0),
         };
         loop {
-            let (location, body) = match self.readers.record(file, offset)? {
-                Record::Whole(location, body) => (location, body),
-                Record::End => {
+            let (location, body) = match self.readers.read_record(file, offset)? {
+                RecordRead::Complete(location, body) => (location, body),
+                RecordRead::End => {
                     (file, offset) = (file + 1, 0);
                     continue;
                 }
-                Record::CutOff => return Err(damaged()),
+                RecordRead::Truncated => return Err(damaged()),
             };
-            let block = format::block(&body).map_err(|_| damaged())?;
+            let block = format::decode_body(&body).map_err(|_| damaged())?;
             let stored = StoredBlock::new(&block).map_err(|_| damaged())?;
             if stored.number() != next || rules::check_data_hash(&block).is_err() {
                 return Err(damaged());
@@ -615,7 +645,7 @@ impl Inner {
             tracing::warn!(
                 channel = self.channel,
                 block = next,
-                "The index's entry of a block was damaged and has been made anew from the block file"
+                "Rebuilt a corrupt block index entry from the block file"
             );
             if next == number {
                 return Ok(location);
@@ -625,9 +655,14 @@ impl Inner {
         }
     }
 
-    /// The first block that is left when the whole files below `below` go; `None` if nothing goes. Only durable blocks
-    /// count: one of them has to be left.
-    fn first_left(&self, base: &Base, below: u64, synced: u64) -> Result<Option<u64>, StoreError> {
+    /// Returns the first block that remains after the block files entirely below `below` are
+    /// deleted, or `None` if no file can be deleted. At least one durable block always remains.
+    fn first_block_after_prune(
+        &self,
+        base: &ChainBase,
+        below: u64,
+        synced: u64,
+    ) -> Result<Option<u64>, StoreError> {
         let Some(newest) = synced.checked_sub(1) else {
             return Ok(None);
         };
@@ -638,7 +673,8 @@ impl Inner {
         if file <= base.file {
             return Ok(None);
         }
-        // Block numbers ascend with files.
+        // Binary search for the first block in `file`. File numbers never decrease as block numbers
+        // increase.
         let (mut low, mut high) = (base.first, below.min(newest));
         while low < high {
             let middle = low + (high - low) / 2;
@@ -652,52 +688,52 @@ impl Inner {
     }
 }
 
-/// What a prune has done.
+/// The result of pruning a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pruned {
-    /// The first block that is there now.
+pub struct PruneSummary {
+    /// The number of the first block that remains in the block files.
     pub first: u64,
-    /// Block files that were removed.
+    /// The number of block files deleted.
     pub files: u32,
-    /// Their bytes.
+    /// The total size of the deleted block files, in bytes.
     pub bytes: u64,
 }
 
 impl Writer {
-    /// The last file, opened at the first use.
-    fn ready(&mut self, inner: &Inner) -> Result<Arc<File>, StoreError> {
+    /// Returns the last block file, opening it on first use.
+    fn current_file(&mut self, inner: &Inner) -> Result<Arc<File>, StoreError> {
         match &self.state {
-            State::Ready(Some(file)) => Ok(file.clone()),
-            State::Ready(None) => {
-                let opened = files::open_for_writing(&inner.folder, self.file)
-                    .and_then(|file| files::sync_folder(&inner.folder).map(|()| Arc::new(file)));
+            WriterState::Ready(Some(file)) => Ok(file.clone()),
+            WriterState::Ready(None) => {
+                let opened = files::open_for_writing(&inner.dir, self.file)
+                    .and_then(|file| files::sync_dir(&inner.dir).map(|()| Arc::new(file)));
                 match opened {
                     Ok(file) => {
-                        self.state = State::Ready(Some(file.clone()));
+                        self.state = WriterState::Ready(Some(file.clone()));
                         Ok(file)
                     }
-                    Err(error) => Err(inner.stop(self, error)),
+                    Err(error) => Err(inner.stop_writes(self, error)),
                 }
             }
-            State::Stopped { reason } => Err(StoreError::Stopped {
+            WriterState::Stopped { reason } => Err(StoreError::Stopped {
                 channel: inner.channel.clone(),
                 reason: reason.clone(),
             }),
-            State::Removed => Err(StoreError::Removed {
+            WriterState::Removed => Err(StoreError::Removed {
                 channel: inner.channel.clone(),
             }),
         }
     }
 }
 
-impl Recent {
+impl RecentBlocks {
     fn get(&self, number: u64) -> Option<Arc<StoredBlock>> {
         let first = self.blocks.front()?.number();
-        let at = usize::try_from(number.checked_sub(first)?).ok()?;
-        self.blocks.get(at).cloned()
+        let index = usize::try_from(number.checked_sub(first)?).ok()?;
+        self.blocks.get(index).cloned()
     }
 
-    fn forget_before(&mut self, first: u64) {
+    fn evict_before(&mut self, first: u64) {
         while let Some(oldest) = self.blocks.pop_front() {
             if oldest.number() >= first {
                 self.blocks.push_front(oldest);
@@ -721,7 +757,7 @@ impl Recent {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing is left half-done where a panic could occur: the values are good even then.
+    // No code that can panic leaves the protected data inconsistent, so ignore poisoning.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -730,10 +766,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_sync_succeeds_after_one_that_has_failed() {
-        let syncs = Syncs::default();
-        assert!(syncs.sync(|| Ok(())).is_ok());
-        assert!(syncs.sync(|| Err(io::Error::other("no"))).is_err());
-        assert!(syncs.sync(|| Ok(())).is_err());
+    fn sync_failure_is_permanent() {
+        let sync_gate = SyncGate::default();
+        assert!(sync_gate.sync(|| Ok(())).is_ok());
+        assert!(
+            sync_gate
+                .sync(|| Err(io::Error::other("injected failure")))
+                .is_err()
+        );
+        assert!(sync_gate.sync(|| Ok(())).is_err());
     }
 }

@@ -1,10 +1,12 @@
-//! Copying a chain's block files, for backups, for archives, and back.
+//! Copies a chain's block files for backups, archives and restores.
 //!
-//! A copy is a folder like a chain's own, and may be one: files that are there already have to hold the same bytes and are
-//! extended, never changed. Whatever differs is a fork, or damage, and is refused. Blocks are verified by their hashes
-//! before they are copied, and what was written is read again; only then does it count.
+//! The destination has the layout of a chain directory, and may be a real ledger. Existing
+//! destination files must match the source byte for byte, and are only ever extended. Any
+//! difference indicates a fork or corruption and is rejected. Block hashes are verified before
+//! copying, and the written bytes are read back and compared afterwards.
 //!
-//! The source may be a chain that is being appended to: a copy ends with the last whole block that was seen.
+//! Blocks may be appended to the source during a copy. The copy then ends with the last complete
+//! block that was read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -13,160 +15,172 @@ use std::path::{Path, PathBuf};
 
 use quorate_fabric::block;
 
-use super::base::Base;
-use super::{Step, StoreError, Walk, files};
+use super::base::ChainBase;
+use super::{ChainReader, ScanItem, StoreError, files};
 
-/// Bytes that are read and written at once.
+/// The number of bytes read or written at a time.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// How much is copied.
+/// The part of a chain to copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Extent {
-    /// Everything.
+pub enum CopyExtent {
+    /// Copy all blocks.
     All,
-    /// Only whole block files with nothing but blocks below this number.
+    /// Copy only completed block files whose blocks are all numbered lower than this value.
     WholeFilesBelow(u64),
 }
 
-/// What a copy holds now.
+/// The result of copying a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Copied {
-    /// The first block of the source.
+pub struct CopySummary {
+    /// The number of the first block in the source.
     pub first: u64,
-    /// The number of the block after the last one that is in the copy.
+    /// The height of the copy, which is one more than the number of its last block.
     pub height: u64,
-    /// The hash of the last block's header; `None` if nothing was copied.
+    /// The header hash of the last block in the copy, or `None` if the copy is empty.
     pub head: Option<[u8; 32]>,
-    /// Block files that are in both now.
+    /// The number of block files that the source and the copy now have in common.
     pub files: u32,
-    /// Bytes that were not there before.
+    /// The number of bytes that this operation added to the copy.
     pub added: u64,
 }
 
-/// Why a chain was not copied.
+/// An error from copying a chain.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// A file of the source or of the copy.
+    /// A file of the source or the destination could not be read or written.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The source is damaged.
+    /// The source chain is corrupt.
     #[error(
-        "block {block} in {} at offset {offset} is damaged: {reason}; nothing behind it was copied",
+        "block {block} in {} at offset {offset} is corrupt: {reason}; no later blocks were \
+         copied",
         .path.display()
     )]
     Damaged {
-        /// The block that should be there.
+        /// The number of the block expected at this position.
         block: u64,
-        /// The file.
+        /// The path of the corrupt block file.
         path: PathBuf,
-        /// Where in it.
+        /// The byte offset of the corrupt record in the file.
         offset: u64,
-        /// What is wrong.
+        /// A description of the corruption.
         reason: String,
     },
-    /// Source and copy hold different blocks.
+    /// The source and the destination contain different blocks.
     #[error(
-        "{} and {} differ from offset {offset} on, in block {block} or one before it: one of them is damaged (`quorate \
-         orderer verify` tells which), or they are two forks of the channel. Neither was changed; move one of them away",
+        "{} and {} differ from offset {offset}, at or before block {block}: either one of \
+         them is corrupt (run `quorate orderer verify` to find out which) or the channel has \
+         forked. Neither file was changed; move one of them away",
         .from.display(), .to.display()
     )]
-    Differs {
-        /// The block of the source that is there.
+    ContentMismatch {
+        /// The number of the source block that contains the first differing byte.
         block: u64,
-        /// A file of the source.
+        /// The block file in the source.
         from: PathBuf,
-        /// The same of the copy.
+        /// The corresponding block file in the destination.
         to: PathBuf,
-        /// Where they begin to differ.
+        /// The offset of the first differing byte.
         offset: u64,
     },
-    /// The same blocks, and something else in their metadata.
+    /// The source and the destination contain the same blocks with different metadata.
     #[error(
-        "{} and {} hold the same blocks with other signatures: mostly since they come from two orderers. A backup folder is \
-         for one orderer; choose another one. If they do come from the same orderer, one of them is damaged: `quorate orderer \
-         verify` tells which, and move one of them away. Nothing was changed",
+        "{} and {} contain the same blocks with different signatures, usually because they \
+         come from different orderers. Use a separate backup directory for each orderer. If \
+         they come from the same orderer, one of them is corrupt: run `quorate orderer \
+         verify` to find out which, and move it away. Nothing was changed",
         .from.display(), .to.display()
     )]
-    OtherSignatures {
-        /// A file of the source.
+    SignatureMismatch {
+        /// The block file in the source.
         from: PathBuf,
-        /// The same of the copy.
+        /// The corresponding block file in the destination.
         to: PathBuf,
     },
-    /// The copy has more than the source.
+    /// The destination matches the source but contains more blocks.
     #[error(
-        "{} holds more than {}, and agrees with it as far as that goes; nothing was changed",
+        "the destination {} matches the source {} but contains more blocks; nothing was \
+         changed",
         .to.display(), .from.display()
     )]
-    Ahead {
-        /// A file of the source, or where it would be.
+    DestinationAhead {
+        /// The block file in the source, which may not exist.
         from: PathBuf,
-        /// The same of the copy.
+        /// The corresponding block file in the destination.
         to: PathBuf,
     },
-    /// The blocks before the source's first are not in the copy.
+    /// The source was pruned, and copying it would leave a gap in the destination's chain.
     #[error(
-        "{} begins with block {first}, since older ones were pruned, and {} does not reach up to it; choose the folder \
-         that has the older blocks, or an empty one",
+        "{} starts at block {first} because older blocks were pruned, and the blocks in {} \
+         do not connect to it; choose the directory that contains the older blocks, or an \
+         empty directory",
         .from.display(), .to.display()
     )]
     Gap {
-        /// The source's folder.
+        /// The source directory.
         from: PathBuf,
-        /// The copy's.
+        /// The destination directory.
         to: PathBuf,
-        /// The first block of the source.
+        /// The number of the first block in the source.
         first: u64,
     },
-    /// The copy would be the source.
-    #[error("{} is the ledger itself, and no copy of it; choose another folder", .path.display())]
-    Itself {
-        /// The folder.
+    /// The destination is the same directory as the source.
+    #[error("the destination {} is the source ledger itself; choose another directory", .path.display())]
+    SameDirectory {
+        /// The destination directory.
         path: PathBuf,
     },
-    /// What was written is not what is read.
-    #[error("{} does not hold what was written to it; the disk is not to be trusted", .path.display())]
-    Unfaithful {
-        /// The file.
+    /// The bytes read back from the destination differ from the bytes written.
+    #[error("the data read back from {} differs from the data written; the disk may be faulty", .path.display())]
+    ReadBackMismatch {
+        /// The block file in the destination.
         path: PathBuf,
     },
 }
 
-/// Copies the chain in the folder `from` to the folder `to`, which is created if need be. Durable when this returns. Doing
-/// it again adds what is new.
+/// Durably copies the chain in the directory `from` to the directory `to`, which is created if
+/// necessary. Repeating the call copies only the new blocks.
 ///
 /// # Errors
-/// [`CopyError`]; what was complete by then stays.
-pub fn copy(from: &Path, to: &Path, channel: &str, extent: Extent) -> Result<Copied, CopyError> {
+/// Returns an error if an I/O operation fails, the source is corrupt, or the destination does not
+/// match the source. Files that were copied before the error remain.
+pub fn copy(
+    from: &Path,
+    to: &Path,
+    channel: &str,
+    extent: CopyExtent,
+) -> Result<CopySummary, CopyError> {
     let io = |operation, path: &Path| {
         let path = path.to_owned();
         move |error| StoreError::io(operation, path, error)
     };
-    let base = Base::read(from, channel)?;
-    // All folders that may be new, the outermost last.
+    let base = ChainBase::read(from, channel)?;
+    // This may create up to three directory levels, which are synced below.
     fs::create_dir_all(to).map_err(io("create", to))?;
-    // By whatever name: it would agree with itself, and who prunes would take that for an archive.
-    let identity = |path: &Path| -> Result<(u64, u64), StoreError> {
-        let folder = fs::metadata(path).map_err(io("read", path))?;
-        Ok((folder.dev(), folder.ino()))
+    // Compare inodes to detect the source under another name. It would trivially match itself, and
+    // a prune would then mistake it for an archive.
+    let file_id = |path: &Path| -> Result<(u64, u64), StoreError> {
+        let dir = fs::metadata(path).map_err(io("read", path))?;
+        Ok((dir.dev(), dir.ino()))
     };
-    if identity(from)? == identity(to)? {
-        return Err(CopyError::Itself {
+    if file_id(from)? == file_id(to)? {
+        return Err(CopyError::SameDirectory {
             path: to.to_owned(),
         });
     }
-    for folder in to.ancestors().take(3).filter(|one| one.is_dir()) {
-        files::sync_folder(folder)?;
+    for dir in to.ancestors().take(3).filter(|ancestor| ancestor.is_dir()) {
+        files::sync_dir(dir)?;
     }
-    let there = files::numbers(to)?;
-    let own = Base::read(to, channel)?;
-    match there.last() {
+    let existing_files = files::list_numbers(to)?;
+    let destination_base = ChainBase::read(to, channel)?;
+    match existing_files.last() {
         None => {
             if base.first > 0 {
                 base.write(to)?;
             }
         }
-        Some(last) if last.saturating_add(1) < base.file || own.file > base.file => {
+        Some(last) if last.saturating_add(1) < base.file || destination_base.file > base.file => {
             return Err(CopyError::Gap {
                 from: from.to_owned(),
                 to: to.to_owned(),
@@ -175,57 +189,58 @@ pub fn copy(from: &Path, to: &Path, channel: &str, extent: Extent) -> Result<Cop
         }
         Some(_) => {}
     }
-    let mut source = Source::begin(from, channel)?;
-    let mut copied = Copied {
+    let mut source = SourceReader::open(from, channel)?;
+    let mut copied = CopySummary {
         first: base.first,
         height: base.first,
-        head: base.previous,
-        ..Copied::default()
+        head: base.previous_hash,
+        ..CopySummary::default()
     };
-    while let Some(part) = source.file()? {
-        let complete = part.is_complete;
-        if let Extent::WholeFilesBelow(below) = extent
-            && (!complete || part.height > below)
+    while let Some(verified) = source.file()? {
+        let complete = verified.is_complete;
+        if let CopyExtent::WholeFilesBelow(below) = extent
+            && (!complete || verified.height > below)
         {
             break;
         }
-        copied.added +=
-            extend(from, to, &part).map_err(|error| told_apart(error, from, to, channel))?;
+        copied.added += extend_file(from, to, &verified)
+            .map_err(|error| refine_mismatch(error, from, to, channel))?;
         copied.files += 1;
-        copied.height = part.height;
-        copied.head = part.head;
+        copied.height = verified.height;
+        copied.head = verified.head;
     }
-    if extent == Extent::All
-        && let Some(last) = there
+    if extent == CopyExtent::All
+        && let Some(last) = existing_files
             .last()
             .filter(|last| **last >= base.file + copied.files)
     {
-        return Err(CopyError::Ahead {
+        return Err(CopyError::DestinationAhead {
             from: files::path(from, *last),
             to: files::path(to, *last),
         });
     }
-    files::sync_folder(to)?;
+    files::sync_dir(to)?;
     Ok(copied)
 }
 
-/// Says so if it is only the signatures that differ.
-fn told_apart(error: CopyError, source: &Path, copy: &Path, channel: &str) -> CopyError {
-    let CopyError::Differs {
+/// Converts a `ContentMismatch` error to `SignatureMismatch` if the affected blocks have equal
+/// header hashes, which means that only their metadata differs.
+fn refine_mismatch(error: CopyError, source: &Path, copy: &Path, channel: &str) -> CopyError {
+    let CopyError::ContentMismatch {
         block, from, to, ..
     } = &error
     else {
         return error;
     };
-    let wanted = BTreeSet::from([*block, block.saturating_add(1)]);
-    let hashes = |folder| header_hashes(folder, channel, &wanted).unwrap_or_default();
+    let numbers = BTreeSet::from([*block, block.saturating_add(1)]);
+    let hashes = |dir| header_hashes(dir, channel, &numbers).unwrap_or_default();
     let (ours, theirs) = (hashes(source), hashes(copy));
     let mut common = ours
         .iter()
         .filter_map(|(number, hash)| Some((hash, theirs.get(number)?)))
         .peekable();
     if common.peek().is_some() && common.all(|(ours, theirs)| ours == theirs) {
-        return CopyError::OtherSignatures {
+        return CopyError::SignatureMismatch {
             from: from.clone(),
             to: to.clone(),
         };
@@ -233,23 +248,24 @@ fn told_apart(error: CopyError, source: &Path, copy: &Path, channel: &str) -> Co
     error
 }
 
-/// The header hashes of the blocks of these numbers, as far as they are in a chain's folder.
+/// Returns the header hashes of the blocks with the given numbers from the chain in `dir`. Blocks
+/// that are not in the block files are omitted.
 ///
 /// # Errors
-/// The disk's.
+/// Returns an error if the block files cannot be read.
 pub fn header_hashes(
-    folder: &Path,
+    dir: &Path,
     channel: &str,
-    wanted: &BTreeSet<u64>,
+    numbers: &BTreeSet<u64>,
 ) -> Result<BTreeMap<u64, [u8; 32]>, StoreError> {
-    let mut walk = Walk::begin(folder, channel)?;
+    let mut walk = ChainReader::open(dir, channel)?;
     let mut found = BTreeMap::new();
-    while found.len() < wanted.len()
-        && let Some(Step::Record(record)) = walk.step()?
+    while found.len() < numbers.len()
+        && let Some(ScanItem::Record(record)) = walk.next_item()?
     {
-        if let Ok(one) = record.block
-            && let Some(header) = &one.header
-            && wanted.contains(&header.number)
+        if let Ok(decoded) = record.block
+            && let Some(header) = &decoded.header
+            && numbers.contains(&header.number)
         {
             found.insert(header.number, block::header_hash(header));
         }
@@ -257,105 +273,110 @@ pub fn header_hashes(
     Ok(found)
 }
 
-/// One file of the source whose blocks are good.
-struct Part {
+/// A block file of the source whose block hashes have been verified.
+struct VerifiedFile {
     file: u32,
-    /// Up to here.
+    /// The number of verified bytes in the file.
     length: u64,
-    /// The height after its last block.
+    /// The chain height after the file's last block.
     height: u64,
     head: Option<[u8; 32]>,
-    /// Whether others follow.
+    /// Whether a later block file exists, which means that this file no longer grows.
     is_complete: bool,
-    /// Where its blocks begin, and their numbers.
+    /// The number of the file's first block.
     first: u64,
-    starts: Vec<u64>,
+    record_offsets: Vec<u64>,
 }
 
-/// The source, file by file.
-struct Source {
-    walk: Walk,
+/// Reads and verifies the source chain one block file at a time.
+struct SourceReader {
+    walk: ChainReader,
     height: u64,
-    previous: Option<[u8; 32]>,
-    /// A record of the next file, read already.
-    held: Option<super::Walked>,
-    over: bool,
+    previous_hash: Option<[u8; 32]>,
+    /// The first record of the next block file, if it has already been read.
+    lookahead: Option<super::BlockRecord>,
+    finished: bool,
 }
 
-impl Source {
-    fn begin(folder: &Path, channel: &str) -> Result<Self, StoreError> {
-        let walk = Walk::begin(folder, channel)?;
+impl SourceReader {
+    fn open(dir: &Path, channel: &str) -> Result<Self, StoreError> {
+        let walk = ChainReader::open(dir, channel)?;
         Ok(Self {
-            height: walk.first(),
-            previous: walk.previous(),
+            height: walk.first_block(),
+            previous_hash: walk.previous_hash(),
             walk,
-            held: None,
-            over: false,
+            lookahead: None,
+            finished: false,
         })
     }
 
-    fn file(&mut self) -> Result<Option<Part>, CopyError> {
-        if self.over {
+    fn file(&mut self) -> Result<Option<VerifiedFile>, CopyError> {
+        if self.finished {
             return Ok(None);
         }
-        let mut part: Option<Part> = None;
+        let mut verified: Option<VerifiedFile> = None;
         loop {
-            let record = match self.held.take() {
+            let record = match self.lookahead.take() {
                 Some(record) => record,
-                None => match self.walk.step()? {
-                    Some(Step::Record(record)) => record,
+                None => match self.walk.next_item()? {
+                    Some(ScanItem::Record(record)) => record,
                     None => break,
-                    // The newest block, as it is being written.
-                    Some(Step::CutOff { more: false, .. }) => break,
-                    Some(Step::CutOff { file, offset, .. }) => {
-                        return Err(self.damaged(file, offset, "the record is cut off"));
+                    // The newest block may still be being written.
+                    Some(ScanItem::Truncated {
+                        has_more_files: false,
+                        ..
+                    }) => break,
+                    Some(ScanItem::Truncated { file, offset, .. }) => {
+                        return Err(self.damaged(file, offset, "the record is truncated"));
                     }
                 },
             };
-            if let Some(part) = &mut part
-                && part.file != record.file
+            if let Some(verified) = &mut verified
+                && verified.file != record.file
             {
-                part.is_complete = true;
-                self.held = Some(record);
+                verified.is_complete = true;
+                self.lookahead = Some(record);
                 break;
             }
-            self.take(&record)?;
-            let part = part.get_or_insert_with(|| Part {
+            self.verify_record(&record)?;
+            let verified = verified.get_or_insert_with(|| VerifiedFile {
                 file: record.file,
                 length: 0,
                 height: 0,
                 head: None,
                 is_complete: false,
                 first: self.height - 1,
-                starts: Vec::new(),
+                record_offsets: Vec::new(),
             });
-            part.starts.push(record.offset);
-            part.length = record.end;
-            part.height = self.height;
-            part.head = self.previous;
+            verified.record_offsets.push(record.offset);
+            verified.length = record.end;
+            verified.height = self.height;
+            verified.head = self.previous_hash;
         }
-        self.over = self.held.is_none();
-        Ok(part)
+        self.finished = self.lookahead.is_none();
+        Ok(verified)
     }
 
-    fn take(&mut self, record: &super::Walked) -> Result<(), CopyError> {
+    fn verify_record(&mut self, record: &super::BlockRecord) -> Result<(), CopyError> {
         let damaged = |reason: &str| self.damaged(record.file, record.offset, reason);
         let block = record.block.as_ref().map_err(|reason| damaged(reason))?;
         let header = block::header(block).map_err(|reason| damaged(&reason.to_string()))?;
         if header.number != self.height {
             return Err(damaged(&format!(
-                "it says that it is block {}",
+                "unexpected block number {} in the block header",
                 header.number
             )));
         }
         block::check_data_hash(block).map_err(|reason| damaged(&reason.to_string()))?;
         if self
-            .previous
-            .is_some_and(|previous| header.previous_hash != previous[..])
+            .previous_hash
+            .is_some_and(|previous_hash| header.previous_hash != previous_hash[..])
         {
-            return Err(damaged("it does not name the hash of the block before it"));
+            return Err(damaged(
+                "its previous hash does not match the preceding block",
+            ));
         }
-        self.previous = Some(block::header_hash(header));
+        self.previous_hash = Some(block::header_hash(header));
         self.height += 1;
         Ok(())
     }
@@ -370,9 +391,13 @@ impl Source {
     }
 }
 
-/// Brings one file of the copy up to the source; how many bytes were new.
-fn extend(from: &Path, to: &Path, part: &Part) -> Result<u64, CopyError> {
-    let (from, to) = (files::path(from, part.file), files::path(to, part.file));
+/// Extends one destination block file to match the source file, and returns the number of bytes
+/// added.
+fn extend_file(from: &Path, to: &Path, verified: &VerifiedFile) -> Result<u64, CopyError> {
+    let (from, to) = (
+        files::path(from, verified.file),
+        files::path(to, verified.file),
+    );
     let io = |operation, path: &Path| {
         let path = path.to_owned();
         move |error| StoreError::io(operation, path, error)
@@ -385,22 +410,24 @@ fn extend(from: &Path, to: &Path, part: &Part) -> Result<u64, CopyError> {
         .truncate(false)
         .open(&to)
         .map_err(io("open", &to))?;
-    let there = target.metadata().map_err(io("read", &to))?.len();
-    let common = there.min(part.length);
-    if let Some(offset) = difference(&source, &from, &target, &to, 0, common)? {
-        let at = part.starts.partition_point(|start| *start <= offset);
-        return Err(CopyError::Differs {
-            block: part.first + (at as u64).saturating_sub(1),
+    let existing_len = target.metadata().map_err(io("read", &to))?.len();
+    let common = existing_len.min(verified.length);
+    if let Some(offset) = first_difference(&source, &from, &target, &to, 0, common)? {
+        let index = verified
+            .record_offsets
+            .partition_point(|start| *start <= offset);
+        return Err(CopyError::ContentMismatch {
+            block: verified.first + (index as u64).saturating_sub(1),
             from,
             to,
             offset,
         });
     }
-    if there > part.length {
-        return Err(CopyError::Ahead { from, to });
+    if existing_len > verified.length {
+        return Err(CopyError::DestinationAhead { from, to });
     }
     let mut buffer = Vec::new();
-    for (offset, length) in chunks(there, part.length) {
+    for (offset, length) in chunks(existing_len, verified.length) {
         buffer.resize(length, 0);
         source
             .read_exact_at(&mut buffer, offset)
@@ -410,44 +437,48 @@ fn extend(from: &Path, to: &Path, part: &Part) -> Result<u64, CopyError> {
             .map_err(io("write", &to))?;
     }
     target.sync_all().map_err(io("sync", &to))?;
-    if difference(&source, &from, &target, &to, there, part.length)?.is_some() {
-        return Err(CopyError::Unfaithful { path: to });
+    if first_difference(&source, &from, &target, &to, existing_len, verified.length)?.is_some() {
+        return Err(CopyError::ReadBackMismatch { path: to });
     }
-    Ok(part.length - there)
+    Ok(verified.length - existing_len)
 }
 
-/// Where the two files begin to differ between the offsets.
-fn difference(
+/// Returns the offset of the first byte in `start..end` at which the two files differ.
+fn first_difference(
     left: &File,
     left_path: &Path,
     right: &File,
     right_path: &Path,
-    begin: u64,
+    start: u64,
     end: u64,
 ) -> Result<Option<u64>, StoreError> {
-    let (mut one, mut other) = (Vec::new(), Vec::new());
-    for (offset, length) in chunks(begin, end) {
-        one.resize(length, 0);
-        other.resize(length, 0);
-        left.read_exact_at(&mut one, offset)
+    let (mut left_bytes, mut right_bytes) = (Vec::new(), Vec::new());
+    for (offset, length) in chunks(start, end) {
+        left_bytes.resize(length, 0);
+        right_bytes.resize(length, 0);
+        left.read_exact_at(&mut left_bytes, offset)
             .map_err(|error| StoreError::io("read", left_path, error))?;
         right
-            .read_exact_at(&mut other, offset)
+            .read_exact_at(&mut right_bytes, offset)
             .map_err(|error| StoreError::io("read", right_path, error))?;
-        if let Some(at) = one.iter().zip(&other).position(|(one, other)| one != other) {
-            return Ok(Some(offset + at as u64));
+        if let Some(index) = left_bytes
+            .iter()
+            .zip(&right_bytes)
+            .position(|(left_bytes, right_bytes)| left_bytes != right_bytes)
+        {
+            return Ok(Some(offset + index as u64));
         }
     }
     Ok(None)
 }
 
-/// Offsets and lengths of pieces of at most [`CHUNK_BYTES`].
-fn chunks(begin: u64, end: u64) -> impl Iterator<Item = (u64, usize)> {
-    let mut next = begin;
+/// Splits `start..end` into chunks of at most [`CHUNK_BYTES`], as pairs of offset and length.
+fn chunks(start: u64, end: u64) -> impl Iterator<Item = (u64, usize)> {
+    let mut next = start;
     std::iter::from_fn(move || {
         let length = (end.saturating_sub(next)).min(CHUNK_BYTES);
-        let piece = (length > 0).then_some((next, length as usize));
+        let chunk = (length > 0).then_some((next, length as usize));
         next += length;
-        piece
+        chunk
     })
 }

@@ -1,105 +1,110 @@
-//! What can go wrong with a ledger on disk.
+//! The error type of the block store.
 
 use std::path::{Path, PathBuf};
 
-/// Why a ledger could not be opened, read or extended.
+/// An error from opening, reading or appending to a ledger.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The operating system refused a file operation; a full disk shows up here.
+    /// A file operation failed, for example because the disk is full.
     #[error("cannot {operation} {}", path.display())]
     Io {
-        /// What was tried, as a verb: `write`, `read`, `sync`.
+        /// The failed operation as a verb, for example `write`, `read` or `sync`.
         operation: &'static str,
-        /// The file or folder.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// The operating system's answer.
+        /// The underlying I/O error.
         #[source]
         source: std::io::Error,
     },
-    /// The bytes at a place of a block file are not a block of this chain.
+    /// A block file is missing or contains bytes that are not a valid block of this chain.
     #[error(
-        "block file {} is damaged at offset {offset}: {reason}; restore the ledger of channel {channel:?} from a copy, \
-         or remove its folder and join the channel again",
+        "block file {} is corrupt at offset {offset}: {reason}; restore the ledger of \
+         channel {channel:?} from a backup, or delete its directory and join the channel \
+         again",
         path.display()
     )]
-    Damaged {
-        /// The channel whose ledger it is.
+    Corrupt {
+        /// The name of the affected channel.
         channel: String,
-        /// The block file.
+        /// The path of the block file.
         path: PathBuf,
-        /// Where the damaged record begins, in bytes from the file's start.
+        /// The byte offset of the corrupt record in the file.
         offset: u64,
-        /// What is wrong with it.
+        /// A description of the corruption.
         reason: String,
     },
-    /// The index does not say where a block is. It is made from the block files whenever it is missing.
+    /// The block index has no valid entry for a block. If the index file is deleted, it is rebuilt
+    /// from the block files.
     #[error(
-        "index {} says nothing true about block {number}; remove the file and start the orderer again",
+        "the block index {} has no valid entry for block {number}; delete the index file and \
+         restart the orderer",
         path.display()
     )]
-    Index {
-        /// The index.
+    CorruptIndex {
+        /// The path of the index file.
         path: PathBuf,
-        /// The block.
+        /// The number of the block that could not be located.
         number: u64,
     },
-    /// A block that was pruned.
+    /// The requested block was pruned.
     #[error(
-        "block {number} of channel {channel:?} was pruned; the first block that is here is {first}, older ones are in \
-         the archive"
+        "block {number} of channel {channel:?} was pruned; the first available block is \
+         {first}, and older blocks are in the archive"
     )]
     Pruned {
-        /// The channel.
+        /// The channel name.
         channel: String,
-        /// The block that was asked for.
+        /// The number of the requested block.
         number: u64,
-        /// The first block that is there.
+        /// The number of the first block that is still available.
         first: u64,
     },
-    /// Another process has locked the folder.
+    /// Another process has locked the ledger directory.
     #[error(
-        "the ledgers in {} are used by {holder}; stop it, or set another FileLedger.Location",
+        "the ledgers in {} are in use by {holder}; stop that process, or set a different \
+         FileLedger.Location",
         location.display()
     )]
     InUse {
-        /// The folder.
+        /// The ledger directory.
         location: PathBuf,
-        /// Which, as far as that is known.
+        /// A description of the process that holds the lock, with its PID if known.
         holder: String,
     },
-    /// A block that is not the next one of the chain.
-    #[error("channel {channel:?}: block {number} cannot be appended: {reason}")]
-    NotNext {
-        /// The channel.
+    /// The block to append is not the next block of the chain.
+    #[error("cannot append block {number} to channel {channel:?}: {reason}")]
+    NotNextBlock {
+        /// The channel name.
         channel: String,
-        /// The refused block's number.
+        /// The number of the rejected block.
         number: u64,
-        /// What does not fit.
+        /// The reason why the block cannot follow the chain's newest block.
         reason: String,
     },
-    /// A file operation of this ledger failed before; what the disk holds is no longer known, so nothing more is
-    /// written until the process is started again.
+    /// An earlier file operation on this ledger failed. The state on disk is unknown, so all writes
+    /// fail until the process is restarted.
     #[error(
-        "the ledger of channel {channel:?} stopped after an error ({reason}); mend the disk and start the orderer again"
+        "the ledger of channel {channel:?} stopped after an error ({reason}); fix the disk \
+         problem and restart the orderer"
     )]
     Stopped {
-        /// The channel.
+        /// The channel name.
         channel: String,
-        /// The first error.
+        /// The error that stopped the ledger.
         reason: String,
     },
-    /// The channel was removed while someone still held its store.
+    /// The channel was removed while the caller still held its block store.
     #[error("channel {channel:?} was removed")]
     Removed {
-        /// The channel.
+        /// The channel name.
         channel: String,
     },
-    /// A name that cannot be a channel's, and so not a folder's either.
-    #[error("{name:?} cannot be a channel's name: {reason}")]
-    Name {
-        /// The refused name.
+    /// The channel name is not valid as the name of a ledger directory.
+    #[error("invalid channel name {name:?}: {reason}")]
+    InvalidName {
+        /// The rejected name.
         name: String,
-        /// Which rule it breaks.
+        /// The rule that the name violates.
         reason: String,
     },
 }

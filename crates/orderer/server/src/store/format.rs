@@ -1,7 +1,7 @@
-//! The bytes of a block file.
+//! Fabric's block file format.
 //!
-//! A file is a row of records, each a length (protobuf varint) and a body. The body is Fabric's own arrangement, not
-//! a protobuf message:
+//! A block file is a sequence of records, each consisting of a length (a protobuf varint) and a
+//! body. The body is not a protobuf message but uses Fabric's own layout:
 //!
 //! ```text
 //! varint number · bytes data hash · bytes previous hash
@@ -9,20 +9,20 @@
 //! varint n · n × bytes metadata entry          ("bytes" = varint length, content)
 //! ```
 //!
-//! Every input is possible here: a file may have been torn by a crash or rotted on its disk.
+//! The decoder must handle arbitrary input, because a file may contain a torn write or be corrupt.
 
 use bytes::Bytes;
 use quorate_fabric::proto::common::{Block, BlockData, BlockHeader, BlockMetadata};
 
-/// The longest varint of 64 bits, in bytes.
+/// The maximum length of a 64-bit varint, in bytes.
 pub(super) const MAX_VARINT_BYTES: usize = 10;
 
-/// Why bytes are not a record's body. Says which part could not be read.
+/// An error from decoding a record body. Describes the part that could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct NotABody(pub(super) &'static str);
+pub(super) struct RecordFormatError(pub(super) &'static str);
 
-/// The record of a block: length and body.
-pub(super) fn record(block: &Block) -> Vec<u8> {
+/// Encodes a block as a record: a length prefix followed by the body.
+pub(super) fn encode_record(block: &Block) -> Vec<u8> {
     let body = body_length(block);
     let mut out = Vec::with_capacity(body + MAX_VARINT_BYTES);
     put_varint(&mut out, body as u64);
@@ -33,7 +33,10 @@ pub(super) fn record(block: &Block) -> Vec<u8> {
         put_bytes(&mut out, &header.previous_hash);
     }
     let envelopes = block.data.as_ref().map_or(&[][..], |data| &data.data);
-    let metadata = block.metadata.as_ref().map_or(&[][..], |all| &all.metadata);
+    let metadata = block
+        .metadata
+        .as_ref()
+        .map_or(&[][..], |block_metadata| &block_metadata.metadata);
     for list in [envelopes, metadata] {
         put_varint(&mut out, list.len() as u64);
         for item in list {
@@ -44,7 +47,7 @@ pub(super) fn record(block: &Block) -> Vec<u8> {
     out
 }
 
-/// The bytes before a body of this length.
+/// Encodes the length prefix for a record body of `length` bytes.
 pub(super) fn length_prefix(length: u32) -> Vec<u8> {
     let mut prefix = Vec::with_capacity(MAX_VARINT_BYTES);
     put_varint(&mut prefix, u64::from(length));
@@ -59,7 +62,10 @@ fn body_length(block: &Block) -> usize {
             + bytes_length(&header.previous_hash);
     }
     let envelopes = block.data.as_ref().map_or(&[][..], |data| &data.data);
-    let metadata = block.metadata.as_ref().map_or(&[][..], |all| &all.metadata);
+    let metadata = block
+        .metadata
+        .as_ref()
+        .map_or(&[][..], |block_metadata| &block_metadata.metadata);
     for list in [envelopes, metadata] {
         length += varint_length(list.len() as u64);
         length += list.iter().map(|item| bytes_length(item)).sum::<usize>();
@@ -67,78 +73,92 @@ fn body_length(block: &Block) -> usize {
     length
 }
 
-/// Reads a body that must be all of `body`. The block's parts share its bytes.
-pub(super) fn block(body: &Bytes) -> Result<Block, NotABody> {
-    let (block, length) = block_prefix(body)?;
+/// Decodes a record body, which must span all of `body`. The returned block shares the input's
+/// bytes.
+pub(super) fn decode_body(body: &Bytes) -> Result<Block, RecordFormatError> {
+    let (block, length) = decode_body_prefix(body)?;
     if length == body.len() {
         Ok(block)
     } else {
-        Err(NotABody("bytes follow the block's end"))
+        Err(RecordFormatError(
+            "unexpected bytes after the end of the block",
+        ))
     }
 }
 
-/// Reads a body from the beginning of `bytes`, which may go on after it; returns its length too.
-pub(super) fn block_prefix(bytes: &Bytes) -> Result<(Block, usize), NotABody> {
-    let mut reader = Reader { bytes, at: 0 };
+/// Decodes a record body at the start of `bytes`, ignoring trailing data. Returns the block and the
+/// length of the body.
+pub(super) fn decode_body_prefix(bytes: &Bytes) -> Result<(Block, usize), RecordFormatError> {
+    let mut reader = BodyReader { bytes, position: 0 };
     let header = BlockHeader {
-        number: reader.varint().ok_or(NotABody("no block number"))?,
-        data_hash: reader.bytes().ok_or(NotABody("no data hash"))?,
-        previous_hash: reader.bytes().ok_or(NotABody("no previous hash"))?,
+        number: reader
+            .read_varint()
+            .ok_or(RecordFormatError("the block number is missing"))?,
+        data_hash: reader
+            .bytes()
+            .ok_or(RecordFormatError("the data hash is missing"))?,
+        previous_hash: reader
+            .bytes()
+            .ok_or(RecordFormatError("the previous hash is missing"))?,
     };
-    let data = reader.list().ok_or(NotABody("its envelopes are cut off"))?;
-    let metadata = reader.list().ok_or(NotABody("its metadata is cut off"))?;
+    let data = reader
+        .read_list()
+        .ok_or(RecordFormatError("the envelope list is truncated"))?;
+    let metadata = reader
+        .read_list()
+        .ok_or(RecordFormatError("the metadata is truncated"))?;
     let block = Block {
         header: Some(header),
         data: Some(BlockData { data }),
         metadata: Some(BlockMetadata { metadata }),
     };
-    Ok((block, reader.at))
+    Ok((block, reader.position))
 }
 
-/// The value and the length of the varint at the beginning of `bytes`; `None` if there is none, because it is cut off
-/// or longer than 64 bits.
-pub(super) fn varint(bytes: &[u8]) -> Option<(u64, usize)> {
+/// Decodes the varint at the start of `bytes` and returns its value and length. Returns `None` if
+/// the varint is truncated or exceeds 64 bits.
+pub(super) fn decode_varint(bytes: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0u64;
-    for (at, &byte) in bytes.iter().take(MAX_VARINT_BYTES).enumerate() {
+    for (position, &byte) in bytes.iter().take(MAX_VARINT_BYTES).enumerate() {
         let part = u64::from(byte & 0x7f);
-        if at == MAX_VARINT_BYTES - 1 && part > 1 {
+        if position == MAX_VARINT_BYTES - 1 && part > 1 {
             return None;
         }
-        value |= part << (7 * at);
+        value |= part << (7 * position);
         if byte & 0x80 == 0 {
-            return Some((value, at + 1));
+            return Some((value, position + 1));
         }
     }
     None
 }
 
-struct Reader<'a> {
+struct BodyReader<'a> {
     bytes: &'a Bytes,
-    at: usize,
+    position: usize,
 }
 
-impl Reader<'_> {
-    fn varint(&mut self) -> Option<u64> {
-        let (value, length) = varint(&self.bytes[self.at..])?;
-        self.at += length;
+impl BodyReader<'_> {
+    fn read_varint(&mut self) -> Option<u64> {
+        let (value, length) = decode_varint(&self.bytes[self.position..])?;
+        self.position += length;
         Some(value)
     }
 
     fn bytes(&mut self) -> Option<Bytes> {
-        let length = usize::try_from(self.varint()?).ok()?;
-        let end = self.at.checked_add(length)?;
+        let length = usize::try_from(self.read_varint()?).ok()?;
+        let end = self.position.checked_add(length)?;
         if end > self.bytes.len() {
             return None;
         }
-        let content = self.bytes.slice(self.at..end);
-        self.at = end;
+        let content = self.bytes.slice(self.position..end);
+        self.position = end;
         Some(content)
     }
 
-    fn list(&mut self) -> Option<Vec<Bytes>> {
-        let count = self.varint()?;
-        // Each item takes a byte at least; a count beyond that must not make us reserve anything.
-        if count > (self.bytes.len() - self.at) as u64 {
+    fn read_list(&mut self) -> Option<Vec<Bytes>> {
+        let count = self.read_varint()?;
+        // Each item takes at least one byte. Reject larger counts before allocating.
+        if count > (self.bytes.len() - self.position) as u64 {
             return None;
         }
         (0..count).map(|_| self.bytes()).collect()
@@ -192,8 +212,8 @@ mod tests {
         )
     }
 
-    fn split(record: Vec<u8>) -> Bytes {
-        let (length, start) = varint(&record).unwrap();
+    fn record_body(record: Vec<u8>) -> Bytes {
+        let (length, start) = decode_varint(&record).unwrap();
         let body = Bytes::from(record).slice(start..);
         assert_eq!(body.len() as u64, length);
         body
@@ -202,20 +222,20 @@ mod tests {
     proptest! {
         #[test]
         fn what_is_written_is_read(written in any_block()) {
-            prop_assert_eq!(block(&split(record(&written))).unwrap(), written);
+            prop_assert_eq!(decode_body(&record_body(encode_record(&written))).unwrap(), written);
         }
 
         #[test]
         fn a_cut_record_is_refused(written in any_block(), cut in any::<prop::sample::Index>()) {
-            let body = split(record(&written));
-            let kept = cut.index(body.len());
-            prop_assert!(block(&body.slice(..kept)).is_err());
+            let body = record_body(encode_record(&written));
+            let prefix_len = cut.index(body.len());
+            prop_assert!(decode_body(&body.slice(..prefix_len)).is_err());
         }
 
         #[test]
         fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
             let bytes = Bytes::from(bytes);
-            if let Ok((_, length)) = block_prefix(&bytes) {
+            if let Ok((_, length)) = decode_body_prefix(&bytes) {
                 prop_assert!(length <= bytes.len());
             }
         }
@@ -228,17 +248,17 @@ mod tests {
             prost::encoding::encode_varint(value, &mut expected);
             prop_assert_eq!(&out, &expected);
             prop_assert_eq!(varint_length(value), out.len());
-            prop_assert_eq!(varint(&out), Some((value, out.len())));
+            prop_assert_eq!(decode_varint(&out), Some((value, out.len())));
         }
     }
 
     #[test]
-    fn a_huge_count_reserves_nothing() {
+    fn huge_item_count_does_not_allocate() {
         let mut bytes = vec![1, 0, 0];
         put_varint(&mut bytes, u64::MAX);
         assert_eq!(
-            block(&Bytes::from(bytes)),
-            Err(NotABody("its envelopes are cut off"))
+            decode_body(&Bytes::from(bytes)),
+            Err(RecordFormatError("the envelope list is truncated"))
         );
     }
 }

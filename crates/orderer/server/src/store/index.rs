@@ -1,13 +1,15 @@
-//! Where each block lies: a small file beside the block files, which Fabric's code ignores.
+//! The block index, which maps block numbers to positions in the block files. It is a small file
+//! next to the block files, and Fabric ignores it.
 //!
 //! ```text
-//! header (32 bytes)   magic · synced u64 · settled u64 · CRC-32C · 0
+//! header (32 bytes)   magic · synced u64 · indexed u64 · CRC-32C · 0
 //! entry n (24 bytes)  file u32 · body length u32 · body offset u64 · body CRC-32C · entry CRC-32C
 //! ```
 //!
-//! The index is never the truth: whatever is missing or wrong in it can be made again from the block files. It is
-//! therefore not synced with each block. Two numbers in its header say how far it can be believed after the machine
-//! lost power: below `synced` all *blocks* are durable, below `settled` all *entries* are.
+//! The block files are the source of truth, and any missing or corrupt entry can be rebuilt from
+//! them. The index is therefore not synced after each block. Two watermarks in the header limit how
+//! far it is trusted after a power failure: all *blocks* below `synced` are durable, and all *index
+//! entries* below `indexed` are durable.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -16,54 +18,55 @@ use std::sync::{Mutex, PoisonError};
 
 use super::StoreError;
 
-/// The index's file name in a channel's folder. Fabric's code looks only at names that begin with `blockfile_`.
+/// The name of the index file in a channel's directory. Fabric ignores it because the name does not
+/// start with `blockfile_`.
 pub(super) const FILE_NAME: &str = "index.quorate";
 
 const MAGIC: [u8; 8] = *b"QRTIDX\x00\x01";
 const HEADER_BYTES: u64 = 32;
 const ENTRY_BYTES: u64 = 24;
 
-/// Where the body of a block lies.
+/// The position and checksum of a block's record body in the block files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Location {
+pub(super) struct RecordLocation {
     /// The number of the block file.
     pub(super) file: u32,
-    /// Where the body begins, in bytes.
+    /// The byte offset of the record body in the block file.
     pub(super) offset: u64,
-    /// The body's length in bytes.
+    /// The length of the record body, in bytes.
     pub(super) length: u32,
-    /// CRC-32C of the body.
+    /// The CRC-32C checksum of the record body.
     pub(super) checksum: u32,
 }
 
-impl Location {
-    /// The offset after the body: where the next record begins.
+impl RecordLocation {
+    /// Returns the offset just after the record body, where the next record starts.
     pub(super) fn end(&self) -> u64 {
         self.offset + u64::from(self.length)
     }
 }
 
-/// What the header promises.
+/// The durability watermarks stored in the index header.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Promise {
-    /// The height below which blocks are durable.
+pub(super) struct Watermarks {
+    /// The height below which all blocks are durable.
     pub(super) synced: u64,
-    /// The height below which entries are durable.
-    pub(super) settled: u64,
+    /// The height below which all index entries are durable.
+    pub(super) indexed: u64,
 }
 
-/// An open index.
-pub(super) struct Index {
+/// An open block index file.
+pub(super) struct BlockIndex {
     path: PathBuf,
     file: File,
-    promise: Mutex<Promise>,
+    watermarks: Mutex<Watermarks>,
 }
 
-impl Index {
-    /// Opens the index in `folder`, creating an empty file if there is none. The promise is `None` when the header
-    /// is not one of ours: nothing is known then, and the caller must begin anew.
-    pub(super) fn open(folder: &Path) -> Result<(Self, Option<Promise>), StoreError> {
-        let path = folder.join(FILE_NAME);
+impl BlockIndex {
+    /// Opens the index in `dir`, creating an empty file if none exists. The returned watermarks are
+    /// `None` if the header is missing or invalid, in which case the caller must rebuild the index.
+    pub(super) fn open(dir: &Path) -> Result<(Self, Option<Watermarks>), StoreError> {
+        let path = dir.join(FILE_NAME);
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -72,50 +75,52 @@ impl Index {
             .open(&path)
             .map_err(|error| StoreError::io("open", &path, error))?;
         let mut header = [0; HEADER_BYTES as usize];
-        let promise = match file.read_exact_at(&mut header, 0) {
-            Ok(()) => read_header(&header),
+        let watermarks = match file.read_exact_at(&mut header, 0) {
+            Ok(()) => decode_header(&header),
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => None,
             Err(error) => return Err(StoreError::io("read", &path, error)),
         };
         let index = Self {
             path,
             file,
-            promise: Mutex::new(promise.unwrap_or_default()),
+            watermarks: Mutex::new(watermarks.unwrap_or_default()),
         };
-        Ok((index, promise))
+        Ok((index, watermarks))
     }
 
-    /// Opens the index in `folder` to look at it only; `None` if there is none, or none of ours.
-    pub(super) fn look(folder: &Path) -> Result<Option<(Self, Promise)>, StoreError> {
-        let path = folder.join(FILE_NAME);
+    /// Opens the index in `dir` read-only. Returns `None` if the file is missing or its header is
+    /// invalid.
+    pub(super) fn open_read_only(dir: &Path) -> Result<Option<(Self, Watermarks)>, StoreError> {
+        let path = dir.join(FILE_NAME);
         let file = match File::open(&path) {
             Ok(file) => file,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(StoreError::io("open", &path, error)),
         };
         let mut header = [0; HEADER_BYTES as usize];
-        let promise = match file.read_exact_at(&mut header, 0) {
-            Ok(()) => read_header(&header),
+        let watermarks = match file.read_exact_at(&mut header, 0) {
+            Ok(()) => decode_header(&header),
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => None,
             Err(error) => return Err(StoreError::io("read", &path, error)),
         };
-        let index = |promise| Self {
+        let index = |watermarks| Self {
             path,
             file,
-            promise: Mutex::new(promise),
+            watermarks: Mutex::new(watermarks),
         };
-        Ok(promise.map(|promise| (index(promise), promise)))
+        Ok(watermarks.map(|watermarks| (index(watermarks), watermarks)))
     }
 
-    /// Forgets everything, the promise first: until the next [`Index::promise_synced`] the file promises nothing.
+    /// Empties the index file. The file has no valid header until the watermarks are written again,
+    /// for example by [`BlockIndex::mark_blocks_synced`].
     pub(super) fn clear(&self) -> Result<(), StoreError> {
         self.file
             .set_len(0)
             .map_err(|error| StoreError::io("truncate", &self.path, error))
     }
 
-    /// How many entries the file has room for; not all of them need be valid.
-    pub(super) fn entries(&self) -> Result<u64, StoreError> {
+    /// Returns the number of entries in the index file, including invalid ones.
+    pub(super) fn entry_count(&self) -> Result<u64, StoreError> {
         let length = self
             .file
             .metadata()
@@ -124,25 +129,26 @@ impl Index {
         Ok(length.saturating_sub(HEADER_BYTES) / ENTRY_BYTES)
     }
 
-    /// The entry of block `number`; `None` if it is missing or its checksum is wrong.
-    pub(super) fn get(&self, number: u64) -> Result<Option<Location>, StoreError> {
+    /// Returns the location of block `number`, or `None` if its entry is missing or has a wrong
+    /// checksum.
+    pub(super) fn get(&self, number: u64) -> Result<Option<RecordLocation>, StoreError> {
         let mut entry = [0; ENTRY_BYTES as usize];
-        match self.file.read_exact_at(&mut entry, position(number)) {
-            Ok(()) => Ok(read_entry(number, &entry)),
+        match self.file.read_exact_at(&mut entry, entry_offset(number)) {
+            Ok(()) => Ok(decode_entry(number, &entry)),
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(None),
             Err(error) => Err(StoreError::io("read", &self.path, error)),
         }
     }
 
-    /// Whether all entries from `first` up to but not including `end` are there and have their right checksums.
+    /// Returns `true` if all entries in `first..end` exist and have valid checksums.
     pub(super) fn are_valid(&self, first: u64, end: u64) -> Result<bool, StoreError> {
-        const ENTRIES_AT_ONCE: u64 = 4096;
-        let mut buffer = vec![0; (ENTRIES_AT_ONCE * ENTRY_BYTES) as usize];
+        const ENTRIES_PER_READ: u64 = 4096;
+        let mut buffer = vec![0; (ENTRIES_PER_READ * ENTRY_BYTES) as usize];
         let mut next = first;
         while next < end {
-            let count = (end - next).min(ENTRIES_AT_ONCE);
+            let count = (end - next).min(ENTRIES_PER_READ);
             let bytes = &mut buffer[..(count * ENTRY_BYTES) as usize];
-            match self.file.read_exact_at(bytes, position(next)) {
+            match self.file.read_exact_at(bytes, entry_offset(next)) {
                 Ok(()) => {}
                 Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
                     return Ok(false);
@@ -153,7 +159,7 @@ impl Index {
             let numbers = next..end;
             if numbers
                 .zip(entries)
-                .any(|(number, entry)| read_entry(number, entry).is_none())
+                .any(|(number, entry)| decode_entry(number, entry).is_none())
             {
                 return Ok(false);
             }
@@ -162,44 +168,47 @@ impl Index {
         Ok(true)
     }
 
-    /// Writes the entry of block `number`.
-    pub(super) fn put(&self, number: u64, location: &Location) -> Result<(), StoreError> {
+    /// Writes the index entry of block `number`.
+    pub(super) fn put(&self, number: u64, location: &RecordLocation) -> Result<(), StoreError> {
         self.file
-            .write_all_at(&write_entry(number, location), position(number))
+            .write_all_at(&encode_entry(number, location), entry_offset(number))
             .map_err(|error| StoreError::io("write", &self.path, error))
     }
 
-    /// Drops the entries from block `height` on.
+    /// Removes the entries of all blocks numbered `height` or higher.
     pub(super) fn truncate(&self, height: u64) -> Result<(), StoreError> {
         self.file
-            .set_len(position(height))
+            .set_len(entry_offset(height))
             .map_err(|error| StoreError::io("truncate", &self.path, error))
     }
 
-    /// Notes that the blocks below `height` are durable. Costs no sync: should the note be lost, more than necessary
-    /// is looked at when the ledger is opened.
-    pub(super) fn promise_synced(&self, height: u64) -> Result<(), StoreError> {
-        self.promise(|promise| promise.synced = promise.synced.max(height))
+    /// Records that the blocks below `height` are durable. The header is not synced: losing the
+    /// update only means that more blocks are scanned when the ledger is next opened.
+    pub(super) fn mark_blocks_synced(&self, height: u64) -> Result<(), StoreError> {
+        self.watermarks(|watermarks| watermarks.synced = watermarks.synced.max(height))
     }
 
-    /// Makes the entries below `height` durable, and notes it.
-    pub(super) fn settle(&self, height: u64) -> Result<(), StoreError> {
+    /// Syncs the index file and records that the entries below `height` are durable.
+    pub(super) fn sync_entries(&self, height: u64) -> Result<(), StoreError> {
         self.file
             .sync_data()
             .map_err(|error| StoreError::io("sync", &self.path, error))?;
-        self.promise(|promise| promise.settled = promise.settled.max(height))
+        self.watermarks(|watermarks| watermarks.indexed = watermarks.indexed.max(height))
     }
 
-    /// Starts the promise anew, after a recovery that may have ended below the old one.
-    pub(super) fn restart(&self, promise: Promise) -> Result<(), StoreError> {
-        self.promise(|old| *old = promise)
+    /// Overwrites the watermarks after recovery, which may have to lower them.
+    pub(super) fn reset_watermarks(&self, watermarks: Watermarks) -> Result<(), StoreError> {
+        self.watermarks(|old| *old = watermarks)
     }
 
-    fn promise(&self, change: impl FnOnce(&mut Promise)) -> Result<(), StoreError> {
-        let mut promise = self.promise.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut promise);
+    fn watermarks(&self, change: impl FnOnce(&mut Watermarks)) -> Result<(), StoreError> {
+        let mut watermarks = self
+            .watermarks
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        change(&mut watermarks);
         self.file
-            .write_all_at(&write_header(&promise), 0)
+            .write_all_at(&encode_header(&watermarks), 0)
             .map_err(|error| StoreError::io("write", &self.path, error))
     }
 
@@ -208,33 +217,34 @@ impl Index {
     }
 }
 
-fn position(number: u64) -> u64 {
-    // A number that does not fit lies beyond any file's end, where nothing is found.
+fn entry_offset(number: u64) -> u64 {
+    // Saturate on overflow. The resulting offset is beyond the end of any file, so no entry is
+    // found.
     number
         .saturating_mul(ENTRY_BYTES)
         .saturating_add(HEADER_BYTES)
         .min(i64::MAX as u64)
 }
 
-fn write_header(promise: &Promise) -> [u8; HEADER_BYTES as usize] {
+fn encode_header(watermarks: &Watermarks) -> [u8; HEADER_BYTES as usize] {
     let mut header = [0; HEADER_BYTES as usize];
     header[..8].copy_from_slice(&MAGIC);
-    header[8..16].copy_from_slice(&promise.synced.to_le_bytes());
-    header[16..24].copy_from_slice(&promise.settled.to_le_bytes());
+    header[8..16].copy_from_slice(&watermarks.synced.to_le_bytes());
+    header[16..24].copy_from_slice(&watermarks.indexed.to_le_bytes());
     let checksum = crc32c::crc32c(&header[..24]);
     header[24..28].copy_from_slice(&checksum.to_le_bytes());
     header
 }
 
-fn read_header(header: &[u8; HEADER_BYTES as usize]) -> Option<Promise> {
-    let promise = Promise {
+fn decode_header(header: &[u8; HEADER_BYTES as usize]) -> Option<Watermarks> {
+    let watermarks = Watermarks {
         synced: u64::from_le_bytes(*header[8..].first_chunk()?),
-        settled: u64::from_le_bytes(*header[16..].first_chunk()?),
+        indexed: u64::from_le_bytes(*header[16..].first_chunk()?),
     };
-    (*header == write_header(&promise)).then_some(promise)
+    (*header == encode_header(&watermarks)).then_some(watermarks)
 }
 
-fn write_entry(number: u64, location: &Location) -> [u8; ENTRY_BYTES as usize] {
+fn encode_entry(number: u64, location: &RecordLocation) -> [u8; ENTRY_BYTES as usize] {
     let mut entry = [0; ENTRY_BYTES as usize];
     entry[..4].copy_from_slice(&location.file.to_le_bytes());
     entry[4..8].copy_from_slice(&location.length.to_le_bytes());
@@ -245,21 +255,22 @@ fn write_entry(number: u64, location: &Location) -> [u8; ENTRY_BYTES as usize] {
     entry
 }
 
-fn read_entry(number: u64, entry: &[u8; ENTRY_BYTES as usize]) -> Option<Location> {
-    let location = Location {
+fn decode_entry(number: u64, entry: &[u8; ENTRY_BYTES as usize]) -> Option<RecordLocation> {
+    let location = RecordLocation {
         file: u32::from_le_bytes(*entry.first_chunk()?),
         length: u32::from_le_bytes(*entry[4..].first_chunk()?),
         offset: u64::from_le_bytes(*entry[8..].first_chunk()?),
         checksum: u32::from_le_bytes(*entry[16..].first_chunk()?),
     };
-    // The end is computed from these: it must exist.
+    // Reject an entry whose end offset would overflow.
     location.offset.checked_add(u64::from(location.length))?;
     let checksum = u32::from_le_bytes(*entry[20..].first_chunk()?);
     (checksum == entry_checksum(number, &entry[..20])).then_some(location)
 }
 
-/// Covers the block's number, so that an entry in the wrong place is noticed; and a page of zeros, which a file
-/// system may leave behind after a crash, is no entry because the checksum of zeros is not zero.
+/// Computes the checksum of an index entry. It covers the block number, so a misplaced entry is
+/// detected. A zero-filled page, which a file system may leave after a crash, is also invalid
+/// because the checksum of zeros is not zero.
 fn entry_checksum(number: u64, fields: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), fields)
 }

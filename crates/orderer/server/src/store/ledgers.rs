@@ -1,17 +1,17 @@
-//! The folder of all ledgers.
+//! Manages the ledger directory, which holds the ledgers of all channels.
 //!
 //! ```text
 //! <location>/chains/<channel>/blockfile_000000 …    Fabric's format
-//!                            /index.quorate         ours, made again when missing
-//!           /pendingops/join/<channel>.join         the block with which a channel is being joined
-//!           /pendingops/remove/<channel>.remove     a removal that has begun
-//!           /incarnation/<channel>.incarnation      the registrar's: the name of the channel's Raft group
-//!           /lock                                   held by the process that uses the folder
+//!                            /index.quorate         the block index, rebuilt if missing
+//!           /pendingops/join/<channel>.join         the join block of a channel being joined
+//!           /pendingops/remove/<channel>.remove     marks a removal in progress
+//!           /incarnation/<channel>.incarnation      the ID of the channel's Raft group (registrar)
+//!           /lock                                   locked by the process that uses the directory
 //! ```
 //!
-//! Fabric's orderer keeps a database in `<location>/index`. It is removed when we take over: it would no longer be
-//! right once a block was appended, and Fabric's orderer makes it again from the block files, should an operator go
-//! back to it.
+//! A Fabric orderer keeps its block index database in `<location>/index`. Quorate deletes that
+//! database when it opens the directory, because it would be stale after the first append. Fabric
+//! rebuilds it from the block files if the operator switches back.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,15 +22,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use quorate_consensus::disk;
 
-use super::files::{self, sync_folder};
-use super::marks::Marks;
+use super::files::{self, sync_dir};
+use super::markers::MarkerFiles;
 use super::{BlockStore, StoreError};
 use crate::metrics::Ledger as LedgerMetrics;
 
-/// The longest name of a channel, in bytes, that Fabric allows.
+/// The maximum length of a channel name in Fabric, in bytes.
 const MAX_NAME_BYTES: usize = 249;
 
-/// The folder `FileLedger.Location` with all channels' ledgers. Cheap to clone.
+/// The ledgers of all channels in the `FileLedger.RecordLocation` directory. Cheap to clone.
 #[derive(Clone)]
 pub struct Ledgers {
     inner: Arc<Inner>,
@@ -38,30 +38,31 @@ pub struct Ledgers {
 
 struct Inner {
     chains: PathBuf,
-    joins: Marks,
-    removals: Marks,
+    joins: MarkerFiles,
+    removals: MarkerFiles,
     stores: Mutex<BTreeMap<String, BlockStore>>,
     max_file_bytes: u64,
     metrics: Option<LedgerMetrics>,
-    /// Released when the last clone goes.
+    /// The lock on the ledger directory, released when the last clone is dropped.
     _lock: File,
 }
 
 impl Ledgers {
-    /// Opens the folder, creating it if need be, and finishes what a crash interrupted: removals go on, unfinished
-    /// files vanish. The chains themselves are opened when they are asked for.
+    /// Opens and locks the ledger directory, creating it if necessary. Completes interrupted
+    /// channel removals and deletes partially written marker files. Each chain is opened on first
+    /// use.
     ///
     /// # Errors
-    /// The disk's; another process that uses the folder.
+    /// Returns an error if an I/O operation fails or another process is using the directory.
     pub fn open(location: &Path) -> Result<Self, StoreError> {
         Self::open_with(location, files::MAX_FILE_BYTES, None)
     }
 
-    /// As [`Ledgers::open`]; heights and the time that commits take are counted.
+    /// Like [`Ledgers::open`], but also records ledger heights and commit times in `metrics`.
     ///
     /// # Errors
-    /// As for [`Ledgers::open`].
-    pub fn open_measured(location: &Path, metrics: &LedgerMetrics) -> Result<Self, StoreError> {
+    /// Returns an error if an I/O operation fails or another process is using the directory.
+    pub fn open_with_metrics(location: &Path, metrics: &LedgerMetrics) -> Result<Self, StoreError> {
         Self::open_with(location, files::MAX_FILE_BYTES, Some(metrics))
     }
 
@@ -72,17 +73,17 @@ impl Ledgers {
     ) -> Result<Self, StoreError> {
         let chains = location.join("chains");
         let pending = location.join("pendingops");
-        for folder in [&chains, &pending] {
-            fs::create_dir_all(folder).map_err(|error| StoreError::io("create", folder, error))?;
+        for dir in [&chains, &pending] {
+            fs::create_dir_all(dir).map_err(|error| StoreError::io("create", dir, error))?;
         }
-        let lock = lock_folder(location)?;
-        sync_folder(location)?;
-        remove_fabrics_index(location)?;
+        let lock = lock_dir(location)?;
+        sync_dir(location)?;
+        remove_fabric_index(location)?;
         let ledgers = Self {
             inner: Arc::new(Inner {
                 chains,
-                joins: Marks::open(&pending, "join")?,
-                removals: Marks::open(&pending, "remove")?,
+                joins: MarkerFiles::open(&pending, "join")?,
+                removals: MarkerFiles::open(&pending, "remove")?,
                 stores: Mutex::default(),
                 max_file_bytes,
                 metrics: metrics.cloned(),
@@ -91,38 +92,44 @@ impl Ledgers {
         };
         for channel in ledgers.inner.removals.channels()? {
             check_name(&channel)?;
-            tracing::info!(channel, "Going on with the removal of the channel's ledger");
+            tracing::info!(
+                channel,
+                "Resuming the interrupted removal of the channel's ledger"
+            );
             ledgers.remove(&channel)?;
         }
         Ok(ledgers)
     }
 
-    /// The names of all channels that have a ledger, also an empty one, in order.
+    /// Returns the sorted names of all channels that have a ledger, including empty ledgers.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns an error if the directory cannot be read.
     pub fn channels(&self) -> Result<Vec<String>, StoreError> {
         let chains = &self.inner.chains;
-        let read = |error| StoreError::io("read", chains, error);
+        let read_error = |error| StoreError::io("read", chains, error);
         let mut channels = Vec::new();
-        for entry in fs::read_dir(chains).map_err(read)? {
-            let entry = entry.map_err(read)?;
-            if !entry.file_type().map_err(read)?.is_dir() {
+        for entry in fs::read_dir(chains).map_err(read_error)? {
+            let entry = entry.map_err(read_error)?;
+            if !entry.file_type().map_err(read_error)?.is_dir() {
                 continue;
             }
             match entry.file_name().into_string() {
                 Ok(name) if check_name(&name).is_ok() => channels.push(name),
-                name => tracing::warn!(folder = ?name, "Ignoring a folder that is not a channel's"),
+                name => {
+                    tracing::warn!(dir = ?name, "Ignoring a directory whose name is not a valid channel name")
+                }
             }
         }
         channels.sort();
         Ok(channels)
     }
 
-    /// The ledger of a channel that exists; `None` if there is none. The first call opens it.
+    /// Returns the block store of a channel, or `None` if the channel has no ledger. The first call
+    /// opens the store.
     ///
     /// # Errors
-    /// The disk's, and damage found on it.
+    /// Returns an error if an I/O operation fails or the ledger is corrupt.
     pub fn get(&self, channel: &str) -> Result<Option<BlockStore>, StoreError> {
         if check_name(channel).is_err() {
             return Ok(None);
@@ -131,77 +138,78 @@ impl Ledgers {
         if let Some(store) = stores.get(channel) {
             return Ok(Some(store.clone()));
         }
-        if !self.folder(channel).is_dir() {
+        if !self.chain_dir(channel).is_dir() {
             return Ok(None);
         }
         self.open_store(&mut stores, channel).map(Some)
     }
 
-    /// The ledger of a channel, created empty if it does not exist.
+    /// Returns the block store of a channel, creating an empty ledger if none exists.
     ///
     /// # Errors
-    /// As for [`Ledgers::get`]; a name that cannot be a channel's.
+    /// Returns an error if the channel name is invalid, an I/O operation fails, or the ledger is
+    /// corrupt.
     pub fn get_or_create(&self, channel: &str) -> Result<BlockStore, StoreError> {
         check_name(channel)?;
         let mut stores = self.stores();
         if let Some(store) = stores.get(channel) {
             return Ok(store.clone());
         }
-        let folder = self.folder(channel);
-        match fs::create_dir(&folder) {
-            Ok(()) => sync_folder(&self.inner.chains)?,
+        let chain_dir = self.chain_dir(channel);
+        match fs::create_dir(&chain_dir) {
+            Ok(()) => sync_dir(&self.inner.chains)?,
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(StoreError::io("create", &folder, error)),
+            Err(error) => return Err(StoreError::io("create", &chain_dir, error)),
         }
         self.open_store(&mut stores, channel)
     }
 
-    /// Notes that a channel is to be removed: whatever happens before [`Ledgers::remove`], the next [`Ledgers::open`] does
-    /// it. Durable when this returns.
+    /// Durably marks a channel for removal. If the process stops before [`Ledgers::remove`]
+    /// completes, the next [`Ledgers::open`] removes the channel.
     ///
     /// # Errors
-    /// The disk's.
-    pub fn begin_removal(&self, channel: &str) -> Result<(), StoreError> {
+    /// Returns an error if the channel name is invalid or the marker file cannot be written.
+    pub fn mark_for_removal(&self, channel: &str) -> Result<(), StoreError> {
         check_name(channel)?;
         self.inner.removals.save(channel, &[])
     }
 
-    /// Removes a channel's ledger and its join block for good. Whoever still holds its store gets
-    /// [`StoreError::Removed`]. A crash in between leaves a mark, and the next [`Ledgers::open`] finishes. Removing what
-    /// does not exist is no error.
+    /// Permanently deletes a channel's ledger and join block. Existing handles to its block store
+    /// then return [`StoreError::Removed`]. A removal interrupted by a crash is completed by the
+    /// next [`Ledgers::open`]. Removing a channel that does not exist succeeds.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns an error if the channel name is invalid or an I/O operation fails.
     pub fn remove(&self, channel: &str) -> Result<(), StoreError> {
-        self.begin_removal(channel)?;
+        self.mark_for_removal(channel)?;
         let mut stores = self.stores();
         if let Some(store) = stores.remove(channel) {
             store.close();
         }
-        let folder = self.folder(channel);
-        match fs::remove_dir_all(&folder) {
-            Ok(()) => sync_folder(&self.inner.chains)?,
+        let chain_dir = self.chain_dir(channel);
+        match fs::remove_dir_all(&chain_dir) {
+            Ok(()) => sync_dir(&self.inner.chains)?,
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(StoreError::io("remove", &folder, error)),
+            Err(error) => return Err(StoreError::io("remove", &chain_dir, error)),
         }
         self.inner.joins.remove(channel)?;
         self.inner.removals.remove(channel)
     }
 
-    /// Keeps the block with which a channel is joined, as `pendingops/join/<channel>.join`, until
-    /// [`Ledgers::remove_join_block`]: durable when this returns. An older one is replaced.
+    /// Durably saves a channel's join block as `pendingops/join/<channel>.join`, replacing any
+    /// earlier one. The file remains until [`Ledgers::remove_join_block`] is called.
     ///
     /// # Errors
-    /// The disk's; a name that cannot be a channel's.
+    /// Returns an error if the channel name is invalid or the file cannot be written.
     pub fn save_join_block(&self, channel: &str, block: &[u8]) -> Result<(), StoreError> {
         check_name(channel)?;
         self.inner.joins.save(channel, block)
     }
 
-    /// All kept join blocks, by channel. Their content is whatever is in the files.
+    /// Returns all saved join blocks by channel name. The contents are not validated.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns an error if the files cannot be read.
     pub fn join_blocks(&self) -> Result<BTreeMap<String, Bytes>, StoreError> {
         let mut blocks = BTreeMap::new();
         for channel in self.inner.joins.channels()? {
@@ -212,10 +220,10 @@ impl Ledgers {
         Ok(blocks)
     }
 
-    /// Forgets a join block; durable when this returns. Forgetting what is not there is no error.
+    /// Durably deletes a channel's saved join block. Succeeds if there is none.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns an error if the file cannot be deleted.
     pub fn remove_join_block(&self, channel: &str) -> Result<(), StoreError> {
         self.inner.joins.remove(channel)
     }
@@ -225,9 +233,9 @@ impl Ledgers {
         stores: &mut BTreeMap<String, BlockStore>,
         channel: &str,
     ) -> Result<BlockStore, StoreError> {
-        let folder = self.folder(channel);
+        let chain_dir = self.chain_dir(channel);
         let store = BlockStore::open(
-            &folder,
+            &chain_dir,
             channel,
             self.inner.max_file_bytes,
             self.inner.metrics.as_ref(),
@@ -236,14 +244,15 @@ impl Ledgers {
         Ok(store)
     }
 
-    fn folder(&self, channel: &str) -> PathBuf {
+    fn chain_dir(&self, channel: &str) -> PathBuf {
         self.inner.chains.join(channel)
     }
 
-    /// Makes everything durable that was appended to any ledger so far.
+    /// Makes the blocks appended so far durable in all open ledgers.
     ///
     /// # Errors
-    /// The disk's, for the first ledger that has one; the others are durable nevertheless.
+    /// Returns the error of the first ledger that fails to sync. The other ledgers are still
+    /// synced.
     pub fn sync(&self) -> Result<(), StoreError> {
         let stores: Vec<BlockStore> = self.stores().values().cloned().collect();
         let outcomes: Vec<_> = stores.iter().map(BlockStore::sync).collect();
@@ -268,8 +277,8 @@ impl std::fmt::Debug for Ledgers {
     }
 }
 
-/// Two processes on one folder would write over each other's blocks.
-fn lock_folder(location: &Path) -> Result<File, StoreError> {
+/// Locks the ledger directory, so that two processes cannot overwrite each other's blocks.
+fn lock_dir(location: &Path) -> Result<File, StoreError> {
     let path = location.join("lock");
     disk::lock(&path).map_err(|error| match error.kind() {
         ErrorKind::WouldBlock => StoreError::InUse {
@@ -280,27 +289,28 @@ fn lock_folder(location: &Path) -> Result<File, StoreError> {
     })
 }
 
-fn remove_fabrics_index(location: &Path) -> Result<(), StoreError> {
+fn remove_fabric_index(location: &Path) -> Result<(), StoreError> {
     let index = location.join("index");
-    // The file by which a LevelDB is known: nothing else is removed.
+    // Delete the directory only if it contains `CURRENT`, which identifies a LevelDB database.
     if index.join("CURRENT").exists() {
         tracing::info!(
-            folder = %index.display(),
-            "Removing the block index of Fabric's orderer, which it makes again from the block files when needed"
+            dir = %index.display(),
+            "Deleting the Fabric orderer's block index; Fabric rebuilds it from the block \
+             files when needed"
         );
         fs::remove_dir_all(&index).map_err(|error| StoreError::io("remove", &index, error))?;
-        sync_folder(location)?;
+        sync_dir(location)?;
     }
     Ok(())
 }
 
-/// Whether a channel of this name can have a folder. What names are good for channels is decided elsewhere, and has
-/// been decided differently in the past: here it only matters that a name does not lead out of the folder.
+/// Checks that a channel name is safe to use as a directory name and cannot escape the ledger
+/// directory. Fabric's stricter naming rules, which have changed over time, are enforced elsewhere.
 fn check_name(name: &str) -> Result<(), StoreError> {
     let reason = if name.is_empty() || name.len() > MAX_NAME_BYTES {
-        "it must have 1 to 249 characters"
+        "the name must be 1 to 249 characters long"
     } else if name.starts_with('.') {
-        "it begins with a dot"
+        "the name must not start with a dot"
     } else if !name
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
@@ -309,7 +319,7 @@ fn check_name(name: &str) -> Result<(), StoreError> {
     } else {
         return Ok(());
     };
-    Err(StoreError::Name {
+    Err(StoreError::InvalidName {
         name: name.to_owned(),
         reason: reason.to_owned(),
     })

@@ -1,18 +1,20 @@
-//! Opening a chain: believing the index as far as it can be believed, and looking at the rest.
+//! Crash recovery of a chain when it is opened. The index is trusted as far as its watermarks
+//! allow, and the remaining blocks are scanned.
 //!
-//! When the process ended by itself or was killed, every entry of the index is good and the newest block is all that
-//! is read. When the machine lost power, the blocks since the last sync are looked at. When there is no index, or it
-//! does not fit the block files (they were written by Fabric's code, or copied here), the whole chain is.
+//! After the process exits or is killed, all index entries are valid, and scanning starts at the
+//! newest synced block. After a power failure, the blocks written since the last sync are scanned.
+//! If the index is missing or does not match the block files, for example because Fabric wrote them
+//! or they were copied, the whole chain is scanned.
 //!
-//! A record that is not a block is one of two things:
+//! An invalid record is one of two things:
 //!
-//! * A *torn tail*: the last thing that was being written. It is cut off; whoever wrote it was never told that it is
-//!   durable, and its block comes again from the consensus log or from another orderer.
-//! * *Damage*: durable bytes changed, or are missing in the middle. That is refused with file and offset, because
-//!   cutting there would throw away good blocks.
+//! * A *torn tail* is an incomplete last write, and is truncated. The block was never reported as
+//!   durable, and is recovered from the WAL or from another orderer.
+//! * *Corruption* means that durable bytes have changed or are missing in the middle of the chain.
+//!   Opening fails with the file and offset, because truncating there would discard valid blocks.
 //!
-//! With an index we know how far the chain was durable; without one, only a record that reaches the end of the last
-//! file can be a torn tail.
+//! With an index, the durable height distinguishes the two cases. Without one, only a record that
+//! reaches the end of the last file can be a torn tail.
 
 use std::fs::File;
 use std::io::{BufReader, Read};
@@ -23,76 +25,76 @@ use std::path::Path;
 use bytes::Bytes;
 use quorate_fabric::block as rules;
 
-use super::base::Base;
+use super::base::ChainBase;
 use super::format::{self, MAX_VARINT_BYTES};
-use super::index::{Index, Location, Promise};
+use super::index::{BlockIndex, RecordLocation, Watermarks};
 use super::{StoreError, StoredBlock, files};
 
-/// Bytes that are read and written once more at a time.
-const REWRITTEN_AT_ONCE: u64 = 1 << 20;
+/// The number of bytes read and rewritten at a time during recovery.
+const REWRITE_CHUNK_BYTES: u64 = 1 << 20;
 
-/// A chain that was opened.
-pub(super) struct Recovered {
-    pub(super) index: Index,
-    /// The last block file: its number, its size.
+/// The state of a chain after recovery.
+pub(super) struct RecoveredChain {
+    pub(super) index: BlockIndex,
+    /// The number of the last block file.
     pub(super) file: u32,
     pub(super) size: u64,
-    /// The newest block.
+    /// The newest block, or `None` if the block files are empty.
     pub(super) newest: Option<StoredBlock>,
-    /// Where the chain begins.
-    pub(super) base: Base,
+    /// The start of the chain.
+    pub(super) base: ChainBase,
 }
 
-/// Where a scan stands: after `height` blocks, at `offset` of block file `file`.
+/// The position of a recovery scan: at `offset` in block file `file`, after `height` blocks.
 #[derive(Clone)]
-struct Place {
+struct ScanPosition {
     file: u32,
     offset: u64,
     height: u64,
-    /// The hash of the block before; `None` at a chain's very beginning.
-    previous: Option<[u8; 32]>,
+    /// The header hash of the preceding block, or `None` before the genesis block.
+    previous_hash: Option<[u8; 32]>,
     newest: Option<StoredBlock>,
 }
 
-impl Place {
-    fn start(base: &Base) -> Self {
+impl ScanPosition {
+    fn start(base: &ChainBase) -> Self {
         Self {
             file: base.file,
             offset: 0,
             height: base.first,
-            previous: base.previous,
+            previous_hash: base.previous_hash,
             newest: None,
         }
     }
 
-    fn after(block: StoredBlock, location: &Location) -> Self {
+    fn after(block: StoredBlock, location: &RecordLocation) -> Self {
         Self {
             file: location.file,
             offset: location.end(),
             height: block.number() + 1,
-            previous: Some(*block.header_hash()),
+            previous_hash: Some(*block.header_hash()),
             newest: Some(block),
         }
     }
 }
 
-/// Opens the chain in `folder`, which exists.
-pub(super) fn open(folder: &Path, channel: &str) -> Result<Recovered, StoreError> {
-    let base = Base::read(folder, channel)?;
-    let (removed, _) = files::remove_before(folder, base.file)?;
+/// Opens and recovers the chain in the existing directory `dir`.
+pub(super) fn open(dir: &Path, channel: &str) -> Result<RecoveredChain, StoreError> {
+    let base = ChainBase::read(dir, channel)?;
+    let (removed, _) = files::remove_before(dir, base.file)?;
     if removed > 0 {
         tracing::info!(
             channel,
             files = removed,
-            "Went on with the removal of block files that were pruned"
+            "Completed the interrupted deletion of pruned block files"
         );
     }
-    let count = files::count(folder, channel, base.file)?;
-    let (index, promise) = Index::open(folder)?;
+    let count = files::count(dir, channel, base.file)?;
+    let (index, watermarks) = BlockIndex::open(dir)?;
     if count == 0 {
         index.clear()?;
-        index.restart(Promise::default())?;
-        return Ok(Recovered {
+        index.reset_watermarks(Watermarks::default())?;
+        return Ok(RecoveredChain {
             index,
             file: 0,
             size: 0,
@@ -100,55 +102,60 @@ pub(super) fn open(folder: &Path, channel: &str) -> Result<Recovered, StoreError
             base,
         });
     }
-    let scan = Scan {
-        folder,
+    let scanner = ChainScanner {
+        dir,
         channel,
         last_file: count - 1,
-        synced: promise.map(|promise| promise.synced),
+        synced: watermarks.map(|watermarks| watermarks.synced),
         index: &index,
         base: &base,
     };
-    let start = match promise {
-        Some(promise) => scan.believed(promise)?,
+    let start = match watermarks {
+        Some(watermarks) => scanner.trusted_position(watermarks)?,
         None => None,
     };
     let start = match start {
-        Some(place) => place,
+        Some(position) => position,
         None => {
-            tracing::info!(channel, "Making the block index anew from the block files");
+            tracing::info!(channel, "Rebuilding the block index from the block files");
             index.clear()?;
-            Place::start(&base)
+            ScanPosition::start(&base)
         }
     };
-    let believed = start.height;
-    let begun = (start.file, start.offset);
-    let end = scan.run(start)?;
+    let trusted_height = start.height;
+    let scan_start = (start.file, start.offset);
+    let end = scanner.run(start)?;
     let height = end.height;
-    if let Some(synced) = scan.synced
+    if let Some(synced) = scanner.synced
         && height < synced
     {
         tracing::warn!(
             channel,
             height,
             was = synced,
-            "The ledger ends before blocks that were durable: its block files were cut or replaced by older ones"
+            "The ledger ends below its last durable height: the block files were truncated \
+             or replaced with older ones"
         );
     }
-    // What was found beyond the promise may still be only in the operating system's memory.
-    if believed != height || scan.synced != Some(height) {
-        let from = if begun.0 == end.file { begun.1 } else { 0 };
-        settle(folder, end.file, from..end.offset)?;
-        files::sync_folder(folder)?;
+    // Blocks found above the durable watermark may exist only in the page cache.
+    if trusted_height != height || scanner.synced != Some(height) {
+        let from = if scan_start.0 == end.file {
+            scan_start.1
+        } else {
+            0
+        };
+        rewrite_and_sync(dir, end.file, from..end.offset)?;
+        files::sync_dir(dir)?;
         index.truncate(height)?;
-        index.restart(Promise {
+        index.reset_watermarks(Watermarks {
             synced: height,
-            settled: 0,
+            indexed: 0,
         })?;
-        index.settle(height)?;
-    } else if index.entries()? != height {
+        index.sync_entries(height)?;
+    } else if index.entry_count()? != height {
         index.truncate(height)?;
     }
-    Ok(Recovered {
+    Ok(RecoveredChain {
         index,
         file: end.file,
         size: end.offset,
@@ -157,68 +164,72 @@ pub(super) fn open(folder: &Path, channel: &str) -> Result<Recovered, StoreError
     })
 }
 
-/// Makes durable what was found in the last block file. A system that failed to write a page may have kept it in memory,
-/// from where it was read just now, and takes it for written: a sync alone would find nothing to do. So the bytes are
-/// written once more.
-fn settle(folder: &Path, number: u32, found: Range<u64>) -> Result<(), StoreError> {
-    let path = files::path(folder, number);
-    let file = files::open_for_writing(folder, number)?;
+/// Rewrites and syncs a byte range of the last block file. After a failed write-back, the kernel
+/// may keep a page in its cache and mark it clean. Reads then succeed, but an fsync alone would not
+/// write the page, so the bytes must be written again.
+fn rewrite_and_sync(dir: &Path, number: u32, range: Range<u64>) -> Result<(), StoreError> {
+    let path = files::path(dir, number);
+    let file = files::open_for_writing(dir, number)?;
     let mut buffer = Vec::new();
-    let mut next = found.start;
-    while next < found.end {
-        let length = (found.end - next).min(REWRITTEN_AT_ONCE);
+    let mut offset = range.start;
+    while offset < range.end {
+        let length = (range.end - offset).min(REWRITE_CHUNK_BYTES);
         buffer.resize(length as usize, 0);
-        file.read_exact_at(&mut buffer, next)
+        file.read_exact_at(&mut buffer, offset)
             .map_err(|error| StoreError::io("read", &path, error))?;
-        file.write_all_at(&buffer, next)
+        file.write_all_at(&buffer, offset)
             .map_err(|error| StoreError::io("write", &path, error))?;
-        next += length;
+        offset += length;
     }
     file.sync_all()
         .map_err(|error| StoreError::io("sync", &path, error))
 }
 
-struct Scan<'a> {
-    folder: &'a Path,
+struct ChainScanner<'a> {
+    dir: &'a Path,
     channel: &'a str,
     last_file: u32,
-    /// The height below which blocks were durable, if we know.
+    /// The height below which blocks were durable, if the index records it.
     synced: Option<u64>,
-    index: &'a Index,
-    base: &'a Base,
+    index: &'a BlockIndex,
+    base: &'a ChainBase,
 }
 
-/// What lies at a place of a block file.
-enum Found {
+/// The result of scanning one record of a block file.
+enum ScannedRecord {
     Block {
         block: StoredBlock,
-        location: Location,
+        location: RecordLocation,
     },
-    /// The file ends here.
+    /// The end of the file was reached.
     End,
-    /// A record whose length reaches beyond the file's end.
-    CutOff { reason: String },
-    /// A whole record that is not the block that belongs here.
-    Wrong { reason: String, reaches_end: bool },
+    /// The record extends beyond the end of the file.
+    Truncated { reason: String },
+    /// The record is complete, but is not the block expected at this position.
+    Invalid { reason: String, reaches_end: bool },
 }
 
-impl Scan<'_> {
-    /// The place after the last block that the index promises, if the index is right about it.
-    fn believed(&self, promise: Promise) -> Result<Option<Place>, StoreError> {
-        let Some(number) = promise.synced.checked_sub(1) else {
-            return Ok(Some(Place::start(self.base)));
+impl ChainScanner<'_> {
+    /// Returns the position after the last block that the index records as durable, or `None` if
+    /// the index does not match the block files.
+    fn trusted_position(&self, watermarks: Watermarks) -> Result<Option<ScanPosition>, StoreError> {
+        let Some(number) = watermarks.synced.checked_sub(1) else {
+            return Ok(Some(ScanPosition::start(self.base)));
         };
         if number < self.base.first {
             return Ok(None);
         }
-        let unsettled = promise.settled.min(number).max(self.base.first);
-        if !self.index.are_valid(unsettled, promise.synced)? {
+        let first_unsynced_entry = watermarks.indexed.min(number).max(self.base.first);
+        if !self
+            .index
+            .are_valid(first_unsynced_entry, watermarks.synced)?
+        {
             return Ok(None);
         }
         let Some(location) = self.index.get(number)? else {
             return Ok(None);
         };
-        let path = files::path(self.folder, location.file);
+        let path = files::path(self.dir, location.file);
         let Ok(file) = File::open(&path) else {
             return Ok(None);
         };
@@ -239,221 +250,238 @@ impl Scan<'_> {
         let mut head = Bytes::from(record);
         let body = head.split_off(prefix.len());
         if head != prefix || crc32c::crc32c(&body) != location.checksum {
-            // The block was durable, and so was its checksum. Looking at the whole chain would not tell more.
-            return Err(StoreError::Damaged {
+            // The block and its checksum were both durable, so this is corruption. Scanning the
+            // whole chain would reveal nothing more.
+            return Err(StoreError::Corrupt {
                 channel: self.channel.to_owned(),
                 path,
                 offset: start,
                 reason: format!(
-                    "block {number}: its bytes are not those that were written (if the block files were replaced on \
-                     purpose, remove {} too)",
+                    "block {number}: checksum mismatch (if the block files were replaced on \
+                     purpose, also delete {})",
                     self.index.path().display()
                 ),
             });
         }
-        let newest = format::block(&body)
+        let newest = format::decode_body(&body)
             .ok()
             .and_then(|block| StoredBlock::new(&block).ok())
             .filter(|block| block.number() == number);
-        Ok(newest.map(|newest| Place::after(newest, &location)))
+        Ok(newest.map(|newest| ScanPosition::after(newest, &location)))
     }
 
-    /// Looks at everything from `place` on, enters it into the index, and cuts off a torn tail.
-    fn run(&self, mut place: Place) -> Result<Place, StoreError> {
+    /// Scans all records from `position` to the end of the chain, adds them to the index, and
+    /// truncates a torn tail.
+    fn run(&self, mut position: ScanPosition) -> Result<ScanPosition, StoreError> {
         loop {
-            let path = files::path(self.folder, place.file);
+            let path = files::path(self.dir, position.file);
             let io = |error| StoreError::io("read", &path, error);
             let file = File::open(&path).map_err(io)?;
             let size = file.metadata().map_err(io)?.len();
             let mut input = BufReader::with_capacity(
                 1 << 16,
-                At {
+                OffsetReader {
                     file: &file,
-                    offset: place.offset,
+                    offset: position.offset,
                 },
             );
             loop {
-                let found = self.next(&mut input, &place, size).map_err(io)?;
-                match found {
-                    Found::Block { block, location } => {
+                let record = self.read_record(&mut input, &position, size).map_err(io)?;
+                match record {
+                    ScannedRecord::Block { block, location } => {
                         self.index.put(block.number(), &location)?;
-                        place = Place::after(block, &location);
+                        position = ScanPosition::after(block, &location);
                     }
-                    Found::End if place.file == self.last_file => return Ok(place),
-                    Found::End => {
-                        place.file += 1;
-                        place.offset = 0;
+                    ScannedRecord::End if position.file == self.last_file => return Ok(position),
+                    ScannedRecord::End => {
+                        position.file += 1;
+                        position.offset = 0;
                         break;
                     }
-                    Found::CutOff { reason } => {
-                        let next = place.height.saturating_add(1);
-                        let may_be_torn = self.synced.is_none_or(|synced| next >= synced);
-                        self.cut(&place, size, reason, may_be_torn)?;
-                        return Ok(place);
+                    ScannedRecord::Truncated { reason } => {
+                        let next_height = position.height.saturating_add(1);
+                        let may_be_torn = self.synced.is_none_or(|synced| next_height >= synced);
+                        self.truncate_torn_tail(&position, size, reason, may_be_torn)?;
+                        return Ok(position);
                     }
-                    Found::Wrong {
+                    ScannedRecord::Invalid {
                         reason,
                         reaches_end,
                     } => {
                         let may_be_torn = match self.synced {
-                            Some(synced) => place.height >= synced,
-                            None => reaches_end || only_zeros(&file, place.offset).map_err(io)?,
+                            Some(synced) => position.height >= synced,
+                            None => {
+                                reaches_end || is_zero_filled(&file, position.offset).map_err(io)?
+                            }
                         };
-                        self.cut(&place, size, reason, may_be_torn)?;
-                        return Ok(place);
+                        self.truncate_torn_tail(&position, size, reason, may_be_torn)?;
+                        return Ok(position);
                     }
                 }
             }
         }
     }
 
-    fn next(
+    fn read_record(
         &self,
         input: &mut impl Read,
-        place: &Place,
+        position: &ScanPosition,
         size: u64,
-    ) -> Result<Found, std::io::Error> {
-        let left = size.saturating_sub(place.offset);
-        if left == 0 {
-            return Ok(Found::End);
+    ) -> Result<ScannedRecord, std::io::Error> {
+        let remaining = size.saturating_sub(position.offset);
+        if remaining == 0 {
+            return Ok(ScannedRecord::End);
         }
         let mut prefix = Vec::with_capacity(MAX_VARINT_BYTES);
         while prefix.last().is_none_or(|byte| byte & 0x80 != 0)
-            && prefix.len() < MAX_VARINT_BYTES.min(usize::try_from(left).unwrap_or(usize::MAX))
+            && prefix.len() < MAX_VARINT_BYTES.min(usize::try_from(remaining).unwrap_or(usize::MAX))
         {
             let mut byte = [0];
             input.read_exact(&mut byte)?;
             prefix.push(byte[0]);
         }
-        let Some((length, prefix_length)) = format::varint(&prefix) else {
+        let Some((length, prefix_length)) = format::decode_varint(&prefix) else {
             return Ok(if prefix.len() < MAX_VARINT_BYTES {
-                Found::CutOff {
-                    reason: "the record's length is cut off".to_owned(),
+                ScannedRecord::Truncated {
+                    reason: "the record's length prefix is truncated".to_owned(),
                 }
             } else {
-                Found::Wrong {
-                    reason: "the record's length is not a number".to_owned(),
-                    reaches_end: left == prefix.len() as u64,
+                ScannedRecord::Invalid {
+                    reason: "the record's length prefix is not a valid varint".to_owned(),
+                    reaches_end: remaining == prefix.len() as u64,
                 }
             });
         };
-        let left = left - prefix_length as u64;
-        let offset = place.offset + prefix_length as u64;
-        let mut body = vec![0; usize::try_from(length.min(left)).map_err(std::io::Error::other)?];
+        let remaining = remaining - prefix_length as u64;
+        let offset = position.offset + prefix_length as u64;
+        let mut body =
+            vec![0; usize::try_from(length.min(remaining)).map_err(std::io::Error::other)?];
         input.read_exact(&mut body)?;
         let body = Bytes::from(body);
-        if length > left {
-            // A length that was changed on the disk would look like a torn tail, and cutting would lose everything
-            // after it. But then the whole block is still here.
-            return Ok(match format::block_prefix(&body) {
-                Ok((block, _)) if self.follows(&block, place).is_ok() => Found::Wrong {
-                    reason: "the record's length does not fit the block in it".to_owned(),
-                    reaches_end: false,
-                },
-                _ => Found::CutOff {
-                    reason: format!("the record needs {length} bytes, and {left} are there"),
+        if length > remaining {
+            // A corrupt length prefix can look like a torn tail, and truncating would then lose all
+            // later blocks. In that case the complete block is still present, so check for it.
+            return Ok(match format::decode_body_prefix(&body) {
+                Ok((block, _)) if self.verify_successor(&block, position).is_ok() => {
+                    ScannedRecord::Invalid {
+                        reason:
+                            "the record's length prefix does not match the block that follows it"
+                                .to_owned(),
+                        reaches_end: false,
+                    }
+                }
+                _ => ScannedRecord::Truncated {
+                    reason: format!(
+                        "the record needs {length} bytes, but only {remaining} remain in the \
+                         file"
+                    ),
                 },
             });
         }
-        let reaches_end = length == left;
-        let wrong = |reason| Found::Wrong {
+        let reaches_end = length == remaining;
+        let invalid = |reason| ScannedRecord::Invalid {
             reason,
             reaches_end,
         };
-        let block = match format::block(&body) {
+        let block = match format::decode_body(&body) {
             Ok(block) => block,
-            Err(error) => return Ok(wrong(error.0.to_owned())),
+            Err(error) => return Ok(invalid(error.0.to_owned())),
         };
-        let (Ok(length), Ok(block)) = (u32::try_from(length), self.follows(&block, place)) else {
-            let reason = self.follows(&block, place).err();
-            return Ok(wrong(reason.unwrap_or_else(|| "it is too long".to_owned())));
+        let (Ok(length), Ok(block)) = (
+            u32::try_from(length),
+            self.verify_successor(&block, position),
+        ) else {
+            let reason = self.verify_successor(&block, position).err();
+            return Ok(invalid(
+                reason.unwrap_or_else(|| "the record is too large".to_owned()),
+            ));
         };
-        let location = Location {
-            file: place.file,
+        let location = RecordLocation {
+            file: position.file,
             offset,
             length,
             checksum: crc32c::crc32c(&body),
         };
-        // Metadata is covered by no hash; but the checksum may have survived.
+        // No block hash covers the metadata, but the index may still have the record's original
+        // checksum.
         match self.index.get(block.number()) {
             Ok(Some(written))
                 if written
-                    == (Location {
+                    == (RecordLocation {
                         checksum: written.checksum,
                         ..location
                     })
                     && written.checksum != location.checksum =>
             {
-                Ok(wrong(
-                    "its bytes are not those that were written".to_owned(),
-                ))
+                Ok(invalid("checksum mismatch".to_owned()))
             }
-            _ => Ok(Found::Block { block, location }),
+            _ => Ok(ScannedRecord::Block { block, location }),
         }
     }
 
-    /// Whether the block is the one that belongs at `place`, with unchanged header and data.
-    fn follows(
+    /// Verifies that `block` has the number and previous hash expected at `position`, and a correct
+    /// data hash.
+    fn verify_successor(
         &self,
         block: &quorate_fabric::proto::common::Block,
-        place: &Place,
+        position: &ScanPosition,
     ) -> Result<StoredBlock, String> {
         let stored = StoredBlock::new(block).map_err(|error| error.to_string())?;
-        let expected = place.height;
+        let expected = position.height;
         if stored.number() != expected {
             return Err(format!(
-                "it says that it is block {}, and block {expected} belongs there",
+                "found block {}, but expected block {expected}",
                 stored.number()
             ));
         }
         rules::check_data_hash(block).map_err(|error| error.to_string())?;
-        if let Some(previous) = &place.previous
-            && stored.header().previous_hash[..] != previous[..]
+        if let Some(previous_hash) = &position.previous_hash
+            && stored.header().previous_hash[..] != previous_hash[..]
         {
             return Err(format!(
-                "block {expected} does not name the hash of the block before it"
+                "the previous hash of block {expected} does not match the preceding block"
             ));
         }
         Ok(stored)
     }
 
-    fn cut(
+    fn truncate_torn_tail(
         &self,
-        place: &Place,
+        position: &ScanPosition,
         size: u64,
         reason: String,
         may_be_torn: bool,
     ) -> Result<(), StoreError> {
-        let path = files::path(self.folder, place.file);
-        if !may_be_torn || place.file != self.last_file {
-            return Err(StoreError::Damaged {
+        let path = files::path(self.dir, position.file);
+        if !may_be_torn || position.file != self.last_file {
+            return Err(StoreError::Corrupt {
                 channel: self.channel.to_owned(),
                 path,
-                offset: place.offset,
-                reason: format!("block {}: {reason}", place.height),
+                offset: position.offset,
+                reason: format!("block {}: {reason}", position.height),
             });
         }
         tracing::warn!(
             channel = self.channel,
             file = %path.display(),
-            offset = place.offset,
-            bytes = size - place.offset,
+            offset = position.offset,
+            bytes = size - position.offset,
             reason,
-            "Cutting off a record that was not completely written; its block will come again"
+            "Truncating a partially written record; its block will be recovered"
         );
-        files::open_for_writing(self.folder, place.file)?
-            .set_len(place.offset)
+        files::open_for_writing(self.dir, position.file)?
+            .set_len(position.offset)
             .map_err(|error| StoreError::io("truncate", &path, error))
     }
 }
 
-/// A file read from an offset on.
-struct At<'a> {
+/// Reads a file sequentially from a given offset, without moving the file's cursor.
+struct OffsetReader<'a> {
     file: &'a File,
     offset: u64,
 }
 
-impl Read for At<'_> {
+impl Read for OffsetReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let length = self.file.read_at(buffer, self.offset)?;
         self.offset += length as u64;
@@ -461,9 +489,10 @@ impl Read for At<'_> {
     }
 }
 
-/// Whether nothing but zeros follows: what some file systems leave where a write was under way.
-fn only_zeros(file: &File, offset: u64) -> std::io::Result<bool> {
-    let mut input = At { file, offset };
+/// Returns `true` if the file contains only zeros from `offset` onwards. Some file systems leave
+/// zeros where a write was interrupted.
+fn is_zero_filled(file: &File, offset: u64) -> std::io::Result<bool> {
+    let mut input = OffsetReader { file, offset };
     let mut buffer = vec![0; 1 << 16];
     loop {
         match input.read(&mut buffer)? {

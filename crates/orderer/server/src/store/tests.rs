@@ -1,4 +1,4 @@
-//! Ledgers on a disk that stops, lies and rots.
+//! Tests of the block store under crashes, I/O errors and data corruption.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -12,7 +12,7 @@ use prost::Message;
 use prost::encoding::encode_varint;
 use quorate_fabric::block as rules;
 use quorate_fabric::proto::common::{Block, BlockMetadata};
-use quorate_testkit::{folder, tier};
+use quorate_testkit::{directory, tier};
 use tempfile::TempDir;
 
 use super::*;
@@ -27,8 +27,8 @@ fn fixture(path: &str) -> PathBuf {
     .join(path)
 }
 
-/// The chain recorded from Fabric: 32 blocks.
-fn recorded() -> Vec<StoredBlock> {
+/// Returns the 32 blocks of the chain recorded from Fabric.
+fn recorded_blocks() -> Vec<StoredBlock> {
     (0..32)
         .map(|number| {
             let bytes = fs::read(fixture(&format!("chain/{number:02}.block"))).unwrap();
@@ -37,8 +37,8 @@ fn recorded() -> Vec<StoredBlock> {
         .collect()
 }
 
-/// A chain of small blocks.
-fn small(count: u64) -> Vec<StoredBlock> {
+/// Builds a chain of `count` small blocks.
+fn small_blocks(count: u64) -> Vec<StoredBlock> {
     let mut blocks: Vec<StoredBlock> = Vec::new();
     for number in 0..count {
         let previous = blocks
@@ -54,8 +54,8 @@ fn small(count: u64) -> Vec<StoredBlock> {
     blocks
 }
 
-/// A record as Fabric's code writes it, spelt out independently of the code under test.
-fn fabrics_record(block: &Block) -> Vec<u8> {
+/// Encodes a record in Fabric's block file format, independently of the code under test.
+fn fabric_record(block: &Block) -> Vec<u8> {
     fn bytes(out: &mut Vec<u8>, content: &[u8]) {
         encode_varint(content.len() as u64, out);
         out.extend(content);
@@ -78,53 +78,53 @@ fn fabrics_record(block: &Block) -> Vec<u8> {
     record
 }
 
-struct Place {
-    folder: TempDir,
+struct LedgerDir {
+    temp_dir: TempDir,
 }
 
-impl Place {
+impl LedgerDir {
     fn new() -> Self {
         Self {
-            folder: tempfile::tempdir().unwrap(),
+            temp_dir: tempfile::tempdir().unwrap(),
         }
     }
 
     fn path(&self) -> &Path {
-        self.folder.path()
+        self.temp_dir.path()
     }
 
     fn open(&self) -> Ledgers {
         Ledgers::open(self.path()).unwrap()
     }
 
-    fn chain(&self) -> PathBuf {
+    fn chain_dir(&self) -> PathBuf {
         self.path().join("chains").join(CHANNEL)
     }
 
     fn file(&self, number: u32) -> PathBuf {
-        files::path(&self.chain(), number)
+        files::path(&self.chain_dir(), number)
     }
 
     fn index(&self) -> PathBuf {
-        self.chain().join(index::FILE_NAME)
+        self.chain_dir().join(index::FILE_NAME)
     }
 
-    /// What the disk holds now, elsewhere: the state after the process or the machine stops at this moment.
-    fn copy(&self) -> Self {
-        let place = Self::new();
-        folder::copy(self.path(), place.path()).unwrap();
-        place
+    /// Copies the directory, to simulate the state on disk after a crash at this moment.
+    fn snapshot(&self) -> Self {
+        let dir = Self::new();
+        directory::copy(self.path(), dir.path()).unwrap();
+        dir
     }
 
-    /// A ledger with these blocks, synced, closed.
-    fn with(blocks: &[StoredBlock]) -> Self {
-        let place = Self::new();
-        let store = place.open().get_or_create(CHANNEL).unwrap();
+    /// Creates a ledger with these blocks, then syncs and closes it.
+    fn with_blocks(blocks: &[StoredBlock]) -> Self {
+        let dir = Self::new();
+        let store = dir.open().get_or_create(CHANNEL).unwrap();
         for block in blocks {
             store.append(block).unwrap();
         }
         store.sync().unwrap();
-        place
+        dir
     }
 
     fn store(&self) -> Result<BlockStore, StoreError> {
@@ -143,24 +143,24 @@ fn assert_chain(store: &BlockStore, blocks: &[StoredBlock]) {
     assert_eq!(store.newest().as_deref(), blocks.last());
 }
 
-fn damaged(result: Result<BlockStore, StoreError>) -> (PathBuf, u64) {
+fn expect_corruption(result: Result<BlockStore, StoreError>) -> (PathBuf, u64) {
     match result {
-        Err(StoreError::Damaged { path, offset, .. }) => (path, offset),
-        other => panic!("expected damage, found {other:?}"),
+        Err(StoreError::Corrupt { path, offset, .. }) => (path, offset),
+        other => panic!("expected a corruption error, found {other:?}"),
     }
 }
 
 #[test]
-fn a_recorded_chain_is_stored_as_fabric_stores_it() {
-    let blocks = recorded();
-    let place = Place::with(&blocks);
+fn block_file_matches_fabric_format() {
+    let blocks = recorded_blocks();
+    let dir = LedgerDir::with_blocks(&blocks);
     let expected: Vec<u8> = blocks
         .iter()
-        .flat_map(|block| fabrics_record(&block.block()))
+        .flat_map(|block| fabric_record(&block.block()))
         .collect();
-    assert_eq!(fs::read(place.file(0)).unwrap(), expected);
+    assert_eq!(fs::read(dir.file(0)).unwrap(), expected);
 
-    let store = place.store().unwrap();
+    let store = dir.store().unwrap();
     assert_chain(&store, &blocks);
     for (number, block) in blocks.iter().enumerate() {
         let file = fs::read(fixture(&format!("chain/{number:02}.block"))).unwrap();
@@ -174,85 +174,87 @@ fn a_recorded_chain_is_stored_as_fabric_stores_it() {
 }
 
 #[test]
-fn a_ledger_written_by_fabric_is_taken_over() {
-    let blocks = recorded();
-    let place = Place::new();
-    fs::create_dir_all(place.chain()).unwrap();
-    fs::create_dir_all(place.path().join("index")).unwrap();
-    fs::write(place.path().join("index/CURRENT"), "MANIFEST-000000\n").unwrap();
-    // Fabric's code begins a new file when one is full, before it has anything to write there.
+fn fabric_ledger_is_adopted() {
+    let blocks = recorded_blocks();
+    let dir = LedgerDir::new();
+    fs::create_dir_all(dir.chain_dir()).unwrap();
+    fs::create_dir_all(dir.path().join("index")).unwrap();
+    fs::write(dir.path().join("index/CURRENT"), "MANIFEST-000000\n").unwrap();
+    // Fabric creates the next block file as soon as the current one is full, so the last file may
+    // be empty.
     let (first, second) = blocks[..31].split_at(20);
     for (number, part) in [(0, first), (1, second), (2, &[])] {
         let bytes: Vec<u8> = part
             .iter()
-            .flat_map(|block| fabrics_record(&block.block()))
+            .flat_map(|block| fabric_record(&block.block()))
             .collect();
-        fs::write(place.file(number), bytes).unwrap();
+        fs::write(dir.file(number), bytes).unwrap();
     }
 
-    let ledgers = place.open();
+    let ledgers = dir.open();
     assert_eq!(ledgers.channels().unwrap(), [CHANNEL]);
     let store = ledgers.get(CHANNEL).unwrap().unwrap();
     assert_chain(&store, &blocks[..31]);
     store.append(&blocks[31]).unwrap();
     assert_chain(&store, &blocks);
     assert_eq!(
-        fs::read(place.file(2)).unwrap(),
-        fabrics_record(&blocks[31].block())
+        fs::read(dir.file(2)).unwrap(),
+        fabric_record(&blocks[31].block())
     );
     assert!(
-        !place.path().join("index").exists(),
-        "Fabric would believe its own index, which knows nothing of the new block"
+        !dir.path().join("index").exists(),
+        "Fabric's index must be deleted, because it lacks the new block"
     );
 }
 
-/// The distance between the byte offsets that a test damages. Each offset costs several syncs, so only the full tier tries all.
+/// Returns the distance between the byte offsets that a test corrupts. Each offset costs several
+/// syncs, so only the full tier tests all of them.
 fn stride() -> usize {
     tier::scale(5, 1)
 }
 
 #[test]
-fn a_tail_torn_at_any_byte_is_cut_off() {
-    let blocks = small(4);
-    let whole = Place::with(&blocks);
-    let end = fs::metadata(whole.file(0)).unwrap().len();
-    let last = fabrics_record(&blocks[3].block()).len() as u64;
-    for kept in (end - last..end).step_by(stride()) {
+fn torn_tail_is_truncated() {
+    let blocks = small_blocks(4);
+    let original = LedgerDir::with_blocks(&blocks);
+    let end = fs::metadata(original.file(0)).unwrap().len();
+    let last = fabric_record(&blocks[3].block()).len() as u64;
+    for kept_bytes in (end - last..end).step_by(stride()) {
         for with_index in [true, false] {
-            let place = whole.copy();
+            let dir = original.snapshot();
             fs::File::options()
                 .write(true)
-                .open(place.file(0))
+                .open(dir.file(0))
                 .unwrap()
-                .set_len(kept)
+                .set_len(kept_bytes)
                 .unwrap();
             if !with_index {
-                fs::remove_file(place.index()).unwrap();
+                fs::remove_file(dir.index()).unwrap();
             }
-            let store = place.store().unwrap();
+            let store = dir.store().unwrap();
             assert_chain(&store, &blocks[..3]);
-            assert_eq!(fs::metadata(place.file(0)).unwrap().len(), end - last);
+            assert_eq!(fs::metadata(dir.file(0)).unwrap().len(), end - last);
             store.append(&blocks[3]).unwrap();
             store.sync().unwrap();
             drop(store);
-            assert_chain(&place.store().unwrap(), &blocks);
+            assert_chain(&dir.store().unwrap(), &blocks);
         }
     }
 }
 
 #[test]
-fn a_tail_of_which_any_byte_is_wrong_is_cut_off_if_it_was_not_durable() {
-    let blocks = small(4);
-    let place = Place::with(&blocks[..3]);
-    let start = fs::metadata(place.file(0)).unwrap().len() as usize;
-    let store = place.store().unwrap();
+fn corrupt_unsynced_tail_is_truncated() {
+    let blocks = small_blocks(4);
+    let dir = LedgerDir::with_blocks(&blocks[..3]);
+    let start = fs::metadata(dir.file(0)).unwrap().len() as usize;
+    let store = dir.store().unwrap();
     store.append(&blocks[3]).unwrap();
-    let bytes = fs::read(place.file(0)).unwrap();
-    for at in (start..bytes.len()).step_by(stride()) {
+    let bytes = fs::read(dir.file(0)).unwrap();
+    for offset in (start..bytes.len()).step_by(stride()) {
         for mask in [0x01, 0x80, 0xff] {
-            let crashed = place.copy();
+            let crashed = dir.snapshot();
             let mut bytes = bytes.clone();
-            bytes[at] ^= mask;
+            bytes[offset] ^= mask;
             fs::write(crashed.file(0), &bytes).unwrap();
             assert_chain(&crashed.store().unwrap(), &blocks[..3]);
         }
@@ -260,156 +262,168 @@ fn a_tail_of_which_any_byte_is_wrong_is_cut_off_if_it_was_not_durable() {
 }
 
 #[test]
-fn several_blocks_may_be_lost_between_syncs() {
-    let blocks = small(6);
-    let place = Place::with(&blocks[..2]);
-    let store = place.store().unwrap();
+fn recovery_handles_several_unsynced_blocks() {
+    let blocks = small_blocks(6);
+    let dir = LedgerDir::with_blocks(&blocks[..2]);
+    let store = dir.store().unwrap();
     assert_eq!(store.synced_height(), 2);
     for block in &blocks[2..] {
         store.append(block).unwrap();
     }
     assert_eq!(store.synced_height(), 2);
-    // The pages of block 3 were lost, those after it were not; of the index, everything since the sync was lost.
-    let crashed = place.copy();
-    let mut bytes = fs::read(place.file(0)).unwrap();
+    // Simulate a power failure that loses the pages of block 3 but not those of later blocks.
+    let crashed = dir.snapshot();
+    let mut bytes = fs::read(dir.file(0)).unwrap();
     let start: usize = blocks[..3]
         .iter()
-        .map(|block| fabrics_record(&block.block()).len())
+        .map(|block| fabric_record(&block.block()).len())
         .sum();
-    let length = fabrics_record(&blocks[3].block()).len();
+    let length = fabric_record(&blocks[3].block()).len();
     bytes[start..start + length].fill(0);
     fs::write(crashed.file(0), &bytes).unwrap();
     assert_chain(&crashed.store().unwrap(), &blocks[..3]);
-    // Nothing lost: all of it is there again, and durable.
-    let crashed = place.copy();
-    let again = crashed.store().unwrap();
-    assert_chain(&again, &blocks);
-    assert_eq!(again.synced_height(), 6);
+    // If no pages are lost, all blocks are recovered and made durable.
+    let crashed = dir.snapshot();
+    let reopened = crashed.store().unwrap();
+    assert_chain(&reopened, &blocks);
+    assert_eq!(reopened.synced_height(), 6);
 }
 
-/// After an error of the disk the system may hold what it could not write, and take it for written.
+/// After an I/O error, the kernel may keep unwritten pages in its cache and mark them clean, so
+/// recovery must rewrite them.
 #[test]
-fn what_is_not_known_to_be_durable_is_written_once_more() {
-    let blocks = small(4);
-    let place = Place::with(&blocks[..2]);
-    let store = place.store().unwrap();
+fn recovery_rewrites_unsynced_blocks() {
+    let blocks = small_blocks(4);
+    let dir = LedgerDir::with_blocks(&blocks[..2]);
+    let store = dir.store().unwrap();
     for block in &blocks[2..] {
         store.append(block).unwrap();
     }
-    let ended = place.copy();
-    let bytes = fs::read(ended.file(0)).unwrap();
+    let crashed = dir.snapshot();
+    let bytes = fs::read(crashed.file(0)).unwrap();
     let long_ago = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
-    for is_known in [false, true] {
-        let file = fs::File::options().write(true).open(ended.file(0)).unwrap();
+    for known_durable in [false, true] {
+        let file = fs::File::options()
+            .write(true)
+            .open(crashed.file(0))
+            .unwrap();
         file.set_modified(long_ago).unwrap();
-        assert_chain(&ended.store().unwrap(), &blocks);
-        let written = fs::metadata(ended.file(0)).unwrap().modified().unwrap();
-        assert_eq!(written == long_ago, is_known);
-        assert_eq!(fs::read(ended.file(0)).unwrap(), bytes);
+        assert_chain(&crashed.store().unwrap(), &blocks);
+        let written = fs::metadata(crashed.file(0)).unwrap().modified().unwrap();
+        assert_eq!(written == long_ago, known_durable);
+        assert_eq!(fs::read(crashed.file(0)).unwrap(), bytes);
     }
 }
 
 #[test]
-fn a_durable_block_that_changed_is_refused() {
-    let blocks = small(4);
-    let whole = Place::with(&blocks);
-    let bytes = fs::read(whole.file(0)).unwrap();
-    let start = bytes.len() - fabrics_record(&blocks[3].block()).len();
-    for at in start..bytes.len() {
-        let place = whole.copy();
+fn corrupt_durable_block_is_rejected() {
+    let blocks = small_blocks(4);
+    let original = LedgerDir::with_blocks(&blocks);
+    let bytes = fs::read(original.file(0)).unwrap();
+    let start = bytes.len() - fabric_record(&blocks[3].block()).len();
+    for offset in start..bytes.len() {
+        let dir = original.snapshot();
         let mut bytes = bytes.clone();
-        bytes[at] ^= 0x10;
-        fs::write(place.file(0), &bytes).unwrap();
-        assert_eq!(damaged(place.store()), (place.file(0), start as u64));
-        // It is refused, not repaired: the second attempt says the same.
-        assert_eq!(damaged(place.store()), (place.file(0), start as u64));
-        assert_eq!(fs::read(place.file(0)).unwrap(), bytes);
+        bytes[offset] ^= 0x10;
+        fs::write(dir.file(0), &bytes).unwrap();
+        assert_eq!(expect_corruption(dir.store()), (dir.file(0), start as u64));
+        // Opening does not modify the corrupt file, so a second attempt fails in the same way.
+        assert_eq!(expect_corruption(dir.store()), (dir.file(0), start as u64));
+        assert_eq!(fs::read(dir.file(0)).unwrap(), bytes);
     }
 }
 
 #[test]
-fn damage_in_the_middle_is_refused_by_file_and_offset() {
-    let blocks = small(4);
-    let whole = Place::with(&blocks);
-    let bytes = fs::read(whole.file(0)).unwrap();
-    let record = fabrics_record(&blocks[1].block());
-    let start = fabrics_record(&blocks[0].block()).len();
-    // Metadata is covered by no hash: without an index, a change of it can only be found by checking signatures.
-    let hashed = record.len() - fabrics_metadata(&blocks[1]);
-    for at in (start..start + hashed).step_by(stride()) {
+fn mid_chain_corruption_reports_file_and_offset() {
+    let blocks = small_blocks(4);
+    let original = LedgerDir::with_blocks(&blocks);
+    let bytes = fs::read(original.file(0)).unwrap();
+    let record = fabric_record(&blocks[1].block());
+    let start = fabric_record(&blocks[0].block()).len();
+    // No hash covers the metadata. Without an index, only signature verification could detect a
+    // change to it.
+    let hashed = record.len() - fabric_metadata_len(&blocks[1]);
+    for offset in (start..start + hashed).step_by(stride()) {
         for mask in [0x01, 0x10, 0x80, 0xff] {
             let mut bytes = bytes.clone();
-            bytes[at] ^= mask;
+            bytes[offset] ^= mask;
 
-            let place = whole.copy();
-            fs::write(place.file(0), &bytes).unwrap();
-            fs::remove_file(place.index()).unwrap();
+            let dir = original.snapshot();
+            fs::write(dir.file(0), &bytes).unwrap();
+            fs::remove_file(dir.index()).unwrap();
             assert_eq!(
-                damaged(place.store()),
-                (place.file(0), start as u64),
-                "byte {at} with {mask:#x}"
+                expect_corruption(dir.store()),
+                (dir.file(0), start as u64),
+                "byte {offset} with {mask:#x}"
             );
-            assert_eq!(fs::read(place.file(0)).unwrap(), bytes);
+            assert_eq!(fs::read(dir.file(0)).unwrap(), bytes);
         }
     }
-    // With an index nobody looks at old blocks before they are wanted.
-    for at in (start + 2..start + record.len()).step_by(stride()) {
-        let place = whole.copy();
+    // With an index, old blocks are checked only when they are read.
+    for offset in (start + 2..start + record.len()).step_by(stride()) {
+        let dir = original.snapshot();
         let mut bytes = bytes.clone();
-        bytes[at] ^= 0x10;
-        fs::write(place.file(0), &bytes).unwrap();
-        let store = place.store().unwrap();
+        bytes[offset] ^= 0x10;
+        fs::write(dir.file(0), &bytes).unwrap();
+        let store = dir.store().unwrap();
         assert_eq!(*store.read(2).unwrap().unwrap(), blocks[2]);
         let error = store.read(1).unwrap_err();
-        assert!(matches!(error, StoreError::Damaged { .. }), "{error}");
+        assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
         assert!(error.to_string().contains("blockfile_000000"), "{error}");
     }
 }
 
-/// A changed length makes a record look as if it were cut off. Cutting there would lose all blocks after it.
+/// A corrupt length prefix makes a record look truncated. Truncating the file there would lose all
+/// later blocks.
 #[test]
-fn a_length_that_grew_is_no_torn_tail() {
-    let blocks = recorded();
-    let whole = Place::with(&blocks);
+fn corrupt_length_is_not_treated_as_torn_tail() {
+    let blocks = recorded_blocks();
+    let original = LedgerDir::with_blocks(&blocks);
     let start: usize = blocks[..10]
         .iter()
-        .map(|block| fabrics_record(&block.block()).len())
+        .map(|block| fabric_record(&block.block()).len())
         .sum();
-    let mut bytes = fs::read(whole.file(0)).unwrap();
-    assert!(bytes[start + 1] < 0x80, "the length has two bytes");
-    // The length continues in the block's number, and is now beyond the file's end.
+    let mut bytes = fs::read(original.file(0)).unwrap();
+    assert!(
+        bytes[start + 1] < 0x80,
+        "the length prefix must be two bytes long"
+    );
+    // Setting the continuation bit extends the length into the block number, so it points beyond
+    // the end of the file.
     bytes[start + 1] |= 0x80;
     for with_index in [true, false] {
-        let place = whole.copy();
-        fs::write(place.file(0), &bytes).unwrap();
-        let mut index = fs::read(place.index()).unwrap();
+        let dir = original.snapshot();
+        fs::write(dir.file(0), &bytes).unwrap();
+        let mut index = fs::read(dir.index()).unwrap();
         *index.last_mut().unwrap() ^= 1;
-        fs::write(place.index(), &index).unwrap();
+        fs::write(dir.index(), &index).unwrap();
         if !with_index {
-            fs::remove_file(place.index()).unwrap();
+            fs::remove_file(dir.index()).unwrap();
         }
-        assert_eq!(damaged(place.store()), (place.file(0), start as u64));
-        assert_eq!(fs::read(place.file(0)).unwrap(), bytes);
+        assert_eq!(expect_corruption(dir.store()), (dir.file(0), start as u64));
+        assert_eq!(fs::read(dir.file(0)).unwrap(), bytes);
     }
-    // The newest length, with the block behind it unharmed: it could not have been written like that.
-    let last = fs::metadata(whole.file(0)).unwrap().len() as usize
-        - fabrics_record(&blocks[31].block()).len();
-    let place = whole.copy();
-    let mut bytes = fs::read(whole.file(0)).unwrap();
+    // Corrupt the newest record's length but leave its block intact. A torn write cannot produce
+    // this state.
+    let last = fs::metadata(original.file(0)).unwrap().len() as usize
+        - fabric_record(&blocks[31].block()).len();
+    let dir = original.snapshot();
+    let mut bytes = fs::read(original.file(0)).unwrap();
     bytes[last + 1] |= 0x40;
-    fs::write(place.file(0), &bytes).unwrap();
-    fs::remove_file(place.index()).unwrap();
-    assert_eq!(damaged(place.store()), (place.file(0), last as u64));
+    fs::write(dir.file(0), &bytes).unwrap();
+    fs::remove_file(dir.index()).unwrap();
+    assert_eq!(expect_corruption(dir.store()), (dir.file(0), last as u64));
 }
 
-/// After an orderer has stopped in good order, a newest block that has changed is damaged, not half written.
+/// Syncing all ledgers at shutdown ensures that a later change to the newest block counts as
+/// corruption and not as a torn write.
 #[test]
-fn all_ledgers_are_made_durable_together() {
-    let place = tempfile::tempdir().unwrap();
-    let ledgers = Ledgers::open(place.path()).unwrap();
+fn sync_covers_all_ledgers() {
+    let dir = tempfile::tempdir().unwrap();
+    let ledgers = Ledgers::open(dir.path()).unwrap();
     let stores = ["books", "loans"].map(|name| ledgers.get_or_create(name).unwrap());
     for store in &stores {
-        for block in small(3) {
+        for block in small_blocks(3) {
             store.append(&block).unwrap();
         }
         assert_eq!(store.synced_height(), 0);
@@ -420,130 +434,133 @@ fn all_ledgers_are_made_durable_together() {
     }
 }
 
-/// The index's promise counts even when its entries are lost: what was durable is not cut off.
+/// The index's durability watermark applies even if its entries are corrupt, so durable blocks are
+/// never truncated.
 #[test]
-fn a_promise_outlives_its_entries() {
-    let blocks = small(4);
-    let whole = Place::with(&blocks);
-    let mut index = fs::read(whole.index()).unwrap();
+fn watermark_applies_despite_corrupt_entries() {
+    let blocks = small_blocks(4);
+    let original = LedgerDir::with_blocks(&blocks);
+    let mut index = fs::read(original.index()).unwrap();
     *index.last_mut().unwrap() ^= 1;
-    fs::write(whole.index(), &index).unwrap();
-    let bytes = fs::read(whole.file(0)).unwrap();
-    let length = |number: usize| fabrics_record(&blocks[number].block()).len();
+    fs::write(original.index(), &index).unwrap();
+    let bytes = fs::read(original.file(0)).unwrap();
+    let length = |number: usize| fabric_record(&blocks[number].block()).len();
     let start_of_2 = length(0) + length(1);
     let start_of_3 = start_of_2 + length(2);
 
-    let changed = whole.copy();
+    let changed = original.snapshot();
     let mut changed_bytes = bytes.clone();
     changed_bytes[start_of_3 + 10] ^= 1;
     fs::write(changed.file(0), &changed_bytes).unwrap();
     assert_eq!(
-        damaged(changed.store()),
+        expect_corruption(changed.store()),
         (changed.file(0), start_of_3 as u64)
     );
 
-    // More than the last block would go.
-    let cut = whole.copy();
-    fs::write(cut.file(0), &bytes[..start_of_2 + 5]).unwrap();
-    assert_eq!(damaged(cut.store()), (cut.file(0), start_of_2 as u64));
+    // Truncating here would drop more than the last block.
+    let truncated = original.snapshot();
+    fs::write(truncated.file(0), &bytes[..start_of_2 + 5]).unwrap();
+    assert_eq!(
+        expect_corruption(truncated.store()),
+        (truncated.file(0), start_of_2 as u64)
+    );
 
-    // Nothing here is damaged, there is only less of it: somebody put an older copy there.
-    let older = whole.copy();
+    // An older copy of the block file is shorter but not corrupt, so it opens successfully.
+    let older = original.snapshot();
     fs::write(older.file(0), &bytes[..start_of_2]).unwrap();
     assert_chain(&older.store().unwrap(), &blocks[..2]);
 }
 
-fn fabrics_metadata(block: &StoredBlock) -> usize {
+fn fabric_metadata_len(block: &StoredBlock) -> usize {
     let metadata = block.block().metadata.unwrap().metadata;
-    // All lengths here are below 128: one byte each.
+    // All lengths here are below 128, so each takes one byte.
     1 + metadata.iter().map(|item| 1 + item.len()).sum::<usize>()
 }
 
 #[test]
-fn a_bad_index_is_made_again() {
-    let blocks = small(12);
-    let whole = Place::with(&blocks);
-    let index = fs::read(whole.index()).unwrap();
+fn corrupt_index_is_rebuilt() {
+    let blocks = small_blocks(12);
+    let original = LedgerDir::with_blocks(&blocks);
+    let index = fs::read(original.index()).unwrap();
     let mut variants = vec![Vec::new(), b"nonsense".to_vec(), index[..40].to_vec()];
     variants.push(index[..index.len() - 1].to_vec());
-    for at in (0..index.len()).step_by(stride()) {
+    for offset in (0..index.len()).step_by(stride()) {
         let mut variant = index.clone();
-        variant[at] ^= 0x04;
+        variant[offset] ^= 0x04;
         variants.push(variant);
     }
     for variant in variants {
-        let place = whole.copy();
-        fs::write(place.index(), &variant).unwrap();
-        match place.store() {
+        let dir = original.snapshot();
+        fs::write(dir.index(), &variant).unwrap();
+        match dir.store() {
             Ok(store) => {
-                // Old entries are not looked at while opening: a wrong one is noticed when its block is wanted.
+                // Opening does not check old index entries. A corrupt entry is detected when its
+                // block is read.
                 for block in &blocks {
                     match store.read(block.number()) {
                         Ok(read) => assert_eq!(*read.unwrap(), *block),
-                        Err(StoreError::Index { path, .. }) => assert_eq!(path, place.index()),
+                        Err(StoreError::CorruptIndex { path, .. }) => assert_eq!(path, dir.index()),
                         Err(error) => panic!("{error}"),
                     }
                 }
             }
             Err(error) => panic!("{error}"),
         }
-        fs::remove_file(place.index()).unwrap();
-        assert_chain(&place.store().unwrap(), &blocks);
-        assert_eq!(
-            fs::metadata(place.index()).unwrap().len(),
-            index.len() as u64
-        );
+        fs::remove_file(dir.index()).unwrap();
+        assert_chain(&dir.store().unwrap(), &blocks);
+        assert_eq!(fs::metadata(dir.index()).unwrap().len(), index.len() as u64);
     }
 }
 
 #[test]
-fn files_are_full_at_their_limit() {
-    let blocks = recorded();
-    let place = Place::new();
-    let ledgers = Ledgers::open_with(place.path(), 50_000, None).unwrap();
+fn block_files_rotate_at_size_limit() {
+    let blocks = recorded_blocks();
+    let dir = LedgerDir::new();
+    let ledgers = Ledgers::open_with(dir.path(), 50_000, None).unwrap();
     let store = ledgers.get_or_create(CHANNEL).unwrap();
     for block in &blocks {
         store.append(block).unwrap();
     }
     assert_chain(&store, &blocks);
     drop((ledgers, store));
-    assert!(place.file(5).exists());
+    assert!(dir.file(5).exists());
     for number in 0..5 {
-        assert!(fs::metadata(place.file(number)).unwrap().len() <= 50_000);
+        assert!(fs::metadata(dir.file(number)).unwrap().len() <= 50_000);
     }
-    assert_chain(&place.store().unwrap(), &blocks);
+    assert_chain(&dir.store().unwrap(), &blocks);
 
-    let without_index = place.copy();
+    let without_index = dir.snapshot();
     fs::remove_file(without_index.index()).unwrap();
     assert_chain(&without_index.store().unwrap(), &blocks);
 
-    // Only the last file can have a torn tail: the others were synced before the next one began.
-    let torn = place.copy();
+    // Only the last file can have a torn tail, because each file is synced before the next one is
+    // created.
+    let torn = dir.snapshot();
     fs::remove_file(torn.index()).unwrap();
     let length = fs::metadata(torn.file(2)).unwrap().len();
     let file = fs::File::options().write(true).open(torn.file(2)).unwrap();
     file.set_len(length - 1).unwrap();
-    assert_eq!(damaged(torn.store()).0, torn.file(2));
+    assert_eq!(expect_corruption(torn.store()).0, torn.file(2));
 
-    let missing = place.copy();
+    let missing = dir.snapshot();
     fs::remove_file(missing.file(3)).unwrap();
-    assert_eq!(damaged(missing.store()), (missing.file(3), 0));
+    assert_eq!(expect_corruption(missing.store()), (missing.file(3), 0));
 }
 
 #[test]
-fn only_the_next_block_is_appended() {
-    let blocks = small(3);
-    let place = Place::with(&blocks[..1]);
-    let store = place.store().unwrap();
-    let refused = |block: &StoredBlock| match store.append(block) {
-        Err(StoreError::NotNext { reason, .. }) => reason,
+fn append_accepts_only_next_block() {
+    let blocks = small_blocks(3);
+    let dir = LedgerDir::with_blocks(&blocks[..1]);
+    let store = dir.store().unwrap();
+    let rejection_reason = |block: &StoredBlock| match store.append(block) {
+        Err(StoreError::NotNextBlock { reason, .. }) => reason,
         other => panic!("{other:?}"),
     };
-    assert_eq!(refused(&blocks[0]), "the next block is 1");
-    assert_eq!(refused(&blocks[2]), "the next block is 1");
+    assert_eq!(rejection_reason(&blocks[0]), "the next block is 1");
+    assert_eq!(rejection_reason(&blocks[2]), "the next block is 1");
     let mut other = blocks[1].block();
     other.header.as_mut().unwrap().previous_hash = Bytes::from_static(&[7; 32]);
-    let reason = refused(&StoredBlock::new(&other).unwrap());
+    let reason = rejection_reason(&StoredBlock::new(&other).unwrap());
     assert!(reason.starts_with("its previous hash is 0707"), "{reason}");
     assert_chain(&store, &blocks[..1]);
     store.append(&blocks[1]).unwrap();
@@ -551,43 +568,43 @@ fn only_the_next_block_is_appended() {
 }
 
 #[test]
-fn a_full_disk_stops_the_chain() {
-    let blocks = small(3);
-    let place = Place::new();
-    let ledgers = place.open();
+fn full_disk_stops_store() {
+    let blocks = small_blocks(3);
+    let dir = LedgerDir::new();
+    let ledgers = dir.open();
     let store = ledgers.get_or_create(CHANNEL).unwrap();
-    // Every write to this device fails as on a full disk.
-    std::os::unix::fs::symlink("/dev/full", place.file(0)).unwrap();
+    // Every write to `/dev/full` fails as if the disk were full.
+    std::os::unix::fs::symlink("/dev/full", dir.file(0)).unwrap();
     let error = store.append(&blocks[0]).unwrap_err();
     assert!(
         matches!(&error, StoreError::Io { operation: "write", path, source }
-            if *path == place.file(0) && source.kind() == std::io::ErrorKind::StorageFull),
+            if *path == dir.file(0) && source.kind() == std::io::ErrorKind::StorageFull),
         "{error:?}"
     );
     assert_eq!(store.height(), 0);
-    // It stays so, even though there would be room again.
-    fs::remove_file(place.file(0)).unwrap();
+    // The store stays stopped even after space becomes available.
+    fs::remove_file(dir.file(0)).unwrap();
     for _ in 0..2 {
         let error = store.append(&blocks[0]).unwrap_err();
         assert!(matches!(error, StoreError::Stopped { .. }), "{error:?}");
     }
     drop((ledgers, store));
-    let store = place.store().unwrap();
+    let store = dir.store().unwrap();
     store.append(&blocks[0]).unwrap();
     assert_chain(&store, &blocks[..1]);
 }
 
 #[test]
-fn readers_see_what_is_announced_while_it_is_written() {
-    let blocks = Arc::new(small(600));
-    let place = Place::new();
-    let store = place.open().get_or_create(CHANNEL).unwrap();
+fn concurrent_readers_see_all_published_blocks() {
+    let blocks = Arc::new(small_blocks(600));
+    let dir = LedgerDir::new();
+    let store = dir.open().get_or_create(CHANNEL).unwrap();
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
                 loop {
                     let height = store.height();
-                    // The oldest come from the disk, the newest from memory.
+                    // Old blocks are read from disk, and recent blocks from memory.
                     for number in [0, height / 2, height.saturating_sub(1)] {
                         if number < height {
                             let read = store.read(number).unwrap().unwrap();
@@ -607,15 +624,18 @@ fn readers_see_what_is_announced_while_it_is_written() {
             }
         }
     });
-    assert!(store.read_recent(0).is_none(), "memory is bounded");
+    assert!(
+        store.read_recent(0).is_none(),
+        "old blocks must be evicted from the cache"
+    );
     assert!(store.read_recent(599).is_some());
 }
 
 #[tokio::test]
-async fn growth_and_removal_are_announced() {
-    let blocks = small(2);
-    let place = Place::new();
-    let ledgers = place.open();
+async fn height_watch_reports_growth_and_removal() {
+    let blocks = small_blocks(2);
+    let dir = LedgerDir::new();
+    let ledgers = dir.open();
     let store = ledgers.get_or_create(CHANNEL).unwrap();
     let mut height = store.watch_height();
     assert_eq!(*height.borrow_and_update(), 0);
@@ -632,74 +652,74 @@ async fn growth_and_removal_are_announced() {
     ] {
         assert!(matches!(error, StoreError::Removed { .. }), "{error:?}");
     }
-    assert!(!place.chain().exists());
+    assert!(!dir.chain_dir().exists());
     assert!(ledgers.channels().unwrap().is_empty());
     assert!(ledgers.get(CHANNEL).unwrap().is_none());
-    // A channel of the same name begins anew.
-    let again = ledgers.get_or_create(CHANNEL).unwrap();
-    assert_eq!(again.height(), 0);
-    again.append(&blocks[0]).unwrap();
-    assert_chain(&again, &blocks[..1]);
+    // A new channel with the same name starts with an empty ledger.
+    let recreated = ledgers.get_or_create(CHANNEL).unwrap();
+    assert_eq!(recreated.height(), 0);
+    recreated.append(&blocks[0]).unwrap();
+    assert_chain(&recreated, &blocks[..1]);
 }
 
 #[test]
-fn a_removal_that_was_interrupted_is_finished() {
-    let place = Place::with(&small(2));
-    let mark = place.path().join("pendingops/remove/fixture.remove");
-    let ledgers = place.open();
+fn interrupted_removal_is_completed() {
+    let dir = LedgerDir::with_blocks(&small_blocks(2));
+    let marker = dir.path().join("pendingops/remove/fixture.remove");
+    let ledgers = dir.open();
     ledgers.save_join_block(CHANNEL, b"a later block").unwrap();
-    ledgers.begin_removal(CHANNEL).unwrap();
+    ledgers.mark_for_removal(CHANNEL).unwrap();
     drop(ledgers);
-    assert!(mark.exists());
-    let ledgers = place.open();
+    assert!(marker.exists());
+    let ledgers = dir.open();
     assert!(ledgers.channels().unwrap().is_empty());
     assert!(ledgers.join_blocks().unwrap().is_empty());
-    assert!(!mark.exists());
-    // Also when the folder was gone already.
+    assert!(!marker.exists());
+    // The removal also completes if the chain directory was already deleted.
     drop(ledgers);
-    fs::write(&mark, "").unwrap();
-    drop(place.open());
-    assert!(!mark.exists());
+    fs::write(&marker, "").unwrap();
+    drop(dir.open());
+    assert!(!marker.exists());
 }
 
 #[test]
-fn join_blocks_are_whole_or_absent() {
-    let place = Place::new();
-    let ledgers = place.open();
+fn join_blocks_are_written_atomically() {
+    let dir = LedgerDir::new();
+    let ledgers = dir.open();
     ledgers.save_join_block("one", b"first").unwrap();
     ledgers.save_join_block("one", b"second").unwrap();
     ledgers.save_join_block("two", b"").unwrap();
     drop(ledgers);
-    let folder = place.path().join("pendingops/join");
-    assert_eq!(fs::read(folder.join("one.join")).unwrap(), b"second");
-    fs::write(folder.join("three.join~"), "half of").unwrap();
+    let join_dir = dir.path().join("pendingops/join");
+    assert_eq!(fs::read(join_dir.join("one.join")).unwrap(), b"second");
+    fs::write(join_dir.join("three.join~"), "half of").unwrap();
 
-    let ledgers = place.open();
+    let ledgers = dir.open();
     let blocks = ledgers.join_blocks().unwrap();
     assert_eq!(blocks.keys().collect::<Vec<_>>(), ["one", "two"]);
     assert_eq!(blocks["one"], "second");
-    assert!(!folder.join("three.join~").exists());
+    assert!(!join_dir.join("three.join~").exists());
     ledgers.remove_join_block("one").unwrap();
     ledgers.remove_join_block("one").unwrap();
     assert_eq!(ledgers.join_blocks().unwrap().len(), 1);
 }
 
 #[test]
-fn a_folder_serves_one_process() {
-    let place = Place::new();
-    let ledgers = place.open();
-    let error = Ledgers::open(place.path()).unwrap_err();
+fn ledger_dir_is_locked_exclusively() {
+    let dir = LedgerDir::new();
+    let ledgers = dir.open();
+    let error = Ledgers::open(dir.path()).unwrap_err();
     assert!(matches!(error, StoreError::InUse { .. }), "{error:?}");
     let pid = format!("another process (pid {})", std::process::id());
     assert!(error.to_string().contains(&pid), "{error}");
     drop(ledgers);
-    place.open();
+    dir.open();
 }
 
 #[test]
-fn names_do_not_lead_out_of_the_folder() {
-    let place = Place::new();
-    let ledgers = place.open();
+fn channel_names_cannot_escape_ledger_dir() {
+    let dir = LedgerDir::new();
+    let ledgers = dir.open();
     for name in [
         "",
         ".",
@@ -710,16 +730,19 @@ fn names_do_not_lead_out_of_the_folder() {
         ".hidden",
         &"x".repeat(250),
     ] {
-        let refused = |result: Result<(), StoreError>| {
-            assert!(matches!(result, Err(StoreError::Name { .. })), "{name:?}");
+        let assert_rejected = |result: Result<(), StoreError>| {
+            assert!(
+                matches!(result, Err(StoreError::InvalidName { .. })),
+                "{name:?}"
+            );
         };
-        refused(ledgers.get_or_create(name).map(drop));
-        refused(ledgers.remove(name));
-        refused(ledgers.save_join_block(name, b""));
+        assert_rejected(ledgers.get_or_create(name).map(drop));
+        assert_rejected(ledgers.remove(name));
+        assert_rejected(ledgers.save_join_block(name, b""));
         assert!(ledgers.get(name).unwrap().is_none());
     }
-    fs::write(place.path().join("chains/file"), "").unwrap();
-    fs::create_dir(place.path().join("chains/not a channel")).unwrap();
+    fs::write(dir.path().join("chains/file"), "").unwrap();
+    fs::create_dir(dir.path().join("chains/not a channel")).unwrap();
     ledgers.get_or_create("Legacy_Channel.1").unwrap();
     ledgers.get_or_create("a-channel").unwrap();
     assert_eq!(
@@ -729,7 +752,7 @@ fn names_do_not_lead_out_of_the_folder() {
 }
 
 #[test]
-fn blocks_without_a_place_are_refused() {
+fn malformed_blocks_are_rejected() {
     for (bytes, part) in [
         (Block::default().encode_to_vec(), "header"),
         (
@@ -750,8 +773,8 @@ fn blocks_without_a_place_are_refused() {
         StoredBlock::decode(Bytes::from_static(b"\xff\xff")),
         Err(BlockFormatError::Protobuf(_))
     ));
-    // What comes from elsewhere is stored in the one form in which it will be sent.
-    let block = small(1)[0].block();
+    // Unknown fields in a received block are dropped, so the stored form is canonical.
+    let block = small_blocks(1)[0].block();
     let mut received = block.encode_to_vec();
     received.extend([0x7a, 1, 0]);
     let stored = StoredBlock::decode(received.into()).unwrap();
@@ -759,44 +782,44 @@ fn blocks_without_a_place_are_refused() {
 }
 
 #[test]
-fn heights_and_commits_are_counted() {
+fn height_and_commit_metrics_are_recorded() {
     let registry = quorate_runtime::Metrics::new();
     let metrics = crate::metrics::OrdererMetrics::new(&registry, false);
-    let blocks = small(4);
-    let place = Place::with(&blocks[..1]);
-    let ledgers = Ledgers::open_measured(place.path(), &metrics.ledger).unwrap();
+    let blocks = small_blocks(4);
+    let dir = LedgerDir::with_blocks(&blocks[..1]);
+    let ledgers = Ledgers::open_with_metrics(dir.path(), &metrics.ledger).unwrap();
     let store = ledgers.get(CHANNEL).unwrap().unwrap();
-    let shows = |line: &str| registry.render().lines().any(|shown| shown == line);
+    let has_line = |line: &str| registry.render().lines().any(|rendered| rendered == line);
     let height = |height| format!("ledger_blockchain_height{{channel=\"fixture\"}} {height}");
     let commits =
         |count| format!("ledger_blockstorage_commit_time_count{{channel=\"fixture\"}} {count}");
-    assert!(shows(&height(1)));
+    assert!(has_line(&height(1)));
     for block in &blocks[1..] {
         store.append(block).unwrap();
     }
-    assert!(shows(&height(4)));
-    assert!(shows(&commits(0)), "nothing is durable yet");
+    assert!(has_line(&height(4)));
+    assert!(has_line(&commits(0)), "no block has been synced yet");
     store.sync().unwrap();
     store.sync().unwrap();
-    assert!(shows(&commits(3)));
+    assert!(has_line(&commits(3)));
     ledgers.remove(CHANNEL).unwrap();
-    assert!(!shows(&height(4)));
+    assert!(!has_line(&height(4)));
 }
 
-/// A ledger of small blocks in files of a few blocks each.
-fn in_small_files(blocks: &[StoredBlock]) -> (Place, BlockStore) {
-    let place = Place::new();
-    let ledgers = Ledgers::open_with(place.path(), 500, None).unwrap();
+/// Creates a ledger whose block files hold only a few blocks each.
+fn store_with_small_files(blocks: &[StoredBlock]) -> (LedgerDir, BlockStore) {
+    let dir = LedgerDir::new();
+    let ledgers = Ledgers::open_with(dir.path(), 500, None).unwrap();
     let store = ledgers.get_or_create(CHANNEL).unwrap();
     for block in blocks {
         store.append(block).unwrap();
     }
     store.sync().unwrap();
-    (place, store)
+    (dir, store)
 }
 
-/// Blocks whose metadata name block 5, or 0 before it, as the configuration in force.
-fn with_configuration(count: u64) -> Vec<StoredBlock> {
+/// Builds a chain whose last config index is 0 before block 5, and 5 from then on.
+fn blocks_with_last_config(count: u64) -> Vec<StoredBlock> {
     let mut blocks: Vec<StoredBlock> = Vec::new();
     for number in 0..count {
         let previous = blocks
@@ -822,19 +845,19 @@ fn with_configuration(count: u64) -> Vec<StoredBlock> {
 }
 
 #[test]
-fn pruning_removes_whole_files_and_only_moves_forward() {
-    let blocks = with_configuration(60);
-    let (place, store) = in_small_files(&blocks[..50]);
-    let files = files::numbers(&place.chain()).unwrap();
+fn prune_deletes_whole_files_and_only_advances() {
+    let blocks = blocks_with_last_config(60);
+    let (dir, store) = store_with_small_files(&blocks[..50]);
+    let files = files::list_numbers(&dir.chain_dir()).unwrap();
     assert!(files.len() > 5, "{files:?}");
-    assert_eq!(store.first(), 0);
+    assert_eq!(store.first_block(), 0);
 
     let pruned = store.prune(30).unwrap();
     assert!(pruned.first > 20 && pruned.first <= 30, "{pruned:?}");
     assert!(pruned.files > 0 && pruned.bytes > 0);
-    assert_eq!(store.first(), pruned.first);
+    assert_eq!(store.first_block(), pruned.first);
     assert_eq!(
-        files::numbers(&place.chain()).unwrap().len(),
+        files::list_numbers(&dir.chain_dir()).unwrap().len(),
         files.len() - pruned.files as usize
     );
     let check = |store: &BlockStore, height: u64| {
@@ -844,41 +867,41 @@ fn pruning_removes_whole_files_and_only_moves_forward() {
                     assert_eq!(*read, *block);
                 }
                 Err(StoreError::Pruned {
-                    number: refused,
+                    number: rejected,
                     first,
                     ..
-                }) => assert_eq!((refused, first), (number, pruned.first)),
+                }) => assert_eq!((rejected, first), (number, pruned.first)),
                 other => panic!("block {number}: {other:?}"),
             }
         }
-        assert_eq!(store.first(), pruned.first);
+        assert_eq!(store.first_block(), pruned.first);
         assert_eq!(store.height(), height);
     };
     check(&store, 50);
 
-    // Again, and less: nothing changes.
+    // Pruning the same or a smaller range again has no effect.
     for below in [30, 3, 0] {
-        let again = store.prune(below).unwrap();
-        assert_eq!((again.first, again.files), (pruned.first, 0));
+        let repeated = store.prune(below).unwrap();
+        assert_eq!((repeated.first, repeated.files), (pruned.first, 0));
     }
     store.append(&blocks[50]).unwrap();
     store.sync().unwrap();
     check(&store, 51);
     drop(store);
 
-    // Opened again, with and without its index, and interrupted in the midst of it.
-    let reopened = place.store().unwrap();
+    // Reopen the chain with its index, and then without the index after an interrupted prune.
+    let reopened = dir.store().unwrap();
     check(&reopened, 51);
     drop(reopened);
-    fs::remove_file(place.index()).unwrap();
-    fs::write(place.file(1), b"a file that was still to be removed").unwrap();
-    let reopened = place.store().unwrap();
-    assert!(!place.file(1).exists());
+    fs::remove_file(dir.index()).unwrap();
+    fs::write(dir.file(1), b"a file that was still to be removed").unwrap();
+    let reopened = dir.store().unwrap();
+    assert!(!dir.file(1).exists());
     check(&reopened, 51);
     reopened.append(&blocks[51]).unwrap();
     check(&reopened, 52);
 
-    // Everything: what is being written stays.
+    // Pruning everything keeps the block file that is being written.
     let all = reopened.prune(u64::MAX).unwrap();
     assert!(all.first > pruned.first && all.first < 52, "{all:?}");
     assert_eq!(*reopened.read(51).unwrap().unwrap(), blocks[51]);
@@ -886,42 +909,42 @@ fn pruning_removes_whole_files_and_only_moves_forward() {
 }
 
 #[test]
-fn a_pruned_chain_whose_beginning_is_not_known_is_refused() {
-    let blocks = with_configuration(40);
-    let (place, store) = in_small_files(&blocks);
+fn pruned_chain_without_valid_base_is_rejected() {
+    let blocks = blocks_with_last_config(40);
+    let (dir, store) = store_with_small_files(&blocks);
     store.prune(20).unwrap();
     drop(store);
-    let base = place.chain().join(base::FILE_NAME);
-    let whole = fs::read(&base).unwrap();
-    for at in (0..whole.len()).step_by(stride()) {
-        let mut flipped = whole.clone();
-        flipped[at] ^= 0x10;
+    let base = dir.chain_dir().join(base::FILE_NAME);
+    let original = fs::read(&base).unwrap();
+    for offset in (0..original.len()).step_by(stride()) {
+        let mut flipped = original.clone();
+        flipped[offset] ^= 0x10;
         fs::write(&base, &flipped).unwrap();
         assert!(
-            matches!(place.store(), Err(StoreError::Damaged { .. })),
-            "{at}"
+            matches!(dir.store(), Err(StoreError::Corrupt { .. })),
+            "{offset}"
         );
     }
     fs::remove_file(&base).unwrap();
-    assert!(matches!(place.store(), Err(StoreError::Damaged { .. })));
-    fs::write(&base, &whole).unwrap();
-    assert_eq!(place.store().unwrap().height(), 40);
+    assert!(matches!(dir.store(), Err(StoreError::Corrupt { .. })));
+    fs::write(&base, &original).unwrap();
+    assert_eq!(dir.store().unwrap().height(), 40);
 }
 
 #[test]
-fn a_damaged_index_entry_is_made_anew_while_the_chain_is_used() {
-    let blocks = small(50);
-    let (place, store) = in_small_files(&blocks);
-    let index = fs::read(place.index()).unwrap();
+fn corrupt_index_entry_is_repaired_on_read() {
+    let blocks = small_blocks(50);
+    let (dir, store) = store_with_small_files(&blocks);
+    let index = fs::read(dir.index()).unwrap();
     for number in [0usize, 1, 20, 21, 22] {
-        let mut bytes = fs::read(place.index()).unwrap();
+        let mut bytes = fs::read(dir.index()).unwrap();
         bytes[32 + 24 * number + 5] ^= 1;
-        fs::write(place.index(), &bytes).unwrap();
+        fs::write(dir.index(), &bytes).unwrap();
     }
-    // The newest are in memory.
+    // The newest blocks are served from memory.
     store.read(49).unwrap();
     drop(store);
-    let store = Ledgers::open_with(place.path(), 500, None)
+    let store = Ledgers::open_with(dir.path(), 500, None)
         .unwrap()
         .get(CHANNEL)
         .unwrap()
@@ -930,14 +953,14 @@ fn a_damaged_index_entry_is_made_anew_while_the_chain_is_used() {
         let read = store.read(number).unwrap().unwrap();
         assert_eq!(*read, blocks[usize::try_from(number).unwrap()]);
     }
-    assert_eq!(fs::read(place.index()).unwrap()[32..], index[32..]);
+    assert_eq!(fs::read(dir.index()).unwrap()[32..], index[32..]);
 }
 
 #[test]
 fn index_entry_longer_than_its_file_is_rejected_before_allocation() {
-    let place = Place::with(&small(5));
-    let store = place.store().unwrap();
-    let (index, _) = index::Index::open(&place.chain()).unwrap();
+    let dir = LedgerDir::with_blocks(&small_blocks(5));
+    let store = dir.store().unwrap();
+    let (index, _) = index::BlockIndex::open(&dir.chain_dir()).unwrap();
     let mut location = index.get(1).unwrap().unwrap();
     location.length = u32::MAX;
     index.put(1, &location).unwrap();
@@ -951,44 +974,54 @@ fn index_entry_longer_than_its_file_is_rejected_before_allocation() {
 
 #[test]
 fn index_repair_rejects_the_largest_block_number() {
-    let place = Place::with(&small(5));
-    let store = place.store().unwrap();
+    let dir = LedgerDir::with_blocks(&small_blocks(5));
+    let store = dir.store().unwrap();
     // Entry 1 points to a block numbered `u64::MAX`, and entry 2 needs repair.
-    let mut block = small(1)[0].block();
+    let mut block = small_blocks(1)[0].block();
     block.header.as_mut().unwrap().number = u64::MAX;
-    let record = fabrics_record(&block);
-    fs::write(place.file(0), &record).unwrap();
-    let location = index::Location {
+    let record = fabric_record(&block);
+    fs::write(dir.file(0), &record).unwrap();
+    let location = index::RecordLocation {
         file: 0,
         offset: 1,
         length: u32::from(record[0]),
         checksum: 0,
     };
-    let (index, _) = index::Index::open(&place.chain()).unwrap();
+    let (index, _) = index::BlockIndex::open(&dir.chain_dir()).unwrap();
     index.put(1, &location).unwrap();
     index.truncate(2).unwrap();
-    assert!(matches!(store.read(2), Err(StoreError::Index { .. })));
+    assert!(matches!(
+        store.read(2),
+        Err(StoreError::CorruptIndex { .. })
+    ));
 }
 
 #[test]
 fn truncated_record_at_the_largest_block_number_does_not_overflow() {
-    let place = Place::with(&small(1));
-    let base = base::Base {
+    let dir = LedgerDir::with_blocks(&small_blocks(1));
+    let base = base::ChainBase {
         first: u64::MAX,
         ..Default::default()
     };
-    base.write(&place.chain()).unwrap();
-    fs::write(place.file(0), [0x80]).unwrap();
-    fs::write(place.file(1), []).unwrap();
-    assert_eq!(damaged(place.store()), (place.file(0), 0));
+    base.write(&dir.chain_dir()).unwrap();
+    fs::write(dir.file(0), [0x80]).unwrap();
+    fs::write(dir.file(1), []).unwrap();
+    assert_eq!(expect_corruption(dir.store()), (dir.file(0), 0));
 }
 
 #[test]
-fn a_copy_grows_with_its_chain_and_is_a_chain_itself() {
-    let blocks = with_configuration(60);
-    let (place, store) = in_small_files(&blocks[..30]);
-    let backup = Place::new();
-    let run = || copy(&place.chain(), &backup.chain(), CHANNEL, Extent::All);
+fn copy_is_incremental_and_opens_as_chain() {
+    let blocks = blocks_with_last_config(60);
+    let (dir, store) = store_with_small_files(&blocks[..30]);
+    let backup = LedgerDir::new();
+    let run = || {
+        copy(
+            &dir.chain_dir(),
+            &backup.chain_dir(),
+            CHANNEL,
+            CopyExtent::All,
+        )
+    };
     let first = run().unwrap();
     assert_eq!((first.first, first.height), (0, 30));
     assert_eq!(first.head, Some(*blocks[29].header_hash()));
@@ -999,63 +1032,94 @@ fn a_copy_grows_with_its_chain_and_is_a_chain_itself() {
     let second = run().unwrap();
     assert_eq!(second.height, 50);
     assert!(second.added > 0);
-    let restored = backup.copy();
+    let restored = backup.snapshot();
     let opened = restored.store().unwrap();
     assert_eq!(opened.height(), 50);
     assert_eq!(*opened.read(17).unwrap().unwrap(), blocks[17]);
 
-    // A chain that is behind its copy is not copied over it.
-    let (behind, _) = in_small_files(&blocks[..40]);
-    let refused = copy(&behind.chain(), &backup.chain(), CHANNEL, Extent::All).unwrap_err();
-    assert!(matches!(refused, CopyError::Ahead { .. }), "{refused}");
+    // A chain cannot be copied over a longer copy of itself.
+    let (behind, _) = store_with_small_files(&blocks[..40]);
+    let error = copy(
+        &behind.chain_dir(),
+        &backup.chain_dir(),
+        CHANNEL,
+        CopyExtent::All,
+    )
+    .unwrap_err();
+    assert!(
+        matches!(error, CopyError::DestinationAhead { .. }),
+        "{error}"
+    );
 
-    // Pruned: the copy has the older blocks, an empty one begins where the chain does, and a gap is refused.
+    // After pruning, an existing copy keeps its older blocks, a new copy starts at the chain's
+    // first block, and a copy with a gap is rejected.
     store.sync().unwrap();
     let pruned = store.prune(25).unwrap();
     for block in &blocks[50..] {
         store.append(block).unwrap();
     }
     assert_eq!(run().unwrap().height, 60);
-    assert_eq!(backup.copy().store().unwrap().first(), 0);
-    let fresh = Place::new();
-    let copied = copy(&place.chain(), &fresh.chain(), CHANNEL, Extent::All).unwrap();
+    assert_eq!(backup.snapshot().store().unwrap().first_block(), 0);
+    let fresh = LedgerDir::new();
+    let copied = copy(
+        &dir.chain_dir(),
+        &fresh.chain_dir(),
+        CHANNEL,
+        CopyExtent::All,
+    )
+    .unwrap();
     assert_eq!((copied.first, copied.height), (pruned.first, 60));
     let opened = fresh.store().unwrap();
-    assert_eq!((opened.first(), opened.height()), (pruned.first, 60));
-    let short = Place::new();
-    let (beginning, _) = in_small_files(&blocks[..5]);
-    copy(&beginning.chain(), &short.chain(), CHANNEL, Extent::All).unwrap();
-    let refused = copy(&place.chain(), &short.chain(), CHANNEL, Extent::All).unwrap_err();
-    assert!(matches!(refused, CopyError::Gap { .. }), "{refused}");
+    assert_eq!((opened.first_block(), opened.height()), (pruned.first, 60));
+    let short = LedgerDir::new();
+    let (short_chain, _) = store_with_small_files(&blocks[..5]);
+    copy(
+        &short_chain.chain_dir(),
+        &short.chain_dir(),
+        CHANNEL,
+        CopyExtent::All,
+    )
+    .unwrap();
+    let error = copy(
+        &dir.chain_dir(),
+        &short.chain_dir(),
+        CHANNEL,
+        CopyExtent::All,
+    )
+    .unwrap_err();
+    assert!(matches!(error, CopyError::Gap { .. }), "{error}");
 
-    // By another name it is still the chain itself, and no copy.
+    // A symbolic link to the source is detected as the same directory.
     let link = short.path().join("link");
-    std::os::unix::fs::symlink(place.chain(), &link).unwrap();
-    let refused = copy(&place.chain(), &link, CHANNEL, Extent::All).unwrap_err();
-    assert!(matches!(refused, CopyError::Itself { .. }), "{refused}");
+    std::os::unix::fs::symlink(dir.chain_dir(), &link).unwrap();
+    let error = copy(&dir.chain_dir(), &link, CHANNEL, CopyExtent::All).unwrap_err();
+    assert!(matches!(error, CopyError::SameDirectory { .. }), "{error}");
 }
 
 #[test]
-fn an_archive_holds_whole_files_only() {
-    let blocks = with_configuration(50);
-    let (place, store) = in_small_files(&blocks);
-    let archive = Place::new();
+fn archive_contains_only_complete_files() {
+    let blocks = blocks_with_last_config(50);
+    let (dir, store) = store_with_small_files(&blocks);
+    let archive = LedgerDir::new();
     let copied = copy(
-        &place.chain(),
-        &archive.chain(),
+        &dir.chain_dir(),
+        &archive.chain_dir(),
         CHANNEL,
-        Extent::WholeFilesBelow(30),
+        CopyExtent::WholeFilesBelow(30),
     )
     .unwrap();
-    assert_eq!((copied.height, copied.files), store.prunable(30).unwrap());
+    assert_eq!(
+        (copied.height, copied.files),
+        store.prune_boundary(30).unwrap()
+    );
     let pruned = store.prune(30).unwrap();
     assert_eq!((pruned.first, pruned.files), (copied.height, copied.files));
-    // The next one goes on where this one ended.
+    // The next archive run continues where the previous one ended.
     let next = copy(
-        &place.chain(),
-        &archive.chain(),
+        &dir.chain_dir(),
+        &archive.chain_dir(),
         CHANNEL,
-        Extent::WholeFilesBelow(45),
+        CopyExtent::WholeFilesBelow(45),
     )
     .unwrap();
     assert!(next.height > copied.height && next.height <= 45);
@@ -1063,13 +1127,19 @@ fn an_archive_holds_whole_files_only() {
 }
 
 #[test]
-fn forks_and_damage_are_not_copied() {
-    let blocks = small(30);
-    let (place, _) = in_small_files(&blocks);
-    let backup = Place::new();
-    copy(&place.chain(), &backup.chain(), CHANNEL, Extent::All).unwrap();
+fn copy_rejects_forks_and_corruption() {
+    let blocks = small_blocks(30);
+    let (dir, _) = store_with_small_files(&blocks);
+    let backup = LedgerDir::new();
+    copy(
+        &dir.chain_dir(),
+        &backup.chain_dir(),
+        CHANNEL,
+        CopyExtent::All,
+    )
+    .unwrap();
 
-    // Another chain with the same beginning.
+    // Build a fork that shares the first 12 blocks.
     let mut fork = blocks[..12].to_vec();
     for number in 12..40u64 {
         let previous = fork[fork.len() - 1].header_hash().to_vec();
@@ -1080,14 +1150,20 @@ fn forks_and_damage_are_not_copied() {
         });
         fork.push(StoredBlock::new(&block).unwrap());
     }
-    let (forked, _) = in_small_files(&fork);
-    let refused = copy(&forked.chain(), &backup.chain(), CHANNEL, Extent::All).unwrap_err();
+    let (forked, _) = store_with_small_files(&fork);
+    let error = copy(
+        &forked.chain_dir(),
+        &backup.chain_dir(),
+        CHANNEL,
+        CopyExtent::All,
+    )
+    .unwrap_err();
     assert!(
-        matches!(refused, CopyError::Differs { block: 11..=12, .. }),
-        "{refused}"
+        matches!(error, CopyError::ContentMismatch { block: 11..=12, .. }),
+        "{error}"
     );
-    // The same blocks as another orderer signs them.
-    let others: Vec<StoredBlock> = blocks
+    // Build the same blocks with another orderer's signatures.
+    let resigned_blocks: Vec<StoredBlock> = blocks
         .iter()
         .map(|stored| {
             let mut block = stored.block();
@@ -1097,34 +1173,56 @@ fn forks_and_damage_are_not_copied() {
             StoredBlock::new(&block).unwrap()
         })
         .collect();
-    let (theirs, _) = in_small_files(&others);
-    let refused = copy(&theirs.chain(), &backup.chain(), CHANNEL, Extent::All).unwrap_err();
+    let (other_ledger, _) = store_with_small_files(&resigned_blocks);
+    let error = copy(
+        &other_ledger.chain_dir(),
+        &backup.chain_dir(),
+        CHANNEL,
+        CopyExtent::All,
+    )
+    .unwrap_err();
     assert!(
-        matches!(refused, CopyError::OtherSignatures { .. }),
-        "{refused}"
+        matches!(error, CopyError::SignatureMismatch { .. }),
+        "{error}"
     );
 
-    // Damage in the source, wherever it is in a block.
-    let path = place.file(2);
-    let whole = fs::read(&path).unwrap();
-    for at in (0..whole.len()).step_by(stride()) {
-        let mut flipped = whole.clone();
-        flipped[at] ^= 0x40;
+    // Corrupt the source at offsets throughout a block file.
+    let path = dir.file(2);
+    let original = fs::read(&path).unwrap();
+    for offset in (0..original.len()).step_by(stride()) {
+        let mut flipped = original.clone();
+        flipped[offset] ^= 0x40;
         fs::write(&path, &flipped).unwrap();
-        let fresh = Place::new();
-        let outcome = copy(&place.chain(), &fresh.chain(), CHANNEL, Extent::All);
-        // Metadata have no hash; but a copy that was there already is held against them.
+        let fresh = LedgerDir::new();
+        let outcome = copy(
+            &dir.chain_dir(),
+            &fresh.chain_dir(),
+            CHANNEL,
+            CopyExtent::All,
+        );
+        // No hash covers the metadata, so a new copy may succeed. Comparison with an existing copy
+        // still detects the change.
         if let Ok(copied) = outcome {
             assert_eq!(copied.height, 30);
         }
-        let again = copy(&place.chain(), &backup.chain(), CHANNEL, Extent::All);
-        assert!(again.is_err(), "{at}");
+        let repeated = copy(
+            &dir.chain_dir(),
+            &backup.chain_dir(),
+            CHANNEL,
+            CopyExtent::All,
+        );
+        assert!(repeated.is_err(), "{offset}");
     }
-    fs::write(&path, &whole).unwrap();
+    fs::write(&path, &original).unwrap();
     assert_eq!(
-        copy(&place.chain(), &backup.chain(), CHANNEL, Extent::All)
-            .unwrap()
-            .added,
+        copy(
+            &dir.chain_dir(),
+            &backup.chain_dir(),
+            CHANNEL,
+            CopyExtent::All
+        )
+        .unwrap()
+        .added,
         0
     );
 }

@@ -1,169 +1,175 @@
-//! Reading a chain's block files from their beginning, believing and changing nothing.
+//! A sequential, read-only scan of a chain's block files that does not rely on the index.
 //!
-//! For looking at chains from outside: to verify them, to copy them. A process that appends to the chain meanwhile does no
-//! harm; its newest block may be seen as a record that is cut off.
+//! Tools use it to verify and copy chains from outside the orderer. Another process may append to
+//! the chain during a scan, in which case the newest block may appear as a truncated record.
 
 use std::path::{Path, PathBuf};
 
 use quorate_fabric::proto::common::Block;
 
-use super::base::Base;
-use super::files::{self, Readers, Record};
-use super::index::{Index, Promise};
+use super::base::ChainBase;
+use super::files::{self, BlockFileReader, RecordRead};
+use super::index::{BlockIndex, Watermarks};
 use super::{StoreError, StoredBlock, format};
 
-/// A record of a block file.
+/// A complete record read from a block file.
 #[derive(Debug, Clone)]
-pub struct Walked {
-    /// The block file's number.
+pub struct BlockRecord {
+    /// The number of the block file that contains the record.
     pub file: u32,
-    /// Where the record begins, in bytes.
+    /// The byte offset of the record in the block file.
     pub offset: u64,
-    /// Where the next one begins.
+    /// The byte offset just after the record, where the next record starts.
     pub end: u64,
-    /// The block, or why the bytes are none.
+    /// The decoded block, or the reason why the record is not a valid block.
     pub block: Result<Block, &'static str>,
-    /// CRC-32C of the block's bytes.
+    /// The CRC-32C checksum of the record body.
     checksum: u32,
-    body: u64,
+    body_offset: u64,
 }
 
-/// What comes next in the files.
+/// The next item found while scanning a chain's block files.
 #[derive(Debug, Clone)]
-pub enum Step {
-    /// A record.
-    Record(Walked),
-    /// What is left of this block file is no whole record; where it begins.
-    CutOff {
-        /// The block file's number.
+pub enum ScanItem {
+    /// A complete record.
+    Record(BlockRecord),
+    /// The rest of the block file is not a complete record.
+    Truncated {
+        /// The number of the block file.
         file: u32,
-        /// Where, in bytes.
+        /// The byte offset at which the incomplete record starts.
         offset: u64,
-        /// Whether there are further files.
-        more: bool,
+        /// Whether later block files exist.
+        has_more_files: bool,
     },
 }
 
-/// A walk through one chain.
-pub struct Walk {
-    folder: PathBuf,
-    base: Base,
-    readers: Readers,
+/// A read-only reader that returns the records of one chain in order.
+pub struct ChainReader {
+    dir: PathBuf,
+    base: ChainBase,
+    reader: BlockFileReader,
     files: std::vec::IntoIter<u32>,
-    at: Option<(u32, u64)>,
-    index: Option<(Index, Promise)>,
+    position: Option<(u32, u64)>,
+    index: Option<(BlockIndex, Watermarks)>,
 }
 
-impl Walk {
-    /// Begins at the first block in the chain's `folder`.
+impl ChainReader {
+    /// Opens the chain in `dir`, positioned at its first block.
     ///
     /// # Errors
-    /// The disk's; a block file that is missing between others.
-    pub fn begin(folder: &Path, channel: &str) -> Result<Self, StoreError> {
-        let base = Base::read(folder, channel)?;
-        let count = files::count(folder, channel, base.file)?;
+    /// Returns an error if an I/O operation fails or a block file is missing from the sequence.
+    pub fn open(dir: &Path, channel: &str) -> Result<Self, StoreError> {
+        let base = ChainBase::read(dir, channel)?;
+        let count = files::count(dir, channel, base.file)?;
         Ok(Self {
-            folder: folder.to_owned(),
-            readers: Readers::new(folder),
+            dir: dir.to_owned(),
+            reader: BlockFileReader::new(dir),
             files: (base.file..count).collect::<Vec<_>>().into_iter(),
-            at: None,
-            index: Index::look(folder)?,
+            position: None,
+            index: BlockIndex::open_read_only(dir)?,
             base,
         })
     }
 
-    /// The first block that has to be there.
+    /// Returns the number of the first block expected in the block files.
     #[must_use]
-    pub fn first(&self) -> u64 {
+    pub fn first_block(&self) -> u64 {
         self.base.first
     }
 
-    /// The hash of the block before it, if older ones were pruned.
+    /// Returns the header hash of the last pruned block, or `None` if the chain was never pruned.
     #[must_use]
-    pub fn previous(&self) -> Option<[u8; 32]> {
-        self.base.previous
+    pub fn previous_hash(&self) -> Option<[u8; 32]> {
+        self.base.previous_hash
     }
 
-    /// Older blocks that were kept: genesis, and the configuration in force where the chain begins.
+    /// Returns the blocks retained by pruning: the genesis block and the config block in effect at
+    /// the start of the chain.
     #[must_use]
-    pub fn kept(&self) -> &[StoredBlock] {
-        &self.base.kept
+    pub fn retained_blocks(&self) -> &[StoredBlock] {
+        &self.base.retained
     }
 
-    /// A block file's path.
+    /// Returns the path of the block file with the number `file`.
     #[must_use]
     pub fn path(&self, file: u32) -> PathBuf {
-        files::path(&self.folder, file)
+        files::path(&self.dir, file)
     }
 
-    /// The height below which all blocks were durable, as the index says; `None` without an index.
+    /// Returns the height below which all blocks were durable according to the index, or `None` if
+    /// there is no index.
     #[must_use]
-    pub fn durable(&self) -> Option<u64> {
-        self.index.as_ref().map(|(_, promise)| promise.synced)
+    pub fn durable_height(&self) -> Option<u64> {
+        self.index.as_ref().map(|(_, watermarks)| watermarks.synced)
     }
 
-    /// The index's path.
+    /// Returns the path of the chain's index file.
     #[must_use]
     pub fn index_path(&self) -> PathBuf {
-        self.folder.join(super::index::FILE_NAME)
+        self.dir.join(super::index::FILE_NAME)
     }
 
-    /// Whether the index says of block `number` what the record is.
+    /// Compares the index entry of block `number` with the location and checksum of `record`.
     ///
     /// # Errors
-    /// The disk's.
-    pub fn index_agrees(&self, number: u64, record: &Walked) -> Result<Agreement, StoreError> {
-        let Some((index, promise)) = &self.index else {
-            return Ok(Agreement::Silent);
+    /// Returns an error if the index cannot be read.
+    pub fn check_index(&self, number: u64, record: &BlockRecord) -> Result<IndexCheck, StoreError> {
+        let Some((index, watermarks)) = &self.index else {
+            return Ok(IndexCheck::NotCovered);
         };
-        if number >= promise.synced {
-            return Ok(Agreement::Silent);
+        if number >= watermarks.synced {
+            return Ok(IndexCheck::NotCovered);
         }
         Ok(match index.get(number)? {
-            None => Agreement::NoEntry,
+            None => IndexCheck::MissingEntry,
             Some(entry) => {
-                let place = (entry.file, entry.offset, entry.end());
-                if place != (record.file, record.body, record.end) {
-                    Agreement::ElseWhere
+                let indexed_position = (entry.file, entry.offset, entry.end());
+                if indexed_position != (record.file, record.body_offset, record.end) {
+                    IndexCheck::LocationMismatch
                 } else if entry.checksum != record.checksum {
-                    Agreement::OtherBytes
+                    IndexCheck::ChecksumMismatch
                 } else {
-                    Agreement::Same
+                    IndexCheck::Match
                 }
             }
         })
     }
 
-    /// The next record; `None` after the last file.
+    /// Returns the next record or truncated tail, or `None` after the last block file.
     ///
     /// # Errors
-    /// The disk's.
-    pub fn step(&mut self) -> Result<Option<Step>, StoreError> {
+    /// Returns an error if a block file cannot be read.
+    pub fn next_item(&mut self) -> Result<Option<ScanItem>, StoreError> {
         loop {
-            let (file, offset) = match self.at {
-                Some(at) => at,
+            let (file, offset) = match self.position {
+                Some(position) => position,
                 None => match self.files.next() {
                     Some(file) => (file, 0),
                     None => return Ok(None),
                 },
             };
-            match self.readers.record(file, offset)? {
-                Record::End => self.at = None,
-                Record::CutOff => {
-                    self.at = None;
-                    let more = self.files.len() > 0;
-                    return Ok(Some(Step::CutOff { file, offset, more }));
+            match self.reader.read_record(file, offset)? {
+                RecordRead::End => self.position = None,
+                RecordRead::Truncated => {
+                    self.position = None;
+                    let has_more_files = self.files.len() > 0;
+                    return Ok(Some(ScanItem::Truncated {
+                        file,
+                        offset,
+                        has_more_files,
+                    }));
                 }
-                Record::Whole(location, body) => {
+                RecordRead::Complete(location, body) => {
                     let end = location.end();
-                    self.at = Some((file, end));
-                    return Ok(Some(Step::Record(Walked {
+                    self.position = Some((file, end));
+                    return Ok(Some(ScanItem::Record(BlockRecord {
                         file,
                         offset,
                         end,
-                        block: format::block(&body).map_err(|reason| reason.0),
+                        block: format::decode_body(&body).map_err(|reason| reason.0),
                         checksum: location.checksum,
-                        body: location.offset,
+                        body_offset: location.offset,
                     })));
                 }
             }
@@ -171,17 +177,17 @@ impl Walk {
     }
 }
 
-/// What the index says of a record.
+/// The result of comparing a record with its entry in the block index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Agreement {
-    /// The same.
-    Same,
-    /// Nothing, and it need not.
-    Silent,
-    /// Nothing, though it should.
-    NoEntry,
-    /// That the block is somewhere else.
-    ElseWhere,
-    /// That the block's bytes were others when they were written.
-    OtherBytes,
+pub enum IndexCheck {
+    /// The index entry matches the record.
+    Match,
+    /// There is no index, or the block is above the index's durable height.
+    NotCovered,
+    /// The index should have an entry for the block, but has no valid one.
+    MissingEntry,
+    /// The index entry points to a different location.
+    LocationMismatch,
+    /// The checksum in the index differs, so the block's bytes changed after they were written.
+    ChecksumMismatch,
 }

@@ -1,4 +1,4 @@
-//! Blocks as a channel makes them, against the recorded chain of a Fabric cluster: the same bytes, given the same
+//! Checks that block assembly reproduces a recorded Fabric chain byte for byte, given the same
 //! nonces and signatures.
 
 use std::path::Path;
@@ -11,14 +11,14 @@ use quorate_fabric::proto::common::{Block, BlockMetadataIndex, SignatureHeader};
 use quorate_orderer::assembly::{self, Tip};
 use quorate_orderer::store::StoredBlock;
 
-/// Signs as recorded, and insists on being asked to sign what was recorded.
-struct Recorded {
+/// A signer that returns a recorded signature and asserts that the message is the recorded one.
+struct RecordedSigner {
     creator: Bytes,
     input: Vec<u8>,
     signature: Vec<u8>,
 }
 
-impl Signer for Recorded {
+impl Signer for RecordedSigner {
     fn creator(&self) -> Bytes {
         self.creator.clone()
     }
@@ -30,15 +30,15 @@ impl Signer for Recorded {
 }
 
 #[test]
-fn a_chain_of_a_fabric_cluster_is_made_again_byte_by_byte() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../fixtures/fabric/chain");
+fn assembled_blocks_match_fabric() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../fixtures/fabric/chain");
     let read = |number: u64| -> Bytes {
-        std::fs::read(folder.join(format!("{number:02}.block")))
+        std::fs::read(dir.join(format!("{number:02}.block")))
             .unwrap()
             .into()
     };
     let genesis = StoredBlock::decode(read(0)).unwrap();
-    let mut tip = Tip::of(&genesis);
+    let mut tip = Tip::from_block(&genesis);
     let mut signed = 0;
     for number in 1..32 {
         let encoded = read(number);
@@ -54,10 +54,10 @@ fn a_chain_of_a_fabric_cluster_is_made_again_byte_by_byte() {
 
         let metadata = block::metadata(&recorded, BlockMetadataIndex::Signatures).unwrap();
         let [signature] = &metadata.signatures[..] else {
-            panic!("block {number} has not one signature");
+            panic!("block {number} must have exactly one signature");
         };
         let header = SignatureHeader::decode(&signature.signature_header[..]).unwrap();
-        let signer = Recorded {
+        let signer = RecordedSigner {
             creator: header.creator.into(),
             input: block::signature_input(
                 &metadata.value,
@@ -66,7 +66,7 @@ fn a_chain_of_a_fabric_cluster_is_made_again_byte_by_byte() {
             ),
             signature: signature.signature.clone(),
         };
-        let finished = assembly::finish(
+        let finished = assembly::finalise_block(
             proposed,
             block::last_config(&recorded).unwrap(),
             &block::consenter_metadata(&recorded).unwrap().unwrap(),
@@ -75,7 +75,7 @@ fn a_chain_of_a_fabric_cluster_is_made_again_byte_by_byte() {
         )
         .unwrap();
         assert_eq!(finished.encoded(), &encoded, "block {number}");
-        assert_eq!(Tip::of(&finished), tip);
+        assert_eq!(Tip::from_block(&finished), tip);
         signed += 1;
     }
     assert_eq!(signed, 31);

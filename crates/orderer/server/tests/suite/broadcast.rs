@@ -1,5 +1,5 @@
-//! Broadcast streams through a real channel of one consenter: the order of the answers, where a stream ends, what is
-//! acknowledged when.
+//! Tests Broadcast streams on a real single-consenter channel: response order, stream termination
+//! and acknowledgement modes.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,18 +10,18 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use quorate_consensus::snapshots::SnapshotFiles;
-use quorate_consensus::{Group, GroupId, Log, Options};
+use quorate_consensus::{Group, GroupId, Options, Wal};
 use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_fabric::envelope::{self, RawEnvelope};
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType, Status};
 use quorate_fabric::proto::orderer::BroadcastResponse;
-use quorate_orderer::broadcast::{Broadcast, Channels, Checker, Found};
-use quorate_orderer::channel::core::Setup;
+use quorate_orderer::broadcast::{Broadcast, ChannelLookup, Channels, MessageValidator};
+use quorate_orderer::channel::core::ChannelSetup;
 use quorate_orderer::channel::{
-    Ack, Belonging, ChannelHandle, ChannelMetrics, Peers, Replication, Start, start,
+    Ack, BlockFetcher, ChannelHandle, ChannelMetrics, ChannelStart, MembershipStatus, Peers, start,
 };
-use quorate_orderer::checks::Rules;
+use quorate_orderer::checks::ValidationRules;
 use quorate_orderer::cluster::{ForwardError, Member, Transaction};
 use quorate_orderer::metrics::OrdererMetrics;
 use quorate_orderer::store::{BlockStore, Ledgers, StoredBlock};
@@ -39,42 +39,44 @@ fn read(path: impl AsRef<Path>) -> Bytes {
         .into()
 }
 
-/// A channel of one has nobody to talk to.
-struct Nobody;
+/// A stub transport for a single-consenter channel, which has no peers.
+struct NoPeers;
 
-impl Peers for Nobody {
+impl Peers for NoPeers {
     fn connect(&self, _: Vec<Member>) {}
     fn send(&self, _: u64, _: Vec<Bytes>, _: Bytes) {}
-    fn lost(&self, _: u64, _: Duration) -> BoxFuture<'static, ()> {
+    fn wait_unreachable(&self, _: u64, _: Duration) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }
 
-    fn checks(&self, _: u64) -> bool {
+    fn validates_forwarded(&self, _: u64) -> bool {
         false
     }
 
     fn forward(&self, _: u64, _: Transaction) -> BoxFuture<'static, Result<(), ForwardError>> {
-        Box::pin(async { Err(ForwardError::Failed("nobody is there".to_owned())) })
+        Box::pin(async { Err(ForwardError::Failed("the channel has no peers".to_owned())) })
     }
 }
 
-impl Replication for Nobody {
+impl BlockFetcher for NoPeers {
     fn fetch(&self, _: u64, _: u64) -> BoxFuture<'static, Vec<StoredBlock>> {
         Box::pin(std::future::pending())
     }
-    fn belonging(&self) -> BoxFuture<'static, Option<Belonging>> {
+    fn check_membership(&self) -> BoxFuture<'static, Option<MembershipStatus>> {
         Box::pin(std::future::pending())
     }
 }
 
-struct Only(Vec<ChannelHandle>);
+struct FixedChannels(Vec<ChannelHandle>);
 
-impl Channels for Only {
-    fn find(&self, channel: &str) -> Found {
+impl Channels for FixedChannels {
+    fn find(&self, channel: &str) -> ChannelLookup {
         self.0
             .iter()
             .find(|known| known.id() == channel)
-            .map_or(Found::NotServed, |known| Found::Served(known.clone()))
+            .map_or(ChannelLookup::NotServed, |known| {
+                ChannelLookup::Served(known.clone())
+            })
     }
 }
 
@@ -85,13 +87,13 @@ struct Orderer {
     client: LocalMsp,
     entropy: Entropy,
     metrics: OrdererMetrics,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     tasks: Tasks,
 }
 
 impl Orderer {
     async fn start(names: &[&str], ack: Ack) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let tasks = Tasks::new("test");
         let clock = Clock::system();
         let entropy = Entropy::system();
@@ -105,8 +107,8 @@ impl Orderer {
             )
             .unwrap(),
         );
-        let ledgers = Ledgers::open(&folder.path().join("ledgers")).unwrap();
-        let log = Log::in_memory();
+        let ledgers = Ledgers::open(&dir.path().join("ledgers")).unwrap();
+        let log = Wal::in_memory();
         let mut channels = Vec::new();
         for (at, name) in names.iter().enumerate() {
             let genesis = StoredBlock::decode(read(format!("genesis/{name}.block"))).unwrap();
@@ -115,7 +117,7 @@ impl Orderer {
             let config = Arc::new(ChannelConfig::from_block(&genesis.block()).unwrap());
             let options = raft_config::options(config.raft_metadata()).unwrap();
             let group = GroupId([u8::try_from(at).unwrap(); 16]);
-            let setup = Setup {
+            let setup = ChannelSetup {
                 raft_id: 1,
                 config,
                 newest: Arc::new(genesis),
@@ -136,26 +138,26 @@ impl Orderer {
                     Arc::new(log.clone()),
                 )
                 .unwrap(),
-                born: true,
+                is_new_group: true,
                 signer: signer.clone(),
                 entropy: entropy.clone(),
-                rules: Rules::default(),
+                rules: ValidationRules::default(),
                 tick_override: Some(Duration::from_millis(20)),
                 eviction_suspicion: Duration::from_secs(600),
                 channels: BTreeSet::new(),
             };
-            let start_with = Start {
+            let start_with = ChannelStart {
                 setup,
                 store,
                 log: log.clone(),
                 group,
-                snapshots: SnapshotFiles::open(folder.path().join("snapshots").join(name)).unwrap(),
-                peers: Arc::new(Nobody),
-                creation: None,
-                replication: Arc::new(Nobody),
+                snapshots: SnapshotFiles::open(dir.path().join("snapshots").join(name)).unwrap(),
+                peers: Arc::new(NoPeers),
+                creator: None,
+                replication: Arc::new(NoPeers),
                 clock: clock.clone(),
-                metrics: ChannelMetrics::of(&metrics),
-                begun: None,
+                metrics: ChannelMetrics::new(&metrics),
+                on_first_write: None,
             };
             channels.push(start(start_with, &tasks).unwrap());
         }
@@ -163,9 +165,15 @@ impl Orderer {
             let mut leader = channel.leader();
             leader.wait_for(|leader| *leader == 1).await.unwrap();
         }
-        let checker = Checker::new(2, Rules::default(), signer, entropy.clone(), clock);
+        let checker = MessageValidator::new(
+            2,
+            ValidationRules::default(),
+            signer,
+            entropy.clone(),
+            clock,
+        );
         let broadcast = Broadcast::new(
-            Arc::new(Only(channels.clone())),
+            Arc::new(FixedChannels(channels.clone())),
             checker,
             ack,
             &metrics.broadcast,
@@ -181,19 +189,19 @@ impl Orderer {
             client,
             entropy,
             metrics,
-            _folder: folder,
+            _dir: dir,
             tasks,
         }
     }
 
-    /// What a client gets that sends these and then waits for the stream's end.
+    /// Sends the requests and collects the responses until the server closes the stream.
     async fn send(&self, requests: Vec<Bytes>) -> Vec<Result<BroadcastResponse, tonic::Status>> {
-        // The client's side stays open: the end must come from the server.
+        // Keep the client side open, so that only the server can close the stream.
         let requests = decoded(requests).chain(stream::pending());
-        let answers = self.broadcast.serve("client".to_owned(), requests);
-        tokio::time::timeout(Duration::from_secs(20), answers.collect())
+        let responses = self.broadcast.serve("client".to_owned(), requests);
+        tokio::time::timeout(Duration::from_secs(20), responses.collect())
             .await
-            .expect("the stream ends after an answer that is not SUCCESS")
+            .expect("the stream closes after a response other than SUCCESS")
     }
 
     fn message(&self, data: &[u8]) -> RawEnvelope {
@@ -211,11 +219,11 @@ impl Orderer {
         .unwrap()
     }
 
-    async fn height(&self, wanted: u64) {
-        let mut height = self.channels[0].store().watch_height();
+    async fn wait_for_height(&self, count: u64) {
+        let mut wait_for_height = self.channels[0].store().watch_height();
         tokio::time::timeout(
             Duration::from_secs(20),
-            height.wait_for(|height| *height >= wanted),
+            wait_for_height.wait_for(|wait_for_height| *wait_for_height >= count),
         )
         .await
         .unwrap()
@@ -228,7 +236,7 @@ impl Orderer {
     }
 }
 
-/// What the codec of the service makes of the bytes.
+/// Decodes the requests as the service's codec does.
 fn decoded(
     requests: Vec<Bytes>,
 ) -> impl futures::Stream<Item = Result<RawEnvelope, tonic::Status>> + Send {
@@ -238,35 +246,35 @@ fn decoded(
     }))
 }
 
-fn statuses(answers: &[Result<BroadcastResponse, tonic::Status>]) -> Vec<Status> {
-    answers
+fn statuses(responses: &[Result<BroadcastResponse, tonic::Status>]) -> Vec<Status> {
+    responses
         .iter()
-        .map(|answer| answer.as_ref().unwrap().status())
+        .map(|response| response.as_ref().unwrap().status())
         .collect()
 }
 
-/// Unsigned, so that it is refused and the stream ends.
-fn refused(orderer: &Orderer) -> Bytes {
+/// Returns an unsigned message, which the server rejects before it closes the stream.
+fn unsigned_message(orderer: &Orderer) -> Bytes {
     let signed = orderer.message(b"refused");
     RawEnvelope::new(signed.payload(), b"").encoded().clone()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_come_in_order_and_nothing_behind_a_refusal_is_ordered() {
+async fn responses_keep_order_and_rejection_ends_stream() {
     let orderer = Orderer::start(&["fixture1"], Ack::Committed).await;
     let good: Vec<Bytes> = (0_u32..200)
         .map(|number| orderer.message(&number.to_be_bytes()).encoded().clone())
         .collect();
     let never = orderer.message(b"never").encoded().clone();
     let mut requests = good.clone();
-    requests.push(refused(&orderer));
+    requests.push(unsigned_message(&orderer));
     requests.push(never.clone());
-    let answers = orderer.send(requests).await;
+    let responses = orderer.send(requests).await;
     let mut expected = vec![Status::Success; 200];
     expected.push(Status::Forbidden);
-    assert_eq!(statuses(&answers), expected);
+    assert_eq!(statuses(&responses), expected);
 
-    // Committed mode: what was acknowledged is in the chain, in the order of the stream.
+    // In committed mode, acknowledged messages are already in the chain, in stream order.
     let store = orderer.channels[0].store();
     let mut ordered = Vec::new();
     for number in 1..store.height() {
@@ -288,26 +296,27 @@ async fn answers_come_in_order_and_nothing_behind_a_refusal_is_ordered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bytes_that_are_no_envelope_break_the_stream_after_the_answers_before() {
+async fn malformed_request_ends_stream_after_earlier_responses() {
     let orderer = Orderer::start(&["fixture1"], Ack::Enqueued).await;
     let good = orderer.message(b"good").encoded().clone();
-    let answers = orderer
+    let responses = orderer
         .send(vec![
             good.clone(),
             Bytes::from_static(b"\xff\xff\xff"),
             good,
         ])
         .await;
-    assert_eq!(answers.len(), 2);
-    assert_eq!(answers[0].as_ref().unwrap().status(), Status::Success);
-    let broken = answers[1].as_ref().unwrap_err();
+    assert_eq!(responses.len(), 2);
+    assert_eq!(responses[0].as_ref().unwrap().status(), Status::Success);
+    let broken = responses[1].as_ref().unwrap_err();
     assert_eq!(broken.code(), tonic::Code::Internal);
     orderer.stop().await;
 }
 
-/// The recorded cases of a Fabric orderer alone, in their order, with the blocks that they gave.
+/// Replays the requests recorded from a single Fabric orderer, and compares the responses and
+/// blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recorded_requests_get_the_recorded_answers_and_blocks() {
+async fn responses_and_blocks_match_fabric() {
     let orderer = Orderer::start(&["fixture1", "fixturecrl"], Ack::Committed).await;
     let recorded: Value = serde_json::from_slice(&read("statuses/statuses.json")).unwrap();
     let mut checked = 0;
@@ -323,34 +332,34 @@ async fn recorded_requests_get_the_recorded_answers_and_blocks() {
             .map(|path| read(Path::new("statuses").join(path.as_str().unwrap())))
             .collect();
         if requests.is_empty() {
-            // Not kept for its size.
+            // The request was too large to keep as a fixture.
             continue;
         }
         let expected = case["answers"].as_array().unwrap();
-        // As many answers as there are recorded; the stream may stay open then.
+        // Read only the recorded number of responses, because the stream may stay open.
         let requests = decoded(requests).chain(stream::pending());
-        let answers = orderer.broadcast.serve("client".to_owned(), requests);
-        let wanted = expected.len().max(1);
-        let answers: Vec<_> = tokio::time::timeout(
+        let responses = orderer.broadcast.serve("client".to_owned(), requests);
+        let count = expected.len().max(1);
+        let responses: Vec<_> = tokio::time::timeout(
             Duration::from_secs(20),
-            answers.take(wanted).collect::<Vec<_>>(),
+            responses.take(count).collect::<Vec<_>>(),
         )
         .await
-        .unwrap_or_else(|_| panic!("{name}: no answer"));
+        .unwrap_or_else(|_| panic!("{name}: no response"));
         if expected.is_empty() {
-            assert!(answers[0].is_err(), "{name}");
+            assert!(responses[0].is_err(), "{name}");
             continue;
         }
-        for (answer, expected) in answers.iter().zip(expected) {
-            let answer = answer.as_ref().unwrap();
+        for (response, expected) in responses.iter().zip(expected) {
+            let response = response.as_ref().unwrap();
             assert_eq!(
-                i64::from(answer.status),
+                i64::from(response.status),
                 expected["status"].as_i64().unwrap(),
                 "{name}: {}",
-                answer.info
+                response.info
             );
             assert_eq!(
-                answer.info.replace('\u{a0}', " "),
+                response.info.replace('\u{a0}', " "),
                 expected["info"].as_str().unwrap().replace('\u{a0}', " "),
                 "{name}"
             );
@@ -370,21 +379,21 @@ async fn recorded_requests_get_the_recorded_answers_and_blocks() {
             assert_eq!(envelopes[0], theirs, "{name}");
         }
     }
-    assert!(checked > 90, "only {checked} answers were compared");
+    assert!(checked > 90, "only {checked} responses were compared");
     orderer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn enqueued_messages_are_acknowledged_before_their_block_and_land_in_it() {
+async fn enqueued_message_is_acknowledged_and_ordered() {
     let orderer = Orderer::start(&["fixture1"], Ack::Enqueued).await;
     let message = orderer.message(b"one").encoded().clone();
-    let answers: Vec<_> = orderer
+    let responses: Vec<_> = orderer
         .broadcast
         .serve("client".to_owned(), decoded(vec![message.clone()]))
         .collect()
         .await;
-    assert_eq!(statuses(&answers), [Status::Success]);
-    orderer.height(2).await;
+    assert_eq!(statuses(&responses), [Status::Success]);
+    orderer.wait_for_height(2).await;
     let stored = orderer.channels[0].store().read(1).unwrap().unwrap();
     assert_eq!(stored.block().data.unwrap().data, [message]);
     orderer.stop().await;

@@ -1,11 +1,11 @@
-//! Clusters of channels, simulated: what they order, what they survive, what their chains look like.
+//! Tests ordering, failover and reconfiguration of a channel in a simulated cluster.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use crate::simulated::{
-    Outcome, World, genesis_with, genesis_with_snapshots_every, read, update_of_options,
+    Outcome, Simulation, genesis_with, genesis_with_snapshots_every, options_update, read,
 };
 use quorate_fabric::block;
 use quorate_fabric::envelope::RawEnvelope;
@@ -15,13 +15,13 @@ use quorate_orderer::store::StoredBlock;
 use quorate_testkit::tier;
 use serde_json::Value;
 
-/// Of the channel `fixture`.
+/// The heartbeat interval of the `fixture` channel.
 const HEARTBEAT: Duration = Duration::from_millis(200);
 
-/// Longer than any test goes on, in milliseconds.
+/// A delay longer than any test, in milliseconds.
 const NEVER: u64 = 1_000_000_000_000;
 
-fn elected(world: &World) -> bool {
+fn elected(world: &Simulation) -> bool {
     world.leader().is_some_and(|leader| {
         world
             .nodes
@@ -31,18 +31,18 @@ fn elected(world: &World) -> bool {
 }
 
 #[test]
-fn the_member_picked_by_the_channels_name_leads_first() {
+fn channel_name_selects_first_leader() {
     for seed in 0..5 {
-        let mut world = World::new(seed);
-        world.until("a leader", 2, elected);
+        let mut world = Simulation::new(seed);
+        world.run_until("a leader", 2, elected);
         assert_eq!(world.leader(), Some(2));
     }
 }
 
 #[test]
 fn messages_of_all_members_are_ordered_once_and_acknowledged() {
-    let mut world = World::new(1);
-    world.until("a leader", 2, elected);
+    let mut world = Simulation::new(1);
+    world.run_until("a leader", 2, elected);
     let mut sent = Vec::new();
     for number in 0_u64..95 {
         let node = number % 3 + 1;
@@ -55,14 +55,14 @@ fn messages_of_all_members_are_ordered_once_and_acknowledged() {
         sent.push(envelope.encoded().clone());
         world.submit(node, envelope, ack);
     }
-    world.until("all answers", 5, |world| {
+    world.run_until("all responses", 5, |world| {
         world
             .outcomes
             .iter()
             .all(|outcome| *outcome == Outcome::Acknowledged)
     });
-    // The rest of the last block's time, and the way to the followers.
-    world.pass(1000);
+    // Wait for the last batch timeout and for replication to the followers.
+    world.advance(1000);
     assert_eq!(world.heights().len(), 1);
     world.check_chains();
     let ordered = world.ordered();
@@ -70,7 +70,7 @@ fn messages_of_all_members_are_ordered_once_and_acknowledged() {
         assert_eq!(ordered.get(envelope), Some(&1));
     }
     let chain = &world.nodes[&1].chain;
-    // Ten messages to a block, as the channel is configured; no block is empty.
+    // The channel allows at most ten messages per block, and no block is empty.
     for block in &chain[1..] {
         let count = block.block().data.unwrap().data.len();
         assert!((1..=10).contains(&count));
@@ -79,32 +79,32 @@ fn messages_of_all_members_are_ordered_once_and_acknowledged() {
 }
 
 #[test]
-fn without_a_leader_nothing_is_taken() {
-    let mut world = World::new(2);
+fn submission_without_leader_is_rejected() {
+    let mut world = Simulation::new(2);
     let envelope = world.envelope(b"early");
     let outcome = world.submit(1, envelope, Ack::Enqueued);
     assert_eq!(
         world.outcomes[outcome],
-        Outcome::Refused("no Raft leader".to_owned())
+        Outcome::Rejected("no Raft leader".to_owned())
     );
 }
 
-/// The recorded updates of Fabric's cluster, in its order, through ours: the same configurations, consenter ids and
-/// Raft indexes in every block.
+/// Replaying Fabric's recorded updates produces the same configurations, consenter ids and Raft
+/// indexes in every block.
 #[test]
-fn recorded_configuration_updates_lead_to_the_recorded_metadata() {
-    let mut world = World::new(3);
-    world.until("a leader", 2, elected);
+fn config_block_metadata_matches_fabric() {
+    let mut world = Simulation::new(3);
+    world.run_until("a leader", 2, elected);
     let updates: Value = serde_json::from_slice(&read("config-updates/updates.json")).unwrap();
     for case in updates.as_array().unwrap() {
         if case["accepted"] != true {
             continue;
         }
         let name = case["name"].as_str().unwrap();
-        // Everybody has to be heard of before the consenter set may change.
-        world.pass(4000);
+        // The consenter set can only change once all consenters are known to be active.
+        world.advance(4000);
         let leader = world.leader().unwrap();
-        // Half of them come to a member that has to forward them.
+        // Send half of the updates to a follower, which must forward them.
         let follower = world
             .nodes
             .iter()
@@ -119,14 +119,16 @@ fn recorded_configuration_updates_lead_to_the_recorded_metadata() {
         .unwrap();
         let outcome = world
             .update(receiver, &update)
-            .unwrap_or_else(|refusal| panic!("{name}: {refusal}"));
-        world.until(name, 20, |world| world.outcomes[outcome] != Outcome::Open);
+            .unwrap_or_else(|rejection| panic!("{name}: {rejection}"));
+        world.run_until(name, 20, |world| {
+            world.outcomes[outcome] != Outcome::Pending
+        });
         assert_eq!(world.outcomes[outcome], Outcome::Acknowledged, "{name}");
         if name.contains("add-consenter-orderer3") {
             world.join(4, leader);
         }
         let number = case["block_number"].as_u64().unwrap();
-        world.until(name, 20, |world| {
+        world.run_until(name, 20, |world| {
             world
                 .nodes
                 .values()
@@ -146,82 +148,84 @@ fn recorded_configuration_updates_lead_to_the_recorded_metadata() {
         assert_eq!(block::last_config(&ours).unwrap(), number);
     }
     world.check_chains();
-    // The removed one has stopped, whether it heard of the decision or not is chance.
+    // The removed consenter stops receiving blocks, whether or not it learned of its removal.
     assert!(world.nodes[&1].chain.len() < world.nodes[&2].chain.len());
     assert_eq!(world.nodes[&2].chain.len(), 30);
     assert_ne!(world.nodes[&2].halted, Some(Halt::Removed));
 }
 
-/// The others do not wait for Raft's time-outs when a leader's process ends, and do not compete.
+/// When the leader's process exits, the followers elect a successor without an election timeout or
+/// a split vote.
 #[test]
-fn a_leader_that_has_ended_is_succeeded_within_three_heartbeats() {
-    let mut took = Vec::new();
+fn failover_takes_at_most_three_heartbeats() {
+    let mut elapsed = Vec::new();
     for seed in 0..200 {
-        let mut world = World::new(800 + seed);
+        let mut world = Simulation::new(800 + seed);
         world.delay = 3 + seed % 20;
-        world.until("a leader", 2, elected);
+        world.run_until("a leader", 2, elected);
         let first = world.leader().unwrap();
-        // Messages are under way, so that one of the others may be behind.
+        // Keep messages in flight, so that one follower may lag.
         for number in 0_u64..seed % 30 {
             let envelope = world.envelope(&number.to_be_bytes());
             world.submit(first, envelope, Ack::Enqueued);
         }
-        world.pass(seed * 7 % 400);
+        world.advance(seed * 7 % 400);
         world.crash(first);
         let died = world.now;
-        world.until("another leader", 2, elected);
-        took.push((world.now - died, seed));
+        world.run_until("another leader", 2, elected);
+        elapsed.push((world.now - died, seed));
     }
-    took.sort();
-    println!("{:?}, {:?}", took[100], took[199]);
-    assert!(took[199].0 <= 3 * HEARTBEAT, "{took:?}");
+    elapsed.sort();
+    println!("{:?}, {:?}", elapsed[100], elapsed[199]);
+    assert!(elapsed[199].0 <= 3 * HEARTBEAT, "{elapsed:?}");
 }
 
-/// Where messages take as long as the second heir waits, both stand for election at once.
+/// If the network delay equals the second candidate's wait, both candidates campaign at the same
+/// time.
 #[test]
-fn heirs_that_split_the_votes_do_not_wait_for_a_time_out() {
+fn split_vote_resolves_before_election_timeout() {
     let mut slow = Vec::new();
     for seed in 0..200 {
-        let mut world = World::new(1_800 + seed);
-        world.until("a leader", 2, elected);
-        world.pass(1_000);
+        let mut world = Simulation::new(1_800 + seed);
+        world.run_until("a leader", 2, elected);
+        world.advance(1_000);
         world.crash(world.leader().unwrap());
         world.delay = u64::try_from(HEARTBEAT.as_millis()).unwrap() / 2;
         let died = world.now;
-        world.until("another leader", 30, elected);
-        let took = world.now - died;
-        slow.extend((took >= 10 * HEARTBEAT).then_some((seed, took)));
+        world.run_until("another leader", 30, elected);
+        let elapsed = world.now - died;
+        slow.extend((elapsed >= 10 * HEARTBEAT).then_some((seed, elapsed)));
     }
     assert_eq!(slow, []);
 }
 
-/// Neither a port at which nobody answers for a moment nor a connection that breaks is a reason for an election while the
-/// leader is heard of.
+/// A failed port probe or a broken connection does not trigger an election while the leader's
+/// heartbeats arrive.
 #[test]
-fn a_leader_that_is_heard_of_keeps_its_office_whatever_is_said_of_its_port() {
+fn failed_probe_does_not_depose_active_leader() {
     for seed in 0..20 {
-        let mut world = World::new(900 + seed);
-        world.false_alarms = 50 + seed % 2 * 50;
+        let mut world = Simulation::new(900 + seed);
+        world.false_alarm_percent = 50 + seed % 2 * 50;
         world.delay = 3 + seed % 4 * 10;
-        world.until("a leader", 2, elected);
+        world.run_until("a leader", 2, elected);
         let leader = world.leader();
         for _ in 0..100 {
-            world.pass(100);
+            world.advance(100);
             assert_eq!(world.leader(), leader, "seed {seed}");
         }
         assert_eq!(world.nodes[&1].core.gauges().leader_changes, 1);
     }
 }
 
-/// Clients of a follower do not notice that the leader has died, but for the time that passes.
+/// A follower's clients see a leader crash only as a delay.
 #[test]
-fn what_a_follower_has_forwarded_outlives_the_leader() {
+fn forwarded_messages_survive_leader_crash() {
     for seed in 0..tier::scale(6, 50) {
-        let mut world = World::new(1_000 + seed);
-        world.unable = 0;
+        let mut world = Simulation::new(1_000 + seed);
+        world.basic_leader_percent = 0;
         world.delay = 3 + seed % 20;
-        world.until("a leader", 2, elected);
-        world.pass(1_000);
+        world.run_until("a leader", 2, elected);
+        world.advance(1_000);
         let first = world.leader().unwrap();
         let through = first % 3 + 1;
         let mut sent = Vec::new();
@@ -232,13 +236,13 @@ fn what_a_follower_has_forwarded_outlives_the_leader() {
             if number == 60 + seed {
                 world.crash(first);
             }
-            world.pass(2 + seed % 3);
+            world.advance(2 + seed % 3);
         }
-        world.until("all answers", 5, |world| {
+        world.run_until("all responses", 5, |world| {
             world
                 .outcomes
                 .iter()
-                .all(|outcome| *outcome != Outcome::Open)
+                .all(|outcome| *outcome != Outcome::Pending)
         });
         let unanswered = world
             .outcomes
@@ -252,13 +256,13 @@ fn what_a_follower_has_forwarded_outlives_the_leader() {
     }
 }
 
-/// Sends messages in committed mode, kills the leader on the way, brings it back: what was acknowledged is there
-/// once, nothing is there twice, all chains are the same.
+/// Crashes and restarts the leader under load in committed mode. Acknowledged messages are ordered
+/// exactly once, no message is ordered twice, and all chains agree.
 #[test]
-fn a_killed_leader_takes_nothing_along_that_was_acknowledged() {
+fn leader_crash_loses_no_acknowledged_message() {
     for seed in 0..20 {
-        let mut world = World::new(100 + seed);
-        world.until("a leader", 2, elected);
+        let mut world = Simulation::new(100 + seed);
+        world.run_until("a leader", 2, elected);
         let first = world.leader().unwrap();
         let mut sent = Vec::new();
         for number in 0_u64..60 {
@@ -269,25 +273,25 @@ fn a_killed_leader_takes_nothing_along_that_was_acknowledged() {
                     world.submit(node, envelope, Ack::Committed),
                 ));
             }
-            world.pass(world_pause(seed));
+            world.advance(submit_interval_ms(seed));
             if number == 30 {
                 world.crash(first);
             }
         }
-        // Two election timeouts are what an operator is promised.
-        world.until("another leader", 2 * 10 * 200 / 1000 + 1, elected);
+        // Failover is guaranteed within two election timeouts.
+        world.run_until("another leader", 2 * 10 * 200 / 1000 + 1, elected);
         assert_ne!(world.leader(), Some(first));
         let envelope = world.envelope(b"after");
         let leader = world.leader().unwrap();
         let after = world.submit(leader, envelope, Ack::Committed);
-        world.until("an answer after the election", 5, |world| {
+        world.run_until("a response after the election", 5, |world| {
             world.outcomes[after] == Outcome::Acknowledged
         });
         world.restart(first);
-        world.until("the former leader's return", 20, |world| {
+        world.run_until("the former leader's return", 20, |world| {
             elected(world) && world.heights().len() == 1
         });
-        world.pass(2000);
+        world.advance(2000);
         world.check_chains();
         let ordered = world.ordered();
         for (envelope, outcome) in &sent {
@@ -300,17 +304,17 @@ fn a_killed_leader_takes_nothing_along_that_was_acknowledged() {
     }
 }
 
-fn world_pause(seed: u64) -> u64 {
+fn submit_interval_ms(seed: u64) -> u64 {
     1 + seed * 3
 }
 
-/// A leader that is cut off loses its office; what it had taken over, in any mode, is ordered by the next one when it
-/// is back, and once.
+/// A partitioned leader steps down. After it reconnects, the next leader orders the messages that
+/// it had accepted, exactly once and in either acknowledgement mode.
 #[test]
-fn a_deposed_leader_gives_what_it_took_over_to_the_next() {
+fn deposed_leader_forwards_accepted_messages() {
     for seed in 0..20 {
-        let mut world = World::new(200 + seed);
-        world.until("a leader", 2, elected);
+        let mut world = Simulation::new(200 + seed);
+        world.run_until("a leader", 2, elected);
         let first = world.leader().unwrap();
         let mut sent = Vec::new();
         for number in 0_u64..40 {
@@ -327,48 +331,50 @@ fn a_deposed_leader_gives_what_it_took_over_to_the_next() {
             if number == 20 {
                 world.cut_off(first);
             }
-            world.pass(seed);
+            world.advance(seed);
         }
-        world.until("another leader", 10, |world| {
+        world.run_until("another leader", 10, |world| {
             world.leader().is_some_and(|leader| leader != first)
         });
-        // A block of the next leader says what became of those before it; but there may be none.
+        // A block from the new leader settles the outcome of the old leader's proposals. Test with
+        // and without one.
         if seed % 2 == 0 {
             let leader = world.leader().unwrap();
             let envelope = world.envelope(b"meanwhile");
             world.submit(leader, envelope, Ack::Committed);
         }
-        world.pass(1000);
+        world.advance(1000);
         world.cut.clear();
-        world.until("the end of all doubts", 80, |world| {
+        world.run_until("all outcomes", 80, |world| {
             elected(world)
                 && world.heights().len() == 1
                 && world
                     .outcomes
                     .iter()
-                    .all(|outcome| *outcome != Outcome::Open)
+                    .all(|outcome| *outcome != Outcome::Pending)
         });
-        world.pass(2000);
+        world.advance(2000);
         world.check_chains();
         let ordered = world.ordered();
         for (envelope, outcome) in &sent {
             let times = ordered.get(envelope).copied().unwrap_or(0);
             match &world.outcomes[*outcome] {
                 Outcome::Acknowledged => assert_eq!(times, 1, "seed {seed}"),
-                Outcome::Refused(_) => assert!(times <= 1, "seed {seed}"),
-                Outcome::Open => panic!("seed {seed}: no answer"),
+                Outcome::Rejected(_) => assert!(times <= 1, "seed {seed}"),
+                Outcome::Pending => panic!("seed {seed}: no response"),
             }
         }
     }
 }
 
-/// Loss, delay, duplication, partitions, crashes with torn and failing disks, changes of the configuration and of the
-/// consenters: safety while they rage, liveness after they cease.
+/// Checks safety during faults and liveness afterwards. The faults are message loss, delay and
+/// duplication, partitions, crashes with torn writes, disk failures, and changes of configuration
+/// and consenters.
 #[test]
-fn chains_agree_whatever_happens() {
+fn chains_agree_under_random_faults() {
     let mut faults = BTreeSet::new();
     for seed in tier::seeds(40, 2_000) {
-        let run = std::panic::catch_unwind(|| storm(seed));
+        let run = std::panic::catch_unwind(|| run_schedule(seed));
         faults.extend(run.unwrap_or_else(|panic| {
             println!(
                 "to replay: TEST_SEED={seed} ./scripts/test -p quorate-orderer --run-ignored only channel::replay_seed"
@@ -391,10 +397,11 @@ fn chains_agree_whatever_happens() {
 #[test]
 #[ignore = "replays the seed in TEST_SEED"]
 fn replay_seed() {
-    storm(tier::replay_seed());
+    run_schedule(tier::replay_seed());
 }
 
-/// The faults that a schedule draws at random. Network faults follow from the seed's remainders; see [`Storm::new`].
+/// The faults that a schedule picks at random. Network fault rates are derived from the seed in
+/// [`FaultRun::new`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     Crash,
@@ -406,7 +413,7 @@ enum Fault {
     SnapshotCatchUp,
 }
 
-/// The recorded updates of the configuration that are sent in a storm, in their order.
+/// The recorded configuration updates that a fault run sends, in order.
 const UPDATES: [&str; 4] = [
     "01-batch-size",
     "02-batch-timeout-by-org1-client",
@@ -420,26 +427,26 @@ struct Sent {
     ack: Ack,
 }
 
-struct Storm {
-    world: World,
+struct FaultRun {
+    world: Simulation,
     sent: Vec<Sent>,
     number: u64,
-    /// Outcomes of updates, and which.
+    /// The outcome index and the `UPDATES` index of each submitted update.
     updates: Vec<(usize, usize)>,
     faults: BTreeSet<Fault>,
 }
 
-impl Storm {
+impl FaultRun {
     fn new(seed: u64) -> Self {
         let mut world = match seed % 5 {
-            // Snapshots come often.
-            0 => World::with_genesis(1000 + seed, genesis_with_snapshots_every(4_000)),
-            _ => World::new(1000 + seed),
+            // Take snapshots frequently.
+            0 => Simulation::with_genesis(1000 + seed, genesis_with_snapshots_every(4_000)),
+            _ => Simulation::new(1000 + seed),
         };
         world.loss = seed % 4 * 5;
         world.duplicates = seed % 3 * 10;
         world.delay = 3 + seed % 7 * 20;
-        world.false_alarms = seed % 4 * 10;
+        world.false_alarm_percent = seed % 4 * 10;
         Self {
             world,
             sent: Vec::new(),
@@ -456,7 +463,7 @@ impl Storm {
                 return;
             }
             self.number += 1;
-            let node = ids[self.world.dice.below(ids.len() as u64) as usize];
+            let node = ids[self.world.rng.below(ids.len() as u64) as usize];
             let ack = if self.number.is_multiple_of(3) {
                 Ack::Enqueued
             } else {
@@ -471,13 +478,13 @@ impl Storm {
         }
     }
 
-    /// Sends the next update to somebody.
+    /// Sends the next configuration update to a random node.
     fn update(&mut self) {
         let ids: Vec<u64> = self.world.nodes.keys().copied().collect();
         if ids.is_empty() {
             return;
         }
-        let node = ids[self.world.dice.below(ids.len() as u64) as usize];
+        let node = ids[self.world.rng.below(ids.len() as u64) as usize];
         let Some(view) = &self.world.nodes[&node].view else {
             return;
         };
@@ -490,8 +497,8 @@ impl Storm {
         }
     }
 
-    /// A consenter that was added comes to life.
-    fn welcome(&mut self) {
+    /// Starts the fourth consenter once a node has applied the update that adds it.
+    fn start_new_consenter(&mut self) {
         if self.world.nodes.contains_key(&4) || self.world.down.contains_key(&4) {
             return;
         }
@@ -505,11 +512,11 @@ impl Storm {
         }
     }
 
-    fn strike(&mut self) {
+    fn inject_fault(&mut self) {
         let world = &mut self.world;
-        let victim = world.dice.below(4) + 1;
+        let victim = world.rng.below(4) + 1;
         let alive = world.nodes.contains_key(&victim);
-        match world.dice.below(24) {
+        match world.rng.below(24) {
             0 if world.down.is_empty() && alive => {
                 world.crash(victim);
                 self.faults.insert(Fault::Crash);
@@ -528,26 +535,26 @@ impl Storm {
                 world.break_disk(victim);
                 self.faults.extend(alive.then_some(Fault::DiskFailure));
             }
-            7 if world.dice.chance(10) => {
+            7 if world.rng.gen_percent(10) => {
                 let all: Vec<u64> = world.nodes.keys().copied().collect();
                 all.into_iter().for_each(|id| world.crash(id));
                 self.faults.insert(Fault::CrashAll);
             }
             8 => self.update(),
             _ => {
-                let count = world.dice.below(8);
+                let count = world.rng.below(8);
                 self.send(count);
             }
         }
     }
 
-    fn calm_down(&mut self) {
+    fn stop_faults(&mut self) {
         let world = &mut self.world;
         world.loss = 0;
         world.duplicates = 0;
         world.cut.clear();
         for node in world.nodes.values() {
-            node.mend();
+            node.repair_disk();
         }
         while let Some(id) = world.down.keys().next().copied() {
             world.restart(id);
@@ -556,41 +563,41 @@ impl Storm {
 }
 
 /// Runs one schedule and returns the kinds of fault that occurred in it.
-fn storm(seed: u64) -> BTreeSet<Fault> {
-    let mut storm = Storm::new(seed);
+fn run_schedule(seed: u64) -> BTreeSet<Fault> {
+    let mut run = FaultRun::new(seed);
     for _ in 0..60 {
-        storm.strike();
-        storm.welcome();
-        let pause = storm.world.dice.below(900);
-        storm.world.pass(pause);
+        run.inject_fault();
+        run.start_new_consenter();
+        let delay = run.world.rng.below(900);
+        run.world.advance(delay);
     }
-    storm.world.check_chains();
-    storm.calm_down();
+    run.world.check_chains();
+    run.stop_faults();
     for _ in 0..60 {
-        storm.welcome();
-        storm.world.pass(1_000);
-        let world = &storm.world;
+        run.start_new_consenter();
+        run.world.advance(1_000);
+        let world = &run.world;
         if elected(world) && world.heights().len() == 1 {
             break;
         }
     }
-    let Storm {
+    let FaultRun {
         mut world,
         sent,
         updates,
         mut faults,
         ..
-    } = storm;
-    world.until("recovery", 1, |world| {
+    } = run;
+    world.run_until("recovery", 1, |world| {
         elected(world) && world.heights().len() == 1
     });
     let leader = world.leader().unwrap();
     let envelope = world.envelope(b"last");
     let last = world.submit(leader, envelope, Ack::Committed);
-    world.until("an answer after everything", 20, |world| {
+    world.run_until("a response after recovery", 20, |world| {
         world.outcomes[last] == Outcome::Acknowledged
     });
-    world.until("all followers", 20, |world| world.heights().len() == 1);
+    world.run_until("all followers", 20, |world| world.heights().len() == 1);
     world.check_chains();
     let ordered = world.ordered();
     for Sent {
@@ -619,22 +626,22 @@ fn storm(seed: u64) -> BTreeSet<Fault> {
             );
         }
     }
-    if world.nodes.values().any(|node| node.asked > 0) {
+    if world.nodes.values().any(|node| node.catch_up_requests > 0) {
         faults.insert(Fault::SnapshotCatchUp);
     }
     faults
 }
 
-/// Has a leader order as many messages as there are in a full block, and waits for it.
-fn order_a_block(world: &mut World, leader: u64) {
+/// Submits a full block of messages to the leader and waits until they are committed.
+fn order_a_block(world: &mut Simulation, leader: u64) {
     let first = world.outcomes.len();
     for number in 0_u64..10 {
         let envelope = world.envelope(&[&number.to_be_bytes()[..], &[7; 300]].concat());
         world.submit(leader, envelope, Ack::Committed);
     }
-    world.until("a block", 20, |world| {
-        let mut answers = world.outcomes[first..].iter();
-        answers.all(|outcome| *outcome == Outcome::Acknowledged)
+    world.run_until("a block", 20, |world| {
+        let mut outcomes = world.outcomes[first..].iter();
+        outcomes.all(|outcome| *outcome == Outcome::Acknowledged)
     });
 }
 
@@ -642,16 +649,16 @@ fn recorded_update(name: &str) -> RawEnvelope {
     RawEnvelope::decode(read(format!("config-updates/{name}.pb"))).unwrap()
 }
 
-/// A member that was away for longer than the log remembers gets a snapshot, and fetches the blocks that it stands
-/// for from the others.
+/// A member that falls behind the compacted WAL receives a snapshot and fetches the missing blocks
+/// from the other members.
 #[test]
-fn a_member_that_was_away_catches_up_by_snapshot() {
+fn lagging_member_catches_up_by_snapshot() {
     for seed in 0..tier::scale(4, 10) {
-        let mut world = World::with_genesis(300 + seed, genesis_with_snapshots_every(10_000));
-        world.until("a leader", 2, elected);
+        let mut world = Simulation::with_genesis(300 + seed, genesis_with_snapshots_every(10_000));
+        world.run_until("a leader", 2, elected);
         let leader = world.leader().unwrap();
         let away = leader % 3 + 1;
-        // Half of the times it forgets what it was sent, too.
+        // Crash the member for even seeds, and partition it for odd seeds.
         if seed % 2 == 0 {
             world.crash(away);
         } else {
@@ -660,9 +667,9 @@ fn a_member_that_was_away_catches_up_by_snapshot() {
         for number in 0_u64..120 {
             let envelope = world.envelope(&[&number.to_be_bytes()[..], &[7; 900]].concat());
             world.submit(leader, envelope, Ack::Committed);
-            world.pass(20);
+            world.advance(20);
         }
-        world.until("all answers", 5, |world| {
+        world.run_until("all responses", 5, |world| {
             world
                 .outcomes
                 .iter()
@@ -674,34 +681,35 @@ fn a_member_that_was_away_catches_up_by_snapshot() {
         } else {
             world.cut.clear();
         }
-        // Work goes on while it catches up.
+        // Ordering continues while the member catches up.
         for number in 200_u64..230 {
             let envelope = world.envelope(&[&number.to_be_bytes()[..], &[7; 900]].concat());
             let leader = world.leader().unwrap_or(leader);
             world.submit(leader, envelope, Ack::Committed);
-            world.pass(30);
+            world.advance(30);
         }
-        world.until("the return", 30, |world| {
+        world.run_until("catch-up", 30, |world| {
             elected(world) && world.heights().len() == 1
         });
-        world.pass(1000);
+        world.advance(1000);
         assert_eq!(world.heights().len(), 1);
         world.check_chains();
         assert!(world.nodes[&away].snapshots >= 1);
     }
 }
 
-/// Whoever sets a size above that of all blocks to come finds no snapshot after the block that says so, long as that is.
+/// A configuration block that raises the snapshot interval is compared with the new interval, so
+/// its own size does not trigger a snapshot.
 #[test]
-fn a_block_that_enlarges_the_snapshot_interval_is_measured_by_the_new_one() {
+fn new_snapshot_interval_applies_to_its_own_block() {
     let genesis = genesis_with_snapshots_every(4_000);
     for (bytes, snapshots) in [(5_000, 1), (1 << 20, 0)] {
-        let mut world = World::with_genesis(1_600, genesis.clone());
-        world.until("a leader", 2, elected);
+        let mut world = Simulation::with_genesis(1_600, genesis.clone());
+        world.run_until("a leader", 2, elected);
         let leader = world.leader().unwrap();
-        let update = update_of_options(&genesis, |options| options.snapshot_interval_size = bytes);
+        let update = options_update(&genesis, |options| options.snapshot_interval_size = bytes);
         world.update(leader, &update).unwrap();
-        world.until("the block everywhere", 5, |world| {
+        world.run_until("the block everywhere", 5, |world| {
             world.nodes.values().all(|node| node.chain.len() == 2)
         });
         for node in world.nodes.values() {
@@ -710,9 +718,10 @@ fn a_block_that_enlarges_the_snapshot_interval_is_measured_by_the_new_one() {
     }
 }
 
-/// Gives the channel its fourth member: Raft ids 1 to 4, by the recorded updates up to the removal of id 1.
-fn grow_to_four(world: &mut World) {
-    world.until("a leader", 2, elected);
+/// Grows the channel to Raft ids 1 to 4 by applying the recorded updates that precede the removal
+/// of id 1.
+fn grow_to_four(world: &mut Simulation) {
+    world.run_until("a leader", 2, elected);
     for name in [
         "01-batch-size",
         "02-batch-timeout-by-org1-client",
@@ -720,26 +729,28 @@ fn grow_to_four(world: &mut World) {
         "04-add-consenter-orderer3",
         "05-orderer-endpoints",
     ] {
-        world.pass(4000);
+        world.advance(4000);
         let leader = world.leader().unwrap();
         let outcome = world.update(leader, &recorded_update(name)).unwrap();
-        world.until(name, 20, |world| {
+        world.run_until(name, 20, |world| {
             world.outcomes[outcome] == Outcome::Acknowledged
         });
         if name.contains("add") {
             world.join(4, leader);
         }
     }
-    world.until("the fourth member", 20, |world| world.heights().len() == 1);
+    world.run_until("the fourth member", 20, |world| world.heights().len() == 1);
 }
 
-/// A member hears of its removal while it lacks the blocks before, and with them the one that says so. What it has promised
-/// counts until it has that one: its chain would have it begin anew, and elect whomever.
+/// A member learns of its removal while it still lacks the block that removes it. It must keep its
+/// Raft state until it has that block. Otherwise its chain would make it restart as a new member
+/// that could vote for any candidate.
 #[test]
-fn a_member_that_is_removed_while_it_fetches_blocks_has_to_fetch_the_one_that_says_so() {
+fn member_removed_during_catch_up_is_evicted() {
     for seed in 0..5 {
-        let mut world = World::new(1_100 + seed);
-        // Nobody hears that something is decided before he has it.
+        let mut world = Simulation::new(1_100 + seed);
+        // A short delay ensures that members receive entries before they learn that the entries are
+        // committed.
         world.delay = 1;
         grow_to_four(&mut world);
         let leader = world.leader().unwrap();
@@ -751,11 +762,13 @@ fn a_member_that_is_removed_while_it_fetches_blocks_has_to_fetch_the_one_that_sa
         world.snapshot(leader);
         world.pull_delay = NEVER;
         world.cut.clear();
-        world.until("a snapshot", 20, |world| world.nodes[&1].asked > 0);
-        world.pass(4000);
+        world.run_until("a snapshot", 20, |world| {
+            world.nodes[&1].catch_up_requests > 0
+        });
+        world.advance(4000);
         let removal = recorded_update("06-remove-consenter-orderer0");
         world.update(leader, &removal).unwrap();
-        world.until("the removal", 20, |world| world.nodes[&1].halted.is_some());
+        world.run_until("the removal", 20, |world| world.nodes[&1].halted.is_some());
         let number = world.nodes[&leader].chain.len() as u64 - 1;
         assert_eq!(
             world.nodes[&1].halted,
@@ -766,22 +779,22 @@ fn a_member_that_is_removed_while_it_fetches_blocks_has_to_fetch_the_one_that_sa
     }
 }
 
-/// Somebody has put the ledger of another history in the place of an orderer's own, and it is as long. What the log or
-/// its snapshot tells of the blocks in it is not passed over.
+/// An orderer's ledger is replaced by a fork of the same height. The orderer detects the mismatch
+/// with its WAL or snapshot and halts the channel.
 #[test]
-fn a_ledger_of_another_history_is_found_out() {
+fn forked_ledger_is_detected() {
     for has_snapshot in [false, true] {
-        let mut world = World::new(1_400);
-        world.until("a leader", 2, elected);
+        let mut world = Simulation::new(1_400);
+        world.run_until("a leader", 2, elected);
         let leader = world.leader().unwrap();
         let victim = leader % 3 + 1;
         order_a_block(&mut world, leader);
         order_a_block(&mut world, leader);
-        world.pass(1_000);
+        world.advance(1_000);
         if has_snapshot {
             world.snapshot(victim);
             assert_eq!(world.nodes[&victim].snapshots, 1);
-            world.pass(1_000);
+            world.advance(1_000);
         }
         let mut chain = world.nodes[&victim].chain.clone();
         assert_eq!(chain.len(), world.nodes[&leader].chain.len());
@@ -794,59 +807,59 @@ fn a_ledger_of_another_history_is_found_out() {
         world.crash(victim);
         world.down.get_mut(&victim).unwrap().0 = chain;
         world.restart(victim);
-        world.until("the end of the channel there", 5, |world| {
+        world.run_until("the channel halt", 5, |world| {
             world.nodes[&victim].halted.is_some()
         });
         let Some(Halt::Failed(reason)) = &world.nodes[&victim].halted else {
             panic!("{}", world.describe());
         };
-        for words in [
+        for fragment in [
             format!("block {} has", decided.number()),
             hex::encode(other.header_hash()),
             hex::encode(decided.header_hash()),
         ] {
-            assert!(reason.contains(&words), "{reason}");
+            assert!(reason.contains(&fragment), "{reason}");
         }
         assert_eq!(world.nodes[&leader].halted, None);
     }
 }
 
-/// The update that removes the leader: handed over before, acknowledged by its block, never lost, even where at first
-/// nobody is there who could take over.
+/// An update that removes the leader is proposed after a leadership transfer and acknowledged on
+/// commit. It is not lost even if no successor is reachable at first.
 #[test]
 fn an_update_that_removes_the_leader_is_not_lost() {
     for seed in 0..tier::scale(4, 10) {
-        let mut world = World::new(400 + seed);
+        let mut world = Simulation::new(400 + seed);
         grow_to_four(&mut world);
-        // Until id 1 leads.
+        // Force elections until id 1 is the leader.
         while world.leader() != Some(1) {
             let leader = world.leader().unwrap();
             world.cut_off(leader);
-            world.until("another leader", 20, |world| {
+            world.run_until("another leader", 20, |world| {
                 world.leader().is_some_and(|other| other != leader)
             });
             world.cut.clear();
-            world.until("everybody", 20, elected);
+            world.run_until("agreement on the leader", 20, elected);
         }
-        world.pass(4000);
+        world.advance(4000);
         let outcome = world
             .update(1, &recorded_update("06-remove-consenter-orderer0"))
             .unwrap();
         if seed % 2 == 1 {
-            // At this moment nobody can take over.
+            // No successor is reachable for a while.
             world.cut_off(1);
-            world.pass(1500);
+            world.advance(1500);
             world.cut.clear();
         }
-        world.until("the removal", 60, |world| {
-            world.outcomes[outcome] != Outcome::Open
+        world.run_until("the removal", 60, |world| {
+            world.outcomes[outcome] != Outcome::Pending
         });
         assert_eq!(
             world.outcomes[outcome],
             Outcome::Acknowledged,
             "seed {seed}"
         );
-        world.until("another leader", 30, |world| {
+        world.run_until("another leader", 30, |world| {
             world.leader().is_some_and(|leader| leader != 1)
         });
         let leader = world.leader().unwrap();
@@ -856,24 +869,25 @@ fn an_update_that_removes_the_leader_is_not_lost() {
         );
         let envelope = world.envelope(b"after");
         let after = world.submit(leader, envelope, Ack::Committed);
-        world.until("work goes on", 20, |world| {
+        world.run_until("a response from the new leader", 20, |world| {
             world.outcomes[after] == Outcome::Acknowledged
         });
         world.check_chains();
     }
 }
 
-/// A leader that is asked to stop leaves no gap, and takes nothing with it that it has acknowledged. One of the others may
-/// have ended a moment before.
+/// On graceful shutdown the leader transfers leadership promptly and loses no acknowledged message,
+/// even if another member has just crashed.
 #[test]
-fn a_leader_that_resigns_is_succeeded_at_once() {
+fn resigning_leader_transfers_promptly() {
     for seed in 0..tier::scale(10, 40) {
-        let mut world = World::new(900 + seed);
-        // All heed terms: what a follower has kept for a leader that is gone finds its way.
-        world.unable = 0;
-        world.until("a leader", 2, elected);
-        // Everybody has to be heard of.
-        world.pass(4000);
+        let mut world = Simulation::new(900 + seed);
+        // All leaders check the term of forwarded messages, so a follower can safely resend them to
+        // the new leader.
+        world.basic_leader_percent = 0;
+        world.run_until("a leader", 2, elected);
+        // Wait until all consenters are known to be active.
+        world.advance(4000);
         let leader = world.leader().unwrap();
         let (follower, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
         let mut sent = Vec::new();
@@ -885,32 +899,32 @@ fn a_leader_that_resigns_is_succeeded_at_once() {
                 _ => (follower, Ack::Committed),
             };
             sent.push((world.submit(node, envelope, ack), encoded));
-            world.pass(1);
+            world.advance(1);
         }
         if seed % 2 == 1 {
             world.crash(other);
         }
-        let asked = world.now;
+        let requested_at = world.now;
         world.resign(leader);
-        world.until("the resignation", 2, |world| {
-            world.nodes[&leader].core.has_resigned()
+        world.run_until("the resignation", 2, |world| {
+            world.nodes[&leader].core.is_ready_for_shutdown()
         });
-        let taken = world.now - asked;
-        let most = HEARTBEAT * if seed % 2 == 1 { 3 } else { 1 };
-        assert!(taken <= most, "seed {seed}: {taken:?}");
+        let taken = world.now - requested_at;
+        let limit = HEARTBEAT * if seed % 2 == 1 { 3 } else { 1 };
+        assert!(taken <= limit, "seed {seed}: {taken:?}");
         let next = world.leader().unwrap();
         assert_ne!(next, leader);
         world.crash(leader);
         if seed % 2 == 1 {
             world.restart(other);
         }
-        world.until("all answers", 5, |world| {
+        world.run_until("all responses", 5, |world| {
             let of_follower = sent.iter().skip(1).step_by(2);
             of_follower
                 .map(|(outcome, _)| &world.outcomes[*outcome])
                 .all(|outcome| *outcome == Outcome::Acknowledged)
         });
-        world.pass(1000);
+        world.advance(1000);
         let ordered = world.ordered();
         for (outcome, envelope) in &sent {
             if world.outcomes[*outcome] == Outcome::Acknowledged {
@@ -921,14 +935,14 @@ fn a_leader_that_resigns_is_succeeded_at_once() {
     }
 }
 
-/// Raft refuses proposals while the leadership is offered to somebody. Those that it took before are still decided:
-/// proposed again, their messages would be ordered twice.
+/// Raft rejects proposals during a leadership transfer, but earlier proposals still commit.
+/// Proposing those again would order their messages twice.
 #[test]
-fn a_leader_that_finds_no_successor_orders_nothing_twice() {
-    let mut world = World::new(1_500);
-    world.until("a leader", 2, elected);
-    // Everybody has to be heard of.
-    world.pass(4000);
+fn failed_leader_transfer_creates_no_duplicates() {
+    let mut world = Simulation::new(1_500);
+    world.run_until("a leader", 2, elected);
+    // Wait until all consenters are known to be active.
+    world.advance(4000);
     let leader = world.leader().unwrap();
     world.loss = 100;
     for number in 0_u64..10 {
@@ -936,29 +950,35 @@ fn a_leader_that_finds_no_successor_orders_nothing_twice() {
         world.submit(leader, envelope, Ack::Committed);
     }
     world.resign_with(leader, &recorded_update("01-batch-size"));
-    // It asks one after the other, and goes on by itself; nobody has missed it yet.
-    world.pass(1_000);
+    // The leader tries each follower in turn and remains the leader, because no election timeout
+    // has expired.
+    world.advance(1_000);
     assert_eq!(world.leader(), Some(leader));
-    assert!(world.outcomes.iter().all(|one| *one == Outcome::Open));
+    assert!(
+        world
+            .outcomes
+            .iter()
+            .all(|outcome| *outcome == Outcome::Pending)
+    );
 
     world.loss = 0;
-    world.until("the end of its work", 20, |world| {
-        world.nodes[&leader].core.has_resigned()
+    world.run_until("the resignation", 20, |world| {
+        world.nodes[&leader].core.is_ready_for_shutdown()
     });
     let mut outcomes = world.outcomes.iter();
-    assert!(outcomes.all(|one| *one == Outcome::Acknowledged));
+    assert!(outcomes.all(|outcome| *outcome == Outcome::Acknowledged));
     assert!(world.ordered().values().all(|times| *times == 1));
-    // The first one, the messages, the update.
+    // The genesis block, the messages and the update.
     assert_eq!(world.nodes[&leader].chain.len(), 3);
     world.check_chains();
 }
 
-/// Whoever comes to order a message that was left to the leader verifies it, whether it came here first or not.
+/// The leader verifies every unverified message, whether it was submitted directly or forwarded.
 #[test]
-fn what_nobody_has_verified_is_verified_by_whoever_orders_it() {
-    let mut world = World::new(501);
-    world.until("a leader", 2, elected);
-    world.pass(4000);
+fn leader_verifies_unverified_messages() {
+    let mut world = Simulation::new(501);
+    world.run_until("a leader", 2, elected);
+    world.advance(4000);
     let leader = world.leader().unwrap();
     let mut expected = Vec::new();
     for round in 0..20 {
@@ -973,11 +993,12 @@ fn what_nobody_has_verified_is_verified_by_whoever_orders_it() {
             let envelope = RawEnvelope::new(signed.payload(), &signature);
             let encoded = envelope.encoded().clone();
             let outcome = world.submit_unverified(node, envelope, Ack::Committed);
-            // A follower of the simulation hears that its message has left, not what the leader says of it.
+            // A simulated follower only learns that its message was forwarded, not whether the
+            // leader accepted it.
             expected.push((outcome, encoded, good, node == leader));
         }
     }
-    world.until("the good ones are in blocks", 20, |world| {
+    world.run_until("ordering of the valid messages", 20, |world| {
         expected
             .iter()
             .all(|(outcome, _, good, _)| !good || world.outcomes[*outcome] == Outcome::Acknowledged)
@@ -987,7 +1008,7 @@ fn what_nobody_has_verified_is_verified_by_whoever_orders_it() {
         assert_eq!(ordered.get(&encoded).copied(), good.then_some(1));
         if !good && here {
             assert!(
-                matches!(&world.outcomes[outcome], Outcome::Refused(reason) if reason.contains("permission denied")),
+                matches!(&world.outcomes[outcome], Outcome::Rejected(reason) if reason.contains("permission denied")),
                 "{:?}",
                 world.outcomes[outcome]
             );
@@ -996,13 +1017,13 @@ fn what_nobody_has_verified_is_verified_by_whoever_orders_it() {
     world.check_chains();
 }
 
-/// An answer takes longer than a candidate waits for it by the channel's ticks: nobody is ever elected, and without a
-/// leader no update can change that. With ticks of the orderers' own there is one.
+/// If a round trip exceeds the election timeout, no leader is elected and no update can repair the
+/// channel. Overriding the tick interval locally restores a leader.
 #[test]
-fn a_channel_whose_ticks_allow_no_leader_has_one_by_other_ticks() {
+fn tick_override_restores_leader() {
     let genesis = genesis_with(|options| options.tick_interval = "40us".to_owned());
-    let mut world = World::with_genesis(1_300, genesis);
-    world.pass(50);
+    let mut world = Simulation::with_genesis(1_300, genesis);
+    world.advance(50);
     for node in world.nodes.values() {
         assert_eq!(node.core.gauges().leader_changes, 0);
     }
@@ -1014,15 +1035,15 @@ fn a_channel_whose_ticks_allow_no_leader_has_one_by_other_ticks() {
     for id in 1..=3 {
         world.restart(id);
     }
-    world.until("a leader", 60, elected);
-    world.pass(1_000);
-    // An election begins after five seconds now. So long, and not for a tick, a leader has time before it is given an
-    // update again.
+    world.run_until("a leader", 60, elected);
+    world.advance(1_000);
+    // The election timeout is now five seconds. A follower waits that long, not one tick, before it
+    // forwards an update again.
     world.delay = 2_000;
     let follower = world.leader().unwrap() % 3 + 1;
     let update = recorded_update("01-batch-size");
     let outcome = world.update(follower, &update).unwrap();
-    world.until("the update", 60, |world| {
+    world.run_until("the update", 60, |world| {
         world.outcomes[outcome] == Outcome::Acknowledged
     });
     let forwards = world.nodes[&follower].forwards;
@@ -1030,52 +1051,54 @@ fn a_channel_whose_ticks_allow_no_leader_has_one_by_other_ticks() {
 }
 
 #[test]
-fn no_more_blocks_are_undecided_than_the_channel_allows() {
-    for most in [1, 4] {
-        let genesis = genesis_with(|options| options.max_inflight_blocks = most);
-        let mut world = World::with_genesis(1_302, genesis);
+fn max_inflight_blocks_is_enforced() {
+    for limit in [1, 4] {
+        let genesis = genesis_with(|options| options.max_inflight_blocks = limit);
+        let mut world = Simulation::with_genesis(1_302, genesis);
         world.delay = 20;
-        world.until("a leader", 5, elected);
-        world.pass(1_000);
+        world.run_until("a leader", 5, elected);
+        world.advance(1_000);
         let leader = world.leader().unwrap();
         for number in 0_u64..100 {
             let envelope = world.envelope(&number.to_be_bytes());
             world.submit(leader, envelope, Ack::Committed);
         }
         let mut undecided = 0;
-        while world.outcomes.contains(&Outcome::Open) {
-            let status = world.nodes[&leader].core.standing().status;
+        while world.outcomes.contains(&Outcome::Pending) {
+            let status = world.nodes[&leader].core.raft_status().status;
             undecided = undecided.max(status.last - status.applied);
             world.step();
         }
-        assert_eq!(undecided, u64::from(most));
+        assert_eq!(undecided, u64::from(limit));
     }
 }
 
-/// Whoever means such options, or not, has no leader; and orderers that run.
+/// Extreme tick settings prevent an election but do not crash the orderers.
 #[test]
-fn ticks_without_an_end_end_nobody() {
+fn extreme_tick_settings_do_not_panic() {
     let genesis = genesis_with(|options| {
         options.tick_interval = "2562047h".to_owned();
         options.heartbeat_tick = u32::MAX - 1;
         options.election_tick = u32::MAX;
     });
-    let mut world = World::with_genesis(1_301, genesis);
-    world.pass(1_000);
+    let mut world = Simulation::with_genesis(1_301, genesis);
+    world.advance(1_000);
     assert_eq!((world.nodes.len(), world.leader()), (3, None));
 }
 
-/// A message that a new configuration forbids is refused although it was allowed when it came.
+/// A message that was queued behind a configuration update is validated again under the new
+/// configuration.
 #[test]
-fn what_waited_for_a_configuration_is_judged_by_it() {
-    let mut world = World::new(500);
-    world.until("a leader", 2, elected);
-    world.pass(4000);
+fn queued_messages_are_revalidated_after_update() {
+    let mut world = Simulation::new(500);
+    world.run_until("a leader", 2, elected);
+    world.advance(4000);
     let leader = world.leader().unwrap();
     let update = world
         .update(leader, &recorded_update("01-batch-size"))
         .unwrap();
-    // Checked under the old configuration, ordered under the new one: its signature is verified again.
+    // The message was accepted under the old configuration, so its signature is verified again
+    // under the new one.
     let good = world.envelope(b"good");
     let good = world.submit(leader, good, Ack::Committed);
     let signed = world.envelope(b"bad");
@@ -1084,46 +1107,47 @@ fn what_waited_for_a_configuration_is_judged_by_it() {
     signature[last] ^= 1;
     let bad = RawEnvelope::new(signed.payload(), &signature);
     let bad = world.submit(leader, bad, Ack::Committed);
-    world.until("all answers", 5, |world| {
+    world.run_until("all responses", 5, |world| {
         world
             .outcomes
             .iter()
-            .all(|outcome| *outcome != Outcome::Open)
+            .all(|outcome| *outcome != Outcome::Pending)
     });
     assert_eq!(world.outcomes[update], Outcome::Acknowledged);
     assert_eq!(world.outcomes[good], Outcome::Acknowledged);
     assert!(
-        matches!(&world.outcomes[bad], Outcome::Refused(reason) if reason.contains("permission denied")),
+        matches!(&world.outcomes[bad], Outcome::Rejected(reason) if reason.contains("permission denied")),
         "{:?}",
         world.outcomes[bad]
     );
-    // The configuration block stands alone.
+    // The configuration update has a block of its own.
     let chain = &world.nodes[&leader].chain;
     assert_eq!(chain[1].block().data.unwrap().data.len(), 1);
     assert!(block::is_config(&chain[1].block()));
     assert_eq!(chain.len(), 3);
 }
 
-/// The leader dies somewhere between the configuration block that adds a consenter and the change of members that the
-/// block asks for: the next leader finishes it, and the newcomer takes part.
+/// The leader crashes between the configuration block that adds a consenter and the corresponding
+/// Raft membership change. The next leader completes the change, and the new consenter
+/// participates.
 #[test]
-fn an_interrupted_change_of_members_is_finished_by_the_next_leader() {
+fn next_leader_completes_membership_change() {
     for seed in 0..20 {
-        let mut world = World::new(600 + seed);
-        world.until("a leader", 2, elected);
+        let mut world = Simulation::new(600 + seed);
+        world.run_until("a leader", 2, elected);
         for name in [
             "01-batch-size",
             "02-batch-timeout-by-org1-client",
             "03-orderer-addresses",
         ] {
-            world.pass(4000);
+            world.advance(4000);
             let leader = world.leader().unwrap();
             let outcome = world.update(leader, &recorded_update(name)).unwrap();
-            world.until(name, 20, |world| {
+            world.run_until(name, 20, |world| {
                 world.outcomes[outcome] == Outcome::Acknowledged
             });
         }
-        world.pass(4000);
+        world.advance(4000);
         let leader = world.leader().unwrap();
         let update = recorded_update("04-add-consenter-orderer3");
         world.update(leader, &update).unwrap();
@@ -1131,27 +1155,28 @@ fn an_interrupted_change_of_members_is_finished_by_the_next_leader() {
             world.step();
         }
         world.crash(leader);
-        // Two of three elect a leader; if the change comes through, two of four have none until the newcomer is there.
-        world.pass(12_000);
+        // Two of three members can elect a leader. If the change commits, two of four cannot until
+        // the new consenter starts.
+        world.advance(12_000);
         let next = *world.nodes.keys().next().unwrap();
         if world.nodes[&next].chain.len() < 5 {
-            // It had not come that far, and nobody was told that it had.
+            // The update was neither committed nor acknowledged.
             let again = world.update(next, &update);
             assert!(again.is_err_and(|reason| reason.contains("quorum loss")));
             continue;
         }
         world.join(4, next);
-        world.until("the newcomer", 60, |world| {
+        world.run_until("catch-up of the new consenter", 60, |world| {
             elected(world) && world.heights().len() == 1
         });
         let next = world.leader().unwrap();
         let envelope = world.envelope(b"with the newcomer's vote");
         let outcome = world.submit(next, envelope, Ack::Committed);
-        world.until("an answer", 20, |world| {
+        world.run_until("a response", 20, |world| {
             world.outcomes[outcome] == Outcome::Acknowledged
         });
         world.restart(leader);
-        world.until("everybody", 20, |world| {
+        world.run_until("catch-up of all members", 20, |world| {
             elected(world) && world.heights().len() == 1
         });
         world.check_chains();
@@ -1162,60 +1187,63 @@ fn an_interrupted_change_of_members_is_finished_by_the_next_leader() {
     }
 }
 
-/// A member is elected while it fetches blocks. The first entry of its own term, after which it may serve, is the one too many
-/// that has it fetch all that it has kept.
+/// A member is elected while it fetches blocks. The first entry of its term overflows its buffer of
+/// committed entries, so it must fetch those blocks too before it can serve.
 #[test]
-fn a_member_that_is_elected_while_it_fetches_blocks_serves_when_it_has_them() {
-    /// So many decided entries are kept.
+fn leader_elected_during_catch_up_serves_afterwards() {
+    /// The number of committed entries that a member buffers while it fetches blocks.
     const KEPT: u64 = 64;
 
-    let mut world = World::with_genesis(1_200, genesis_with_snapshots_every(10_000));
-    world.until("a leader", 2, elected);
+    let mut world = Simulation::with_genesis(1_200, genesis_with_snapshots_every(10_000));
+    world.run_until("a leader", 2, elected);
     let leader = world.leader().unwrap();
-    // Of two who are equally far ahead the first is asked to lead.
-    let heir = if leader == 1 { 2 } else { 1 };
-    let status = |world: &World, id: u64| world.nodes[&id].core.standing().status;
-    world.cut_off(heir);
+    // The lower id is chosen as successor if both followers are equally up to date.
+    let candidate = if leader == 1 { 2 } else { 1 };
+    let status = |world: &Simulation, id: u64| world.nodes[&id].core.raft_status().status;
+    world.cut_off(candidate);
     for _ in 0..10 {
         order_a_block(&mut world, leader);
     }
     world.pull_delay = NEVER;
     world.cut.clear();
-    world.until("a snapshot", 20, |world| world.nodes[&heir].asked > 0);
-    let kept = |world: &World| {
-        let heir = status(world, heir);
-        heir.commit - heir.applied
+    world.run_until("a snapshot", 20, |world| {
+        world.nodes[&candidate].catch_up_requests > 0
+    });
+    let kept = |world: &Simulation| {
+        let candidate = status(world, candidate);
+        candidate.commit - candidate.applied
     };
-    let is_level = |world: &World| status(world, heir).commit == status(world, leader).commit;
-    world.until("the entries after it", 20, is_level);
+    let is_level =
+        |world: &Simulation| status(world, candidate).commit == status(world, leader).commit;
+    world.run_until("the entries after it", 20, is_level);
     while kept(&world) < KEPT {
         order_a_block(&mut world, leader);
-        world.until("its way to the heir", 20, is_level);
+        world.run_until("replication to the candidate", 20, is_level);
     }
     assert_eq!(kept(&world), KEPT);
-    world.pass(4000);
+    world.advance(4000);
 
     world.pull_delay = 3;
     world.resign(leader);
-    world.until("the heir's election", 5, |world| {
-        world.leader() == Some(heir)
+    world.run_until("the candidate's election", 5, |world| {
+        world.leader() == Some(candidate)
     });
     let envelope = world.envelope(b"to the new leader");
-    let outcome = world.submit(heir, envelope, Ack::Committed);
-    world.until("an answer of the new leader", 20, |world| {
+    let outcome = world.submit(candidate, envelope, Ack::Committed);
+    world.run_until("a response from the new leader", 20, |world| {
         world.outcomes[outcome] == Outcome::Acknowledged
     });
     world.check_chains();
 }
 
-/// Blocks are decided faster than missing ones can be fetched, for a while: what is kept of them meanwhile is bounded,
-/// and the rest is fetched, too.
+/// If blocks commit faster than a lagging member can fetch them, the member buffers a limited
+/// number and fetches the rest.
 #[test]
-fn a_member_that_fetches_slowly_catches_up_when_it_can() {
+fn slow_member_eventually_catches_up() {
     for seed in 0..tier::scale(1, 4) {
-        let mut world = World::with_genesis(700 + seed, genesis_with_snapshots_every(10_000));
+        let mut world = Simulation::with_genesis(700 + seed, genesis_with_snapshots_every(10_000));
         world.pull_delay = 6000;
-        world.until("a leader", 2, elected);
+        world.run_until("a leader", 2, elected);
         let leader = world.leader().unwrap();
         let away = leader % 3 + 1;
         world.crash(away);
@@ -1228,16 +1256,20 @@ fn a_member_that_fetches_slowly_catches_up_when_it_can() {
                 let envelope = world.envelope(&data);
                 world.submit(leader, envelope, Ack::Committed);
             }
-            world.pass(20);
+            world.advance(20);
         }
         assert_eq!(world.nodes[&leader].chain.len(), 301);
         assert!(
             world.nodes[&away].chain.len() < 200,
-            "it was slow: {}",
+            "the member should still lag: {}",
             world.describe()
         );
-        world.until("the slow member", 900, |world| world.heights().len() == 1);
-        assert!(world.nodes[&away].asked > 1, "{}", world.describe());
+        world.run_until("the slow member", 900, |world| world.heights().len() == 1);
+        assert!(
+            world.nodes[&away].catch_up_requests > 1,
+            "{}",
+            world.describe()
+        );
         world.check_chains();
     }
 }

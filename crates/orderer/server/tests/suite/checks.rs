@@ -1,4 +1,4 @@
-//! The checks of messages, against what Fabric's orderer answered to the same bytes.
+//! Compares message validation with the responses of Fabric's orderer to the same requests.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,11 +12,11 @@ use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{Block, Payload, SignatureHeader, Status};
 use quorate_fabric::proto::msp::SerializedIdentity;
 use quorate_identity::UnixTime;
-use quorate_orderer::checks::{self, Class, Refusal, Rules, UpdateContext};
+use quorate_orderer::checks::{self, Rejection, RequestClass, UpdateContext, ValidationRules};
 use quorate_runtime::Entropy;
 use serde_json::Value;
 
-/// 2026-11-20, some hours after the fixtures were made.
+/// 2026-11-20, a few hours after the fixtures were recorded.
 const NOW: UnixTime = UnixTime(1_795_200_000);
 
 fn fixtures() -> PathBuf {
@@ -47,8 +47,8 @@ fn signer() -> LocalMsp {
     .unwrap()
 }
 
-/// A text without what the libraries of Go say in their own words.
-fn ours(text: &str) -> String {
+/// Strips the part of an error text that comes from Go's libraries.
+fn strip_go_errors(text: &str) -> String {
     let text = text.replace('\u{a0}', " ");
     for foreign in ["x509:", "time:"] {
         if let Some(at) = text.find(foreign) {
@@ -58,23 +58,23 @@ fn ours(text: &str) -> String {
     text
 }
 
-fn judge(
+fn validate(
     configs: &BTreeMap<&str, ChannelConfig>,
     signer: &LocalMsp,
     request: Bytes,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let envelope = RawEnvelope::decode(request).unwrap();
     let header = checks::channel_header(&envelope)?;
     let Some(config) = configs.get(header.channel_id.as_str()) else {
-        return Err(Refusal {
+        return Err(Rejection {
             status: Status::BadRequest,
             info: "channel creation request not allowed because the orderer system channel is not defined".to_owned(),
         });
     };
-    let rules = Rules::default();
+    let rules = ValidationRules::default();
     match checks::classify(&header)? {
-        Class::Normal => checks::normal(config, &envelope, &rules, NOW),
-        Class::ConfigUpdate => {
+        RequestClass::Normal => checks::validate_normal(config, &envelope, &rules, NOW),
+        RequestClass::ConfigUpdate => {
             let entropy = Entropy::seeded(1);
             let context = UpdateContext {
                 config,
@@ -83,7 +83,7 @@ fn judge(
                 signer,
                 entropy: &entropy,
             };
-            checks::update(&context, &envelope, &rules, NOW).map(|_| ())
+            checks::validate_update(&context, &envelope, &rules, NOW).map(|_| ())
         }
     }
 }
@@ -99,7 +99,7 @@ fn configs(names: &[&'static str]) -> BTreeMap<&'static str, ChannelConfig> {
 }
 
 #[test]
-fn broadcast_requests_get_the_recorded_answers() {
+fn broadcast_responses_match_fabric() {
     let configs = configs(&["fixture1", "fixturecrl", "fixture"]);
     let signer = signer();
     let statuses = json("statuses/statuses.json");
@@ -107,36 +107,37 @@ fn broadcast_requests_get_the_recorded_answers() {
     for case in statuses["broadcast"].as_array().unwrap() {
         let name = case["name"].as_str().unwrap();
         let setup = case["setup"].as_str().unwrap();
-        // What depends on the state of a cluster, or on a channel that is not served, is decided elsewhere.
+        // Cases that depend on cluster state or on an unserved channel are handled outside message
+        // validation.
         let pure = match setup {
             "single" => case["replay"] == "yes" || name == "config-update-grows-too-large",
             "three" => true,
             "no-leader" => name == "no-leader-bad-signature",
             _ => false,
         };
-        let answers = case["answers"].as_array().unwrap();
-        if !pure || answers.is_empty() {
+        let responses = case["answers"].as_array().unwrap();
+        if !pure || responses.is_empty() {
             continue;
         }
-        for (request, answer) in case["requests"].as_array().unwrap().iter().zip(answers) {
+        for (request, response) in case["requests"].as_array().unwrap().iter().zip(responses) {
             let request = read(Path::new("statuses").join(request.as_str().unwrap()));
-            let (status, info) = match judge(&configs, &signer, request) {
+            let (status, info) = match validate(&configs, &signer, request) {
                 Ok(()) => (Status::Success, String::new()),
-                Err(refusal) => (refusal.status, refusal.info),
+                Err(rejection) => (rejection.status, rejection.info),
             };
             assert_eq!(
                 status as i64,
-                answer["status"].as_i64().unwrap(),
+                response["status"].as_i64().unwrap(),
                 "{name}: {info}"
             );
-            // One length there includes the orderer's own signature, which is not always of the same length.
-            let expected = answer["info"].as_str().unwrap();
+            // The reported size includes the orderer's own signature, whose length varies.
+            let expected = response["info"].as_str().unwrap();
             if name == "config-update-grows-too-large" {
                 let text = "config update for existing channel did not pass final checks: message payload is ";
                 assert!(info.starts_with(text), "{name}: {info}");
                 assert!(info.ends_with(" bytes and exceeds maximum allowed 65536 bytes"));
             } else {
-                assert_eq!(ours(&info), ours(expected), "{name}");
+                assert_eq!(strip_go_errors(&info), strip_go_errors(expected), "{name}");
             }
             replayed += 1;
         }
@@ -145,22 +146,23 @@ fn broadcast_requests_get_the_recorded_answers() {
 }
 
 #[test]
-fn senders_may_be_expired_where_that_is_configured() {
+fn expiration_checks_can_be_disabled() {
     let configs = configs(&["fixture1"]);
     let request = read("statuses/requests/b-identity-org1-expired.pb");
     let envelope = RawEnvelope::decode(request).unwrap();
-    let rules = Rules {
+    let rules = ValidationRules {
         no_expiration_checks: true,
     };
     assert_eq!(
-        checks::normal(&configs["fixture1"], &envelope, &rules, NOW),
+        checks::validate_normal(&configs["fixture1"], &envelope, &rules, NOW),
         Ok(())
     );
 }
 
-/// As with Fabric: the certificate decides, whether the channel knows its MSP or not.
+/// As in Fabric, an expired certificate is reported as expired even if the channel does not know
+/// its MSP.
 #[test]
-fn a_stranger_who_is_expired_is_told_so() {
+fn expired_non_member_is_reported_as_expired() {
     let configs = configs(&["fixture1"]);
     let expired =
         RawEnvelope::decode(read("statuses/requests/b-identity-org1-expired.pb")).unwrap();
@@ -171,22 +173,24 @@ fn a_stranger_who_is_expired_is_told_so() {
     creator.mspid = "NobodyMSP".to_owned();
     signed.creator = creator.encode_to_vec();
     header.signature_header = signed.encode_to_vec();
-    let stranger = RawEnvelope::new(&payload.encode_to_vec(), expired.signature());
-    let judged = |rules| checks::normal(&configs["fixture1"], &stranger, &rules, NOW).unwrap_err();
-    let refusal = judged(Rules::default());
-    assert_eq!(refusal.status, Status::BadRequest);
-    assert_eq!(refusal.info, "broadcast client identity expired");
-    let refusal = judged(Rules {
+    let non_member = RawEnvelope::new(&payload.encode_to_vec(), expired.signature());
+    let validate = |rules| {
+        checks::validate_normal(&configs["fixture1"], &non_member, &rules, NOW).unwrap_err()
+    };
+    let rejection = validate(ValidationRules::default());
+    assert_eq!(rejection.status, Status::BadRequest);
+    assert_eq!(rejection.info, "broadcast client identity expired");
+    let rejection = validate(ValidationRules {
         no_expiration_checks: true,
     });
-    assert_eq!(refusal.status, Status::Forbidden);
+    assert_eq!(rejection.status, Status::Forbidden);
 }
 
 #[test]
-fn configuration_updates_get_the_recorded_answers() {
+fn config_update_responses_match_fabric() {
     let signer = signer();
     let entropy = Entropy::seeded(7);
-    let rules = Rules::default();
+    let rules = ValidationRules::default();
     let mut accepted = 0;
     for case in json("config-updates/updates.json").as_array().unwrap() {
         let name = case["name"].as_str().unwrap();
@@ -209,30 +213,34 @@ fn configuration_updates_get_the_recorded_answers() {
             entropy: &entropy,
         };
         let header = checks::channel_header(&envelope).unwrap();
-        assert_eq!(checks::classify(&header), Ok(Class::ConfigUpdate));
-        let answer = &case["answer"];
-        let expected = answer["info"].as_str().unwrap();
-        match checks::update(&context, &envelope, &rules, NOW) {
-            Ok(made) => {
+        assert_eq!(checks::classify(&header), Ok(RequestClass::ConfigUpdate));
+        let response = &case["answer"];
+        let expected = response["info"].as_str().unwrap();
+        match checks::validate_update(&context, &envelope, &rules, NOW) {
+            Ok(built) => {
                 assert_eq!(
-                    answer["status"], 200,
+                    response["status"], 200,
                     "{name} was accepted, Fabric: {expected}"
                 );
                 let stored =
                     block(Path::new("config-updates").join(case["block"].as_str().unwrap()));
-                let made = checks::config_envelope(&made).unwrap();
+                let built = checks::config_envelope(&built).unwrap();
                 let theirs = RawEnvelope::decode(stored.data.unwrap().data[0].clone()).unwrap();
                 let theirs = checks::config_envelope(&theirs).unwrap();
-                assert_eq!(made, theirs, "{name}");
+                assert_eq!(built, theirs, "{name}");
                 accepted += 1;
             }
-            Err(refusal) => {
+            Err(rejection) => {
                 assert_eq!(
-                    refusal.status as i64,
-                    answer["status"].as_i64().unwrap(),
-                    "{name}: {refusal}"
+                    rejection.status as i64,
+                    response["status"].as_i64().unwrap(),
+                    "{name}: {rejection}"
                 );
-                assert_eq!(ours(&refusal.info), ours(expected), "{name}");
+                assert_eq!(
+                    strip_go_errors(&rejection.info),
+                    strip_go_errors(expected),
+                    "{name}"
+                );
             }
         }
     }
@@ -240,10 +248,10 @@ fn configuration_updates_get_the_recorded_answers() {
 }
 
 #[test]
-fn an_update_is_judged_again_by_what_the_channel_has_become() {
+fn update_is_revalidated_against_current_config() {
     let signer = signer();
     let entropy = Entropy::seeded(7);
-    let rules = Rules::default();
+    let rules = ValidationRules::default();
     let base = ChannelConfig::from_block(&block("genesis/fixture.block")).unwrap();
     let context = |config| UpdateContext {
         config,
@@ -253,31 +261,36 @@ fn an_update_is_judged_again_by_what_the_channel_has_become() {
         entropy: &entropy,
     };
     let envelope = RawEnvelope::decode(read("config-updates/01-batch-size.pb")).unwrap();
-    let made = checks::update(&context(&base), &envelope, &rules, NOW).unwrap();
-    // Nothing has happened: it may be made again.
-    let again = checks::config_again(&context(&base), &made, &rules, NOW).unwrap();
+    let built = checks::validate_update(&context(&base), &envelope, &rules, NOW).unwrap();
+    // The configuration is unchanged, so revalidation gives the same result.
+    let again = checks::revalidate_config(&context(&base), &built, &rules, NOW).unwrap();
     assert_eq!(
         checks::config_envelope(&again).unwrap(),
-        checks::config_envelope(&made).unwrap()
+        checks::config_envelope(&built).unwrap()
     );
-    // The same change has been made meanwhile.
+    // The same update has been applied in the meantime.
     let next = ChannelConfig::from_block(&block("config-updates/01-batch-size.block")).unwrap();
-    let refusal = checks::config_again(&context(&next), &made, &rules, NOW).unwrap_err();
-    assert_eq!(refusal.status, Status::BadRequest);
+    let rejection = checks::revalidate_config(&context(&next), &built, &rules, NOW).unwrap_err();
+    assert_eq!(rejection.status, Status::BadRequest);
 }
 
 #[test]
-fn maintenance_mode_is_looked_at_before_the_sender() {
+fn maintenance_mode_is_checked_before_sender() {
     let config =
         ChannelConfig::from_block(&block("config-updates/11-maintenance-on.block")).unwrap();
     for case in json("config-updates/maintenance.json").as_array().unwrap() {
-        let Some(answer) = case.get("broadcast_answer") else {
+        let Some(response) = case.get("broadcast_answer") else {
             continue;
         };
         let request = read(Path::new("config-updates").join(case["request"].as_str().unwrap()));
         let envelope = RawEnvelope::decode(request).unwrap();
-        let refusal = checks::normal(&config, &envelope, &Rules::default(), NOW).unwrap_err();
-        assert_eq!(refusal.status as i64, answer["status"].as_i64().unwrap());
-        assert_eq!(refusal.info, answer["info"].as_str().unwrap());
+        let rejection =
+            checks::validate_normal(&config, &envelope, &ValidationRules::default(), NOW)
+                .unwrap_err();
+        assert_eq!(
+            rejection.status as i64,
+            response["status"].as_i64().unwrap()
+        );
+        assert_eq!(rejection.info, response["info"].as_str().unwrap());
     }
 }

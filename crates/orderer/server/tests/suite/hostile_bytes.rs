@@ -1,6 +1,7 @@
-//! Forgeries of what an orderer reads: its ledgers' files, blocks of other orderers, join requests, messages.
+//! Fuzzes an orderer's inputs by mutating recorded samples: ledger files, pulled blocks, join
+//! requests and client messages.
 //!
-//! The samples are the recorded ones. A failure prints the mutated input and the seed that repeats it.
+//! A failure prints the mutated input and the seed that reproduces it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,12 +21,12 @@ use quorate_identity::UnixTime;
 use quorate_orderer::admin::{
     ChannelInfo, ChannelList, JoinError, Participation, PruneError, RemoveError,
 };
-use quorate_orderer::checks::{self, Class, Rules, UpdateContext};
+use quorate_orderer::checks::{self, RequestClass, UpdateContext, ValidationRules};
 use quorate_orderer::options::ChannelParticipation;
 use quorate_orderer::replication::ChainVerifier;
-use quorate_orderer::store::{Ledgers, Pruned, StoredBlock};
+use quorate_orderer::store::{Ledgers, PruneSummary, StoredBlock};
 use quorate_runtime::Entropy;
-use quorate_testkit::hostile::{Shape, torment};
+use quorate_testkit::hostile::{InputFormat, fuzz};
 use quorate_testkit::tier;
 use tower::ServiceExt as _;
 
@@ -54,19 +55,19 @@ fn config() -> ChannelConfig {
     ChannelConfig::from_block(&chain()[0].block()).unwrap()
 }
 
-fn requests(folder: &str) -> Vec<Vec<u8>> {
-    let mut paths: Vec<_> = fs::read_dir(fixture(folder))
+fn requests(dir: &str) -> Vec<Vec<u8>> {
+    let mut paths: Vec<_> = fs::read_dir(fixture(dir))
         .unwrap()
         .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|ending| ending == "pb"))
+        .filter(|path| path.extension().is_some_and(|extension| extension == "pb"))
         .collect();
     paths.sort();
     paths.iter().map(|path| fs::read(path).unwrap()).collect()
 }
 
-/// Whatever happened to a ledger's files, it is refused, or what is read from it is the beginning of the chain that was there.
+/// A corrupt ledger either fails to open or yields a prefix of the original chain.
 #[test]
-fn files_of_a_ledger() {
+fn ledger_files() {
     let whole = tempfile::tempdir().unwrap();
     let blocks = &chain()[..8];
     {
@@ -78,23 +79,23 @@ fn files_of_a_ledger() {
         store.sync().unwrap();
     }
     let files = ["blockfile_000000", "index.quorate"];
-    let inside = |folder: &Path| folder.join("chains").join(CHANNEL);
+    let inside = |dir: &Path| dir.join("chains").join(CHANNEL);
     for (at, name) in files.iter().enumerate() {
         let sample = fs::read(inside(whole.path()).join(name)).unwrap();
         let other = fs::read(inside(whole.path()).join(files[1 - at])).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        let inside = inside(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let inside = inside(dir.path());
         let mut number = 0;
-        torment(name, Shape::Plain, &[sample], 1_500, |bytes| {
+        fuzz(name, InputFormat::Plain, &[sample], 1_500, |bytes| {
             number += 1;
             fs::create_dir_all(&inside).unwrap();
             fs::write(inside.join(name), bytes).unwrap();
             fs::write(inside.join(files[1 - at]), &other).unwrap();
-            // Half of them come without their index, as a copied ledger does.
+            // Remove the index in half of the cases, as in a copied ledger.
             if at == 0 && number % 2 == 0 {
                 fs::remove_file(inside.join(files[1])).unwrap();
             }
-            let Ok(ledgers) = Ledgers::open(folder.path()) else {
+            let Ok(ledgers) = Ledgers::open(dir.path()) else {
                 return;
             };
             let Ok(Some(store)) = ledgers.get(CHANNEL) else {
@@ -113,21 +114,27 @@ fn files_of_a_ledger() {
 }
 
 #[test]
-fn marks_of_a_ledger() {
-    let folder = tempfile::tempdir().unwrap();
-    let ledgers = Ledgers::open(folder.path()).unwrap();
+fn ledger_marker_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let ledgers = Ledgers::open(dir.path()).unwrap();
     let names = [&b"fixture.join"[..], b"a.remove", b"..", b".join"].map(<[u8]>::to_vec);
-    torment("names of join blocks", Shape::Plain, &names, 500, |bytes| {
-        let name = String::from_utf8_lossy(bytes);
-        let name: String = name.chars().take(64).collect();
-        if ledgers.save_join_block(&name, b"block").is_ok() {
-            let _ = ledgers.join_blocks();
-            let _ = ledgers.remove_join_block(&name);
-        }
-        let _ = ledgers.get(&name);
-    });
-    // Nothing was written elsewhere.
-    let around: Vec<_> = fs::read_dir(folder.path())
+    fuzz(
+        "names of join blocks",
+        InputFormat::Plain,
+        &names,
+        500,
+        |bytes| {
+            let name = String::from_utf8_lossy(bytes);
+            let name: String = name.chars().take(64).collect();
+            if ledgers.save_join_block(&name, b"block").is_ok() {
+                let _ = ledgers.join_blocks();
+                let _ = ledgers.remove_join_block(&name);
+            }
+            let _ = ledgers.get(&name);
+        },
+    );
+    // No join block was written outside its directory.
+    let around: Vec<_> = fs::read_dir(dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
@@ -138,27 +145,34 @@ fn marks_of_a_ledger() {
 }
 
 #[test]
-fn blocks_of_other_orderers() {
+fn pulled_blocks() {
     let blocks: Vec<Vec<u8>> = chain()
         .iter()
         .map(|block| block.encoded().to_vec())
         .collect();
     let config = Arc::new(config());
     let first = chain()[0].header().clone();
-    torment("pulled block", Shape::Protobuf, &blocks, 3_000, |bytes| {
-        let Ok(block) = Block::decode(bytes) else {
-            return;
-        };
-        let _ = StoredBlock::decode(Bytes::copy_from_slice(bytes));
-        let mut verifier = ChainVerifier::new(CHANNEL, Some(config.clone()), Some(first.clone()));
-        let _ = verifier.verify(std::slice::from_ref(&block));
-        let mut verifier = ChainVerifier::new(CHANNEL, None, None);
-        let _ = verifier.verify(&[block]);
-    });
+    fuzz(
+        "pulled block",
+        InputFormat::Protobuf,
+        &blocks,
+        3_000,
+        |bytes| {
+            let Ok(block) = Block::decode(bytes) else {
+                return;
+            };
+            let _ = StoredBlock::decode(Bytes::copy_from_slice(bytes));
+            let mut verifier =
+                ChainVerifier::new(CHANNEL, Some(config.clone()), Some(first.clone()));
+            let _ = verifier.verify(std::slice::from_ref(&block));
+            let mut verifier = ChainVerifier::new(CHANNEL, None, None);
+            let _ = verifier.verify(&[block]);
+        },
+    );
 }
 
 #[test]
-fn messages_of_clients() {
+fn client_messages() {
     let mut samples = requests("statuses/requests");
     samples.extend(requests("config-updates"));
     let config = config();
@@ -175,9 +189,9 @@ fn messages_of_clients() {
         signer: &signer,
         entropy: &entropy,
     };
-    torment(
+    fuzz(
         "client's message",
-        Shape::Protobuf,
+        InputFormat::Protobuf,
         &samples,
         6_000,
         |bytes| {
@@ -188,29 +202,46 @@ fn messages_of_clients() {
                 return;
             };
             match checks::classify(&header) {
-                Ok(Class::ConfigUpdate) => {
-                    let made = checks::update(&context, &envelope, &Rules::default(), NOW);
-                    if let Ok(made) = made {
-                        checks::config_again(&context, &made, &Rules::default(), NOW).unwrap();
+                Ok(RequestClass::ConfigUpdate) => {
+                    let built = checks::validate_update(
+                        &context,
+                        &envelope,
+                        &ValidationRules::default(),
+                        NOW,
+                    );
+                    if let Ok(built) = built {
+                        checks::revalidate_config(
+                            &context,
+                            &built,
+                            &ValidationRules::default(),
+                            NOW,
+                        )
+                        .unwrap();
                     }
                 }
-                Ok(Class::Normal) => {
-                    let _ = checks::normal(&config, &envelope, &Rules::default(), NOW);
+                Ok(RequestClass::Normal) => {
+                    let _ = checks::validate_normal(
+                        &config,
+                        &envelope,
+                        &ValidationRules::default(),
+                        NOW,
+                    );
                 }
                 Err(_) => {}
             }
-            let _ = checks::config_again(&context, &envelope, &Rules::default(), NOW);
+            let _ =
+                checks::revalidate_config(&context, &envelope, &ValidationRules::default(), NOW);
         },
     );
 }
 
-/// Takes every block.
+/// A stub that counts the join requests that reach it.
 #[derive(Default)]
-struct Greedy {
+struct JoinCounter {
     joined: Mutex<usize>,
 }
 
-impl Participation for Greedy {
+impl Participation for JoinCounter {
     fn list(&self) -> ChannelList {
         ChannelList::default()
     }
@@ -224,7 +255,7 @@ impl Participation for Greedy {
         Box::pin(async { Err(JoinError::ChannelExists) })
     }
 
-    fn prune<'a>(&'a self, _: &'a str, _: u64) -> BoxFuture<'a, Result<Pruned, PruneError>> {
+    fn prune<'a>(&'a self, _: &'a str, _: u64) -> BoxFuture<'a, Result<PruneSummary, PruneError>> {
         Box::pin(async { Err(PruneError::ChannelNotExist) })
     }
 
@@ -235,19 +266,19 @@ impl Participation for Greedy {
 
 #[test]
 fn join_requests() {
-    let greedy = Arc::new(Greedy::default());
+    let counter = Arc::new(JoinCounter::default());
     let options = ChannelParticipation {
         enabled: true,
         max_request_body_size: 1 << 20,
     };
-    let router = quorate_orderer::admin::router(&options, greedy.clone(), Entropy::seeded(1));
+    let router = quorate_orderer::admin::router(&options, counter.clone(), Entropy::seeded(1));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     let kind = "multipart/form-data; boundary=b0123456789";
     let form = b"--b0123456789\r\nContent-Disposition: form-data; name=\"config-block\"; filename=\"b\"\r\nContent-Type: application/octet-stream\r\n\r\nblock\r\n--b0123456789--\r\n";
-    let ask = |kind: &[u8], body: &[u8]| {
+    let send = |kind: &[u8], body: &[u8]| {
         let request = Request::post("/participation/v1/channels")
             .header("content-type", kind)
             .body(Body::from(body.to_vec()));
@@ -255,19 +286,25 @@ fn join_requests() {
             runtime.block_on(router.clone().oneshot(request)).unwrap();
         }
     };
-    torment("form", Shape::Plain, &[form.to_vec()], 4_000, |bytes| {
-        ask(kind.as_bytes(), bytes);
-    });
-    assert!(*greedy.joined.lock().unwrap() > tier::scale(10, 100));
+    fuzz(
+        "form",
+        InputFormat::Plain,
+        &[form.to_vec()],
+        4_000,
+        |bytes| {
+            send(kind.as_bytes(), bytes);
+        },
+    );
+    assert!(*counter.joined.lock().unwrap() > tier::scale(10, 100));
     let kinds = [
         kind.as_bytes().to_vec(),
         b"multipart/form-data; charset=\"a b\"; Boundary=\"b0123456789\"".to_vec(),
     ];
-    torment("content type", Shape::Plain, &kinds, 4_000, |bytes| {
-        ask(bytes, form);
+    fuzz("content type", InputFormat::Plain, &kinds, 4_000, |bytes| {
+        send(bytes, form);
     });
     let paths = [b"/participation/v1/channels/fixture".to_vec()];
-    torment("path", Shape::Plain, &paths, 4_000, |bytes| {
+    fuzz("path", InputFormat::Plain, &paths, 4_000, |bytes| {
         for method in ["GET", "DELETE"] {
             let request = Request::builder()
                 .method(method)

@@ -1,9 +1,10 @@
-//! Channels without processes: simulated clusters, and judgements compared with those of Fabric's orderer.
+//! In-process channel tests: simulated clusters, and comparisons with responses recorded from
+//! Fabric's orderer.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "all of this is tests, their helpers included"
+    reason = "tests and their helpers may panic"
 )]
 
 mod assembly;

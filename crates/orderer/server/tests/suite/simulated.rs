@@ -1,8 +1,9 @@
-//! A cluster of channel cores in one thread: a network, disks and a clock that obey a seed.
+//! A deterministic, single-threaded simulation of a cluster, with a seeded network, disks and
+//! clock.
 //!
-//! Every node is a [`Channel`] with its chain and its log. The driver here does what the task does in a process:
-//! performs actions in order, delivers what comes of them later. What a crash takes away is what a crash may take:
-//! messages under way, submissions in memory, blocks that were not synced, writes that the disk had not confirmed.
+//! Each node is a [`Channel`] with its chain and WAL. Like the real channel task, the simulation
+//! performs actions in order and delivers their results later. A crash can lose messages in flight,
+//! queued submissions, unsynced blocks and unconfirmed WAL writes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -11,8 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_consensus::simulation::{Dice, Fault, SimDisk};
-use quorate_consensus::{Group, GroupId, Log, LogOptions, Options, Write};
+use quorate_consensus::simulation::{Fault, SimDisk, SimRng};
+use quorate_consensus::{Group, GroupId, Options, Wal, WalOptions, WalWrite};
 use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, compute_update, sign_update};
 use quorate_fabric::envelope::{self, RawEnvelope};
@@ -25,23 +26,23 @@ use quorate_fabric::proto::etcdraft::{self, BlockMetadata, ConfigMetadata};
 use quorate_fabric::proto::orderer::ConsensusType;
 use quorate_identity::UnixTime;
 use quorate_orderer::channel::core::{
-    Action, Channel, Event, ForwardId, Halt, Now, Setup, Ticket, View, applied_index,
+    Action, Channel, ChannelSetup, Event, ForwardId, Halt, Now, Ticket, View, applied_index,
 };
 use quorate_orderer::channel::{Ack, Submission, SubmitError};
-use quorate_orderer::checks::{self, Kind, Rules, UpdateContext};
+use quorate_orderer::checks::{self, MessageKind, UpdateContext, ValidationRules};
 use quorate_orderer::cluster::{ForwardError, Transaction};
 use quorate_orderer::store::StoredBlock;
 use quorate_runtime::Entropy;
 
-/// 2026-11-20, some hours after the fixtures were made.
+/// 2026-11-20, a few hours after the fixtures were recorded.
 pub(crate) const WALL: UnixTime = UnixTime(1_795_200_000);
 
 const GROUP: GroupId = GroupId([7; 16]);
 
-/// How many submissions are offered to a channel at once.
+/// The maximum number of submissions passed to a channel at once.
 const BATCH: usize = 8;
 
-/// Per cent of the messages that nobody verifies before they reach the core.
+/// The percentage of messages that reach the state machine unverified.
 const UNVERIFIED: u64 = 20;
 
 pub(crate) fn fixtures() -> PathBuf {
@@ -55,12 +56,12 @@ pub(crate) fn read(path: impl AsRef<Path>) -> Bytes {
         .into()
 }
 
-/// What happened to a submission.
+/// The outcome of a submission.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    Open,
+    Pending,
     Acknowledged,
-    Refused(String),
+    Rejected(String),
 }
 
 pub(crate) struct Node {
@@ -70,24 +71,25 @@ pub(crate) struct Node {
     pub(crate) view: Option<View>,
     pub(crate) halted: Option<Halt>,
     pub(crate) snapshots: u64,
-    /// How often it wanted blocks from elsewhere.
-    pub(crate) asked: u64,
-    /// How often it has given something to the leader.
+    /// The number of times the node requested missing blocks.
+    pub(crate) catch_up_requests: u64,
+    /// The number of messages the node forwarded to the leader.
     pub(crate) forwards: u64,
-    /// How often it wanted a leader to be watched.
-    watched: u64,
-    log: Log,
+    /// The number of times the node requested a leader watch. Probes from earlier requests are
+    /// dropped.
+    watch_requests: u64,
+    log: Wal,
     disk: Arc<SimDisk>,
-    /// What the log's thread has not begun to write.
-    unwritten: VecDeque<(Option<u64>, Write)>,
+    /// Writes that the WAL thread has not started yet.
+    unwritten: VecDeque<(Option<u64>, WalWrite)>,
     waiting: VecDeque<(Ticket, Submission)>,
-    /// Incarnation: what was under way to an earlier one does not arrive.
-    life: u64,
+    /// Identifies this run of the node. Deliveries addressed to an earlier run are dropped.
+    incarnation: u64,
 }
 
 impl Node {
-    /// Nothing that was to fail will fail any more.
-    pub(crate) fn mend(&self) {
+    /// Cancels any scheduled disk failure.
+    pub(crate) fn repair_disk(&self) {
         self.disk.fail_after(u64::MAX, Fault::Stop);
     }
 }
@@ -98,67 +100,70 @@ enum Delivery {
         payload: Bytes,
         metadata: Bytes,
     },
-    /// The log's thread takes the next write.
+    /// The WAL thread performs the next write.
     Write,
     Submit(Submission),
     Forwarded(ForwardId, Result<(), ForwardError>),
-    /// Blocks `first..=last`, as they were asked for so many times.
+    /// Fetches blocks `first..=last`. The third field is the number of the catch-up request.
     Pull(u64, u64, u64),
-    /// Whether the leader's connection is gone; it was asked for so many times.
-    Look(u64, Duration, u64),
+    /// Probes the leader's connection. The fields are the leader's id, the probe interval and the
+    /// number of the watch request.
+    Probe(u64, Duration, u64),
 }
 
-pub(crate) struct World {
+pub(crate) struct Simulation {
     pub(crate) nodes: BTreeMap<u64, Node>,
     pub(crate) down: BTreeMap<u64, (Vec<StoredBlock>, Arc<SimDisk>)>,
     pub(crate) now: Duration,
-    pub(crate) dice: Dice,
-    /// Per cent of consensus messages that are lost.
+    pub(crate) rng: SimRng,
+    /// The percentage of consensus messages that are lost.
     pub(crate) loss: u64,
-    /// Per cent of consensus messages that come twice.
+    /// The percentage of consensus messages that are duplicated.
     pub(crate) duplicates: u64,
-    /// Milliseconds that a message takes at most.
+    /// The maximum message delay, in milliseconds.
     pub(crate) delay: u64,
-    /// Milliseconds that fetching a few blocks takes.
+    /// The maximum time to fetch one batch of blocks, in milliseconds.
     pub(crate) pull_delay: u64,
-    /// Per cent of the looks at a living leader's port that find nobody there.
-    pub(crate) false_alarms: u64,
-    /// Per cent of the messages that meet a leader that neither verifies what is forwarded to it nor heeds terms.
-    pub(crate) unable: u64,
+    /// The percentage of probes that wrongly report a running leader as dead.
+    pub(crate) false_alarm_percent: u64,
+    /// The percentage of forwarded messages that reach a leader that can neither verify them nor
+    /// check their term.
+    pub(crate) basic_leader_percent: u64,
     /// `Consensus.TickIntervalOverride` of nodes that start from now on.
     pub(crate) tick_override: Option<Duration>,
-    /// Pairs that cannot talk.
+    /// Pairs of nodes that are partitioned from each other.
     pub(crate) cut: BTreeSet<(u64, u64)>,
     pub(crate) outcomes: Vec<Outcome>,
     tickets: BTreeMap<(u64, Ticket), usize>,
     next_ticket: u64,
-    next_life: u64,
+    next_incarnation: u64,
     seed: u64,
     due: BTreeMap<(Duration, u64), (u64, u64, Delivery)>,
     next_due: u64,
-    /// What anybody ever appended: header, consenter metadata and last configuration of each block. Nobody may append
-    /// anything else there, now or later.
-    truth: Vec<Decided>,
+    /// The header, consenter metadata and last config index of every block that any node has
+    /// appended. All nodes must append the same values at each height.
+    decided_blocks: Vec<Decided>,
 }
 
 type Decided = (BlockHeader, Option<BlockMetadata>, u64);
 
-/// Read once for all seeds: reading keys and certificates takes longer than electing a leader.
+/// Loaded once for all seeds, because parsing keys and certificates takes longer than a simulated
+/// election.
 static SIGNERS: LazyLock<BTreeMap<u64, Arc<LocalMsp>>> =
     LazyLock::new(|| (1..=4).map(|id| (id, Arc::new(signer(id - 1)))).collect());
 static CLIENT: LazyLock<LocalMsp> = LazyLock::new(|| {
-    let folder = "crypto/peerOrganizations/org1.test/users/User1@org1.test/msp";
-    LocalMsp::load(&fixtures().join(folder), "Org1MSP").unwrap()
+    let dir = "crypto/peerOrganizations/org1.test/users/User1@org1.test/msp";
+    LocalMsp::load(&fixtures().join(dir), "Org1MSP").unwrap()
 });
-/// The configurations in genesis blocks, for the same reason.
-static BORN_WITH: Mutex<BTreeMap<[u8; 32], Arc<ChannelConfig>>> = Mutex::new(BTreeMap::new());
+/// Caches parsed genesis configurations across seeds, keyed by block hash.
+static GENESIS_CONFIGS: Mutex<BTreeMap<[u8; 32], Arc<ChannelConfig>>> = Mutex::new(BTreeMap::new());
 
-/// The genesis block of the channel `fixture` with another SnapshotIntervalSize.
+/// Returns the genesis block of the `fixture` channel with the given `SnapshotIntervalSize`.
 pub(crate) fn genesis_with_snapshots_every(bytes: u32) -> StoredBlock {
     genesis_with(|options| options.snapshot_interval_size = bytes)
 }
 
-/// The genesis block of the channel `fixture` with other Raft options.
+/// Returns the genesis block of the `fixture` channel with modified Raft options.
 pub(crate) fn genesis_with(change: impl FnOnce(&mut etcdraft::Options)) -> StoredBlock {
     let mut block = Block::decode(read("genesis/fixture.block")).unwrap();
     let recorded = RawEnvelope::decode(block.data.as_ref().unwrap().data[0].clone()).unwrap();
@@ -186,17 +191,18 @@ fn set_options(config: &mut Config, change: impl FnOnce(&mut etcdraft::Options))
     value.value = consensus.encode_to_vec();
 }
 
-/// The update that gives a channel other Raft options than its genesis block, by the orderers' administrator.
-pub(crate) fn update_of_options(
+/// Returns an update, signed by the orderer admin, that changes the Raft options of the genesis
+/// configuration.
+pub(crate) fn options_update(
     genesis: &StoredBlock,
     change: impl FnOnce(&mut etcdraft::Options),
 ) -> RawEnvelope {
-    let folder = "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp";
-    let admin = LocalMsp::load(&fixtures().join(folder), "OrdererOrgMSP").unwrap();
+    let dir = "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp";
+    let admin = LocalMsp::load(&fixtures().join(dir), "OrdererOrgMSP").unwrap();
     let current = ChannelConfig::from_block(&genesis.block()).unwrap();
-    let mut wanted = current.proto().clone();
-    set_options(&mut wanted, change);
-    let config_update = compute_update(current.channel_id(), current.proto(), &wanted)
+    let mut desired = current.proto().clone();
+    set_options(&mut desired, change);
+    let config_update = compute_update(current.channel_id(), current.proto(), &desired)
         .unwrap()
         .encode_to_vec();
     let signatures = vec![sign_update(&config_update, b"nonce", &admin).unwrap()];
@@ -219,8 +225,8 @@ fn signer(number: u64) -> LocalMsp {
     LocalMsp::load(&fixtures().join(path), "OrdererOrgMSP").unwrap()
 }
 
-impl World {
-    /// The channel `fixture` with its three consenters, Raft ids 1 to 3.
+impl Simulation {
+    /// Creates a cluster for the `fixture` channel with three consenters, Raft ids 1 to 3.
     pub(crate) fn new(seed: u64) -> Self {
         Self::with_genesis(
             seed,
@@ -233,27 +239,27 @@ impl World {
             nodes: BTreeMap::new(),
             down: BTreeMap::new(),
             now: Duration::from_secs(1),
-            dice: Dice::new(seed),
+            rng: SimRng::new(seed),
             loss: 0,
             duplicates: 0,
             delay: 3,
             pull_delay: 3,
-            false_alarms: 0,
-            unable: 30,
+            false_alarm_percent: 0,
+            basic_leader_percent: 30,
             tick_override: None,
             cut: BTreeSet::new(),
             outcomes: Vec::new(),
             tickets: BTreeMap::new(),
             next_ticket: 0,
-            next_life: 0,
+            next_incarnation: 0,
             seed,
             due: BTreeMap::new(),
             next_due: 0,
-            truth: Vec::new(),
+            decided_blocks: Vec::new(),
         };
         for id in 1..=3 {
             let disk = Arc::new(SimDisk::new(seed ^ id));
-            let log = Log::open_inline(disk.clone(), LogOptions::default())
+            let log = Wal::open_inline(disk.clone(), WalOptions::default())
                 .unwrap()
                 .0;
             let group = Group::create(
@@ -286,24 +292,24 @@ impl World {
         id: u64,
         chain: Vec<StoredBlock>,
         group: Group,
-        born: bool,
-        log: Log,
+        bootstrapped: bool,
+        log: Wal,
         disk: Arc<SimDisk>,
     ) {
-        self.next_life += 1;
+        self.next_incarnation += 1;
         let (config, last_config) = config_of(&chain);
-        let setup = Setup {
+        let setup = ChannelSetup {
             raft_id: id,
             config,
             newest: Arc::new(chain.last().unwrap().clone()),
             last_config,
             bytes_since_snapshot: 0,
             snapshot_block: 0,
-            group: group.with_seed(self.seed ^ (self.next_life << 8) ^ id),
-            born,
+            group: group.with_seed(self.seed ^ (self.next_incarnation << 8) ^ id),
+            is_new_group: bootstrapped,
             signer: SIGNERS[&id].clone(),
-            entropy: Entropy::seeded(self.seed ^ self.next_life),
-            rules: Rules::default(),
+            entropy: Entropy::seeded(self.seed ^ self.next_incarnation),
+            rules: ValidationRules::default(),
             tick_override: self.tick_override,
             eviction_suspicion: Duration::from_secs(600),
             channels: BTreeSet::new(),
@@ -316,14 +322,14 @@ impl World {
             view: None,
             halted: None,
             snapshots: 0,
-            asked: 0,
+            catch_up_requests: 0,
             forwards: 0,
-            watched: 0,
+            watch_requests: 0,
             log,
             disk,
             unwritten: VecDeque::new(),
             waiting: VecDeque::new(),
-            life: self.next_life,
+            incarnation: self.next_incarnation,
         };
         self.nodes.insert(id, node);
         self.perform(id);
@@ -336,38 +342,38 @@ impl World {
         }
     }
 
-    /// Ends a node as a power failure does.
+    /// Crashes a node as if it had lost power.
     pub(crate) fn crash(&mut self, id: u64) {
         let mut node = self.nodes.remove(&id).unwrap();
-        // What the log's thread had before it may have come as far as it pleases.
+        // Any prefix of the pending WAL writes may have reached the disk.
         while let Some((_, write)) = node.unwritten.pop_front() {
-            if self.dice.chance(40) {
+            if self.rng.gen_percent(40) {
                 break;
             }
-            if self.dice.chance(40) {
-                node.disk.fail_after(self.dice.below(3), Fault::Stop);
+            if self.rng.gen_percent(40) {
+                node.disk.fail_after(self.rng.below(3), Fault::Stop);
             }
             node.log.append(GROUP, write, Box::new(|_| ()));
         }
         node.disk.crash();
         let unsynced = (node.chain.len() - node.synced) as u64;
-        let lost = self.dice.below(unsynced + 1) as usize;
+        let lost = self.rng.below(unsynced + 1) as usize;
         let keep = node.chain.len() - lost;
         node.chain.truncate(keep);
         self.down.insert(id, (node.chain, node.disk));
     }
 
-    /// Asks a node to prepare for its end.
+    /// Starts a graceful shutdown of a node.
     pub(crate) fn resign(&mut self, id: u64) {
         let now = self.time();
         let core = &mut self.nodes.get_mut(&id).unwrap().core;
-        core.handle(now, Event::Resign);
-        self.turn(id);
+        core.handle(now, Event::PrepareShutdown);
+        self.drive(id);
     }
 
-    /// Gives a node an update, and asks it to prepare for its end before it gets round to proposing that.
+    /// Submits an update to a node and starts a graceful shutdown before the node proposes it.
     pub(crate) fn resign_with(&mut self, id: u64, update: &RawEnvelope) {
-        let submission = self.checked(id, update).unwrap();
+        let submission = self.validate_update(id, update).unwrap();
         self.next_ticket += 1;
         let event = Event::Submit(vec![(Ticket(self.next_ticket), submission)]);
         let now = self.time();
@@ -375,26 +381,26 @@ impl World {
         self.resign(id);
     }
 
-    /// Has a node take a snapshot, as if its log had grown too long.
+    /// Makes a node take a snapshot, as if its WAL had grown too large.
     pub(crate) fn snapshot(&mut self, id: u64) {
         let now = self.time();
         let node = self.nodes.get_mut(&id).unwrap();
         let newest = Arc::new(node.chain.last().unwrap().clone());
-        node.core.handle(now, Event::LogTooLong(newest));
-        self.turn(id);
+        node.core.handle(now, Event::WalTooLarge(newest));
+        self.drive(id);
     }
 
     /// Starts a node that has crashed.
     pub(crate) fn restart(&mut self, id: u64) {
         let (chain, disk) = self.down.remove(&id).unwrap();
-        let (log, recovered) = Log::open_inline(disk.clone(), LogOptions::default()).unwrap();
+        let (log, recovered) = Wal::open_inline(disk.clone(), WalOptions::default()).unwrap();
         let options = self.options(id, &chain);
         let entries = Arc::new(log.clone());
         let applied = applied_index(chain.last().unwrap()).unwrap();
         let found = recovered.into_iter().find(|found| found.group() == GROUP);
         let group = match found {
             Some(found) => Group::recover(found, options, applied, entries).unwrap(),
-            // It crashed before it had written that it exists.
+            // The node crashed before its first WAL write.
             None if id > 3 => Group::join(GROUP, options, entries).unwrap(),
             None => Group::create(GROUP, options, &[1, 2, 3], entries).unwrap(),
         };
@@ -405,27 +411,28 @@ impl World {
     pub(crate) fn join(&mut self, id: u64, from: u64) {
         let chain = self.nodes[&from].chain.clone();
         let disk = Arc::new(SimDisk::new(self.seed ^ id));
-        let log = Log::open_inline(disk.clone(), LogOptions::default())
+        let log = Wal::open_inline(disk.clone(), WalOptions::default())
             .unwrap()
             .0;
         let group = Group::join(GROUP, self.options(id, &chain), Arc::new(log.clone())).unwrap();
         self.add(id, chain, group, false, log, disk);
     }
 
-    /// A signed message with this data.
+    /// Returns a signed message that contains `data`.
     pub(crate) fn envelope(&mut self, data: &[u8]) -> RawEnvelope {
         let header = ChannelHeader {
             r#type: HeaderType::EndorserTransaction as i32,
             channel_id: "fixture".to_owned(),
             ..ChannelHeader::default()
         };
-        let nonce = self.dice.roll().to_be_bytes();
+        let nonce = self.rng.next_u64().to_be_bytes();
         envelope::sign(&header, data.to_vec(), &nonce, &*CLIENT).unwrap()
     }
 
-    /// Hands a message to a node, checked or left to the leader; answers under what number its outcome is found.
+    /// Submits a message to a node, randomly marked as verified or unverified, and returns its
+    /// index in `outcomes`.
     pub(crate) fn submit(&mut self, node: u64, envelope: RawEnvelope, ack: Ack) -> usize {
-        if self.dice.chance(UNVERIFIED) {
+        if self.rng.gen_percent(UNVERIFIED) {
             return self.submit_unverified(node, envelope, ack);
         }
         let validated_at = self.nodes[&node].view.as_ref().unwrap().config.sequence();
@@ -433,7 +440,7 @@ impl World {
             node,
             Submission {
                 envelope,
-                kind: Kind::Normal,
+                kind: MessageKind::Normal,
                 validated_at: Some(validated_at),
                 term: None,
                 ack,
@@ -441,7 +448,7 @@ impl World {
         )
     }
 
-    /// Hands a message to a node that nobody has verified.
+    /// Submits an unverified message to a node.
     pub(crate) fn submit_unverified(
         &mut self,
         node: u64,
@@ -452,7 +459,7 @@ impl World {
             node,
             Submission {
                 envelope,
-                kind: Kind::Normal,
+                kind: MessageKind::Normal,
                 validated_at: None,
                 term: None,
                 ack,
@@ -460,15 +467,15 @@ impl World {
         )
     }
 
-    /// Checks a configuration update at a node, and hands it over.
+    /// Validates a configuration update on a node and submits it there.
     pub(crate) fn update(&mut self, node: u64, update: &RawEnvelope) -> Result<usize, String> {
-        let submission = self.checked(node, update)?;
+        let submission = self.validate_update(node, update)?;
         Ok(self.enqueue(node, submission))
     }
 
-    fn checked(&mut self, node: u64, update: &RawEnvelope) -> Result<Submission, String> {
+    fn validate_update(&mut self, node: u64, update: &RawEnvelope) -> Result<Submission, String> {
         let view = self.nodes[&node].view.clone().unwrap();
-        let entropy = Entropy::seeded(self.dice.roll());
+        let entropy = Entropy::seeded(self.rng.next_u64());
         let context = UpdateContext {
             config: &view.config,
             consenters: &view.consenters,
@@ -476,11 +483,11 @@ impl World {
             signer: SIGNERS[&node].as_ref(),
             entropy: &entropy,
         };
-        let envelope = checks::update(&context, update, &Rules::default(), WALL)
-            .map_err(|refusal| refusal.info)?;
+        let envelope = checks::validate_update(&context, update, &ValidationRules::default(), WALL)
+            .map_err(|rejection| rejection.info)?;
         Ok(Submission {
             envelope,
-            kind: Kind::Config,
+            kind: MessageKind::Config,
             validated_at: Some(view.config.sequence()),
             term: None,
             ack: Ack::Enqueued,
@@ -488,7 +495,7 @@ impl World {
     }
 
     fn enqueue(&mut self, node: u64, submission: Submission) -> usize {
-        self.outcomes.push(Outcome::Open);
+        self.outcomes.push(Outcome::Pending);
         let outcome = self.outcomes.len() - 1;
         self.next_ticket += 1;
         let ticket = Ticket(self.next_ticket);
@@ -498,11 +505,11 @@ impl World {
             .unwrap()
             .waiting
             .push_back((ticket, submission));
-        self.turn(node);
+        self.drive(node);
         outcome
     }
 
-    /// The node that all others follow, if there is one.
+    /// Returns the leader, if exactly one running node considers itself the leader.
     pub(crate) fn leader(&self) -> Option<u64> {
         let mut leaders = self.nodes.iter().filter(|(id, node)| {
             node.halted.is_none() && node.core.gauges().is_leader && node.core.leader() == **id
@@ -521,30 +528,34 @@ impl World {
         }
     }
 
-    fn later(&mut self, to: u64, delivery: Delivery) {
+    fn schedule(&mut self, to: u64, delivery: Delivery) {
         let Some(node) = self.nodes.get(&to) else {
             return;
         };
-        let life = node.life;
+        let incarnation = node.incarnation;
         let longest = match delivery {
             Delivery::Pull(..) => self.pull_delay,
             _ => self.delay,
         };
-        let delay = Duration::from_micros(500 + self.dice.below(longest * 1000));
+        let delay = Duration::from_micros(500 + self.rng.below(longest * 1000));
         self.next_due += 1;
-        self.due
-            .insert((self.now + delay, self.next_due), (to, life, delivery));
+        self.due.insert(
+            (self.now + delay, self.next_due),
+            (to, incarnation, delivery),
+        );
     }
 
-    fn look(&mut self, to: u64, leader: u64, patience: Duration) {
+    fn schedule_probe(&mut self, to: u64, leader: u64, timeout: Duration) {
         let node = &self.nodes[&to];
-        let look = Delivery::Look(leader, patience, node.watched);
+        let probe = Delivery::Probe(leader, timeout, node.watch_requests);
         self.next_due += 1;
-        self.due
-            .insert((self.now + patience, self.next_due), (to, node.life, look));
+        self.due.insert(
+            (self.now + timeout, self.next_due),
+            (to, node.incarnation, probe),
+        );
     }
 
-    /// Lets the next thing happen.
+    /// Advances the clock to the next event and processes it.
     pub(crate) fn step(&mut self) {
         let delivery = self.due.keys().next().map(|(at, _)| *at);
         let deadline = self
@@ -556,7 +567,7 @@ impl World {
         let next = match (delivery, deadline) {
             (Some(a), Some(b)) => a.min(b),
             (Some(a), None) | (None, Some(a)) => a,
-            // Everybody is down.
+            // No node is running.
             (None, None) => {
                 self.now += Duration::from_millis(10);
                 return;
@@ -564,10 +575,14 @@ impl World {
         };
         self.now = self.now.max(next);
         if delivery == Some(next) {
-            let (_, (to, life, delivery)) = self.due.pop_first().unwrap();
-            if self.nodes.get(&to).is_some_and(|node| node.life == life) {
+            let (_, (to, incarnation, delivery)) = self.due.pop_first().unwrap();
+            if self
+                .nodes
+                .get(&to)
+                .is_some_and(|node| node.incarnation == incarnation)
+            {
                 self.deliver(to, delivery);
-                self.turn(to);
+                self.drive(to);
             }
             return;
         }
@@ -577,7 +592,7 @@ impl World {
             let node = self.nodes.get_mut(&id).unwrap();
             if node.halted.is_none() && node.core.deadline() <= now.monotonic {
                 node.core.handle_time(now);
-                self.turn(id);
+                self.drive(id);
             }
         }
     }
@@ -605,14 +620,14 @@ impl World {
                     return;
                 };
                 let durable = Arc::new(Mutex::new(false));
-                let heard = durable.clone();
+                let result_slot = durable.clone();
                 node.log.append(
                     GROUP,
                     write,
-                    Box::new(move |result| *heard.lock().unwrap() = result.is_ok()),
+                    Box::new(move |result| *result_slot.lock().unwrap() = result.is_ok()),
                 );
                 if !*durable.lock().unwrap() {
-                    // The disk has failed: a process ends then, loudly.
+                    // A disk failure terminates the process.
                     self.crash(to);
                     return;
                 }
@@ -629,22 +644,30 @@ impl World {
                 return;
             }
             Delivery::Forwarded(id, result) => Event::Forwarded(id, result),
-            Delivery::Look(.., watched) if watched < self.nodes[&to].watched => return,
-            Delivery::Look(leader, patience, _) => {
-                // A network that separates two may tell them so, or not.
-                let apart = self.is_cut(to, leader) && self.dice.chance(30);
+            Delivery::Probe(.., watch_requests)
+                if watch_requests < self.nodes[&to].watch_requests =>
+            {
+                return;
+            }
+            Delivery::Probe(leader, timeout, _) => {
+                // A partition only sometimes breaks the connection visibly.
+                let apart = self.is_cut(to, leader) && self.rng.gen_percent(30);
                 if self.nodes.contains_key(&leader)
                     && !apart
-                    && !self.dice.chance(self.false_alarms)
+                    && !self.rng.gen_percent(self.false_alarm_percent)
                 {
-                    self.look(to, leader, patience);
+                    self.schedule_probe(to, leader, timeout);
                     return;
                 }
-                Event::Lost(leader)
+                Event::PeerUnreachable(leader)
             }
-            // Asked for anew meanwhile.
-            Delivery::Pull(.., asked) if asked < self.nodes[&to].asked => return,
-            Delivery::Pull(first, last, asked) => {
+            // A newer request has superseded this one.
+            Delivery::Pull(.., catch_up_requests)
+                if catch_up_requests < self.nodes[&to].catch_up_requests =>
+            {
+                return;
+            }
+            Delivery::Pull(first, last, catch_up_requests) => {
                 let source = self
                     .nodes
                     .iter()
@@ -654,7 +677,7 @@ impl World {
                     .map(|(id, _)| *id)
                     .next();
                 let Some(source) = source else {
-                    self.later(to, Delivery::Pull(first, last, asked));
+                    self.schedule(to, Delivery::Pull(first, last, catch_up_requests));
                     return;
                 };
                 let chain = &self.nodes[&source].chain;
@@ -667,7 +690,7 @@ impl World {
                     .collect();
                 let next = first + blocks.len() as u64;
                 if next <= last {
-                    self.later(to, Delivery::Pull(next, last, asked));
+                    self.schedule(to, Delivery::Pull(next, last, catch_up_requests));
                 }
                 Event::Pulled(blocks)
             }
@@ -675,8 +698,8 @@ impl World {
         self.nodes.get_mut(&to).unwrap().core.handle(now, event);
     }
 
-    /// Performs what a node wants done, and offers what waits for it.
-    fn turn(&mut self, id: u64) {
+    /// Performs a node's pending actions and passes it the queued submissions.
+    fn drive(&mut self, id: u64) {
         loop {
             self.perform(id);
             let now = self.time();
@@ -704,7 +727,8 @@ impl World {
         }
     }
 
-    /// A block is what it was wherever it was appended before, but for signatures.
+    /// Asserts that a block equals the one that other nodes appended at this height, ignoring
+    /// signatures.
     fn compare(&mut self, id: u64, stored: &StoredBlock) {
         let block = stored.block();
         let decided = (
@@ -713,31 +737,31 @@ impl World {
             block::last_config(&block).unwrap(),
         );
         let number = stored.number();
-        // Genesis blocks are nobody's decision.
-        match self.truth.get(number as usize - 1) {
-            Some(truth) => assert_eq!(
-                *truth, decided,
+        // The genesis block is not decided by consensus, so it is not recorded.
+        match self.decided_blocks.get(number as usize - 1) {
+            Some(decided_blocks) => assert_eq!(
+                *decided_blocks, decided,
                 "seed {}: node {id}, block {number}",
                 self.seed
             ),
             None => {
                 assert_eq!(
-                    self.truth.len() as u64,
+                    self.decided_blocks.len() as u64,
                     number - 1,
-                    "seed {}: a gap",
+                    "seed {}: gap in the chain",
                     self.seed
                 );
-                self.truth.push(decided);
+                self.decided_blocks.push(decided);
             }
         }
     }
 
     fn settle(&mut self, node: u64, ticket: Ticket, result: Result<(), SubmitError>) {
-        // What other orderers forwarded has no outcome of its own.
+        // Submissions forwarded by other orderers have no entry in `outcomes`.
         if let Some(outcome) = self.tickets.remove(&(node, ticket)) {
             self.outcomes[outcome] = match result {
                 Ok(()) => Outcome::Acknowledged,
-                Err(error) => Outcome::Refused(error.to_string()),
+                Err(error) => Outcome::Rejected(error.to_string()),
             };
         }
     }
@@ -745,7 +769,7 @@ impl World {
     fn perform(&mut self, id: u64) {
         let now = self.time();
         let Some(node) = self.nodes.get_mut(&id) else {
-            // Its disk has just failed.
+            // The node has just crashed on a disk failure.
             return;
         };
         let actions = node.core.actions();
@@ -755,8 +779,9 @@ impl World {
                 Action::Append(block) => {
                     assert_eq!(block.number(), node.chain.len() as u64, "node {id}");
                     if block.last_config() == Some(block.number()) {
-                        // Whoever loses its right to read by the block must not be given it.
-                        let message = block::only_message(&block.block()).unwrap();
+                        // The new configuration must be published before its block, so that a
+                        // client whose access it revokes cannot read the block.
+                        let message = block::single_message(&block.block()).unwrap();
                         let envelope = ConfigEnvelope::decode(message.data).unwrap();
                         let shown = node.view.as_ref().unwrap().config.sequence();
                         assert_eq!(shown, envelope.config.unwrap().sequence, "node {id}");
@@ -770,7 +795,7 @@ impl World {
                         let forked = Event::Forked {
                             number,
                             stored,
-                            decided: hash,
+                            committed: hash,
                         };
                         node.core.handle(now, forked);
                     }
@@ -778,7 +803,7 @@ impl World {
                 Action::SyncBlocks => node.synced = node.chain.len(),
                 Action::Persist { number, write } => {
                     node.unwritten.push_back((number, write));
-                    self.later(id, Delivery::Write);
+                    self.schedule(id, Delivery::Write);
                 }
                 Action::SaveSnapshot(_) => node.snapshots += 1,
                 Action::Send {
@@ -787,17 +812,17 @@ impl World {
                     metadata,
                 } => {
                     let payload = Bytes::from(payload.concat());
-                    if self.is_cut(id, to) || self.dice.chance(self.loss) {
+                    if self.is_cut(id, to) || self.rng.gen_percent(self.loss) {
                         continue;
                     }
-                    let copies = 1 + usize::from(self.dice.chance(self.duplicates));
+                    let copies = 1 + usize::from(self.rng.gen_percent(self.duplicates));
                     for _ in 0..copies {
                         let message = Delivery::Message {
                             from: id,
                             payload: payload.clone(),
                             metadata: metadata.clone(),
                         };
-                        self.later(to, message);
+                        self.schedule(to, message);
                     }
                 }
                 Action::Forward {
@@ -814,17 +839,17 @@ impl World {
                     let demanding = validated_at.is_none() || term.is_some();
                     let result = if self.is_cut(id, to) || !self.nodes.contains_key(&to) {
                         Err(ForwardError::Failed("no connection".to_owned()))
-                    } else if demanding && self.dice.chance(self.unable) {
-                        Err(ForwardError::Unable)
+                    } else if demanding && self.rng.gen_percent(self.basic_leader_percent) {
+                        Err(ForwardError::Unsupported)
                     } else {
                         let envelope = RawEnvelope::decode(envelope).unwrap();
                         let header = checks::channel_header(&envelope).unwrap();
-                        let kind = if header.is(HeaderType::Config) {
-                            Kind::Config
+                        let kind = if header.has_type(HeaderType::Config) {
+                            MessageKind::Config
                         } else {
-                            Kind::Normal
+                            MessageKind::Normal
                         };
-                        self.later(
+                        self.schedule(
                             to,
                             Delivery::Submit(Submission {
                                 envelope,
@@ -836,20 +861,20 @@ impl World {
                         );
                         Ok(())
                     };
-                    self.later(id, Delivery::Forwarded(forward, result));
+                    self.schedule(id, Delivery::Forwarded(forward, result));
                 }
                 Action::Reply(ticket, result) => self.settle(id, ticket, result),
                 Action::View(view) => node.view = Some(view),
                 Action::CatchUp { first, last } => {
-                    node.asked += 1;
-                    let asked = node.asked;
-                    self.later(id, Delivery::Pull(first, last, asked));
+                    node.catch_up_requests += 1;
+                    let catch_up_requests = node.catch_up_requests;
+                    self.schedule(id, Delivery::Pull(first, last, catch_up_requests));
                 }
                 Action::Halt(halt) => node.halted = Some(halt),
-                Action::Watch { leader, patience } => {
-                    node.watched += 1;
+                Action::Watch { leader, timeout } => {
+                    node.watch_requests += 1;
                     if let Some(leader) = leader {
-                        self.look(id, leader, patience);
+                        self.schedule_probe(id, leader, timeout);
                     }
                 }
                 Action::Leader(_)
@@ -860,13 +885,19 @@ impl World {
         }
     }
 
-    /// Lets things happen until `done`, at most for `patience` of the world's time.
-    pub(crate) fn until(&mut self, what: &str, patience: u64, done: impl Fn(&World) -> bool) {
-        let end = self.now + Duration::from_secs(patience);
+    /// Runs the simulation until `done` returns true. Panics after `timeout` seconds of simulated
+    /// time.
+    pub(crate) fn run_until(
+        &mut self,
+        description: &str,
+        timeout: u64,
+        done: impl Fn(&Simulation) -> bool,
+    ) {
+        let end = self.now + Duration::from_secs(timeout);
         while !done(self) {
             assert!(
                 self.now < end,
-                "seed {}: {what} did not come about within {patience} s: {}",
+                "seed {}: timed out after {timeout} s waiting for {description}: {}",
                 self.seed,
                 self.describe()
             );
@@ -874,8 +905,8 @@ impl World {
         }
     }
 
-    /// Lets so many milliseconds pass.
-    pub(crate) fn pass(&mut self, millis: u64) {
+    /// Runs the simulation for `millis` milliseconds.
+    pub(crate) fn advance(&mut self, millis: u64) {
         let end = self.now + Duration::from_millis(millis);
         while self.now < end {
             self.step();
@@ -887,9 +918,10 @@ impl World {
             .iter()
             .map(|(id, node)| {
                 format!(
-                    "node {id}: height {}, asked for blocks {} times, leader {}, {:?}, waiting {}, {:?}",
+                    "node {id}: height {}, {} catch-up requests, leader {}, {:?}, waiting \
+                     {}, {:?}",
                     node.chain.len(),
-                    node.asked,
+                    node.catch_up_requests,
                     node.core.leader(),
                     node.halted,
                     node.waiting.len(),
@@ -900,11 +932,14 @@ impl World {
             .join("\n")
     }
 
-    /// The chains are what was decided, as far as they go.
+    /// Asserts that every node's chain is a prefix of the decided chain.
     pub(crate) fn check_chains(&self) {
         for (id, node) in &self.nodes {
-            assert!(node.chain.len() <= self.truth.len() + 1, "node {id}");
-            for (block, (header, ..)) in node.chain[1..].iter().zip(&self.truth) {
+            assert!(
+                node.chain.len() <= self.decided_blocks.len() + 1,
+                "node {id}"
+            );
+            for (block, (header, ..)) in node.chain[1..].iter().zip(&self.decided_blocks) {
                 assert_eq!(
                     block.header(),
                     header,
@@ -915,18 +950,18 @@ impl World {
         }
     }
 
-    /// A disk that fails after some more operations; what needs it then ends the process.
+    /// Schedules a disk failure after a random number of operations. The failure crashes the node.
     pub(crate) fn break_disk(&mut self, id: u64) {
         let (after, fault) = (
-            self.dice.below(20),
-            [Fault::Broken, Fault::Full, Fault::Stop][self.dice.below(3) as usize],
+            self.rng.below(20),
+            [Fault::Broken, Fault::Full, Fault::Stop][self.rng.below(3) as usize],
         );
         if let Some(node) = self.nodes.get(&id) {
             node.disk.fail_after(after, fault);
         }
     }
 
-    /// How often each envelope stands in the longest chain.
+    /// Counts the occurrences of each envelope in the longest chain.
     pub(crate) fn ordered(&self) -> BTreeMap<Bytes, usize> {
         let longest = self
             .nodes
@@ -948,7 +983,7 @@ impl World {
     }
 }
 
-/// The configuration in force at the end of a chain, and the number of its block.
+/// Returns the configuration in effect at the end of a chain, and its block number.
 fn config_of(chain: &[StoredBlock]) -> (Arc<ChannelConfig>, u64) {
     let newest = chain.last().unwrap().block();
     let number = block::last_config(&newest).unwrap();
@@ -957,7 +992,9 @@ fn config_of(chain: &[StoredBlock]) -> (Arc<ChannelConfig>, u64) {
     if number > 0 {
         return (read(), number);
     }
-    let mut known = BORN_WITH.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = GENESIS_CONFIGS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     let config = known.entry(*stored.header_hash()).or_insert_with(read);
     (config.clone(), 0)
 }

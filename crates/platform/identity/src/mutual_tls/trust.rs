@@ -1,7 +1,8 @@
-//! Which certificates are believed: Go's rules for chains ([`crate::x509`]), and those for a server's name.
+//! Validates peer certificates by Go's rules for chains ([`crate::x509`]) and for server names.
 //!
-//! Every certificate of the pool is an anchor, whether it signed itself or not: Fabric puts intermediates into its pools.
-//! Only a server's name is compared, and only with its subject alternative names.
+//! Every certificate in the root pool is a trust anchor, even if it is not self-signed, because
+//! Fabric puts intermediate CAs into its pools. Only server names are checked, and only against the
+//! subject alternative names.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,40 +10,41 @@ use std::time::Duration;
 use rustls_pki_types::{CertificateDer, ServerName};
 
 use crate::certificate::UnixTime;
-use crate::x509::{Certificate, ChainOptions, ExtendedUsage, Pool, chains};
+use crate::x509::{Certificate, ChainOptions, ExtendedUsage, Pool, build_chains};
 
-/// The most certificates that a peer may show.
+/// The maximum number of certificates that a peer may present in a handshake.
 pub const MAX_PEER_CERTIFICATES: usize = 10;
 
-/// What a certificate is shown for.
+/// The purpose for which a peer presents its certificate.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Purpose<'a> {
-    /// To be a client.
+    /// The peer authenticates as a TLS client.
     Client,
-    /// To be the server of that name.
+    /// The peer authenticates as the TLS server with the given name.
     Server(&'a ServerName<'a>),
 }
 
-/// Judges a peer's certificates, its own first. They still count for `grace` after their end.
+/// Validates the certificate chain that a peer presented. Certificates are still accepted for
+/// `grace` after they expire.
 ///
 /// # Errors
-/// The reason, in Go's words.
-pub(super) fn judge(
+/// Returns Go's error message if the chain is not trusted for `purpose`.
+pub(super) fn verify_peer(
     roots: &Pool,
     leaf: &CertificateDer<'_>,
-    others: &[CertificateDer<'_>],
+    presented_chain: &[CertificateDer<'_>],
     purpose: Purpose<'_>,
     now: UnixTime,
     grace: Duration,
 ) -> Result<(), String> {
-    if others.len() >= MAX_PEER_CERTIFICATES {
+    if presented_chain.len() >= MAX_PEER_CERTIFICATES {
         return Err(format!(
-            "x509: the peer showed more than {MAX_PEER_CERTIFICATES} certificates"
+            "x509: the peer presented more than {MAX_PEER_CERTIFICATES} certificates"
         ));
     }
     let leaf = Certificate::from_der(leaf).map_err(|error| error.to_string())?;
-    // An unreadable companion proves nothing, and need not be part of the chain.
-    let intermediates = others
+    // Intermediates that cannot be parsed are skipped, because the chain may not need them.
+    let intermediates = presented_chain
         .iter()
         .filter_map(|der| Certificate::from_der(der).ok())
         .collect();
@@ -56,18 +58,18 @@ pub(super) fn judge(
             Purpose::Server(_) => ExtendedUsage::Server,
         },
     };
-    chains(&leaf, &options).map_err(|error| error.to_string())?;
+    build_chains(&leaf, &options).map_err(|error| error.to_string())?;
     match purpose {
         Purpose::Client => Ok(()),
         Purpose::Server(name) => check_name(&leaf, name),
     }
 }
 
-pub(super) fn check_name(leaf: &Certificate, wanted: &ServerName<'_>) -> Result<(), String> {
-    let listed: Vec<String> = match wanted {
+pub(super) fn check_name(leaf: &Certificate, expected: &ServerName<'_>) -> Result<(), String> {
+    let listed: Vec<String> = match expected {
         ServerName::IpAddress(address) => {
             let address = IpAddr::from(*address);
-            let listed: Vec<_> = leaf.ip_addresses().filter_map(ip).collect();
+            let listed: Vec<_> = leaf.ip_addresses().filter_map(parse_ip).collect();
             if listed.contains(&address) {
                 return Ok(());
             }
@@ -92,25 +94,26 @@ pub(super) fn check_name(leaf: &Certificate, wanted: &ServerName<'_>) -> Result<
         }
         _ => Vec::new(),
     };
-    let wanted = wanted.to_str();
+    let expected = expected.to_str();
     Err(if listed.is_empty() {
-        format!("x509: certificate is not valid for any names, but wanted to match {wanted}")
+        format!("x509: certificate is not valid for any names, but wanted to match {expected}")
     } else {
         format!(
-            "x509: certificate is valid for {}, not {wanted}",
+            "x509: certificate is valid for {}, not {expected}",
             listed.join(", ")
         )
     })
 }
 
-fn ip(bytes: &[u8]) -> Option<IpAddr> {
+fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes)
         .map(IpAddr::from)
         .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
         .ok()
 }
 
-/// Whether a name of a certificate covers a host: equal, or a star in the place of the first label.
+/// Returns whether a DNS name from a certificate matches `host`, either exactly or with a wildcard
+/// as the first label.
 fn covers(name: &str, host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
     if name.is_empty() || host.is_empty() {
@@ -129,7 +132,7 @@ mod tests {
     use super::covers;
 
     #[test]
-    fn a_star_stands_for_one_label() {
+    fn wildcard_matches_one_label() {
         for (name, host, covered) in [
             ("orderer.test", "Orderer.Test.", true),
             ("*.orderer.test", "a.orderer.test", true),

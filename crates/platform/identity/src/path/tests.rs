@@ -1,14 +1,14 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::authority::{CertificateAuthority, Identity, Subject, issue};
+use crate::authority::{CertificateAuthority, CertificateSpec, Identity, issue};
 use crate::certificate::{CertificateError, Validity};
 use crate::keys::{KeyPair, SIGNATURE_BYTES, SignatureScheme};
 use crate::node_keys::NodeKeys;
 
 const NOW: UnixTime = UnixTime(1_800_000_000);
 
-const ALWAYS: Validity = Validity {
+const WIDE_VALIDITY: Validity = Validity {
     not_before: UnixTime(1_700_000_000),
     not_after: UnixTime(1_900_000_000),
 };
@@ -21,19 +21,20 @@ fn party_a() -> X500Name {
     name("O=PartyA, L=London, C=GB")
 }
 
-/// A hierarchy whose every certificate the test can spoil.
-struct Link {
+/// The parameters of one certificate in a test hierarchy. Tests modify them to make the path
+/// invalid.
+struct TestCert {
     name: X500Name,
     key: KeyPair,
     role: Option<CertRole>,
     path_length: Option<u8>,
     permitted: Option<X500Name>,
-    /// Instead of `permitted`.
+    /// An excluded name subtree, used instead of `permitted`.
     excluded: Option<X500Name>,
     validity: Validity,
 }
 
-impl Link {
+impl TestCert {
     fn new(name_text: &str, role: Option<CertRole>, path_length: Option<u8>) -> Self {
         Self {
             name: name(name_text),
@@ -42,13 +43,13 @@ impl Link {
             path_length,
             permitted: None,
             excluded: None,
-            validity: ALWAYS,
+            validity: WIDE_VALIDITY,
         }
     }
 
     fn issued_by(&self, issuer: &Self) -> Certificate {
         let certificate = issue(
-            &Subject {
+            &CertificateSpec {
                 name: &self.name,
                 key: self.key.public(),
                 role: self.role,
@@ -67,13 +68,15 @@ impl Link {
     }
 }
 
-/// The same certificate, but what its name constraint permitted is excluded. Our own authorities never write that.
+/// Returns a copy of the certificate in which the permitted name subtree is excluded instead. This
+/// crate's CAs never issue such a constraint.
 fn excluding(certificate: &Certificate, issuer_key: &KeyPair) -> Certificate {
-    // The identifier of name constraints, and that they are critical.
+    // The object identifier of the name constraints extension, followed by its critical flag.
     const CONSTRAINTS: &[u8] = &[0x55, 0x1d, 0x1e, 0x01, 0x01, 0xff];
     const PERMITTED: u8 = 0xa0;
     const EXCLUDED: u8 = 0xa1;
-    // Tag and length of the whole; between what is signed and an Ed25519 signature, the algorithm and another head.
+    // `HEAD` is the outer tag and length. `ALGORITHM` is the algorithm identifier and the bit
+    // string header between the signed part and the Ed25519 signature.
     const HEAD: usize = 4;
     const ALGORITHM: usize = 7 + 3;
 
@@ -81,7 +84,7 @@ fn excluding(certificate: &Certificate, issuer_key: &KeyPair) -> Certificate {
     let found = der
         .windows(CONSTRAINTS.len())
         .position(|bytes| bytes == CONSTRAINTS);
-    // Two short heads follow.
+    // Two DER headers of two bytes each follow.
     let subtrees = found.expect("name constraints") + CONSTRAINTS.len() + 4;
     assert_eq!(der[subtrees], PERMITTED);
     der[subtrees] = EXCLUDED;
@@ -91,70 +94,70 @@ fn excluding(certificate: &Certificate, issuer_key: &KeyPair) -> Certificate {
     Certificate::from_der(&der).expect("a certificate")
 }
 
-/// Root, doorman, node CA, legal identity.
-fn chain() -> [Link; 4] {
-    let mut links = [
-        Link::new("CN=Root, O=Network, L=London, C=GB", None, Some(2)),
-        Link::new(
+/// Returns a valid hierarchy: root, doorman, node CA and legal identity.
+fn chain() -> [TestCert; 4] {
+    let mut certs = [
+        TestCert::new("CN=Root, O=Network, L=London, C=GB", None, Some(2)),
+        TestCert::new(
             "CN=Doorman, O=Network, L=London, C=GB",
             Some(CertRole::DoormanCa),
             Some(1),
         ),
-        Link::new("O=PartyA, L=London, C=GB", Some(CertRole::NodeCa), Some(0)),
-        Link::new(
+        TestCert::new("O=PartyA, L=London, C=GB", Some(CertRole::NodeCa), Some(0)),
+        TestCert::new(
             "O=PartyA, L=London, C=GB",
             Some(CertRole::LegalIdentity),
             None,
         ),
     ];
-    links[2].permitted = Some(party_a());
-    links
+    certs[2].permitted = Some(party_a());
+    certs
 }
 
-fn validate_chain(links: &[Link], expected: CertRole) -> Result<X500Name, PathError> {
-    let root = links[0].issued_by(&links[0]);
+fn validate_chain(certs: &[TestCert], expected: CertRole) -> Result<X500Name, PathError> {
+    let root = certs[0].issued_by(&certs[0]);
     let mut certificates = vec![root.clone()];
-    for pair in links.windows(2) {
+    for pair in certs.windows(2) {
         certificates.insert(0, pair[1].issued_by(&pair[0]));
     }
     let path = CertificatePath::new(certificates).expect("a path");
     validate_path(&path, &root, NOW, expected)
 }
 
-fn refusal(links: &[Link]) -> PathError {
-    validate_chain(links, CertRole::LegalIdentity).expect_err("a refusal")
+fn rejection(certs: &[TestCert]) -> PathError {
+    validate_chain(certs, CertRole::LegalIdentity).expect_err("the path is rejected")
 }
 
 #[test]
-fn generated_and_development_hierarchies_hold() {
+fn generated_and_development_hierarchies_are_valid() {
     for scheme in [SignatureScheme::EcdsaP256, SignatureScheme::Ed25519] {
         let generated =
             CertificateAuthority::generate(&name("O=Network, L=London, C=GB"), scheme, NOW)
-                .expect("an authority");
-        for authority in [generated, CertificateAuthority::development()] {
+                .expect("a CA");
+        for ca in [generated, CertificateAuthority::development()] {
             let notary = name("O=Notary Service, L=Zürich, C=CH");
-            let service = authority
+            let service = ca
                 .service_identity(&notary, scheme, NOW)
                 .expect("a service");
-            let keys = NodeKeys::generate(&authority, &party_a(), scheme, NOW)
+            let keys = NodeKeys::generate(&ca, &party_a(), scheme, NOW)
                 .expect("keys")
                 .with_notary_service(service);
             assert_eq!(keys.validate(NOW), Ok(()));
             assert_eq!(keys.served_names(), [party_a(), notary]);
             assert_eq!(
                 validate_path(
-                    authority.network_map().path(),
-                    authority.root(),
+                    ca.network_map().path(),
+                    ca.root(),
                     NOW,
                     CertRole::NetworkMap
                 ),
-                Ok(name(authority.network_map().name().as_str()))
+                Ok(name(ca.network_map().name().as_str()))
             );
-            // With or without the root at its end, a path proves the same.
+            // A path validates the same with and without the root at its end.
             let ders = keys.legal_identity().path().to_ders();
             let short = CertificatePath::from_ders(&ders[..3]).expect("a path");
             assert_eq!(
-                validate_path(&short, authority.root(), NOW, CertRole::LegalIdentity),
+                validate_path(&short, ca.root(), NOW, CertRole::LegalIdentity),
                 Ok(party_a())
             );
             let renewed = keys
@@ -168,10 +171,10 @@ fn generated_and_development_hierarchies_hold() {
 }
 
 #[test]
-fn the_development_root_is_the_same_everywhere() {
+fn development_root_is_deterministic() {
     let root = CertificateAuthority::development().root().clone();
     assert!(CertificateAuthority::is_development_root(&root));
-    // Changing it cuts new development nodes off from old ones.
+    // Changing the root would stop new development nodes from connecting to old ones.
     assert_eq!(
         root.fingerprint().to_string(),
         "D3819ACAD46A5601660C9ABB9CF1D08FEA96285DA69990ABA9555D7D10832930"
@@ -183,7 +186,7 @@ fn the_development_root_is_the_same_everywhere() {
 }
 
 #[test]
-fn a_role_proves_nothing_for_another() {
+fn wrong_role_is_rejected() {
     let keys = NodeKeys::generate(
         &CertificateAuthority::development(),
         &party_a(),
@@ -212,85 +215,88 @@ fn a_role_proves_nothing_for_another() {
 }
 
 #[test]
-fn a_path_counts_in_its_time_only() {
+fn validity_periods_are_enforced() {
     for position in 0..4 {
-        let mut links = chain();
-        links[position].validity.not_after = NOW.plus_seconds(-1);
+        let mut certs = chain();
+        certs[position].validity.not_after = NOW.plus_seconds(-1);
         assert!(
-            matches!(refusal(&links), PathError::Expired { subject, .. } if subject == links[position].name)
+            matches!(rejection(&certs), PathError::Expired { subject, .. } if subject == certs[position].name)
         );
-        links[position].validity = Validity {
+        certs[position].validity = Validity {
             not_before: NOW.plus_seconds(1),
-            not_after: ALWAYS.not_after,
+            not_after: WIDE_VALIDITY.not_after,
         };
         assert!(
-            matches!(refusal(&links), PathError::NotYetValid { subject, .. } if subject == links[position].name)
+            matches!(rejection(&certs), PathError::NotYetValid { subject, .. } if subject == certs[position].name)
         );
-        // Both ends belong to it.
-        links[position].validity = Validity {
+        // Both ends of the validity period are inclusive.
+        certs[position].validity = Validity {
             not_before: NOW,
             not_after: NOW,
         };
         assert_eq!(
-            validate_chain(&links, CertRole::LegalIdentity),
+            validate_chain(&certs, CertRole::LegalIdentity),
             Ok(party_a())
         );
     }
-    let message = refusal(&{
-        let mut links = chain();
-        links[3].validity.not_after = UnixTime(1_799_999_999);
-        links
+    let message = rejection(&{
+        let mut certs = chain();
+        certs[3].validity.not_after = UnixTime(1_799_999_999);
+        certs
     })
     .to_string();
     assert_eq!(
         message,
-        "the certificate of O=PartyA, L=London, C=GB expired at 2027-01-15T07:59:59Z, and it is 2027-01-15T08:00:00Z; it must be renewed"
+        "the certificate of O=PartyA, L=London, C=GB expired at 2027-01-15T07:59:59Z, and \
+         the current time is 2027-01-15T08:00:00Z; renew the certificate"
     );
 }
 
 #[test]
-fn a_path_to_another_root_is_foreign() {
-    let links = chain();
-    let mut ours = chain();
-    let theirs = CertificatePath::new(vec![
-        links[3].issued_by(&links[2]),
-        links[2].issued_by(&links[1]),
-        links[1].issued_by(&links[0]),
-        links[0].issued_by(&links[0]),
+fn path_to_untrusted_root_is_rejected() {
+    let certs = chain();
+    let mut trusted = chain();
+    let untrusted = CertificatePath::new(vec![
+        certs[3].issued_by(&certs[2]),
+        certs[2].issued_by(&certs[1]),
+        certs[1].issued_by(&certs[0]),
+        certs[0].issued_by(&certs[0]),
     ])
     .expect("a path");
-    // A root of the same name with another key, once shown and once left out.
-    let root = ours[0].issued_by(&ours[0]);
-    let refusal = |path: &CertificatePath, root: &Certificate| {
-        validate_path(path, root, NOW, CertRole::LegalIdentity).expect_err("a refusal")
+    // The path leads to a root with the same name but a different key, first with that root
+    // included and then without it.
+    let root = trusted[0].issued_by(&trusted[0]);
+    let rejection = |path: &CertificatePath, root: &Certificate| {
+        validate_path(path, root, NOW, CertRole::LegalIdentity).expect_err("the path is rejected")
     };
     assert!(matches!(
-        refusal(&theirs, &root),
-        PathError::ForeignRoot { .. }
+        rejection(&untrusted, &root),
+        PathError::UntrustedRoot { .. }
     ));
-    let without_root = CertificatePath::new(theirs.certificates()[..3].to_vec()).expect("a path");
+    let without_root =
+        CertificatePath::new(untrusted.certificates()[..3].to_vec()).expect("a path");
     assert!(matches!(
-        refusal(&without_root, &root),
+        rejection(&without_root, &root),
         PathError::BadSignature { .. }
     ));
-    ours[0].name = name("CN=Root, O=Other Network, L=London, C=GB");
-    let root = ours[0].issued_by(&ours[0]);
+    trusted[0].name = name("CN=Root, O=Other Network, L=London, C=GB");
+    let root = trusted[0].issued_by(&trusted[0]);
     assert!(matches!(
-        refusal(&theirs, &root),
-        PathError::ForeignRoot { .. }
+        rejection(&untrusted, &root),
+        PathError::UntrustedRoot { .. }
     ));
-    // The root alone proves nothing.
-    let alone = CertificatePath::new(vec![root.clone()]).expect("a path");
-    assert_eq!(refusal(&alone, &root), PathError::Empty);
+    // A path that contains only the root is rejected.
+    let root_only = CertificatePath::new(vec![root.clone()]).expect("a path");
+    assert_eq!(rejection(&root_only, &root), PathError::Empty);
 }
 
 #[test]
-fn authorities_keep_to_their_limits() {
-    // A node CA may not make another node CA, even with the right roles.
-    let mut links = Vec::from(chain());
-    links[0].path_length = Some(1);
+fn ca_constraints_are_enforced() {
+    // The path length constraint applies even if the roles are correct.
+    let mut certs = Vec::from(chain());
+    certs[0].path_length = Some(1);
     assert!(matches!(
-        refusal(&links),
+        rejection(&certs),
         PathError::TooLong {
             allowed: 1,
             found: 2,
@@ -298,57 +304,57 @@ fn authorities_keep_to_their_limits() {
         }
     ));
 
-    // A name beside the one that the node CA is bound to.
-    let mut links = chain();
-    links[3].name = name("O=PartyB, L=London, C=GB");
+    // A name outside the node CA's name constraint is rejected.
+    let mut certs = chain();
+    certs[3].name = name("O=PartyB, L=London, C=GB");
     assert_eq!(
-        refusal(&links),
+        rejection(&certs),
         PathError::NameNotPermitted {
             issuer: party_a(),
             subject: name("O=PartyB, L=London, C=GB")
         }
     );
-    // Below it is fine.
-    links[3].name = name("OU=Desk, O=PartyA, L=London, C=GB");
-    assert!(validate_chain(&links, CertRole::LegalIdentity).is_ok());
+    // A name within the constraint's subtree is accepted.
+    certs[3].name = name("OU=Unit, O=PartyA, L=London, C=GB");
+    assert!(validate_chain(&certs, CertRole::LegalIdentity).is_ok());
 
-    // A constraint binds everything below, not only the next.
-    let mut links = chain();
-    links[1].permitted = Some(name("O=PartyB, L=London, C=GB"));
+    // A name constraint applies to all certificates below the CA, not only to the next one.
+    let mut certs = chain();
+    certs[1].permitted = Some(name("O=PartyB, L=London, C=GB"));
     assert!(matches!(
-        refusal(&links),
+        rejection(&certs),
         PathError::NameNotPermitted { .. }
     ));
 
-    // Nor may anybody be below it whom it excludes. Others may.
-    let mut links = chain();
-    links[1].excluded = Some(party_a());
+    // An excluded name is rejected, and other names are accepted.
+    let mut certs = chain();
+    certs[1].excluded = Some(party_a());
     assert!(matches!(
-        refusal(&links),
+        rejection(&certs),
         PathError::NameNotPermitted { .. }
     ));
-    links[1].excluded = Some(name("O=PartyB, L=London, C=GB"));
+    certs[1].excluded = Some(name("O=PartyB, L=London, C=GB"));
     assert_eq!(
-        validate_chain(&links, CertRole::LegalIdentity),
+        validate_chain(&certs, CertRole::LegalIdentity),
         Ok(party_a())
     );
 
-    // An issuer that is no authority.
-    let mut links = chain();
-    links[2].path_length = None;
-    links[2].permitted = None;
-    assert!(matches!(refusal(&links), PathError::NotAnAuthority { .. }));
+    // The issuer is not a CA.
+    let mut certs = chain();
+    certs[2].path_length = None;
+    certs[2].permitted = None;
+    assert!(matches!(rejection(&certs), PathError::NotACa { .. }));
 
-    // An authority where somebody who signs is expected.
-    let mut links = chain();
-    links[3].path_length = Some(0);
-    assert!(matches!(refusal(&links), PathError::KeyUsage { .. }));
+    // The leaf is a CA certificate, whose key usage does not allow signatures.
+    let mut certs = chain();
+    certs[3].path_length = Some(0);
+    assert!(matches!(rejection(&certs), PathError::KeyUsage { .. }));
 }
 
 #[test]
-fn roles_follow_the_hierarchy() {
-    // A legal identity, or a TLS certificate, straight from where it may not come from.
-    for (role, issuer, holds) in [
+fn role_hierarchy_is_enforced() {
+    // Each role is issued directly by an intermediate CA, which only some combinations allow.
+    for (role, issuer, is_valid) in [
         (CertRole::LegalIdentity, CertRole::DoormanCa, true),
         (CertRole::ServiceIdentity, CertRole::DoormanCa, true),
         (CertRole::Tls, CertRole::DoormanCa, false),
@@ -356,12 +362,12 @@ fn roles_follow_the_hierarchy() {
         (CertRole::LegalIdentity, CertRole::NetworkMap, false),
         (CertRole::LegalIdentity, CertRole::NodeCa, false),
     ] {
-        let mut links = Vec::from(chain());
-        links.remove(2);
-        links[1].role = Some(issuer);
-        links[2].role = Some(role);
-        let result = validate_chain(&links, role);
-        if holds {
+        let mut certs = Vec::from(chain());
+        certs.remove(2);
+        certs[1].role = Some(issuer);
+        certs[2].role = Some(role);
+        let result = validate_chain(&certs, role);
+        if is_valid {
             assert_eq!(result, Ok(party_a()));
         } else {
             assert!(
@@ -370,11 +376,11 @@ fn roles_follow_the_hierarchy() {
             );
         }
     }
-    // An authority without a role in the middle.
-    let mut links = chain();
-    links[2].role = None;
+    // An intermediate CA has no role.
+    let mut certs = chain();
+    certs[2].role = None;
     assert!(matches!(
-        refusal(&links),
+        rejection(&certs),
         PathError::RoleHierarchy {
             issuer_role: None,
             ..
@@ -384,15 +390,15 @@ fn roles_follow_the_hierarchy() {
 
 #[test]
 fn signatures_and_order_are_checked() {
-    let links = chain();
-    let root = links[0].issued_by(&links[0]);
-    // The leaf's issuer has the right name and another key.
+    let certs = chain();
+    let root = certs[0].issued_by(&certs[0]);
+    // The leaf's issuer has the right name but a different key.
     let mut impostor = chain();
     impostor[2].name = party_a();
     let certificates = vec![
-        links[3].issued_by(&impostor[2]),
-        links[2].issued_by(&links[1]),
-        links[1].issued_by(&links[0]),
+        certs[3].issued_by(&impostor[2]),
+        certs[2].issued_by(&certs[1]),
+        certs[1].issued_by(&certs[0]),
     ];
     let path = CertificatePath::new(certificates.clone()).expect("a path");
     assert_eq!(
@@ -402,12 +408,12 @@ fn signatures_and_order_are_checked() {
             issuer: party_a()
         })
     );
-    // A link left out.
+    // An intermediate certificate is missing.
     let path = CertificatePath::new(vec![certificates[0].clone(), certificates[2].clone()])
         .expect("a path");
     assert!(matches!(
         validate_path(&path, &root, NOW, CertRole::LegalIdentity),
-        Err(PathError::Unchained { .. })
+        Err(PathError::BrokenChain { .. })
     ));
     assert!(matches!(
         CertificatePath::new(Vec::new()),
@@ -420,36 +426,32 @@ fn signatures_and_order_are_checked() {
 }
 
 #[test]
-fn an_authority_does_not_issue_outside_of_its_time() {
-    let authority = CertificateAuthority::generate(
+fn ca_issues_only_within_its_validity() {
+    let ca = CertificateAuthority::generate(
         &name("O=Network, L=London, C=GB"),
         SignatureScheme::Ed25519,
         NOW,
     )
-    .expect("an authority");
+    .expect("a CA");
     for now in [NOW.plus_days(-2), NOW.plus_days(8_000)] {
-        assert!(NodeKeys::generate(&authority, &party_a(), SignatureScheme::Ed25519, now).is_err());
+        assert!(NodeKeys::generate(&ca, &party_a(), SignatureScheme::Ed25519, now).is_err());
     }
-    // What is issued late ends with its issuer.
+    // A certificate issued near the end of the CA's validity expires together with the CA.
     let late = NOW.plus_days(7_000);
-    let keys =
-        NodeKeys::generate(&authority, &party_a(), SignatureScheme::Ed25519, late).expect("keys");
-    assert_eq!(keys.expires(), authority.root().validity().not_after);
+    let keys = NodeKeys::generate(&ca, &party_a(), SignatureScheme::Ed25519, late).expect("keys");
+    assert_eq!(keys.expires_at(), ca.root().validity().not_after);
     assert!(
-        authority
-            .certify(CertRole::Tls, &party_a(), keys.tls().key().public(), NOW)
+        ca.certify(CertRole::Tls, &party_a(), keys.tls().key().public(), NOW)
             .is_err()
     );
 }
 
 #[test]
-fn expired_certificates_are_renewed_by_the_nodes_own_authority() {
+fn node_ca_renews_expired_certificates() {
     let network = name("O=Network, L=London, C=GB");
-    let authority = CertificateAuthority::generate(&network, SignatureScheme::Ed25519, NOW)
-        .expect("an authority");
-    let keys =
-        NodeKeys::generate(&authority, &party_a(), SignatureScheme::Ed25519, NOW).expect("keys");
-    let late = keys.expires().plus_days(1);
+    let ca = CertificateAuthority::generate(&network, SignatureScheme::Ed25519, NOW).expect("a CA");
+    let keys = NodeKeys::generate(&ca, &party_a(), SignatureScheme::Ed25519, NOW).expect("keys");
+    let late = keys.expires_at().plus_days(1);
     assert!(matches!(
         keys.validate(late),
         Err(PathError::Expired { .. })
@@ -463,26 +465,26 @@ fn expired_certificates_are_renewed_by_the_nodes_own_authority() {
 }
 
 #[test]
-fn a_key_does_not_go_with_another_keys_certificate() {
-    let authority = CertificateAuthority::development();
-    let path = authority.network_map().path().clone();
+fn identity_rejects_mismatched_key() {
+    let ca = CertificateAuthority::development();
+    let path = ca.network_map().path().clone();
     assert!(Identity::new(KeyPair::generate(SignatureScheme::Ed25519), path).is_err());
 }
 
 #[test]
-fn paths_survive_wire_json_and_pem() {
-    let authority = CertificateAuthority::development();
-    let path = authority.network_map().path();
+fn path_round_trips_through_borsh_json_and_pem() {
+    let ca = CertificateAuthority::development();
+    let path = ca.network_map().path();
     let wire = borsh::to_vec(path).expect("bytes");
     assert_eq!(
-        &borsh::from_slice::<CertificatePath>(&wire).expect("own bytes"),
+        &borsh::from_slice::<CertificatePath>(&wire).expect("the encoded path decodes"),
         path
     );
     assert!(borsh::from_slice::<CertificatePath>(&wire[..wire.len() - 1]).is_err());
     assert!(borsh::from_slice::<CertificatePath>(&u32::MAX.to_le_bytes()).is_err());
     let json = serde_json::to_string(path).expect("JSON");
     assert_eq!(
-        &serde_json::from_str::<CertificatePath>(&json).expect("own JSON"),
+        &serde_json::from_str::<CertificatePath>(&json).expect("the JSON path parses"),
         path
     );
     let pem: String = path
@@ -491,25 +493,25 @@ fn paths_survive_wire_json_and_pem() {
         .map(Certificate::to_pem)
         .collect();
     assert_eq!(
-        Certificate::from_pem(pem.as_bytes()).expect("own PEM"),
+        Certificate::from_pem(pem.as_bytes()).expect("the PEM path parses"),
         path.certificates()
     );
     assert!(Certificate::from_pem(b"no PEM").is_err());
 }
 
-/// Any changed bit makes the certificate unreadable or its path invalid. (The development authority signs with Ed25519:
-/// there are no two encodings of one signature.)
+/// Flipping any bit makes the certificate unparsable or its path invalid. The development CA signs
+/// with Ed25519, whose signatures have only one encoding.
 #[test]
-fn a_tampered_certificate_is_refused() {
-    let authority = CertificateAuthority::development();
-    let ders = authority.network_map().path().to_ders();
+fn tampered_certificate_is_rejected() {
+    let ca = CertificateAuthority::development();
+    let ders = ca.network_map().path().to_ders();
     for position in 0..ders[0].len() {
         for bit in 0..8 {
             let mut tampered = ders.clone();
             tampered[0][position] ^= 1 << bit;
             if let Ok(path) = CertificatePath::from_ders(&tampered) {
                 assert!(
-                    validate_path(&path, authority.root(), NOW, CertRole::NetworkMap).is_err(),
+                    validate_path(&path, ca.root(), NOW, CertRole::NetworkMap).is_err(),
                     "bit {bit} of byte {position} changed"
                 );
             }

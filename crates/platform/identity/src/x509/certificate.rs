@@ -1,4 +1,4 @@
-//! Certificates: the facts that Fabric's rules look at, read once from the DER.
+//! Parses X.509 certificates into the fields that Fabric's rules need.
 
 use std::fmt;
 use std::ops::Range;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use time::{Date, Month, PrimitiveDateTime, Time};
 
-use super::extensions::{Extensions, KeyUsage, Name};
+use super::extensions::{Extensions, GeneralName, KeyUsage};
 use super::key::PublicKey;
 use super::name::{name_text, read_name};
 use super::reader::{BIT_STRING, Element, OBJECT_IDENTIFIER, Reader, SEQUENCE, explicit, implicit};
@@ -18,7 +18,7 @@ use crate::hash::SecureHash;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 
-/// Object identifiers of signature algorithms, as their DER content.
+/// The object identifiers of the ECDSA signature algorithms, as DER content bytes.
 const OID_ECDSA: [(&[u8], SignatureAlgorithm); 4] = [
     (
         &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x01],
@@ -37,14 +37,14 @@ const OID_ECDSA: [(&[u8], SignatureAlgorithm); 4] = [
         SignatureAlgorithm::EcdsaSha512,
     ),
 ];
-/// PKCS#1; the last byte of the identifier tells the hash.
+/// The object identifier prefix of PKCS#1. The byte after it selects the hash.
 const OID_RSA_PREFIX: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01];
 const OID_ED25519: &[u8] = &[0x2b, 0x65, 0x70];
 
-/// How a certificate or list says that it was signed.
+/// The signature algorithm that a certificate or a CRL states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum SignatureAlgorithm {
-    /// ECDSA with SHA-1, which does not count any more.
+    /// ECDSA with SHA-1, which is rejected as insecure.
     EcdsaSha1,
     /// ECDSA with SHA-256.
     EcdsaSha256,
@@ -52,7 +52,7 @@ pub enum SignatureAlgorithm {
     EcdsaSha384,
     /// ECDSA with SHA-512.
     EcdsaSha512,
-    /// RSA (PKCS#1 v1.5) with SHA-1, which does not count any more.
+    /// RSA (PKCS#1 v1.5) with SHA-1, which is rejected as insecure.
     RsaSha1,
     /// RSA (PKCS#1 v1.5) with SHA-256.
     RsaSha256,
@@ -60,14 +60,14 @@ pub enum SignatureAlgorithm {
     RsaSha384,
     /// RSA (PKCS#1 v1.5) with SHA-512.
     RsaSha512,
-    /// Ed25519.
+    /// The Ed25519 signature algorithm.
     Ed25519,
-    /// Anything else.
+    /// Any other signature algorithm.
     Unknown,
 }
 
 impl SignatureAlgorithm {
-    /// Whether it is ECDSA with any hash.
+    /// Returns whether the algorithm is ECDSA, with any hash.
     #[must_use]
     pub const fn is_ecdsa(self) -> bool {
         matches!(
@@ -76,7 +76,7 @@ impl SignatureAlgorithm {
         )
     }
 
-    /// Reads the content of an `AlgorithmIdentifier`.
+    /// Parses the content of an `AlgorithmIdentifier`.
     pub(super) fn read(content: &[u8]) -> Option<Self> {
         let oid = Reader::new(content).expect(OBJECT_IDENTIFIER)?;
         if let Some((_, found)) = OID_ECDSA.iter().find(|(known, _)| *known == oid) {
@@ -93,13 +93,14 @@ impl SignatureAlgorithm {
     }
 }
 
-/// A certificate with the facts that membership rules look at. Cheap to clone; equal if the DER is equal.
+/// An X.509 certificate, parsed into the fields that MSP validation needs. Cheap to clone. Two
+/// certificates are equal if their DER encodings are equal.
 #[derive(Clone)]
-pub struct Certificate(Arc<Facts>);
+pub struct Certificate(Arc<CertificateFields>);
 
-struct Facts {
+struct CertificateFields {
     der: Vec<u8>,
-    /// What the signature is over, and where it stands.
+    /// The byte range of the signed part (`tbsCertificate`) within `der`.
     signed: Range<usize>,
     algorithm: Range<usize>,
     signature: Vec<u8>,
@@ -117,35 +118,35 @@ struct Facts {
 }
 
 impl Certificate {
-    /// Reads the first block of a PEM text, whatever it is called.
+    /// Parses the first block of a PEM text as a certificate, regardless of the block's label.
     ///
     /// # Errors
-    /// [`X509Error`] if there is none, or it is not a certificate.
+    /// Returns an error if there is no PEM block, or if the block is not a certificate.
     pub fn from_pem(text: &[u8]) -> Result<Self, X509Error> {
         let (block, _) = pem::first(text).ok_or(X509Error::NoPem)?;
         Self::from_der(&block.bytes)
     }
 
-    /// Reads DER.
+    /// Parses a DER-encoded certificate.
     ///
     /// # Errors
-    /// [`X509Error`] if it is not one certificate in strict DER.
+    /// Returns an error if the input is not exactly one certificate in strict DER.
     pub fn from_der(der: &[u8]) -> Result<Self, X509Error> {
         if der.len() > MAX_DER_BYTES {
             return Err(X509Error::Malformed("certificate"));
         }
         let mut outer = Reader::new(der);
-        let whole = outer
+        let certificate_content = outer
             .expect(SEQUENCE)
             .ok_or(X509Error::Malformed("certificate"))?;
         if !outer.is_empty() {
             return Err(X509Error::TrailingData);
         }
-        let mut parts = Reader::new(whole);
+        let mut parts = Reader::new(certificate_content);
         let (Some(signed), Some(algorithm), Some(signature)) = (
             parts.expect_element(SEQUENCE),
             parts.expect_element(SEQUENCE),
-            parts.whole_bytes(),
+            parts.byte_aligned_bit_string(),
         ) else {
             return Err(X509Error::Malformed("certificate"));
         };
@@ -165,7 +166,8 @@ impl Certificate {
         let inner_algorithm = fields
             .expect_element(SEQUENCE)
             .ok_or(X509Error::Malformed("signature algorithm identifier"))?;
-        // The outer one is not signed: if it could differ, one certificate would have many forms.
+        // The outer algorithm identifier is not signed. If it could differ, one certificate would
+        // have many encodings.
         if inner_algorithm.raw != algorithm.raw {
             return Err(X509Error::Malformed(
                 "certificate: inner and outer signature algorithm identifiers don't match",
@@ -209,14 +211,14 @@ impl Certificate {
         if !fields.is_empty() {
             return Err(X509Error::Malformed("tbs certificate"));
         }
-        let all_of = |short: &'static str| {
+        let subject_values = |short: &'static str| {
             subject_names
                 .iter()
                 .flatten()
                 .filter(move |(kind, _)| kind == short)
                 .map(|(_, value)| value.clone())
         };
-        Ok(Self(Arc::new(Facts {
+        Ok(Self(Arc::new(CertificateFields {
             signed: range(signed.raw),
             algorithm: range(algorithm.raw),
             signature: signature.to_vec(),
@@ -225,9 +227,9 @@ impl Certificate {
             serial: serial.to_vec(),
             issuer: range(issuer.raw),
             subject: range(subject.raw),
-            // Go's last one wins.
-            common_name: all_of("CN").next_back().unwrap_or_default(),
-            units: all_of("OU").collect(),
+            // As in Go, the last common name wins.
+            common_name: subject_values("CN").next_back().unwrap_or_default(),
+            units: subject_values("OU").collect(),
             subject_text: name_text(&subject_names),
             validity,
             public_key,
@@ -236,72 +238,74 @@ impl Certificate {
         })))
     }
 
-    /// The certificate in DER.
+    /// Returns the DER encoding of the certificate.
     #[must_use]
     pub fn der(&self) -> &[u8] {
         &self.0.der
     }
 
-    /// The certificate as PEM.
+    /// Encodes the certificate as PEM.
     #[must_use]
     pub fn to_pem(&self) -> String {
         pem::encode("CERTIFICATE", self.der())
     }
 
-    /// SHA-256 of the DER.
+    /// Returns the SHA-256 hash of the certificate's DER encoding.
     #[must_use]
     pub fn fingerprint(&self) -> SecureHash {
-        SecureHash::of(self.der())
+        SecureHash::sha256(self.der())
     }
 
-    /// The DER of the subject.
+    /// Returns the DER encoding of the subject name.
     #[must_use]
     pub fn raw_subject(&self) -> &[u8] {
         &self.0.der[self.0.subject.clone()]
     }
 
-    /// The DER of the issuer.
+    /// Returns the DER encoding of the issuer name.
     #[must_use]
     pub fn raw_issuer(&self) -> &[u8] {
         &self.0.der[self.0.issuer.clone()]
     }
 
-    /// The subject as text, the most special part first: `CN=User1@org1.test,OU=client,…`.
+    /// Returns the subject as text, with the most specific attribute first:
+    /// `CN=User1@org1.test,OU=client,…`.
     #[must_use]
     pub fn subject(&self) -> &str {
         &self.0.subject_text
     }
 
-    /// The common name of the subject, empty if there is none.
+    /// Returns the subject's common name, or an empty string if it has none.
     #[must_use]
     pub fn common_name(&self) -> &str {
         &self.0.common_name
     }
 
-    /// The organisational units of the subject, in order.
+    /// Returns the subject's organisational units, in order.
     #[must_use]
     pub fn units(&self) -> &[String] {
         &self.0.units
     }
 
-    /// The serial number: the content of its DER integer.
+    /// Returns the serial number as the content bytes of its DER integer.
     #[must_use]
     pub fn serial(&self) -> &[u8] {
         &self.0.serial
     }
 
-    /// The serial number in decimal digits; in hexadecimal ones after `0x` if it is longer than any authority makes it,
-    /// for the time that the conversion takes grows with the square of the length.
+    /// Formats the serial number in decimal. A serial number longer than 64 bytes, which no real CA
+    /// issues, is formatted in hexadecimal with a `0x` prefix, because decimal conversion takes
+    /// quadratic time.
     #[must_use]
     pub fn serial_decimal(&self) -> String {
-        const LONGEST: usize = 64;
+        const MAX_DECIMAL_BYTES: usize = 64;
         match self.0.serial.len() {
-            ..=LONGEST => decimal(&self.0.serial),
+            ..=MAX_DECIMAL_BYTES => decimal(&self.0.serial),
             _ => format!("0x{}", self.serial_hex()),
         }
     }
 
-    /// The serial number in lower-case hexadecimal digits, without leading zeros.
+    /// Formats the serial number in lower-case hexadecimal, without leading zeros.
     #[must_use]
     pub fn serial_hex(&self) -> String {
         let text = hex::encode(&self.0.serial);
@@ -311,106 +315,108 @@ impl Certificate {
         }
     }
 
-    /// From when to when it counts.
+    /// Returns the validity period of the certificate.
     #[must_use]
     pub fn validity(&self) -> Validity {
         self.0.validity
     }
 
-    /// The first second in which it counts.
+    /// Returns the first second at which the certificate is valid.
     #[must_use]
     pub fn not_before(&self) -> UnixTime {
         self.0.validity.not_before
     }
 
-    /// The last second in which it counts.
+    /// Returns the last second at which the certificate is valid.
     #[must_use]
     pub fn not_after(&self) -> UnixTime {
         self.0.validity.not_after
     }
 
-    /// The certified key.
+    /// Returns the certified public key.
     #[must_use]
     pub fn public_key(&self) -> &PublicKey {
         &self.0.public_key
     }
 
-    /// Whether it is an authority's certificate.
+    /// Returns whether this is a CA certificate.
     #[must_use]
     pub fn is_ca(&self) -> bool {
         self.0.extensions.is_ca
     }
 
-    /// What the key may be used for.
+    /// Returns the key usages that the certificate allows.
     #[must_use]
     pub fn key_usage(&self) -> KeyUsage {
         self.0.extensions.key_usage
     }
 
-    /// The identifier of its own key, if it has the extension.
+    /// Returns the subject key identifier, if the certificate has that extension.
     #[must_use]
     pub fn subject_key_id(&self) -> Option<&[u8]> {
         self.0.extensions.subject_key_id.as_deref()
     }
 
-    /// The identifier of the issuer's key, if it says one.
+    /// Returns the authority key identifier, which identifies the issuer's key, if the certificate
+    /// has one.
     #[must_use]
     pub fn authority_key_id(&self) -> Option<&[u8]> {
         self.0.extensions.authority_key_id.as_deref()
     }
 
-    /// Whether it has the extension for alternative names.
+    /// Returns whether the certificate has a subject alternative name extension.
     #[must_use]
     pub fn has_alternative_names(&self) -> bool {
         self.0.extensions.has_names
     }
 
-    /// The host names among its alternative names.
+    /// Returns the DNS names among the subject alternative names.
     pub fn dns_names(&self) -> impl Iterator<Item = &str> {
         self.0
             .extensions
             .names
             .iter()
             .filter_map(|name| match name {
-                Name::Dns(name) => Some(name.as_str()),
+                GeneralName::Dns(name) => Some(name.as_str()),
                 _ => None,
             })
     }
 
-    /// The addresses (4 or 16 bytes) among its alternative names.
+    /// Returns the IP addresses (4 or 16 bytes each) among the subject alternative names.
     pub fn ip_addresses(&self) -> impl Iterator<Item = &[u8]> {
         self.0
             .extensions
             .names
             .iter()
             .filter_map(|name| match name {
-                Name::Ip(bytes) => Some(bytes.as_slice()),
+                GeneralName::Ip(bytes) => Some(bytes.as_slice()),
                 _ => None,
             })
     }
 
-    /// Whether it says anything about the names that it may certify.
+    /// Returns whether the certificate has a name constraints extension.
     #[must_use]
     pub fn has_name_constraints(&self) -> bool {
         self.0.extensions.name_constraints.is_some()
     }
 
-    /// How it was signed.
+    /// Returns the algorithm with which the certificate was signed.
     #[must_use]
     pub fn signature_algorithm(&self) -> SignatureAlgorithm {
         self.0.signature_algorithm
     }
 
-    /// The signature, in the form of its algorithm.
+    /// Returns the certificate's signature, in the encoding of its algorithm.
     #[must_use]
     pub fn signature(&self) -> &[u8] {
         &self.0.signature
     }
 
-    /// The same certificate with another signature, for instance the other form of an ECDSA signature.
+    /// Returns a copy of the certificate with a different signature, such as the low-S form of its
+    /// ECDSA signature.
     ///
     /// # Errors
-    /// [`X509Error`] if the result is not a certificate.
+    /// Returns an error if the result cannot be parsed as a certificate.
     pub fn with_signature(&self, signature: &[u8]) -> Result<Self, X509Error> {
         let der = der::element(
             SEQUENCE,
@@ -424,19 +430,20 @@ impl Certificate {
         Self::from_der(&der)
     }
 
-    /// Checks that `parent` is an authority and that its key made this certificate's signature.
+    /// Checks that `parent` is a CA and that its key signed this certificate.
     ///
     /// # Errors
-    /// [`X509Error`] if not.
+    /// Returns an error if `parent` may not sign certificates or the signature is invalid.
     pub fn verify_signed_by(&self, parent: &Self) -> Result<(), X509Error> {
-        let rules = &parent.0.extensions;
-        let no_authority = if rules.has_basic_constraints {
-            !rules.is_ca
+        let extensions = &parent.0.extensions;
+        let is_not_ca = if extensions.has_basic_constraints {
+            !extensions.is_ca
         } else {
             parent.0.version == 3
         };
-        let no_signer = !rules.key_usage.is_unspecified() && !rules.key_usage.certificate_sign();
-        if no_authority || no_signer {
+        let cannot_sign =
+            !extensions.key_usage.is_unspecified() && !extensions.key_usage.certificate_sign();
+        if is_not_ca || cannot_sign {
             return Err(X509Error::ConstraintSignature);
         }
         parent.public_key().verify_signed(
@@ -480,7 +487,7 @@ fn read_version(fields: &mut Reader<'_>) -> Option<u8> {
     };
     let mut inner = Reader::new(content);
     match inner.integer()? {
-        // Version 1 is the default, and DER does not write defaults; Go forgives it.
+        // DER forbids encoding the default version 1 explicitly, but Go accepts it.
         [number @ 0..=2] if inner.is_empty() => Some(number + 1),
         _ => None,
     }
@@ -496,7 +503,7 @@ fn read_validity(content: &[u8]) -> Option<Validity> {
     })
 }
 
-/// A time in UTC, with seconds, as RFC 5280 wants it.
+/// Reads a time value, which must be in UTC and include seconds, as RFC 5280 requires.
 pub(super) fn read_time(from: &mut Reader<'_>) -> Option<UnixTime> {
     let Element { tag, content, .. } = from.element()?;
     let digits = content.strip_suffix(b"Z")?;
@@ -519,7 +526,7 @@ pub(super) fn read_time(from: &mut Reader<'_>) -> Option<UnixTime> {
         (GENERALIZED_TIME, 14) => (number(&digits[..4]), &digits[4..]),
         _ => return None,
     };
-    let part = |at: usize| u8::try_from(number(&rest[at..at + 2])).ok();
+    let part = |offset: usize| u8::try_from(number(&rest[offset..offset + 2])).ok();
     let date = Date::from_calendar_date(year, Month::try_from(part(0)?).ok()?, part(2)?).ok()?;
     let time = Time::from_hms(part(4)?, part(6)?, part(8)?).ok()?;
     Some(UnixTime(
@@ -529,7 +536,8 @@ pub(super) fn read_time(from: &mut Reader<'_>) -> Option<UnixTime> {
     ))
 }
 
-/// A big-endian number in decimal digits. Negative ones (which nobody should issue) are written with their sign.
+/// Formats a big-endian two's complement integer in decimal. Negative numbers, which CAs should not
+/// issue, get a minus sign.
 fn decimal(content: &[u8]) -> String {
     let negative = content.first().is_some_and(|byte| *byte >= 0x80);
     let mut bytes = content.to_vec();
@@ -537,9 +545,9 @@ fn decimal(content: &[u8]) -> String {
         // Two's complement: invert and add one.
         let mut carry = true;
         for byte in bytes.iter_mut().rev() {
-            let (sum, over) = (!*byte).overflowing_add(u8::from(carry));
+            let (sum, overflowed) = (!*byte).overflowing_add(u8::from(carry));
             *byte = sum;
-            carry = over;
+            carry = overflowed;
         }
     }
     let mut digits = Vec::new();
@@ -547,10 +555,10 @@ fn decimal(content: &[u8]) -> String {
         let mut rest = 0_u32;
         for byte in &mut bytes {
             let value = rest << 8 | u32::from(*byte);
-            *byte = u8::try_from(value / 10).expect("the rest is below ten");
+            *byte = u8::try_from(value / 10).expect("the remainder is less than ten");
             rest = value % 10;
         }
-        digits.push(char::from_digit(rest, 10).expect("the rest is below ten"));
+        digits.push(char::from_digit(rest, 10).expect("the remainder is less than ten"));
     }
     if digits.is_empty() {
         digits.push('0');
@@ -566,7 +574,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_written_in_decimal() {
+    fn serials_format_as_decimal() {
         assert_eq!(decimal(&[0]), "0");
         assert_eq!(decimal(&[0x01, 0x00]), "256");
         assert_eq!(
@@ -577,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_utc_with_seconds() {
+    fn times_require_utc_and_seconds() {
         let read =
             |tag: u8, text: &str| read_time(&mut Reader::new(&der::element(tag, text.as_bytes())));
         assert_eq!(read(UTC_TIME, "700101000000Z"), Some(UnixTime(0)));

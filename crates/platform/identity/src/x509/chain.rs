@@ -1,49 +1,51 @@
-//! From a certificate to the roots: all chains that hold, as Go's `Certificate.Verify` finds them.
+//! Builds all valid chains from a certificate to the trusted roots, as Go's `Certificate.Verify`
+//! does.
 //!
-//! All, not the best one, because Fabric wants there to be exactly one. The number of signatures that one search checks is
-//! bounded.
+//! All chains are returned, not just the best, because Fabric requires that there is exactly one.
+//! The number of signature checks per search is limited.
 
 use std::time::Duration;
 
 use super::X509Error;
 use super::certificate::Certificate;
-use super::extensions::Name;
+use super::extensions::GeneralName;
 use crate::certificate::UnixTime;
 
-/// The most signatures that one search checks.
+/// The maximum number of signatures that one chain search verifies.
 const MAX_SIGNATURE_CHECKS: usize = 100;
 
-/// Certificates to build chains from. The same certificate is held once.
+/// A set of certificates from which chains are built. Duplicates are stored once.
 #[derive(Debug, Clone, Default)]
 pub struct Pool(Vec<Certificate>);
 
 impl Pool {
-    /// An empty pool.
+    /// Creates an empty certificate pool.
     #[must_use]
     pub const fn new() -> Self {
         Self(Vec::new())
     }
 
-    /// Adds a certificate if it is not there yet.
+    /// Adds a certificate unless the pool already contains it.
     pub fn add(&mut self, certificate: Certificate) {
         if !self.contains(&certificate) {
             self.0.push(certificate);
         }
     }
 
-    /// Whether this very certificate is in the pool.
+    /// Returns whether the pool contains exactly this certificate.
     #[must_use]
     pub fn contains(&self, certificate: &Certificate) -> bool {
         self.0.contains(certificate)
     }
 
-    /// The certificates, in the order in which they were added.
+    /// Returns the pool's certificates in insertion order.
     #[must_use]
     pub fn certificates(&self) -> &[Certificate] {
         &self.0
     }
 
-    /// Certificates whose subject is the issuer of `child`, those with the wanted key first.
+    /// Returns the certificates whose subject is the issuer of `child`. Those with a matching key
+    /// identifier come first.
     fn parents<'a>(&'a self, child: &Certificate) -> Vec<&'a Certificate> {
         let mut found: Vec<_> = self
             .0
@@ -52,7 +54,7 @@ impl Pool {
             .collect();
         found.sort_by_key(|candidate| {
             match (candidate.subject_key_id(), child.authority_key_id()) {
-                (Some(own), Some(wanted)) if own == wanted => 0,
+                (Some(key_id), Some(expected)) if key_id == expected => 0,
                 (Some(_), Some(_)) => 2,
                 _ => 1,
             }
@@ -71,51 +73,52 @@ impl FromIterator<Certificate> for Pool {
     }
 }
 
-/// What a chain must allow its first certificate to do.
+/// The extended key usage that a chain must allow for its leaf certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExtendedUsage {
-    /// Nothing in particular.
+    /// No particular usage is required.
     Any,
-    /// To be a TLS server. Go's default, hence what membership asks for.
+    /// TLS server authentication. This is Go's default, so MSP validation requires it too.
     Server,
-    /// To be a TLS client.
+    /// TLS client authentication.
     Client,
 }
 
-/// What to build chains from, and by which rules.
+/// The certificate pools and the rules for building chains.
 #[derive(Debug, Clone, Copy)]
 pub struct ChainOptions<'a> {
-    /// What is trusted.
+    /// The trusted root certificates.
     pub roots: &'a Pool,
-    /// What may stand between.
+    /// The intermediate certificates that a chain may use.
     pub intermediates: &'a Pool,
     /// The time at which all certificates of a chain must be valid.
     pub at: UnixTime,
-    /// How long after its end a certificate still counts as valid. Those of today count beside those that have just expired,
-    /// which they would not if `at` were set back.
+    /// How long a certificate is still accepted after it expires. Unlike moving `at` back, this
+    /// also accepts newly issued certificates.
     pub grace: Duration,
-    /// What all certificates of a chain must allow.
+    /// The extended key usage that all certificates of a chain must allow.
     pub usage: ExtendedUsage,
 }
 
-/// All chains from `leaf` to a root, each with the leaf first and the root last. There is at least one.
+/// Returns all valid chains from `leaf` to a trusted root, each with the leaf first and the root
+/// last. The result is never empty.
 ///
 /// # Errors
-/// [`X509Error`] saying why there is none.
-pub fn chains(
+/// Returns an error if there is no valid chain.
+pub fn build_chains(
     leaf: &Certificate,
     options: &ChainOptions<'_>,
 ) -> Result<Vec<Vec<Certificate>>, X509Error> {
-    check(leaf, Place::Leaf, &[], options)?;
+    check_in_chain(leaf, ChainPosition::Leaf, &[], options)?;
     let found = if options.roots.contains(leaf) {
         vec![vec![leaf.clone()]]
     } else {
-        let mut search = Search { options, checks: 0 };
+        let mut search = ChainSearch { options, checks: 0 };
         search.extend(std::slice::from_ref(leaf))?
     };
     let usable: Vec<_> = found
         .into_iter()
-        .filter(|chain| allows(chain, options.usage))
+        .filter(|chain| allows_usage(chain, options.usage))
         .collect();
     if usable.is_empty() {
         return Err(X509Error::IncompatibleUsage);
@@ -123,32 +126,40 @@ pub fn chains(
     Ok(usable)
 }
 
-struct Search<'a> {
+struct ChainSearch<'a> {
     options: &'a ChainOptions<'a>,
     checks: usize,
 }
 
-impl Search<'_> {
-    /// All ways to complete a chain that begins like this.
-    fn extend(&mut self, begun: &[Certificate]) -> Result<Vec<Vec<Certificate>>, X509Error> {
-        let child = begun.last().expect("a chain begins with its leaf");
+impl ChainSearch<'_> {
+    /// Returns all valid chains that start with `partial_chain`.
+    fn extend(
+        &mut self,
+        partial_chain: &[Certificate],
+    ) -> Result<Vec<Vec<Certificate>>, X509Error> {
+        let child = partial_chain
+            .last()
+            .expect("a partial chain contains at least the leaf");
         let mut found = Vec::new();
         let mut failure = None;
         let mut hint = None;
         let roots = self.options.roots.parents(child);
         let intermediates = self.options.intermediates.parents(child);
-        let candidates = roots.into_iter().map(|root| (Place::Root, root)).chain(
-            intermediates
-                .into_iter()
-                .map(|ca| (Place::Intermediate, ca)),
-        );
-        for (place, candidate) in candidates {
-            let known = begun.iter().any(|one| {
-                one.raw_subject() == candidate.raw_subject()
-                    && one.public_key() == candidate.public_key()
-                    && one.extensions().names == candidate.extensions().names
+        let candidates = roots
+            .into_iter()
+            .map(|root| (ChainPosition::Root, root))
+            .chain(
+                intermediates
+                    .into_iter()
+                    .map(|ca| (ChainPosition::Intermediate, ca)),
+            );
+        for (position, candidate) in candidates {
+            let is_in_chain = partial_chain.iter().any(|existing| {
+                existing.raw_subject() == candidate.raw_subject()
+                    && existing.public_key() == candidate.public_key()
+                    && existing.extensions().names == candidate.extensions().names
             });
-            if known {
+            if is_in_chain {
                 continue;
             }
             self.checks += 1;
@@ -160,14 +171,14 @@ impl Search<'_> {
                 hint.get_or_insert((error, candidate));
                 continue;
             }
-            if let Err(error) = check(candidate, place, begun, self.options) {
+            if let Err(error) = check_in_chain(candidate, position, partial_chain, self.options) {
                 hint.get_or_insert((error.clone(), candidate));
                 failure = Some(error);
                 continue;
             }
-            let longer = [begun, std::slice::from_ref(candidate)].concat();
-            match place {
-                Place::Root => {
+            let longer = [partial_chain, std::slice::from_ref(candidate)].concat();
+            match position {
+                ChainPosition::Root => {
                     failure = None;
                     found.push(longer);
                 }
@@ -199,21 +210,21 @@ impl Search<'_> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ChainPosition {
     Leaf,
     Intermediate,
     Root,
 }
 
-/// Whether a certificate may stand at its place, behind the chain that was begun.
-fn check(
+/// Checks that a certificate is valid at `position` when it is appended to `partial_chain`.
+fn check_in_chain(
     certificate: &Certificate,
-    place: Place,
-    begun: &[Certificate],
+    position: ChainPosition,
+    partial_chain: &[Certificate],
     options: &ChainOptions<'_>,
 ) -> Result<(), X509Error> {
-    let rules = certificate.extensions();
-    if rules.unhandled_critical {
+    let extensions = certificate.extensions();
+    if extensions.unhandled_critical {
         return Err(X509Error::UnhandledCriticalExtension);
     }
     let now = options.at;
@@ -229,27 +240,30 @@ fn check(
     if now.0.saturating_sub(grace) > certificate.not_after().0 {
         return Err(expired("after", certificate.not_after()));
     }
-    if place != Place::Leaf
-        && let (Some(constraints), Some(leaf)) = (&rules.name_constraints, begun.first())
+    if position != ChainPosition::Leaf
+        && let (Some(constraints), Some(leaf)) =
+            (&extensions.name_constraints, partial_chain.first())
     {
         for name in &leaf.extensions().names {
-            if let Some(why) = refusal(name, &constraints.permitted, &constraints.excluded) {
-                return Err(X509Error::NameNotPermitted(why));
+            if let Some(reason) =
+                constraint_violation(name, &constraints.permitted, &constraints.excluded)
+            {
+                return Err(X509Error::NameNotPermitted(reason));
             }
         }
     }
-    if place == Place::Intermediate && !rules.is_ca {
+    if position == ChainPosition::Intermediate && !extensions.is_ca {
         return Err(X509Error::NotAuthorizedToSign);
     }
-    if let Some(most) = rules.max_path
-        && begun.len().saturating_sub(1) > usize::try_from(most).unwrap_or(usize::MAX)
+    if let Some(max_path) = extensions.max_path
+        && partial_chain.len().saturating_sub(1) > usize::try_from(max_path).unwrap_or(usize::MAX)
     {
         return Err(X509Error::TooManyIntermediates);
     }
     Ok(())
 }
 
-fn allows(chain: &[Certificate], usage: ExtendedUsage) -> bool {
+fn allows_usage(chain: &[Certificate], usage: ExtendedUsage) -> bool {
     chain.iter().all(|certificate| {
         let Some(stated) = certificate.extensions().extended_usage else {
             return true;
@@ -263,36 +277,42 @@ fn allows(chain: &[Certificate], usage: ExtendedUsage) -> bool {
     })
 }
 
-/// Fabric's additional rule (Go had it once): an authority with name constraints does not certify a host name that
-/// stands in the subject only.
+/// Returns whether a chain violates an extra rule of Fabric (and of older Go versions): a CA with
+/// name constraints must not certify a leaf that has a host name in its subject but no subject
+/// alternative names.
 #[must_use]
-pub fn name_constraints_without_names(chain: &[Certificate]) -> bool {
-    let Some((leaf, authorities)) = chain.split_first() else {
+pub fn has_name_constraints_without_san(chain: &[Certificate]) -> bool {
+    let Some((leaf, cas)) = chain.split_first() else {
         return false;
     };
     !leaf.has_alternative_names()
         && is_host_name(leaf.common_name())
-        && authorities.iter().any(Certificate::has_name_constraints)
+        && cas.iter().any(Certificate::has_name_constraints)
 }
 
 fn is_host_name(text: &str) -> bool {
     let text = text.strip_suffix('.').unwrap_or(text);
     !text.is_empty()
-        && text.split('.').enumerate().all(|(at, label)| {
-            let letters = label.bytes().enumerate().all(|(at, byte)| {
+        && text.split('.').enumerate().all(|(index, label)| {
+            let letters = label.bytes().enumerate().all(|(index, byte)| {
                 byte.is_ascii_alphanumeric()
                     || byte == b'_'
                     || byte == b':'
-                    || (byte == b'-' && at > 0)
+                    || (byte == b'-' && index > 0)
             });
-            !label.is_empty() && (letters || (at == 0 && label == "*"))
+            !label.is_empty() && (letters || (index == 0 && label == "*"))
         })
 }
 
-/// Why a name is not permitted, if it is not.
-fn refusal(name: &Name, permitted: &[Name], excluded: &[Name]) -> Option<String> {
-    let same_kind =
-        |constraint: &&Name| std::mem::discriminant(*constraint) == std::mem::discriminant(name);
+/// Returns the reason why a name violates the name constraints, or `None` if the name is allowed.
+fn constraint_violation(
+    name: &GeneralName,
+    permitted: &[GeneralName],
+    excluded: &[GeneralName],
+) -> Option<String> {
+    let same_kind = |constraint: &&GeneralName| {
+        std::mem::discriminant(*constraint) == std::mem::discriminant(name)
+    };
     if let Some(constraint) = excluded
         .iter()
         .filter(same_kind)
@@ -308,11 +328,14 @@ fn refusal(name: &Name, permitted: &[Name], excluded: &[Name]) -> Option<String>
     None
 }
 
-/// Whether a constraint covers a name of its kind; `None` if the name cannot be judged, which counts against it.
-fn covers(constraint: &Name, name: &Name) -> Option<bool> {
+/// Returns whether a name constraint matches a name of the same kind. Returns `None` if the name
+/// cannot be evaluated, which callers treat as a violation.
+fn covers(constraint: &GeneralName, name: &GeneralName) -> Option<bool> {
     match (constraint, name) {
-        (Name::Dns(constraint), Name::Dns(name)) => Some(domain_covers(constraint, name)),
-        (Name::Mail(constraint), Name::Mail(name)) => {
+        (GeneralName::Dns(constraint), GeneralName::Dns(name)) => {
+            Some(domain_covers(constraint, name))
+        }
+        (GeneralName::Email(constraint), GeneralName::Email(name)) => {
             let (_, host) = name.rsplit_once('@')?;
             Some(if constraint.contains('@') {
                 constraint == name
@@ -320,7 +343,7 @@ fn covers(constraint: &Name, name: &Name) -> Option<bool> {
                 domain_covers(constraint, host)
             })
         }
-        (Name::Uri(constraint), Name::Uri(name)) => {
+        (GeneralName::Uri(constraint), GeneralName::Uri(name)) => {
             let (_, rest) = name.split_once("://")?;
             let authority = rest.split(['/', '?', '#']).next()?;
             let host = authority.rsplit('@').next()?;
@@ -333,7 +356,7 @@ fn covers(constraint: &Name, name: &Name) -> Option<bool> {
             }
             Some(domain_covers(constraint, host))
         }
-        (Name::Ip(constraint), Name::Ip(name)) => {
+        (GeneralName::Ip(constraint), GeneralName::Ip(name)) => {
             let (network, mask) = constraint.split_at(constraint.len() / 2);
             Some(
                 network.len() == name.len()
@@ -348,7 +371,8 @@ fn covers(constraint: &Name, name: &Name) -> Option<bool> {
     }
 }
 
-/// Whether a domain is the constraint or below it; only below if the constraint begins with a dot.
+/// Returns whether `domain` equals `constraint` or is a subdomain of it. A constraint that starts
+/// with a dot matches only subdomains.
 fn domain_covers(constraint: &str, domain: &str) -> bool {
     if constraint.is_empty() {
         return true;
@@ -358,10 +382,10 @@ fn domain_covers(constraint: &str, domain: &str) -> bool {
         None => (constraint, false),
     };
     let mut labels = domain.rsplit('.');
-    for wanted in suffix.rsplit('.') {
+    for expected in suffix.rsplit('.') {
         if !labels
             .next()
-            .is_some_and(|label| label.eq_ignore_ascii_case(wanted))
+            .is_some_and(|label| label.eq_ignore_ascii_case(expected))
         {
             return false;
         }
@@ -374,7 +398,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn domains_are_covered_label_by_label() {
+    fn domain_constraints_match_whole_labels() {
         for (constraint, domain, covered) in [
             ("", "any.thing", true),
             ("org1.test", "org1.test", true),
@@ -393,30 +417,41 @@ mod tests {
     }
 
     #[test]
-    fn names_are_judged_by_the_constraints_of_their_kind() {
-        let dns = |text: &str| Name::Dns(text.to_owned());
+    fn constraints_apply_to_names_of_same_kind() {
+        let dns = |text: &str| GeneralName::Dns(text.to_owned());
         let permitted = [dns("org1.test")];
-        assert!(refusal(&dns("peer0.org1.test"), &permitted, &[]).is_none());
-        assert!(refusal(&dns("peer0.org2.test"), &permitted, &[]).is_some());
+        assert!(constraint_violation(&dns("peer0.org1.test"), &permitted, &[]).is_none());
+        assert!(constraint_violation(&dns("peer0.org2.test"), &permitted, &[]).is_some());
         assert!(
-            refusal(
+            constraint_violation(
                 &dns("peer0.org1.test"),
                 &permitted,
                 &[dns("peer0.org1.test")]
             )
             .is_some()
         );
-        assert!(refusal(&Name::Ip(vec![10, 0, 0, 1]), &permitted, &[]).is_none());
-        let network = [Name::Ip(vec![10, 0, 0, 0, 255, 0, 0, 0])];
-        assert!(refusal(&Name::Ip(vec![10, 9, 9, 9]), &network, &[]).is_none());
-        assert!(refusal(&Name::Ip(vec![11, 0, 0, 1]), &network, &[]).is_some());
-        let uri = [Name::Uri("org1.test".to_owned())];
-        assert!(refusal(&Name::Uri("https://x.org1.test:80/y".to_owned()), &uri, &[]).is_none());
-        assert!(refusal(&Name::Uri("nonsense".to_owned()), &uri, &[]).is_some());
+        assert!(
+            constraint_violation(&GeneralName::Ip(vec![10, 0, 0, 1]), &permitted, &[]).is_none()
+        );
+        let network = [GeneralName::Ip(vec![10, 0, 0, 0, 255, 0, 0, 0])];
+        assert!(constraint_violation(&GeneralName::Ip(vec![10, 9, 9, 9]), &network, &[]).is_none());
+        assert!(constraint_violation(&GeneralName::Ip(vec![11, 0, 0, 1]), &network, &[]).is_some());
+        let uri = [GeneralName::Uri("org1.test".to_owned())];
+        assert!(
+            constraint_violation(
+                &GeneralName::Uri("https://x.org1.test:80/y".to_owned()),
+                &uri,
+                &[]
+            )
+            .is_none()
+        );
+        assert!(
+            constraint_violation(&GeneralName::Uri("nonsense".to_owned()), &uri, &[]).is_some()
+        );
     }
 
     #[test]
-    fn a_user_is_no_host_name() {
+    fn user_name_is_not_a_host_name() {
         assert!(is_host_name("peer0.org1.test"));
         assert!(is_host_name("*.org1.test."));
         assert!(!is_host_name("User1@org1.test"));

@@ -1,4 +1,4 @@
-//! Extensions of certificates: what they allow, and whom they name.
+//! Parses X.509 certificate extensions, such as key usages, alternative names and constraints.
 
 use super::X509Error;
 use super::reader::{
@@ -6,7 +6,8 @@ use super::reader::{
     unsigned,
 };
 
-/// Extensions are `2.5.29.x`; these are the x.
+/// The object identifier prefix `2.5.29` of the standard extensions. The constants after it are the
+/// last arc of each.
 const EXTENSION_PREFIX: &[u8] = &[0x55, 0x1d];
 const SUBJECT_KEY_ID: u8 = 14;
 const KEY_USAGE: u8 = 15;
@@ -17,38 +18,39 @@ const CRL_DISTRIBUTION_POINTS: u8 = 31;
 const CERTIFICATE_POLICIES: u8 = 32;
 const AUTHORITY_KEY_ID: u8 = 35;
 const EXTENDED_KEY_USAGE: u8 = 37;
-/// `1.3.6.1.5.5.7.1.1`, where to ask about the certificate.
+/// The object identifier of the authority information access extension, `1.3.6.1.5.5.7.1.1`.
 const OID_AUTHORITY_INFO: &[u8] = &[0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x01, 0x01];
 
-/// `1.3.6.1.5.5.7.3`, and in it 1 for servers and 2 for clients.
+/// The object identifier prefix `1.3.6.1.5.5.7.3` of extended key usages. The last arc is 1 for
+/// servers and 2 for clients.
 const EXTENDED_USAGE_PREFIX: &[u8] = &[0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x03];
-/// `2.5.29.37.0`
+/// The object identifier of `anyExtendedKeyUsage`, `2.5.29.37.0`.
 const ANY_EXTENDED_USAGE: &[u8] = &[0x55, 0x1d, 0x25, 0x00];
 
-/// The bits of a key usage extension; none set if there is no extension.
+/// The bits of a key usage extension. No bit is set if the certificate lacks the extension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct KeyUsage(u16);
 
 impl KeyUsage {
-    /// Whether the key may sign data.
+    /// Returns whether the key may sign data.
     #[must_use]
     pub const fn digital_signature(self) -> bool {
         self.0 & 1 != 0
     }
 
-    /// Whether the key may sign certificates.
+    /// Returns whether the key may sign certificates.
     #[must_use]
     pub const fn certificate_sign(self) -> bool {
         self.0 & 1 << 5 != 0
     }
 
-    /// Whether the key may sign revocation lists.
+    /// Returns whether the key may sign CRLs.
     #[must_use]
     pub const fn revocation_sign(self) -> bool {
         self.0 & 1 << 6 != 0
     }
 
-    /// Whether there is no extension, or one that allows nothing.
+    /// Returns whether the key usage extension is absent or has no bit set.
     #[must_use]
     pub const fn is_unspecified(self) -> bool {
         self.0 == 0
@@ -61,12 +63,12 @@ pub(super) struct Extensions {
     pub(super) is_ca: bool,
     pub(super) max_path: Option<u32>,
     pub(super) key_usage: KeyUsage,
-    /// `None`: no extension, so any.
+    /// The extended key usages. `None` if the extension is absent, which allows any usage.
     pub(super) extended_usage: Option<ExtendedUsages>,
     pub(super) subject_key_id: Option<Vec<u8>>,
     pub(super) authority_key_id: Option<Vec<u8>>,
     pub(super) has_names: bool,
-    pub(super) names: Vec<Name>,
+    pub(super) names: Vec<GeneralName>,
     pub(super) name_constraints: Option<NameConstraints>,
     pub(super) unhandled_critical: bool,
 }
@@ -78,10 +80,10 @@ pub(super) struct ExtendedUsages {
     pub(super) client: bool,
 }
 
-/// An alternative name of the subject.
+/// A subject alternative name or the base of a name constraint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Name {
-    Mail(String),
+pub(super) enum GeneralName {
+    Email(String),
     Dns(String),
     Uri(String),
     Ip(Vec<u8>),
@@ -89,12 +91,12 @@ pub(super) enum Name {
 
 #[derive(Default)]
 pub(super) struct NameConstraints {
-    pub(super) permitted: Vec<Name>,
-    pub(super) excluded: Vec<Name>,
+    pub(super) permitted: Vec<GeneralName>,
+    pub(super) excluded: Vec<GeneralName>,
 }
 
 impl Extensions {
-    /// Reads the content of the explicit tag around the extensions.
+    /// Parses a certificate's extensions from the content of their enclosing explicit tag.
     pub(super) fn read(content: &[u8]) -> Result<Self, X509Error> {
         let malformed = || X509Error::Malformed("extension");
         let mut outer = Reader::new(content);
@@ -113,7 +115,7 @@ impl Extensions {
             }
             seen.push(oid);
             let understood = match oid.strip_prefix(EXTENSION_PREFIX) {
-                Some([number]) => found.read_one(*number, value)?,
+                Some([number]) => found.read_known_extension(*number, value)?,
                 _ => oid == OID_AUTHORITY_INFO,
             };
             found.unhandled_critical |= critical && !understood;
@@ -121,8 +123,9 @@ impl Extensions {
         Ok(found)
     }
 
-    /// Reads one extension; false if we do not understand it or not all of it.
-    fn read_one(&mut self, number: u8, value: &[u8]) -> Result<bool, X509Error> {
+    /// Parses the standard extension `2.5.29.<number>`. Returns `false` if the extension is not
+    /// fully supported.
+    fn read_known_extension(&mut self, number: u8, value: &[u8]) -> Result<bool, X509Error> {
         match number {
             SUBJECT_KEY_ID => {
                 let id = Reader::new(value)
@@ -168,16 +171,17 @@ impl Extensions {
     }
 }
 
-/// One extension: identifier, critical, value.
+/// Reads one extension and returns its object identifier, its critical flag and its value.
 pub(super) fn read_extension<'a>(list: &mut Reader<'a>) -> Option<(&'a [u8], bool, &'a [u8])> {
     let mut fields = Reader::new(list.expect(SEQUENCE)?);
     let oid = fields.expect(OBJECT_IDENTIFIER)?;
-    let critical = fields.default_false()?;
+    let critical = fields.optional_boolean()?;
     let value = fields.expect(OCTET_STRING)?;
     fields.is_empty().then_some((oid, critical, value))
 }
 
-/// The key identifier in an authority key identifier; `Some(None)` if it has other parts only.
+/// Reads the key identifier from an authority key identifier extension. Returns
+/// `UnidentifiedUnit(None)` if the extension has only other fields.
 pub(super) fn read_authority_key_id(value: &[u8]) -> Option<Option<&[u8]>> {
     Reader::new(Reader::new(value).expect(SEQUENCE)?).optional(implicit(0))
 }
@@ -188,15 +192,15 @@ fn read_key_usage(value: &[u8]) -> Option<KeyUsage> {
         return None;
     }
     let mut bits = 0_u16;
-    for (at, byte) in bytes.iter().take(2).enumerate() {
-        bits |= u16::from(byte.reverse_bits()) << (8 * at);
+    for (index, byte) in bytes.iter().take(2).enumerate() {
+        bits |= u16::from(byte.reverse_bits()) << (8 * index);
     }
     Some(KeyUsage(bits))
 }
 
 fn read_basic_constraints(value: &[u8]) -> Option<(bool, Option<u32>)> {
     let mut fields = Reader::new(Reader::new(value).expect(SEQUENCE)?);
-    let is_ca = fields.default_false()?;
+    let is_ca = fields.optional_boolean()?;
     let max_path = if fields.is_empty() {
         None
     } else {
@@ -216,7 +220,7 @@ fn read_basic_constraints(value: &[u8]) -> Option<(bool, Option<u32>)> {
 fn read_extended_usage(value: &[u8]) -> Option<Option<ExtendedUsages>> {
     let mut list = Reader::new(Reader::new(value).expect(SEQUENCE)?);
     if list.is_empty() {
-        // A list of nothing restricts nothing, says Go.
+        // Go treats an empty list as unrestricted.
         return Some(None);
     }
     let mut found = ExtendedUsages::default();
@@ -231,14 +235,14 @@ fn read_extended_usage(value: &[u8]) -> Option<Option<ExtendedUsages>> {
     Some(Some(found))
 }
 
-/// Alternative names of the kinds that we know; others are passed over.
-fn read_names(content: &[u8]) -> Option<Vec<Name>> {
+/// Reads the subject alternative names, skipping unsupported kinds.
+fn read_names(content: &[u8]) -> Option<Vec<GeneralName>> {
     let mut list = Reader::new(content);
     let mut names = Vec::new();
     while !list.is_empty() {
         let element = list.element()?;
         if let Some(name) = read_general_name(element)? {
-            if matches!(&name, Name::Ip(bytes) if bytes.len() != 4 && bytes.len() != 16) {
+            if matches!(&name, GeneralName::Ip(bytes) if bytes.len() != 4 && bytes.len() != 16) {
                 return None;
             }
             names.push(name);
@@ -247,7 +251,7 @@ fn read_names(content: &[u8]) -> Option<Vec<Name>> {
     Some(names)
 }
 
-fn read_general_name(element: Element<'_>) -> Option<Option<Name>> {
+fn read_general_name(element: Element<'_>) -> Option<Option<GeneralName>> {
     let text = || {
         std::str::from_utf8(element.content)
             .ok()
@@ -255,10 +259,10 @@ fn read_general_name(element: Element<'_>) -> Option<Option<Name>> {
             .map(str::to_owned)
     };
     Some(Some(match element.tag {
-        tag if tag == implicit(1) => Name::Mail(text()?),
-        tag if tag == implicit(2) => Name::Dns(text()?),
-        tag if tag == implicit(6) => Name::Uri(text()?),
-        tag if tag == implicit(7) => Name::Ip(element.content.to_vec()),
+        tag if tag == implicit(1) => GeneralName::Email(text()?),
+        tag if tag == implicit(2) => GeneralName::Dns(text()?),
+        tag if tag == implicit(6) => GeneralName::Uri(text()?),
+        tag if tag == implicit(7) => GeneralName::Ip(element.content.to_vec()),
         _ => return Some(None),
     }))
 }
@@ -271,7 +275,9 @@ fn read_name_constraints(value: &[u8]) -> Option<(NameConstraints, bool)> {
         while !list.is_empty() {
             let mut subtree = Reader::new(list.expect(SEQUENCE)?);
             match read_general_name(subtree.element()?)? {
-                Some(Name::Ip(bytes)) if bytes.len() != 8 && bytes.len() != 32 => return None,
+                Some(GeneralName::Ip(bytes)) if bytes.len() != 8 && bytes.len() != 32 => {
+                    return None;
+                }
                 Some(name) => names.push(name),
                 None => understood = false,
             }

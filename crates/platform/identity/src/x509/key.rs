@@ -1,8 +1,8 @@
-//! Public keys as certificates carry them, and the ECDSA keys that sign for Fabric.
+//! Public keys from X.509 certificates, and the ECDSA keys that create Fabric signatures.
 //!
-//! Fabric signs the SHA-256 of a message on every curve, in DER, with the smaller of the two possible S. Verifying reads
-//! the signature's numbers first, because Fabric forgives bytes after them, and hands their one canonical form to
-//! aws-lc, with a key that was parsed once.
+//! On every curve, Fabric signs the SHA-256 hash of a message and encodes the signature in DER with
+//! low S. Fabric tolerates trailing bytes after R and S, so verification first parses both values
+//! and then passes their canonical encoding to aws-lc. Each public key is parsed only once.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -26,7 +26,7 @@ use super::reader::{BIT_STRING, OBJECT_IDENTIFIER, Reader, SEQUENCE, unsigned};
 use super::{MAX_DER_BYTES, X509Error, pem};
 use crate::der;
 
-/// Object identifiers of key algorithms and curves, as their DER content.
+/// The object identifiers of key algorithms and curves, as DER content bytes.
 const OID_EC: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];
 const OID_P256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
 const OID_P384: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x22];
@@ -34,7 +34,7 @@ const OID_P521: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x23];
 const OID_RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01];
 const OID_ED25519: &[u8] = &[0x2b, 0x65, 0x70];
 
-/// The orders of the curves' groups, in as many bytes as a number of a signature has.
+/// The group orders of the curves, big-endian, each as wide as a signature scalar.
 const P256_ORDER: [u8; 32] = [
     0xff, 0xff, 0xff, 0xff, 0x00, 0x00, 0x00, 0x00, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
     0xbc, 0xe6, 0xfa, 0xad, 0xa7, 0x17, 0x9e, 0x84, 0xf3, 0xb9, 0xca, 0xc2, 0xfc, 0x63, 0x25, 0x51,
@@ -52,28 +52,28 @@ const P521_ORDER: [u8; 66] = [
     0x64, 0x09,
 ];
 
-/// Half of a number, rounded down.
+/// Divides a big-endian number by two, rounding down.
 const fn halved<const N: usize>(number: [u8; N]) -> [u8; N] {
     let mut out = [0; N];
     let mut carry = 0;
-    let mut at = 0;
-    while at < N {
-        out[at] = carry | number[at] >> 1;
-        carry = number[at] << 7;
-        at += 1;
+    let mut index = 0;
+    while index < N {
+        out[index] = carry | number[index] >> 1;
+        carry = number[index] << 7;
+        index += 1;
     }
     out
 }
 
-/// A number without its leading zeros.
-fn significant(number: &[u8]) -> &[u8] {
+/// Strips the leading zero bytes from a big-endian number.
+fn strip_leading_zeros(number: &[u8]) -> &[u8] {
     &number[number.iter().take_while(|byte| **byte == 0).count()..]
 }
 
-/// A curve of ECDSA.
+/// An elliptic curve for ECDSA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Curve {
-    /// NIST P-256, what nearly everybody has.
+    /// NIST P-256, the most common curve.
     P256,
     /// NIST P-384.
     P384,
@@ -90,7 +90,7 @@ impl Curve {
         }
     }
 
-    fn of_oid(oid: &[u8]) -> Option<Self> {
+    fn from_oid(oid: &[u8]) -> Option<Self> {
         Some(match oid {
             OID_P256 => Self::P256,
             OID_P384 => Self::P384,
@@ -99,7 +99,8 @@ impl Curve {
         })
     }
 
-    /// ECDSA over the SHA-256 of a message, which is what Fabric signs on every curve.
+    /// Returns the algorithm for ECDSA with SHA-256 on this curve. Fabric uses SHA-256 on every
+    /// curve.
     const fn sha256(self) -> &'static dyn VerificationAlgorithm {
         match self {
             Self::P256 => &ECDSA_P256_SHA256_ASN1,
@@ -108,7 +109,8 @@ impl Curve {
         }
     }
 
-    /// `order - number`, for a number of as many bytes; `None` if it is not below the order.
+    /// Returns the curve order minus `number`, or `None` if `number` is not less than the order.
+    /// `number` must be as wide as the order.
     fn complement(self, number: &[u8]) -> Option<Vec<u8>> {
         let order = self.order();
         debug_assert_eq!(number.len(), order.len());
@@ -117,27 +119,29 @@ impl Curve {
         }
         let mut borrow = false;
         let mut out = vec![0; order.len()];
-        for at in (0..order.len()).rev() {
-            let (less, one) = order[at].overflowing_sub(number[at]);
-            let (less, two) = less.overflowing_sub(u8::from(borrow));
-            out[at] = less;
-            borrow = one || two;
+        for index in (0..order.len()).rev() {
+            let (difference, first_borrow) = order[index].overflowing_sub(number[index]);
+            let (difference, second_borrow) = difference.overflowing_sub(u8::from(borrow));
+            out[index] = difference;
+            borrow = first_borrow || second_borrow;
         }
         Some(out)
     }
 
-    /// Whether S is above half the order (or above the order: not a number of a signature at all).
+    /// Returns whether S exceeds half the curve order. This includes invalid values above the
+    /// order.
     fn is_high(self, s: &[u8]) -> bool {
         let half: &[u8] = match self {
             Self::P256 => const { &halved(P256_ORDER) },
             Self::P384 => const { &halved(P384_ORDER) },
             Self::P521 => const { &halved(P521_ORDER) },
         };
-        let (s, half) = (significant(s), significant(half));
+        let (s, half) = (strip_leading_zeros(s), strip_leading_zeros(half));
         (s.len(), s) > (half.len(), half)
     }
 
-    /// The number in as many bytes as the order has; `None` if it has more.
+    /// Left-pads a number with zeros to the width of the curve order. Returns `None` if the number
+    /// is wider.
     fn padded(self, number: &[u8]) -> Option<Vec<u8>> {
         let width = self.order().len();
         let zeros = width.checked_sub(number.len())?;
@@ -147,43 +151,45 @@ impl Curve {
     }
 }
 
-/// What kind of key it is.
+/// The algorithm of a public key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum KeyKind {
-    /// ECDSA, the one kind that signs for Fabric.
+    /// An ECDSA key, the only kind that can create Fabric signatures.
     Ecdsa(Curve),
-    /// RSA: an authority may have it, an identity signs in vain.
+    /// An RSA key. A CA may have one, but signatures by an identity with an RSA key are rejected.
     Rsa,
-    /// Ed25519: known by name, no identity of Fabric.
+    /// An Ed25519 key, which is recognised but cannot be used for a Fabric identity.
     Ed25519,
-    /// Anything else.
+    /// A key of any other algorithm.
     Unknown,
 }
 
-/// A public key as a certificate carries it. Cheap to clone; equal if the DER is equal.
+/// A public key from an X.509 certificate. Cheap to clone. Two keys are equal if their DER
+/// encodings are equal.
 #[derive(Clone)]
 pub struct PublicKey(Arc<ParsedKey>);
 
 struct ParsedKey {
     kind: KeyKind,
     spki: Box<[u8]>,
-    /// The bits of the key in the form its algorithm wants.
+    /// The raw key, in the encoding of its algorithm.
     bits: Box<[u8]>,
-    /// ECDSA only: ready to verify.
+    /// The parsed key for verification. Only set for ECDSA keys.
     verifier: Option<ParsedPublicKey>,
 }
 
 impl PublicKey {
-    /// Reads a `SubjectPublicKeyInfo`. A key of an algorithm that we do not know is no error.
+    /// Parses a DER `SubjectPublicKeyInfo`. A key with an unknown algorithm is accepted as
+    /// [`KeyKind::Unknown`].
     ///
     /// # Errors
-    /// [`X509Error`] if it is malformed, or a point that is not on a curve of ours.
+    /// Returns an error if the input is malformed, or is not a point on a supported curve.
     pub fn from_spki_der(spki: &[u8]) -> Result<Self, X509Error> {
         let malformed = || X509Error::Malformed("public key");
         let mut outer = Reader::new(spki);
         let mut inner = Reader::new(outer.expect(SEQUENCE).ok_or_else(malformed)?);
         let mut algorithm = Reader::new(inner.expect(SEQUENCE).ok_or_else(malformed)?);
-        let bits = inner.whole_bytes().ok_or_else(malformed)?;
+        let bits = inner.byte_aligned_bit_string().ok_or_else(malformed)?;
         if !outer.is_empty() || !inner.is_empty() {
             return Err(malformed());
         }
@@ -193,9 +199,9 @@ impl PublicKey {
             OID_EC => {
                 let curve = algorithm
                     .expect(OBJECT_IDENTIFIER)
-                    .and_then(Curve::of_oid)
+                    .and_then(Curve::from_oid)
                     .ok_or(X509Error::UnsupportedCurve)?;
-                // The uncompressed form only: one key, one form.
+                // Only uncompressed points are accepted, so that each key has one encoding.
                 let width = curve.order().len();
                 if bits.first() != Some(&4) || bits.len() != 1 + 2 * width {
                     return Err(X509Error::Malformed("elliptic curve point"));
@@ -217,34 +223,36 @@ impl PublicKey {
         })))
     }
 
-    /// What kind of key it is.
+    /// Returns the algorithm of the key.
     #[must_use]
     pub fn kind(&self) -> KeyKind {
         self.0.kind
     }
 
-    /// The `SubjectPublicKeyInfo` in DER.
+    /// Returns the DER-encoded `SubjectPublicKeyInfo`.
     #[must_use]
     pub fn spki_der(&self) -> &[u8] {
         &self.0.spki
     }
 
-    /// Checks Fabric's form of a signature: ECDSA over the SHA-256 of `message`, DER with low S; bytes after it are
-    /// passed over.
+    /// Verifies a Fabric signature: ECDSA over the SHA-256 hash of `message`, DER-encoded with low
+    /// S. Trailing bytes are ignored.
     ///
     /// # Errors
-    /// [`X509Error`] if the signature is malformed, high, or not of this message by this key.
+    /// Returns an error if the signature is malformed, has a high S, or does not match the message
+    /// and this key.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<(), X509Error> {
         self.verify_digest(&digest(&SHA256, message), signature)
     }
 
-    /// Like [`PublicKey::verify`], of a hash of 32 bytes that was computed elsewhere.
+    /// Like [`PublicKey::verify`], for an already computed 32-byte hash.
     ///
     /// # Errors
-    /// The same.
+    /// Returns an error if the signature is malformed, has a high S, or does not match the hash and
+    /// this key.
     pub fn verify_hash(&self, hash: &[u8; 32], signature: &[u8]) -> Result<(), X509Error> {
         let digest =
-            Digest::import_less_safe(hash, &SHA256).expect("32 bytes are the length of a SHA-256");
+            Digest::import_less_safe(hash, &SHA256).expect("a SHA-256 digest has 32 bytes");
         self.verify_digest(&digest, signature)
     }
 
@@ -252,19 +260,21 @@ impl PublicKey {
         let (KeyKind::Ecdsa(curve), Some(verifier)) = (self.0.kind, &self.0.verifier) else {
             return Err(X509Error::UnsupportedAlgorithm);
         };
-        let numbers = Numbers::read(signature)?;
-        if curve.is_high(numbers.s) {
+        let scalars = EcdsaScalars::read(signature)?;
+        if curve.is_high(scalars.s) {
             return Err(X509Error::HighS);
         }
         verifier
-            .verify_digest_sig(digest, &numbers.canonical())
+            .verify_digest_sig(digest, &scalars.canonical())
             .map_err(|_| X509Error::SignatureMismatch("ECDSA"))
     }
 
-    /// Checks the signature of a certificate or list, which says itself how it was made. Either S counts here.
+    /// Verifies the signature of a certificate or CRL with the algorithm that it states. Both high
+    /// and low S are accepted.
     ///
     /// # Errors
-    /// [`X509Error`] if the algorithm is not acceptable, or the signature not by this key.
+    /// Returns an error if the algorithm is unsupported or insecure, or if this key did not make
+    /// the signature.
     pub fn verify_signed(
         &self,
         algorithm: SignatureAlgorithm,
@@ -290,8 +300,9 @@ impl PublicKey {
                     (&ECDSA_P521_SHA512_ASN1, "ECDSA")
                 }
                 (Of::EcdsaSha512, KeyKind::Ecdsa(curve)) => {
-                    // aws-lc has no name for it; the leftmost bits of the hash are what ECDSA takes anyway.
-                    return self.verify_shortened(curve, message, signature);
+                    // aws-lc has no algorithm for this combination. ECDSA only uses the leftmost
+                    // bits of the hash, so truncating it is equivalent.
+                    return self.verify_truncated_sha512(curve, message, signature);
                 }
                 (Of::RsaSha256, KeyKind::Rsa) => (&RSA_PKCS1_2048_8192_SHA256, "RSA"),
                 (Of::RsaSha384, KeyKind::Rsa) => (&RSA_PKCS1_2048_8192_SHA384, "RSA"),
@@ -304,7 +315,7 @@ impl PublicKey {
             .map_err(|_| X509Error::SignatureMismatch(name))
     }
 
-    fn verify_shortened(
+    fn verify_truncated_sha512(
         &self,
         curve: Curve,
         message: &[u8],
@@ -319,29 +330,30 @@ impl PublicKey {
         };
         let hash = digest(&digest::SHA512, message);
         let hash = Digest::import_less_safe(&hash.as_ref()[..shorter.output_len()], shorter)
-            .expect("cut to the length of the shorter hash");
+            .expect("the hash was truncated to the expected length");
         UnparsedPublicKey::new(verifier, &self.0.bits)
             .verify_digest(&hash, signature)
             .map_err(|_| X509Error::SignatureMismatch("ECDSA"))
     }
 
-    /// The low form of an ECDSA signature that was made with this key; `None` if it is low already.
+    /// Converts an ECDSA signature by this key to its low-S form. Returns `None` if it is already
+    /// in that form.
     ///
     /// # Errors
-    /// [`X509Error`] if it is malformed, or this is no ECDSA key.
-    pub fn lowered(&self, signature: &[u8]) -> Result<Option<Vec<u8>>, X509Error> {
+    /// Returns an error if the signature is malformed or this is not an ECDSA key.
+    pub fn to_low_s(&self, signature: &[u8]) -> Result<Option<Vec<u8>>, X509Error> {
         let KeyKind::Ecdsa(curve) = self.0.kind else {
             return Err(X509Error::UnsupportedAlgorithm);
         };
-        let numbers = Numbers::read(signature)?;
-        if !curve.is_high(numbers.s) {
+        let scalars = EcdsaScalars::read(signature)?;
+        if !curve.is_high(scalars.s) {
             return Ok(None);
         }
         let s = curve
-            .padded(numbers.s)
+            .padded(scalars.s)
             .and_then(|s| curve.complement(&s))
             .ok_or(X509Error::MalformedSignature("invalid signature"))?;
-        Ok(Some(encode(numbers.r, &s)))
+        Ok(Some(encode(scalars.r, &s)))
     }
 }
 
@@ -364,27 +376,28 @@ impl fmt::Debug for PublicKey {
     }
 }
 
-/// The numbers of an ECDSA signature, without leading zeros.
-struct Numbers<'a> {
+/// The R and S values of an ECDSA signature, without leading zeros.
+struct EcdsaScalars<'a> {
     r: &'a [u8],
     s: &'a [u8],
-    /// The signature, if it is nothing but these numbers.
-    whole: Option<&'a [u8]>,
+    /// The original encoding, if it has no trailing bytes and is therefore canonical.
+    canonical_der: Option<&'a [u8]>,
 }
 
-impl<'a> Numbers<'a> {
-    /// Reads them as Go's `asn1.Unmarshal` does: bytes after the numbers, inside the sequence or behind it, do not matter.
+impl<'a> EcdsaScalars<'a> {
+    /// Parses R and S as Go's `asn1.Unmarshal` does, ignoring trailing bytes inside and after the
+    /// sequence.
     fn read(signature: &'a [u8]) -> Result<Self, X509Error> {
-        let failed = X509Error::MalformedSignature("failed unmashalling signature");
+        let malformed = X509Error::MalformedSignature("failed unmashalling signature");
         let mut outer = Reader::new(signature);
         let Some(content) = outer.expect(SEQUENCE) else {
-            return Err(failed);
+            return Err(malformed);
         };
         let mut inner = Reader::new(content);
         let (Some(r), Some(s)) = (inner.integer(), inner.integer()) else {
-            return Err(failed);
+            return Err(malformed);
         };
-        let whole = (outer.is_empty() && inner.is_empty()).then_some(signature);
+        let canonical_der = (outer.is_empty() && inner.is_empty()).then_some(signature);
         let positive = |number| unsigned(number).filter(|digits| !digits.is_empty());
         let r = positive(r).ok_or(X509Error::MalformedSignature(
             "invalid signature, R must be larger than zero",
@@ -392,21 +405,25 @@ impl<'a> Numbers<'a> {
         let s = positive(s).ok_or(X509Error::MalformedSignature(
             "invalid signature, S must be larger than zero",
         ))?;
-        Ok(Self { r, s, whole })
+        Ok(Self {
+            r,
+            s,
+            canonical_der,
+        })
     }
 
     fn canonical(&self) -> Cow<'a, [u8]> {
-        match self.whole {
-            Some(whole) => Cow::Borrowed(whole),
+        match self.canonical_der {
+            Some(canonical_der) => Cow::Borrowed(canonical_der),
             None => Cow::Owned(encode(self.r, self.s)),
         }
     }
 }
 
-/// The DER of an ECDSA signature.
+/// Encodes an ECDSA signature in DER.
 fn encode(r: &[u8], s: &[u8]) -> Vec<u8> {
     let integer = |number: &[u8]| {
-        let number = significant(number);
+        let number = strip_leading_zeros(number);
         let mut content = Vec::with_capacity(number.len() + 1);
         if number.first().is_none_or(|byte| *byte >= 0x80) {
             content.push(0);
@@ -417,23 +434,24 @@ fn encode(r: &[u8], s: &[u8]) -> Vec<u8> {
     der::element(der::SEQUENCE, &[integer(r), integer(s)].concat())
 }
 
-/// A private key that signs as Fabric's clients and nodes do. Cheap to clone; never shown by `Debug`.
+/// An ECDSA private key that signs as Fabric clients and nodes do. Cheap to clone. `Debug` never
+/// shows the private key.
 #[derive(Clone)]
-pub struct SigningKey(Arc<Secret>);
+pub struct SigningKey(Arc<SigningKeyInner>);
 
-struct Secret {
+struct SigningKeyInner {
     curve: Curve,
-    /// aws-lc wipes it when it is freed.
+    /// The key pair, which aws-lc zeroises when it is freed.
     pair: EcdsaKeyPair,
     public: PublicKey,
 }
 
 impl SigningKey {
-    /// Reads the first private key of a PEM text, in PKCS#8 or SEC 1. Other blocks (OpenSSL puts the curve first) are
-    /// passed over.
+    /// Parses the first PKCS#8 or SEC 1 private key in a PEM text. Other blocks, such as the curve
+    /// parameters that OpenSSL writes first, are skipped.
     ///
     /// # Errors
-    /// [`X509Error`] if there is none, or it is encrypted or of another kind.
+    /// Returns an error if the text has no private key, or if the key is encrypted or unsupported.
     pub fn from_pem(text: &[u8]) -> Result<Self, X509Error> {
         let mut failure = X509Error::NoPem;
         for block in pem::all(text) {
@@ -449,10 +467,11 @@ impl SigningKey {
         Err(failure)
     }
 
-    /// Reads a private key in PKCS#8 or SEC 1 DER.
+    /// Parses a DER-encoded private key in PKCS#8 or SEC 1 format.
     ///
     /// # Errors
-    /// [`X509Error::UnsupportedPrivateKey`] if it is anything else.
+    /// Returns [`X509Error::UnsupportedPrivateKey`] if the input is not a supported ECDSA private
+    /// key.
     pub fn from_der(bytes: &[u8]) -> Result<Self, X509Error> {
         if bytes.len() > MAX_DER_BYTES {
             return Err(X509Error::UnsupportedPrivateKey);
@@ -470,10 +489,11 @@ impl SigningKey {
         Err(X509Error::UnsupportedPrivateKey)
     }
 
-    /// A fresh key of P-256.
+    /// Generates a random P-256 key.
     #[must_use]
     pub fn generate() -> Self {
-        // The random generator of aws-lc ends the process rather than fail; what remains is memory.
+        // The aws-lc random generator aborts instead of returning an error, so only allocation can
+        // fail here.
         let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING)
             .expect("a P-256 key can be generated");
         Self::from_pair(Curve::P256, pair).expect("a generated key is well formed")
@@ -497,54 +517,54 @@ impl SigningKey {
         ]
         .concat();
         let public = PublicKey::from_spki_der(&der::element(SEQUENCE, &spki))?;
-        Ok(Self(Arc::new(Secret {
+        Ok(Self(Arc::new(SigningKeyInner {
             curve,
             pair,
             public,
         })))
     }
 
-    /// The public half.
+    /// Returns the public key that belongs to this private key.
     #[must_use]
     pub fn public_key(&self) -> &PublicKey {
         &self.0.public
     }
 
-    /// The private number, big-endian, for whoever writes it to a file.
+    /// Returns the private scalar in big-endian form, for writing the key to a file.
     #[must_use]
-    pub fn secret_number(&self) -> Zeroizing<Vec<u8>> {
+    pub fn private_scalar(&self) -> Zeroizing<Vec<u8>> {
         let number: aws_lc_rs::encoding::EcPrivateKeyBin<'_> = self
             .0
             .pair
             .private_key()
             .as_be_bytes()
-            .expect("a key pair knows its private number");
+            .expect("a key pair can export its private scalar");
         Zeroizing::new(number.as_ref().to_vec())
     }
 
-    /// Signs the SHA-256 of a message: DER with low S.
+    /// Signs the SHA-256 hash of a message and returns the DER-encoded low-S signature.
     #[must_use]
     pub fn sign(&self, message: &[u8]) -> Vec<u8> {
-        let Secret { curve, pair, .. } = &*self.0;
+        let SigningKeyInner { curve, pair, .. } = &*self.0;
         let signature = match curve {
             Curve::P256 | Curve::P521 => pair.sign(&SystemRandom::new(), message),
             Curve::P384 => {
-                // aws-lc signs a SHA-384 with this curve. A shorter hash with zeros before it is the same number, and the
-                // number is all that ECDSA looks at.
+                // aws-lc only signs SHA-384 digests on this curve. ECDSA treats the digest as an
+                // integer, so left-padding the SHA-256 hash with zeros gives the same signature.
                 let mut hash = [0; 48];
                 hash[16..].copy_from_slice(digest(&SHA256, message).as_ref());
                 let digest = Digest::import_less_safe(&hash, &SHA384)
-                    .expect("48 bytes are the length of a SHA-384");
+                    .expect("a SHA-384 digest has 48 bytes");
                 pair.sign_digest(&digest)
             }
         }
-        .expect("signing with a sound key does not fail");
+        .expect("signing with a valid key does not fail");
         let (r, s) = signature.as_ref().split_at(curve.order().len());
-        // Half of what aws-lc makes has the larger S, which Fabric refuses.
+        // Half of aws-lc's signatures have a high S, which Fabric rejects.
         if curve.is_high(s) {
             let s = curve
                 .complement(s)
-                .expect("a fresh signature is below the order");
+                .expect("the S of a new signature is less than the curve order");
             encode(r, &s)
         } else {
             encode(r, s)

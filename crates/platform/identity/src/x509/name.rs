@@ -1,13 +1,14 @@
-//! Distinguished names: read strictly, and written as people know them.
+//! Strictly parses X.509 distinguished names and formats them as text.
 
 use std::fmt::Write as _;
 
 use super::reader::{Element, OBJECT_IDENTIFIER, Reader, SEQUENCE, SET};
 
-/// For each relative name its types (short, or dotted) and values.
+/// A distinguished name as a list of relative distinguished names, each a list of (type, value)
+/// pairs. A type is a short name or a dotted object identifier.
 pub(super) type DistinguishedName = Vec<Vec<(String, String)>>;
 
-/// Reads the content of a name.
+/// Parses the content of a DER-encoded distinguished name.
 pub(super) fn read_name(content: &[u8]) -> Option<DistinguishedName> {
     let mut sequence = Reader::new(content);
     let mut names = Vec::new();
@@ -44,7 +45,7 @@ fn attribute(oid: &[u8]) -> String {
     short.to_owned()
 }
 
-/// An object identifier in its usual notation.
+/// Formats an object identifier in dotted notation.
 fn dotted(oid: &[u8]) -> String {
     let mut out = String::new();
     let mut number = 0_u64;
@@ -75,10 +76,10 @@ fn read_string(value: Element<'_>) -> Option<String> {
         0x0c => std::str::from_utf8(value.content).ok().map(str::to_owned),
         0x12 => ascii(|byte| byte.is_ascii_digit() || *byte == b' '),
         0x13 => ascii(|byte| {
-            // `*` and `&` are not in the standard's set, but in many certificates.
+            // PrintableString does not allow `*` and `&`, but many certificates contain them.
             byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte)
         }),
-        // Teletex is read as Latin-1 everywhere.
+        // TeletexString is conventionally decoded as Latin-1.
         0x14 => ascii(|_| true),
         0x16 => ascii(u8::is_ascii),
         0x1e => {
@@ -90,7 +91,7 @@ fn read_string(value: Element<'_>) -> Option<String> {
     }
 }
 
-/// A name as text, the last relative name first, as RFC 2253 has it.
+/// Formats a distinguished name as RFC 2253 specifies, with the last relative name first.
 pub(super) fn name_text(names: &DistinguishedName) -> String {
     let relative: Vec<String> = names
         .iter()
@@ -109,17 +110,17 @@ pub(super) fn name_text(names: &DistinguishedName) -> String {
 fn escaped(value: &str) -> String {
     let mut out = String::with_capacity(value.len());
     let last = value.chars().count().saturating_sub(1);
-    for (at, letter) in value.chars().enumerate() {
-        let special = match letter {
+    for (index, character) in value.chars().enumerate() {
+        let special = match character {
             ',' | '+' | '"' | '\\' | '<' | '>' | ';' => true,
-            ' ' => at == 0 || at == last,
-            '#' => at == 0,
+            ' ' => index == 0 || index == last,
+            '#' => index == 0,
             _ => false,
         };
         if special {
             out.push('\\');
         }
-        out.push(letter);
+        out.push(character);
     }
     out
 }
@@ -129,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn object_identifiers_are_written_with_dots() {
+    fn oids_format_in_dotted_notation() {
         assert_eq!(
             dotted(&[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01]),
             "1.2.840.10045.2.1"
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn letters_with_a_meaning_are_escaped() {
+    fn special_characters_are_escaped() {
         let name = |value: &str| name_text(&vec![vec![("CN".to_owned(), value.to_owned())]]);
         assert_eq!(name("a,b"), "CN=a\\,b");
         assert_eq!(name("#a b "), "CN=\\#a b\\ ");

@@ -1,53 +1,54 @@
-//! PEM as Go reads it: text before and after a block is passed over, and so is a block that is damaged.
+//! Parses PEM as Go does, skipping malformed blocks and any text around the blocks.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-/// The most damaged blocks that are passed over in search of a sound one.
-pub const MAX_DAMAGED_BLOCKS: usize = 16;
+/// The maximum number of malformed PEM blocks that are skipped while searching for a valid one.
+pub const MAX_MALFORMED_BLOCKS: usize = 16;
 
 const BEGIN: &[u8] = b"-----BEGIN ";
 const END: &[u8] = b"-----END ";
 const DASHES: &[u8] = b"-----";
 
-/// One block: what it says it is, and its bytes.
+/// A decoded PEM block.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Block {
-    /// The words after `BEGIN`.
+    /// The label after `BEGIN`, such as `CERTIFICATE`.
     pub label: String,
-    /// Whether the block has headers that say it is encrypted.
+    /// Whether the block's headers mark it as encrypted.
     pub encrypted: bool,
-    /// The decoded bytes.
+    /// The base64-decoded content of the block.
     pub bytes: Vec<u8>,
 }
 
-/// The first sound block of a text, and what follows it. `None` if there is none.
+/// Returns the first valid PEM block in `text` and the remaining input, or `None` if there is no
+/// valid block.
 #[must_use]
 pub fn first(text: &[u8]) -> Option<(Block, &[u8])> {
     let mut rest = text;
     let mut at_start = true;
-    for _ in 0..=MAX_DAMAGED_BLOCKS {
-        // A block begins at the start of a line.
-        let begin = loop {
-            let at = find(rest, BEGIN)?;
-            if (at == 0 && at_start) || (at > 0 && rest[at - 1] == b'\n') {
-                break at;
+    for _ in 0..=MAX_MALFORMED_BLOCKS {
+        // A block must start at the beginning of a line.
+        let start = loop {
+            let offset = find(rest, BEGIN)?;
+            if (offset == 0 && at_start) || (offset > 0 && rest[offset - 1] == b'\n') {
+                break offset;
             }
-            rest = &rest[at + BEGIN.len()..];
+            rest = &rest[offset + BEGIN.len()..];
             at_start = false;
         };
-        rest = &rest[begin + BEGIN.len()..];
+        rest = &rest[start + BEGIN.len()..];
         at_start = false;
         match block(rest) {
-            Sound(block, rest) => return Some((block, rest)),
-            Damaged => {}
-            Endless => return None,
+            Valid(block, rest) => return Some((block, rest)),
+            Malformed => {}
+            Unterminated => return None,
         }
     }
     None
 }
 
-/// All sound blocks of a text, in order.
+/// Returns all valid PEM blocks in `text`, in order.
 pub fn all(text: &[u8]) -> impl Iterator<Item = Block> {
     let mut rest = text;
     std::iter::from_fn(move || {
@@ -57,7 +58,7 @@ pub fn all(text: &[u8]) -> impl Iterator<Item = Block> {
     })
 }
 
-/// A block with this label, in lines of 64 characters.
+/// Encodes bytes as a PEM block with the given label and lines of 64 characters.
 #[must_use]
 pub fn encode(label: &str, bytes: &[u8]) -> String {
     let mut out = format!("-----BEGIN {label}-----\n");
@@ -72,19 +73,19 @@ pub fn encode(label: &str, bytes: &[u8]) -> String {
     out
 }
 
-enum Found<'a> {
-    Sound(Block, &'a [u8]),
-    Damaged,
-    /// There is no end line further on, so no block can follow.
-    Endless,
+enum ParseOutcome<'a> {
+    Valid(Block, &'a [u8]),
+    Malformed,
+    /// The rest of the input has no `END` line, so no further block can follow.
+    Unterminated,
 }
-use Found::{Damaged, Endless, Sound};
+use ParseOutcome::{Malformed, Unterminated, Valid};
 
-/// Reads what follows `-----BEGIN `.
-fn block(text: &[u8]) -> Found<'_> {
+/// Parses a PEM block from the text that follows `-----BEGIN `.
+fn block(text: &[u8]) -> ParseOutcome<'_> {
     let (first_line, mut rest) = line(text);
     let Some(label) = first_line.strip_suffix(DASHES) else {
-        return Damaged;
+        return Malformed;
     };
     let mut headers = 0;
     let mut encrypted = false;
@@ -97,18 +98,19 @@ fn block(text: &[u8]) -> Found<'_> {
         headers += 1;
         rest = after;
     }
-    // The end line stands at the start of a line; in an empty block without headers it may come at once.
+    // The `END` marker must start a line. In an empty block without headers, it may follow the
+    // `BEGIN` line directly.
     let end = if headers == 0 && rest.starts_with(END) {
         0
     } else {
         let mut searched = 0;
         loop {
             match find(&rest[searched..], END) {
-                None => return Endless,
-                Some(at) if searched + at > 0 && rest[searched + at - 1] == b'\n' => {
-                    break searched + at;
+                None => return Unterminated,
+                Some(offset) if searched + offset > 0 && rest[searched + offset - 1] == b'\n' => {
+                    break searched + offset;
                 }
-                Some(at) => searched += at + END.len(),
+                Some(offset) => searched += offset + END.len(),
             }
         }
     };
@@ -117,7 +119,7 @@ fn block(text: &[u8]) -> Found<'_> {
         .strip_suffix(DASHES)
         .is_none_or(|end_label| end_label != label)
     {
-        return Damaged;
+        return Malformed;
     }
     let digits: Vec<u8> = rest[..end]
         .iter()
@@ -125,7 +127,7 @@ fn block(text: &[u8]) -> Found<'_> {
         .filter(|byte| !matches!(byte, b' ' | b'\t' | b'\r' | b'\n'))
         .collect();
     match STANDARD.decode(digits) {
-        Ok(bytes) => Sound(
+        Ok(bytes) => Valid(
             Block {
                 label: String::from_utf8_lossy(label).into_owned(),
                 encrypted,
@@ -133,14 +135,15 @@ fn block(text: &[u8]) -> Found<'_> {
             },
             after,
         ),
-        Err(_) => Damaged,
+        Err(_) => Malformed,
     }
 }
 
-/// The first line without its end and trailing blanks, and the rest.
+/// Splits off the first line, without its line ending and trailing whitespace, and returns it with
+/// the remaining text.
 fn line(text: &[u8]) -> (&[u8], &[u8]) {
     let (line, rest) = match text.iter().position(|byte| *byte == b'\n') {
-        Some(at) => (&text[..at], &text[at + 1..]),
+        Some(offset) => (&text[..offset], &text[offset + 1..]),
         None => (text, &[][..]),
     };
     let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -163,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn text_around_a_block_and_any_label_are_accepted() {
+    fn surrounding_text_and_any_label_are_accepted() {
         let pem = encode("ANYTHING", b"hello");
         assert_eq!(bytes(&pem).unwrap(), b"hello");
         assert_eq!(bytes(&format!("before\n{pem}after")).unwrap(), b"hello");
@@ -173,26 +176,26 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_block_is_passed_over() {
-        let sound = encode("X", b"sound");
-        for damaged in [
+    fn malformed_block_is_skipped() {
+        let valid = encode("X", b"sound");
+        for malformed in [
             "-----BEGIN A-----\nAAAA\n-----END B-----\n",
             "-----BEGIN A-----\n!!!!\n-----END A-----\n",
             "-----BEGIN A\nAAAA\n-----END A-----\n",
         ] {
             assert_eq!(
-                bytes(&format!("{damaged}{sound}")).unwrap(),
+                bytes(&format!("{malformed}{valid}")).unwrap(),
                 b"sound",
-                "{damaged}"
+                "{malformed}"
             );
-            assert_eq!(bytes(damaged), None);
+            assert_eq!(bytes(malformed), None);
         }
-        let many = "-----BEGIN A-----\n!\n-----END A-----\n".repeat(MAX_DAMAGED_BLOCKS + 1);
-        assert_eq!(bytes(&format!("{many}{sound}")), None);
+        let many = "-----BEGIN A-----\n!\n-----END A-----\n".repeat(MAX_MALFORMED_BLOCKS + 1);
+        assert_eq!(bytes(&format!("{many}{valid}")), None);
     }
 
     #[test]
-    fn headers_are_read_and_an_encrypted_block_is_told() {
+    fn encrypted_block_is_detected_from_headers() {
         let pem = "-----BEGIN EC PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES\n\nAAAA\n-----END EC PRIVATE KEY-----\n";
         let (block, rest) = first(pem.as_bytes()).unwrap();
         assert!(block.encrypted && rest.is_empty());

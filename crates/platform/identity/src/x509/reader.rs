@@ -1,4 +1,4 @@
-//! A strict reader of DER: one form for every value, nothing skipped.
+//! A strict DER reader, which accepts only one encoding of each value and skips nothing.
 
 pub(super) const BOOLEAN: u8 = 0x01;
 pub(super) const INTEGER: u8 = 0x02;
@@ -8,17 +8,17 @@ pub(super) const OBJECT_IDENTIFIER: u8 = 0x06;
 pub(super) const SEQUENCE: u8 = 0x30;
 pub(super) const SET: u8 = 0x31;
 
-/// The context-specific tag `number`, constructed.
+/// Returns the tag byte of the constructed context-specific tag `number`.
 pub(super) const fn explicit(number: u8) -> u8 {
     0xa0 | number
 }
 
-/// The context-specific tag `number`, primitive.
+/// Returns the tag byte of the primitive context-specific tag `number`.
 pub(super) const fn implicit(number: u8) -> u8 {
     0x80 | number
 }
 
-/// One element: its tag, its content, and all of it.
+/// One DER element: its tag, its content and its complete encoding.
 #[derive(Clone, Copy)]
 pub(super) struct Element<'a> {
     pub(super) tag: u8,
@@ -26,7 +26,8 @@ pub(super) struct Element<'a> {
     pub(super) raw: &'a [u8],
 }
 
-/// Elements one after the other. Every method returns `None` for what is not DER.
+/// Reads consecutive DER elements. Every parsing method returns `None` if the input is not valid
+/// DER.
 #[derive(Clone, Copy)]
 pub(super) struct Reader<'a>(&'a [u8]);
 
@@ -39,11 +40,11 @@ impl<'a> Reader<'a> {
         self.0.is_empty()
     }
 
-    /// The next element, whatever its tag.
+    /// Reads the next element, regardless of its tag.
     pub(super) fn element(&mut self) -> Option<Element<'a>> {
         let (&tag, rest) = self.0.split_first()?;
         if tag & 0x1f == 0x1f {
-            // Tags above 30 do not occur in what we read.
+            // Tag numbers above 30 do not occur in the supported structures.
             return None;
         }
         let (&first, rest) = rest.split_first()?;
@@ -76,7 +77,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// The content of the next element, which must have this tag.
+    /// Reads the next element, which must have the given tag, and returns its content.
     pub(super) fn expect(&mut self, tag: u8) -> Option<&'a [u8]> {
         self.expect_element(tag).map(|element| element.content)
     }
@@ -85,12 +86,13 @@ impl<'a> Reader<'a> {
         self.element().filter(|element| element.tag == tag)
     }
 
-    /// Whether the next element has this tag.
+    /// Returns whether the next element has the given tag.
     pub(super) fn next_is(&self, tag: u8) -> bool {
         self.0.first() == Some(&tag)
     }
 
-    /// The content of the next element if it has this tag; `Some(None)` if another one comes.
+    /// Reads the content of the next element if it has the given tag. Otherwise returns
+    /// `UnidentifiedUnit(None)` and consumes nothing.
     pub(super) fn optional(&mut self, tag: u8) -> Option<Option<&'a [u8]>> {
         if self.next_is(tag) {
             self.expect(tag).map(Some)
@@ -99,7 +101,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The content of an integer, in its shortest form.
+    /// Reads an integer, which must be minimally encoded, and returns its content bytes.
     pub(super) fn integer(&mut self) -> Option<&'a [u8]> {
         let content = self.expect(INTEGER)?;
         match content {
@@ -110,8 +112,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A boolean that may be left out when false.
-    pub(super) fn default_false(&mut self) -> Option<bool> {
+    /// Reads an optional boolean that defaults to `false`.
+    pub(super) fn optional_boolean(&mut self) -> Option<bool> {
         match self.optional(BOOLEAN)? {
             None => Some(false),
             Some([0xff]) => Some(true),
@@ -120,8 +122,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The bytes of a bit string without unused bits.
-    pub(super) fn whole_bytes(&mut self) -> Option<&'a [u8]> {
+    /// Reads a bit string that has no unused bits and returns its bytes.
+    pub(super) fn byte_aligned_bit_string(&mut self) -> Option<&'a [u8]> {
         match self.expect(BIT_STRING)?.split_first()? {
             (0, bytes) => Some(bytes),
             _ => None,
@@ -129,7 +131,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// An integer's content as an unsigned number without leading zeros; `None` if negative.
+/// Strips the leading zeros from the content of a DER integer. Returns `None` if the integer is
+/// negative.
 pub(super) fn unsigned(content: &[u8]) -> Option<&[u8]> {
     if content.first().is_some_and(|byte| *byte >= 0x80) {
         return None;
@@ -143,25 +146,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_length_has_one_form() {
-        let whole = |bytes: &[u8]| {
+    fn non_minimal_lengths_are_rejected() {
+        let content_len = |bytes: &[u8]| {
             Reader::new(bytes)
                 .element()
                 .map(|element| element.content.len())
         };
-        assert_eq!(whole(&[4, 1, 9]), Some(1));
-        assert_eq!(whole(&[4, 0x81, 1, 9]), None);
-        assert_eq!(whole(&[4, 0x80, 0, 0]), None);
-        assert_eq!(whole(&[4, 2, 9]), None);
+        assert_eq!(content_len(&[4, 1, 9]), Some(1));
+        assert_eq!(content_len(&[4, 0x81, 1, 9]), None);
+        assert_eq!(content_len(&[4, 0x80, 0, 0]), None);
+        assert_eq!(content_len(&[4, 2, 9]), None);
         let mut long = vec![4, 0x82, 1, 0];
         long.resize(4 + 256, 7);
-        assert_eq!(whole(&long), Some(256));
+        assert_eq!(content_len(&long), Some(256));
         long[1..4].copy_from_slice(&[0x83, 0, 1]);
-        assert_eq!(whole(&long), None);
+        assert_eq!(content_len(&long), None);
     }
 
     #[test]
-    fn an_integer_has_one_form() {
+    fn non_minimal_integers_are_rejected() {
         let integer = |bytes: &'static [u8]| Reader::new(bytes).integer();
         assert_eq!(integer(&[2, 1, 0]), Some(&[0][..]));
         assert_eq!(integer(&[2, 2, 0, 0x80]), Some(&[0, 0x80][..]));

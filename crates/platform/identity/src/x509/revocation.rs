@@ -1,4 +1,4 @@
-//! Revocation lists.
+//! Parses certificate revocation lists (CRLs).
 
 use std::collections::HashSet;
 use std::fmt;
@@ -8,10 +8,11 @@ use super::extensions::{read_authority_key_id, read_extension};
 use super::reader::{INTEGER, Reader, SEQUENCE, explicit, unsigned};
 use super::{MAX_DER_BYTES, X509Error, pem};
 
-/// `2.5.29.35`
+/// The object identifier of the authority key identifier extension, `2.5.29.35`.
 const OID_AUTHORITY_KEY_ID: &[u8] = &[0x55, 0x1d, 0x23];
 
-/// A list of revoked certificates of one authority. Its dates are read and not judged: Fabric's rules know none.
+/// The certificate revocation list (CRL) of one CA. Its dates are parsed but not checked, because
+/// Fabric ignores them.
 pub struct RevocationList {
     signed: Vec<u8>,
     signature: Vec<u8>,
@@ -21,10 +22,10 @@ pub struct RevocationList {
 }
 
 impl RevocationList {
-    /// Reads a list: PEM called `X509 CRL`, or DER.
+    /// Parses a CRL from DER or from a PEM block labelled `X509 CRL`.
     ///
     /// # Errors
-    /// [`X509Error`] if it is neither.
+    /// Returns an error if the input is not a valid CRL in either form.
     pub fn read(bytes: &[u8]) -> Result<Self, X509Error> {
         if bytes.starts_with(b"-----BEGIN X509 CRL")
             && let Some((block, _)) = pem::first(bytes)
@@ -41,18 +42,18 @@ impl RevocationList {
             return Err(malformed);
         }
         let mut outer = Reader::new(der);
-        let whole = outer.expect(SEQUENCE).ok_or(malformed.clone())?;
+        let crl_content = outer.expect(SEQUENCE).ok_or(malformed.clone())?;
         if !outer.is_empty() {
             return Err(X509Error::TrailingData);
         }
-        Self::read_parts(whole).ok_or(malformed)
+        Self::read_parts(crl_content).ok_or(malformed)
     }
 
-    fn read_parts(whole: &[u8]) -> Option<Self> {
-        let mut parts = Reader::new(whole);
+    fn read_parts(crl_content: &[u8]) -> Option<Self> {
+        let mut parts = Reader::new(crl_content);
         let signed = parts.expect_element(SEQUENCE)?;
         let algorithm = parts.expect_element(SEQUENCE)?;
-        let signature = parts.whole_bytes()?;
+        let signature = parts.byte_aligned_bit_string()?;
         let mut fields = Reader::new(signed.content);
         if fields.next_is(INTEGER) {
             fields.integer()?;
@@ -79,7 +80,7 @@ impl RevocationList {
             while !list.is_empty() {
                 let (oid, _, value) = read_extension(&mut list)?;
                 if oid == OID_AUTHORITY_KEY_ID && authority_key_id.is_none() {
-                    // An identifier without the key's part identifies nothing.
+                    // An extension without a key identifier yields an empty identifier.
                     let id = read_authority_key_id(value)?.unwrap_or_default();
                     authority_key_id = Some(id.to_vec());
                 }
@@ -94,28 +95,26 @@ impl RevocationList {
         })
     }
 
-    /// The identifier of the key that signed it, if it says so.
+    /// Returns the identifier of the key that signed the CRL, if the CRL states one.
     #[must_use]
     pub fn authority_key_id(&self) -> Option<&[u8]> {
         self.authority_key_id.as_deref()
     }
 
-    /// Whether the serial number of this certificate is listed. The authority is the caller's business.
+    /// Returns whether the CRL lists the certificate's serial number. The caller must check that
+    /// the CRL and the certificate have the same issuer.
     #[must_use]
-    pub fn lists(&self, certificate: &Certificate) -> bool {
+    pub fn contains(&self, certificate: &Certificate) -> bool {
         unsigned(certificate.serial()).is_some_and(|serial| self.serials.contains(serial))
     }
 
-    /// Checks that the key of `authority` made the list's signature.
+    /// Verifies the CRL's signature with the public key of `ca`.
     ///
     /// # Errors
-    /// [`X509Error`] if not.
-    pub fn verify_signed_by(&self, authority: &Certificate) -> Result<(), X509Error> {
-        authority.public_key().verify_signed(
-            self.signature_algorithm,
-            &self.signed,
-            &self.signature,
-        )
+    /// Returns an error if the signature is invalid.
+    pub fn verify_signed_by(&self, ca: &Certificate) -> Result<(), X509Error> {
+        ca.public_key()
+            .verify_signed(self.signature_algorithm, &self.signed, &self.signature)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The files of a certificates folder.
+//! Tests the key store files in a node's certificates directory.
 
 use std::fs;
 use std::time::Duration;
@@ -12,26 +12,26 @@ use zeroize::Zeroizing;
 const NOW: UnixTime = UnixTime(1_800_000_000);
 
 fn node_keys() -> NodeKeys {
-    let authority = CertificateAuthority::development();
+    let ca = CertificateAuthority::development();
     let notary = "O=Notary Service,L=Zurich,C=CH".parse().expect("a name");
-    let service = authority
+    let service = ca
         .service_identity(&notary, SignatureScheme::Ed25519, NOW)
         .expect("a service");
     let name = "O=PartyA,L=London,C=GB".parse().expect("a name");
-    NodeKeys::generate(&authority, &name, SignatureScheme::Ed25519, NOW)
+    NodeKeys::generate(&ca, &name, SignatureScheme::Ed25519, NOW)
         .expect("keys")
         .with_notary_service(service)
 }
 
 #[test]
-fn a_node_finds_its_keys_again() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let directory = folder.path().join("deep/certificates");
-    assert!(!NodeKeys::exist_in(&directory));
+fn node_keys_round_trip() {
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let directory = temp_dir.path().join("deep/certificates");
+    assert!(!NodeKeys::exists_in(&directory));
     let keys = node_keys();
     keys.save(&directory, "key secret", "trust secret")
         .expect("saved");
-    assert!(NodeKeys::exist_in(&directory));
+    assert!(NodeKeys::exists_in(&directory));
 
     let loaded = NodeKeys::load(&directory, "key secret", "trust secret").expect("loaded");
     assert_eq!(loaded.validate(NOW), Ok(()));
@@ -52,7 +52,7 @@ fn a_node_finds_its_keys_again() {
         assert_eq!(*pkcs8(one), *pkcs8(other));
     }
 
-    // Nothing is left lying about, and nothing is readable for others.
+    // No temporary files remain, and only the owner can read the files.
     let mut files: Vec<_> = fs::read_dir(&directory)
         .expect("a listing")
         .map(|entry| {
@@ -74,15 +74,15 @@ fn a_node_finds_its_keys_again() {
             .mode();
         assert_eq!(mode & 0o777, 0o600, "{file}");
     }
-    // Saving again replaces.
+    // Saving again replaces the files.
     keys.save(&directory, "other", "another").expect("saved");
     assert!(NodeKeys::load(&directory, "other", "another").is_ok());
 }
 
 #[test]
-fn a_wrong_password_is_told_from_a_damaged_file() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let directory = folder.path();
+fn wrong_password_and_corruption_are_distinguished() {
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let directory = temp_dir.path();
     node_keys()
         .save(directory, "key secret", "trust secret")
         .expect("saved");
@@ -105,7 +105,7 @@ fn a_wrong_password_is_told_from_a_damaged_file() {
     let whole = fs::read_to_string(&path).expect("the file");
     let with = |content: &str| {
         fs::write(&path, content).expect("written");
-        load().expect_err("a refusal")
+        load().expect_err("the key store is rejected")
     };
     for cut in [0, 1, whole.len() / 2, whole.len() - 3] {
         let error = with(&whole[..cut]);
@@ -114,23 +114,23 @@ fn a_wrong_password_is_told_from_a_damaged_file() {
             "{cut}: {error}"
         );
     }
-    // Another certificate in the place of the trusted one, with everything else as it was.
+    // Replace only the trusted certificate.
     let foreign = CertificateAuthority::generate(
         &"O=Mallory,L=London,C=GB".parse().expect("a name"),
         SignatureScheme::Ed25519,
         NOW,
     )
-    .expect("an authority");
+    .expect("a CA");
     let mut planted: serde_json::Value = serde_json::from_str(&whole).expect("JSON");
     planted["entries"][0]["certificates"] =
         serde_json::to_value(foreign.network_map().path()).expect("JSON");
     let error = with(&planted.to_string());
-    assert!(matches!(error, KeyStoreError::Damaged { .. }), "{error}");
-    // Derivation settings that would occupy the machine.
+    assert!(matches!(error, KeyStoreError::Corrupt { .. }), "{error}");
+    // Key derivation parameters that would exhaust memory.
     let mut heavy: serde_json::Value = serde_json::from_str(&whole).expect("JSON");
     heavy["kdf"]["memoryKib"] = serde_json::json!(u32::MAX);
     let error = with(&heavy.to_string());
-    assert!(matches!(error, KeyStoreError::Damaged { .. }), "{error}");
+    assert!(matches!(error, KeyStoreError::Corrupt { .. }), "{error}");
 
     let error = with(&whole.replace("\"version\": 1,", "\"version\": 7,"));
     assert!(
@@ -146,14 +146,14 @@ fn a_wrong_password_is_told_from_a_damaged_file() {
     ] {
         let error = with(foreign);
         assert!(
-            matches!(error, KeyStoreError::Foreign { .. }),
+            matches!(error, KeyStoreError::UnknownFormat { .. }),
             "{foreign}: {error}"
         );
     }
     fs::write(&path, [0xfe, 0xed, 0xfe, 0xed, 0, 0, 0, 2]).expect("written");
-    assert!(matches!(load(), Err(KeyStoreError::Foreign { .. })));
+    assert!(matches!(load(), Err(KeyStoreError::UnknownFormat { .. })));
     fs::write(&path, vec![b' '; 2 << 20]).expect("written");
-    assert!(matches!(load(), Err(KeyStoreError::Foreign { .. })));
+    assert!(matches!(load(), Err(KeyStoreError::UnknownFormat { .. })));
     fs::remove_file(&path).expect("removed");
     assert!(matches!(load(), Err(KeyStoreError::Missing { .. })));
     fs::write(&path, whole).expect("written");
@@ -162,8 +162,8 @@ fn a_wrong_password_is_told_from_a_damaged_file() {
 
 #[test]
 fn a_private_key_cannot_be_moved_to_another_entry() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("store.json");
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let path = temp_dir.path().join("store.json");
     let mut store = KeyStore::new();
     store.insert_key("a", Zeroizing::new(b"secret one".to_vec()), Vec::new());
     store.insert_key("b", Zeroizing::new(b"secret two".to_vec()), Vec::new());
@@ -179,18 +179,18 @@ fn a_private_key_cannot_be_moved_to_another_entry() {
     );
     (entries[0]["privateKey"], entries[1]["privateKey"]) = (two, one);
     fs::write(&path, swapped.to_string()).expect("written");
-    let error = KeyStore::read(&path, "password").expect_err("a refusal");
-    assert!(matches!(error, KeyStoreError::Damaged { .. }), "{error}");
+    let error = KeyStore::read(&path, "password").expect_err("the key store is rejected");
+    assert!(matches!(error, KeyStoreError::Corrupt { .. }), "{error}");
     assert!(!format!("{store:?}").contains("115")); // 's' as a number
 }
 
 #[test]
-fn the_wrong_file_in_a_place_is_named() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let directory = folder.path();
+fn wrong_key_store_file_is_named() {
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let directory = temp_dir.path();
     node_keys().save(directory, "p", "p").expect("saved");
     fs::copy(directory.join(TRUST_STORE), directory.join(NODE_KEY_STORE)).expect("copied");
-    let error = NodeKeys::load(directory, "p", "p").expect_err("a refusal");
+    let error = NodeKeys::load(directory, "p", "p").expect_err("the key store is rejected");
     assert!(
         matches!(&error, KeyStoreError::MissingEntry { path, .. } if path.ends_with(NODE_KEY_STORE)),
         "{error}"
@@ -198,36 +198,36 @@ fn the_wrong_file_in_a_place_is_named() {
 }
 
 #[test]
-fn an_authority_can_be_kept() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("authority.json");
+fn ca_round_trips() {
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let path = temp_dir.path().join("authority.json");
     let name = "O=Network,L=London,C=GB".parse().expect("a name");
-    let authority = CertificateAuthority::generate(&name, SignatureScheme::EcdsaP256, NOW)
-        .expect("an authority");
-    authority.save(&path, "secret").expect("saved");
+    let ca = CertificateAuthority::generate(&name, SignatureScheme::EcdsaP256, NOW).expect("a CA");
+    ca.save(&path, "secret").expect("saved");
     let loaded = CertificateAuthority::load(&path, "secret").expect("loaded");
-    assert_eq!(loaded.root(), authority.root());
+    assert_eq!(loaded.root(), ca.root());
     let party = "O=PartyA,L=London,C=GB".parse().expect("a name");
     let keys = NodeKeys::generate(&loaded, &party, SignatureScheme::Ed25519, NOW).expect("keys");
     assert_eq!(keys.validate(NOW), Ok(()));
 }
 
-/// The CPU time that this thread has used.
+/// Returns the CPU time used by the current thread.
 fn cpu_time() -> Duration {
     let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     Duration::from_nanos(statistics.split(' ').next().unwrap().parse().unwrap())
 }
 
-/// A node must be up in under half a second, so its keys must not take long. The test measures CPU time, which other
-/// processes do not affect. It catches a derivation whose cost, or whose optimisation in test builds, got out of hand.
+/// A node must start in under half a second, so loading its keys must be fast. The test measures
+/// CPU time, which other processes do not affect. It detects key derivation that is too expensive
+/// or unoptimised in test builds.
 #[test]
 fn loading_is_quick() {
-    let folder = tempfile::tempdir().expect("a folder");
-    node_keys().save(folder.path(), "p", "p").expect("saved");
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    node_keys().save(temp_dir.path(), "p", "p").expect("saved");
     let best = (0..5)
         .map(|_| {
             let start = cpu_time();
-            NodeKeys::load(folder.path(), "p", "p").expect("loaded");
+            NodeKeys::load(temp_dir.path(), "p", "p").expect("loaded");
             cpu_time() - start
         })
         .min()

@@ -1,4 +1,4 @@
-//! Keys and signatures as other crates see them.
+//! Tests the public API for keys and signatures.
 
 use proptest::prelude::*;
 use quorate_identity::keys::KeyError;
@@ -58,7 +58,8 @@ fn signatures_verify_for_their_message_and_key_only() {
 #[test]
 fn ecdsa_signatures_have_one_form() {
     let key = KeyPair::generate(SignatureScheme::EcdsaP256);
-    // Half of all signatures come out high without normalising, so 64 in a row would not pass by luck.
+    // Without normalisation half of all signatures have a high S, so 64 rounds cannot pass by
+    // chance.
     for round in 0u8..64 {
         let signature = key.sign(&[round]);
         assert_eq!(key.public().verify(&[round], &signature), Ok(()));
@@ -102,7 +103,7 @@ fn keys_survive_every_encoding() {
 }
 
 #[test]
-fn derived_keys_and_their_names_are_fixed() {
+fn derived_keys_match_test_vectors() {
     // RFC 8032, section 7.1, test 1.
     let seed = hex::decode("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60")
         .expect("hex")
@@ -129,7 +130,7 @@ fn derived_keys_and_their_names_are_fixed() {
 }
 
 #[test]
-fn bytes_that_are_no_key_are_refused() {
+fn invalid_keys_are_rejected() {
     let off_curve = [&[2u8][..], &[0xff; 32]].concat();
     assert!(matches!(
         PublicKey::from_bytes(SignatureScheme::EcdsaP256, &off_curve),
@@ -145,7 +146,7 @@ fn bytes_that_are_no_key_are_refused() {
             "{text}"
         );
     }
-    // A point of the right form whose y does not belong to its x.
+    // A well-formed point that is not on the curve.
     let mut spki = KeyPair::generate(SignatureScheme::EcdsaP256)
         .public()
         .to_spki_der();

@@ -1,9 +1,9 @@
-//! Names, keys, certificates and handshakes as other crates see them.
+//! Tests the public API for names, keys, certificates and TLS handshakes.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "all of this is tests, their helpers included"
+    reason = "tests and their helpers may panic"
 )]
 
 mod key_stores;

@@ -1,12 +1,13 @@
-//! Handshakes in memory, with certificates that Fabric's own tool made: who is let in, and what each side says of it.
+//! In-memory TLS handshakes with `cryptogen` certificates: which peers are accepted, and which
+//! error each side reports.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_identity::mutual_tls::{
-    CertificateFacts, ClientAuth, ClientTls, Credentials, MutualTlsError, Refusal, Roots,
-    ServerTls, failure_text, public_key,
+    CertificateSummary, ClientAuth, ClientTls, Credentials, HandshakeRejection, MutualTlsError,
+    Roots, ServerTls, failure_text, public_key,
 };
 use quorate_identity::{Clock, UnixTime};
 use rcgen::{
@@ -18,16 +19,20 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use time::OffsetDateTime;
 
-const CRYPTO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric/crypto");
+const CRYPTO: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../../fixtures/fabric/crypto"
+);
 
-/// 2026-11-20 14:00 UTC: all certificates but the expired ones count.
+/// 2026-11-20 14:00 UTC, when all fixture certificates are valid except the deliberately expired
+/// ones.
 const NOW: i64 = 1_795_183_200;
 
 fn file(name: &str) -> Vec<u8> {
     std::fs::read(format!("{CRYPTO}/{name}")).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-fn folder(name: &str) -> Credentials {
+fn load_credentials(name: &str) -> Credentials {
     Credentials::from_pem(
         &file(&format!("{name}/server.crt")),
         &file(&format!("{name}/server.key")),
@@ -36,7 +41,7 @@ fn folder(name: &str) -> Credentials {
 }
 
 fn orderer(index: u32) -> Credentials {
-    folder(&format!(
+    load_credentials(&format!(
         "ordererOrganizations/orderer.test/orderers/orderer{index}.orderer.test/tls"
     ))
 }
@@ -74,31 +79,31 @@ fn client(credentials: Option<Credentials>) -> ClientTls {
     }
 }
 
-/// How a handshake ended: on either side, what that side would log.
+/// The result of a handshake on each side, with the error text that the side would log.
 #[derive(Debug, PartialEq, Eq)]
-struct Ended {
+struct HandshakeOutcome {
     client: Result<(), String>,
     server: Result<(), String>,
 }
 
-impl Ended {
-    fn well(&self) -> bool {
+impl HandshakeOutcome {
+    fn succeeded(&self) -> bool {
         self.client.is_ok() && self.server.is_ok()
     }
 
-    fn server_says(&self) -> &str {
+    fn server_error(&self) -> &str {
         self.server.as_ref().unwrap_err()
     }
 
-    fn client_says(&self) -> &str {
+    fn client_error(&self) -> &str {
         self.client.as_ref().unwrap_err()
     }
 }
 
-type End = Result<(), rustls::Error>;
+type SideResult = Result<(), rustls::Error>;
 
-/// Carries bytes both ways until nobody has anything to say; the first error of either side is its end.
-fn exchange(left: &mut ClientConnection, right: &mut ServerConnection) -> (End, End) {
+/// Exchanges TLS records until both sides are idle, and returns the first error of each side.
+fn exchange(left: &mut ClientConnection, right: &mut ServerConnection) -> (SideResult, SideResult) {
     let (mut left_end, mut right_end) = (Ok(()), Ok(()));
     for _ in 0..8 {
         let mut bytes = Vec::new();
@@ -123,22 +128,30 @@ fn exchange(left: &mut ClientConnection, right: &mut ServerConnection) -> (End, 
     (left_end, right_end)
 }
 
-fn handshake(client: &ClientTls, server: &ServerTls, name: &str, pinned: Option<&[u8]>) -> Ended {
+fn handshake(
+    client: &ClientTls,
+    server: &ServerTls,
+    name: &str,
+    pinned: Option<&[u8]>,
+) -> HandshakeOutcome {
     let pinned: Vec<Vec<u8>> = pinned.map(<[u8]>::to_vec).into_iter().collect();
-    let (config, refused_by_client) = client.begin(&pinned);
+    let (config, client_rejection) = client.handshake_config(&pinned);
     let name = ServerName::try_from(name.to_owned()).unwrap();
     let mut left = ClientConnection::new(config, name).unwrap();
-    let (config, refused_by_server) = server.begin();
+    let (config, server_rejection) = server.handshake_config();
     let mut right = ServerConnection::new(config).unwrap();
-    let text = |error: rustls::Error, refusal: &Refusal| {
-        failure_text(&io::Error::new(io::ErrorKind::InvalidData, error), refusal)
+    let text = |error: rustls::Error, rejection: &HandshakeRejection| {
+        failure_text(
+            &io::Error::new(io::ErrorKind::InvalidData, error),
+            rejection,
+        )
     };
     let (left_end, right_end) = exchange(&mut left, &mut right);
-    let ended = Ended {
-        client: left_end.map_err(|error| text(error, &refused_by_client)),
-        server: right_end.map_err(|error| text(error, &refused_by_server)),
+    let outcome = HandshakeOutcome {
+        client: left_end.map_err(|error| text(error, &client_rejection)),
+        server: right_end.map_err(|error| text(error, &server_rejection)),
     };
-    if ended.well() {
+    if outcome.succeeded() {
         assert!(!left.is_handshaking() && !right.is_handshaking());
         assert_eq!(left.alpn_protocol(), Some(b"h2".as_slice()));
         let shown = right.peer_certificates().map(|shown| shown[0].to_vec());
@@ -152,11 +165,11 @@ fn handshake(client: &ClientTls, server: &ServerTls, name: &str, pinned: Option<
             assert_eq!(shown, expected);
         }
     }
-    ended
+    outcome
 }
 
 #[test]
-fn orderers_of_one_network_meet() {
+fn orderers_with_same_ca_connect() {
     for auth in [
         ClientAuth::None,
         ClientAuth::Requested,
@@ -164,30 +177,30 @@ fn orderers_of_one_network_meet() {
         ClientAuth::Required,
     ] {
         for name in ["127.0.0.1", "localhost", "orderer1.orderer.test"] {
-            let ended = handshake(
+            let outcome = handshake(
                 &client(Some(orderer(0))),
                 &server(orderer(1), auth),
                 name,
                 None,
             );
-            assert!(ended.well(), "{auth:?} {name} {ended:?}");
+            assert!(outcome.succeeded(), "{auth:?} {name} {outcome:?}");
         }
     }
 }
 
 #[test]
-fn who_shows_no_certificate_is_let_in_where_none_is_required() {
-    for (auth, well) in [
+fn client_certificate_is_optional_unless_required() {
+    for (auth, succeeded) in [
         (ClientAuth::None, true),
         (ClientAuth::Requested, true),
         (ClientAuth::Optional, true),
         (ClientAuth::Required, false),
     ] {
-        let ended = handshake(&client(None), &server(orderer(1), auth), "localhost", None);
-        assert_eq!(ended.well(), well, "{auth:?} {ended:?}");
-        if !well {
+        let outcome = handshake(&client(None), &server(orderer(1), auth), "localhost", None);
+        assert_eq!(outcome.succeeded(), succeeded, "{auth:?} {outcome:?}");
+        if !succeeded {
             assert_eq!(
-                ended.server_says(),
+                outcome.server_error(),
                 "tls: client didn't provide a certificate"
             );
         }
@@ -195,51 +208,55 @@ fn who_shows_no_certificate_is_let_in_where_none_is_required() {
 }
 
 #[test]
-fn an_expired_server_hears_bad_certificate_until_it_is_given_grace() {
+fn expired_server_is_accepted_only_within_grace_period() {
     let mut left = client(Some(orderer(0)));
-    let mut right = server(folder("special/orderer4-tls-expired"), ClientAuth::Required);
-    let ended = handshake(&left, &right, "127.0.0.1", None);
-    assert_eq!(ended.server_says(), "remote error: tls: bad certificate");
+    let mut right = server(
+        load_credentials("special/orderer4-tls-expired"),
+        ClientAuth::Required,
+    );
+    let outcome = handshake(&left, &right, "127.0.0.1", None);
+    assert_eq!(outcome.server_error(), "remote error: tls: bad certificate");
     assert_eq!(
-        ended.client_says(),
+        outcome.client_error(),
         "tls: failed to verify certificate: x509: certificate has expired or is not yet valid: \
          current time 2026-11-20T14:00:00Z is after 2026-11-20T13:09:00Z"
     );
-    // It ended 51 minutes ago.
-    for (minutes, meets) in [(50, false), (51, true)] {
+    // The certificate expired 51 minutes ago.
+    for (minutes, connects) in [(50, false), (51, true)] {
         left.grace = Duration::from_secs(minutes * 60);
         right.grace = left.grace;
-        let ended = handshake(&left, &right, "127.0.0.1", None);
-        assert_eq!(ended.well(), meets, "{ended:?}");
+        let outcome = handshake(&left, &right, "127.0.0.1", None);
+        assert_eq!(outcome.succeeded(), connects, "{outcome:?}");
     }
-    // Whoever has a new one already is not shut out by it.
+    // A long grace period does not reject a renewed certificate.
     left.grace = Duration::from_secs(100 * 365 * 24 * 3600);
     let renewed = server(orderer(1), ClientAuth::Required);
-    let ended = handshake(&left, &renewed, "127.0.0.1", None);
-    assert!(ended.well(), "{ended:?}");
+    let outcome = handshake(&left, &renewed, "127.0.0.1", None);
+    assert!(outcome.succeeded(), "{outcome:?}");
 }
 
 #[test]
-fn bad_clients_hear_bad_certificate() {
+fn invalid_clients_receive_bad_certificate_alert() {
     for (shown, reason) in [
         (
             "special/orderer4-tls-expired",
             "is after 2026-11-20T13:09:00Z",
         ),
         (
-            "special/orderer4-tls-stranger",
+            "special/orderer4-tls-stranger", // terms: allow
             "x509: certificate signed by unknown authority",
         ),
     ] {
-        let stranger = client(Some(folder(shown)));
+        let untrusted = client(Some(load_credentials(shown)));
         for auth in [ClientAuth::Optional, ClientAuth::Required] {
-            let ended = handshake(&stranger, &server(orderer(1), auth), "localhost", None);
-            assert!(ended.server_says().ends_with(reason), "{ended:?}");
-            assert_eq!(ended.client_says(), "remote error: tls: bad certificate");
+            let outcome = handshake(&untrusted, &server(orderer(1), auth), "localhost", None);
+            assert!(outcome.server_error().ends_with(reason), "{outcome:?}");
+            assert_eq!(outcome.client_error(), "remote error: tls: bad certificate");
         }
-        // Where certificates are not judged, owning the key is enough.
+        // `ClientAuth::Requested` does not validate the certificate, so possession of the key is
+        // enough.
         let lenient = server(orderer(1), ClientAuth::Requested);
-        assert!(handshake(&stranger, &lenient, "localhost", None).well());
+        assert!(handshake(&untrusted, &lenient, "localhost", None).succeeded());
     }
 }
 
@@ -259,33 +276,36 @@ fn a_server_must_have_the_name_and_the_pinned_key() {
             "x509: certificate is valid for 127.0.0.1, not 127.0.0.2",
         ),
     ] {
-        let ended = handshake(&left, &right, name, None);
-        assert!(ended.client_says().ends_with(reason), "{ended:?}");
-        assert_eq!(ended.server_says(), "remote error: tls: bad certificate");
+        let outcome = handshake(&left, &right, name, None);
+        assert!(outcome.client_error().ends_with(reason), "{outcome:?}");
+        assert_eq!(outcome.server_error(), "remote error: tls: bad certificate");
     }
     let key = |credentials: Credentials| public_key(credentials.certificate()).unwrap();
-    let renewed = key(folder("special/orderer1-tls-renewed-same-key"));
-    assert!(handshake(&left, &right, "localhost", Some(&renewed)).well());
-    let ended = handshake(&left, &right, "localhost", Some(&key(orderer(2))));
-    assert!(ended.client_says().contains("doesn't match"), "{ended:?}");
+    let renewed = key(load_credentials("special/orderer1-tls-renewed-same-key"));
+    assert!(handshake(&left, &right, "localhost", Some(&renewed)).succeeded());
+    let outcome = handshake(&left, &right, "localhost", Some(&key(orderer(2))));
+    assert!(
+        outcome.client_error().contains("doesn't match"),
+        "{outcome:?}"
+    );
 }
 
 #[test]
-fn replaced_roots_count_at_once() {
+fn replaced_roots_apply_immediately() {
     let (left, right) = (
         client(Some(orderer(0))),
         server(orderer(1), ClientAuth::Required),
     );
     let foreign = file("peerOrganizations/org1.test/msp/tlscacerts/tlsca.org1.test-cert.pem");
     right.roots.replace([foreign.as_slice()]).unwrap();
-    assert!(!handshake(&left, &right, "localhost", None).well());
+    assert!(!handshake(&left, &right, "localhost", None).succeeded());
     assert!(right.roots.replace([b"no certificate".as_slice()]).is_err());
     let both = [foreign.as_slice(), &ca()].concat();
     right.roots.replace([both.as_slice()]).unwrap();
-    assert!(handshake(&left, &right, "localhost", None).well());
+    assert!(handshake(&left, &right, "localhost", None).succeeded());
 }
 
-/// What the tests below vary of a path root, intermediate, leaf.
+/// Variations of a certificate path that consists of a root, an intermediate and a leaf.
 #[derive(Default)]
 struct Variation {
     intermediate_is_no_ca: bool,
@@ -296,7 +316,7 @@ struct Variation {
     two_intermediates: bool,
 }
 
-/// A root, the intermediate below it, and the credentials of a path that leads to them.
+/// Returns the root PEM, the intermediate PEM and the leaf credentials of a new certificate path.
 fn path(variation: &Variation) -> (String, String, Credentials) {
     let params = |name: &str| {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
@@ -423,14 +443,17 @@ fn paths_over_intermediates_follow_the_rules() {
             Some("x509: too many intermediates for path length constraint"),
         ),
     ];
-    for (index, (variation, refusal)) in cases.iter().enumerate() {
+    for (index, (variation, rejection)) in cases.iter().enumerate() {
         let (root, _, credentials) = path(variation);
         let mut right = server(orderer(1), ClientAuth::Required);
         right.roots = Roots::from_pem([root.as_bytes()]).unwrap();
-        let ended = handshake(&client(Some(credentials)), &right, "localhost", None);
-        match refusal {
-            None => assert!(ended.well(), "{index}: {ended:?}"),
-            Some(reason) => assert!(ended.server_says().contains(reason), "{index}: {ended:?}"),
+        let outcome = handshake(&client(Some(credentials)), &right, "localhost", None);
+        match rejection {
+            None => assert!(outcome.succeeded(), "{index}: {outcome:?}"),
+            Some(reason) => assert!(
+                outcome.server_error().contains(reason),
+                "{index}: {outcome:?}"
+            ),
         }
     }
 }
@@ -441,10 +464,10 @@ fn every_certificate_of_the_pool_is_an_anchor() {
     let leaf = pem(credentials.certificate());
     let left = client(Some(credentials));
     let mut right = server(orderer(1), ClientAuth::Required);
-    assert!(!handshake(&left, &right, "localhost", None).well());
+    assert!(!handshake(&left, &right, "localhost", None).succeeded());
     for anchor in [intermediate, leaf] {
         right.roots = Roots::from_pem([anchor.as_bytes()]).unwrap();
-        assert!(handshake(&left, &right, "localhost", None).well());
+        assert!(handshake(&left, &right, "localhost", None).succeeded());
     }
 }
 
@@ -454,17 +477,17 @@ fn pem(der: &[u8]) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
 }
 
-/// Fabric's own servers and older clients speak nothing newer.
+/// Fabric's servers and older clients support only TLS 1.2.
 #[test]
-fn tls_1_2_is_spoken_on_both_sides() {
+fn both_sides_support_tls_1_2() {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let old = [&rustls::version::TLS12];
     let pair = |index: u32| {
-        let folder =
+        let dir =
             format!("ordererOrganizations/orderer.test/orderers/orderer{index}.orderer.test/tls");
         let chain =
-            vec![CertificateDer::from_pem_slice(&file(&format!("{folder}/server.crt"))).unwrap()];
-        let key = PrivateKeyDer::from_pem_slice(&file(&format!("{folder}/server.key"))).unwrap();
+            vec![CertificateDer::from_pem_slice(&file(&format!("{dir}/server.crt"))).unwrap()];
+        let key = PrivateKeyDer::from_pem_slice(&file(&format!("{dir}/server.key"))).unwrap();
         (chain, key)
     };
     let mut trusted = rustls::RootCertStore::empty();
@@ -472,15 +495,15 @@ fn tls_1_2_is_spoken_on_both_sides() {
         .add(CertificateDer::from_pem_slice(&ca()).unwrap())
         .unwrap();
     let (chain, key) = pair(0);
-    let client_of_old = rustls::ClientConfig::builder_with_provider(provider.clone())
+    let tls12_client = rustls::ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&old)
         .unwrap()
         .with_root_certificates(trusted)
         .with_client_auth_cert(chain, key)
         .unwrap();
     let name = || ServerName::try_from("localhost").unwrap();
-    let (config, _) = server(orderer(1), ClientAuth::Required).begin();
-    let mut left = ClientConnection::new(Arc::new(client_of_old), name()).unwrap();
+    let (config, _) = server(orderer(1), ClientAuth::Required).handshake_config();
+    let mut left = ClientConnection::new(Arc::new(tls12_client), name()).unwrap();
     let mut right = ServerConnection::new(config).unwrap();
     assert_eq!(exchange(&mut left, &mut right), (Ok(()), Ok(())));
     assert_eq!(
@@ -490,30 +513,30 @@ fn tls_1_2_is_spoken_on_both_sides() {
     assert!(right.peer_certificates().is_some());
 
     let (chain, key) = pair(1);
-    let server_of_old = rustls::ServerConfig::builder_with_provider(provider)
+    let tls12_server = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&old)
         .unwrap()
         .with_no_client_auth()
         .with_single_cert(chain, key)
         .unwrap();
-    let server_of_old = Arc::new(server_of_old);
+    let tls12_server = Arc::new(tls12_server);
     let mut ours = client(Some(orderer(0)));
-    for (now, refused) in [(NOW, false), (NOW + 20 * 365 * 24 * 3600, true)] {
+    for (now, rejected) in [(NOW, false), (NOW + 20 * 365 * 24 * 3600, true)] {
         ours.clock = at(now);
-        let (config, refusal) = ours.begin(&[]);
+        let (config, rejection) = ours.handshake_config(&[]);
         let mut left = ClientConnection::new(config, name()).unwrap();
-        let mut right = ServerConnection::new(server_of_old.clone()).unwrap();
+        let mut right = ServerConnection::new(tls12_server.clone()).unwrap();
         let (client_end, server_end) = exchange(&mut left, &mut right);
-        assert_eq!(client_end.is_err(), refused);
-        assert_eq!(refusal.reason().is_some(), refused);
-        let told = server_end.err();
+        assert_eq!(client_end.is_err(), rejected);
+        assert_eq!(rejection.reason().is_some(), rejected);
+        let server_alert = server_end.err();
         let expected = rustls::Error::AlertReceived(rustls::AlertDescription::BadCertificate);
-        assert_eq!(told, refused.then_some(expected));
+        assert_eq!(server_alert, rejected.then_some(expected));
     }
 }
 
 #[test]
-fn files_that_do_not_belong_together_are_refused() {
+fn mismatched_certificate_and_key_are_rejected() {
     let tls = "ordererOrganizations/orderer.test/orderers/orderer0.orderer.test/tls";
     let (certificate, key) = (
         file(&format!("{tls}/server.crt")),
@@ -523,7 +546,7 @@ fn files_that_do_not_belong_together_are_refused() {
         file("ordererOrganizations/orderer.test/orderers/orderer1.orderer.test/tls/server.key");
     assert!(matches!(
         Credentials::from_pem(&certificate, &other),
-        Err(MutualTlsError::ForeignKey)
+        Err(MutualTlsError::KeyMismatch)
     ));
     assert!(Credentials::from_pem(&key, &certificate).is_err());
     assert!(Credentials::from_pem(b"", b"").is_err());
@@ -531,15 +554,15 @@ fn files_that_do_not_belong_together_are_refused() {
 }
 
 #[test]
-fn facts_are_read_from_pem_and_der() {
+fn certificate_info_is_read_from_pem_and_der() {
     let pem = file("special/orderer1-tls-renewed-same-key/server.crt");
-    let der = folder("special/orderer1-tls-renewed-same-key");
-    let facts = CertificateFacts::read(&pem).unwrap();
-    assert_eq!(facts, CertificateFacts::read(der.certificate()).unwrap());
-    assert_eq!(facts.common_name, "orderer1.orderer.test");
+    let der = load_credentials("special/orderer1-tls-renewed-same-key");
+    let info = CertificateSummary::parse(&pem).unwrap();
+    assert_eq!(info, CertificateSummary::parse(der.certificate()).unwrap());
+    assert_eq!(info.common_name, "orderer1.orderer.test");
     assert_eq!(
-        facts.public_key,
+        info.public_key,
         public_key(orderer(1).certificate()).unwrap()
     );
-    assert!(CertificateFacts::read(b"neither").is_err());
+    assert!(CertificateSummary::parse(b"neither").is_err());
 }

@@ -1,4 +1,4 @@
-//! Legal names as operators, the wire and certificates bring them.
+//! Tests legal names in their text, wire and DER forms.
 
 use proptest::prelude::*;
 use quorate_identity::name::{Attribute, MAX_NAME_BYTES};
@@ -8,7 +8,7 @@ fn name(text: &str) -> X500Name {
     text.parse().expect("a legal name")
 }
 
-fn refusal(text: &str) -> NameError {
+fn parse_error(text: &str) -> NameError {
     text.parse::<X500Name>().expect_err("not a legal name")
 }
 
@@ -21,16 +21,16 @@ fn any_order_and_spacing_gives_the_canonical_text() {
     ] {
         assert_eq!(name(text).to_string(), "O=PartyB, L=Osaka, C=JP");
     }
-    let full = name("C=US,ST=New York,L=New York,O=Alice & Co. (Holding),OU=Desk #2,CN=Alice");
+    let full = name("C=US,ST=New York,L=New York,O=Alice & Co. (Holding),OU=Unit #2,CN=Alice");
     assert_eq!(
         full.to_string(),
-        "CN=Alice, OU=Desk #2, O=Alice & Co. (Holding), L=New York, ST=New York, C=US"
+        "CN=Alice, OU=Unit #2, O=Alice & Co. (Holding), L=New York, ST=New York, C=US"
     );
-    assert_eq!(full.organisation_unit(), Some("Desk #2"));
+    assert_eq!(full.organisation_unit(), Some("Unit #2"));
     assert_eq!(full.state(), Some("New York"));
     let built = X500Name::new("Alice & Co. (Holding)", "New York", "US")
         .and_then(|n| n.with_state("New York"))
-        .and_then(|n| n.with_organisation_unit("Desk #2"))
+        .and_then(|n| n.with_organisation_unit("Unit #2"))
         .and_then(|n| n.with_common_name("Alice"))
         .expect("a legal name");
     assert_eq!(built, full);
@@ -51,12 +51,12 @@ fn any_order_and_spacing_gives_the_canonical_text() {
     ] {
         assert_eq!(name(&format!("O=PartyA, L={city}, C=ZZ")).locality(), city);
     }
-    // No country in particular, as in Corda.
+    // As in Corda, `ZZ` means an unspecified country.
     assert_eq!(name("O=PartyA, L=Everywhere, C=ZZ").country(), "ZZ");
 }
 
 #[test]
-fn each_rule_refuses_by_name() {
+fn each_rule_has_its_own_error() {
     use Attribute::*;
     let long = |n: usize| "a".repeat(n);
     let cases = [
@@ -107,7 +107,7 @@ fn each_rule_refuses_by_name() {
         ),
     ];
     for (text, expected) in cases {
-        assert_eq!(refusal(text), expected, "{text}");
+        assert_eq!(parse_error(text), expected, "{text}");
     }
     for (attribute, limit) in [
         (CommonName, 64),
@@ -124,7 +124,7 @@ fn each_rule_refuses_by_name() {
         let text = |n| format!("{rest}{attribute}={}", long(n));
         assert!(text(limit).parse::<X500Name>().is_ok(), "{attribute}");
         assert_eq!(
-            refusal(&text(limit + 1)),
+            parse_error(&text(limit + 1)),
             NameError::TooLong {
                 attribute,
                 length: limit + 1
@@ -136,7 +136,7 @@ fn each_rule_refuses_by_name() {
         '\u{200b}', '\u{202e}', '\u{301}', 'ſ', '×', 'ǃ', 'ƿ', 'ǆ', 'ẛ',
     ] {
         assert_eq!(
-            refusal(&format!("O=Par{character}tyA,L=Osaka,C=JP")),
+            parse_error(&format!("O=Par{character}tyA,L=Osaka,C=JP")),
             NameError::ForbiddenCharacter {
                 attribute: Organisation,
                 character
@@ -144,10 +144,10 @@ fn each_rule_refuses_by_name() {
         );
     }
     assert!(matches!(
-        refusal(&long(MAX_NAME_BYTES + 1)),
+        parse_error(&long(MAX_NAME_BYTES + 1)),
         NameError::TextTooLong { .. }
     ));
-    // Each value has a possible length, but what they make together could not be read back.
+    // Each value is within its limit, but the whole name would be too long to parse again.
     let (half, whole) = ("ế".repeat(64), "ế".repeat(128));
     let full = X500Name::new(&whole, &half, "VN")
         .and_then(|n| n.with_state(&half))
@@ -157,10 +157,10 @@ fn each_rule_refuses_by_name() {
         matches!(full, Err(NameError::TextTooLong { .. })),
         "{full:?}"
     );
-    // An error shows a hostile text shortened and without control characters.
-    let shown = refusal(&format!("O=PartyA,L=Osaka,C=\u{1b}[31m{}", long(500))).to_string();
+    // Error messages truncate untrusted input and contain no control characters.
+    let shown = parse_error(&format!("O=PartyA,L=Osaka,C=\u{1b}[31m{}", long(500))).to_string();
     assert!(shown.len() < 200 && !shown.contains('\u{1b}'), "{shown}");
-    // A value given as such is not trimmed.
+    // The constructor does not trim values.
     assert_eq!(
         X500Name::new(" PartyA", "Osaka", "JP"),
         Err(NameError::Spaces(Organisation))
@@ -175,7 +175,7 @@ fn the_encoded_name_and_the_host_name_are_fixed() {
         hex::encode(party.to_der()),
         "302f310b3009060355040613024742310f300d06035504070c064c6f6e646f6e310f300d060355040a0c06506172747941"
     );
-    let hash = SecureHash::of(b"O=PartyA, L=London, C=GB").to_string();
+    let hash = SecureHash::sha256(b"O=PartyA, L=London, C=GB").to_string();
     assert_eq!(
         party.sni_hash(),
         format!("{}.corda.net", hash[..32].to_lowercase())
@@ -201,16 +201,16 @@ fn the_wire_accepts_the_canonical_text_only() {
         let bytes = borsh::to_vec(text).expect("bytes");
         assert!(borsh::from_slice::<X500Name>(&bytes).is_err(), "{text}");
     }
-    // A false length is refused before anything is allocated for it.
+    // An excessive length prefix is rejected before any allocation.
     assert!(borsh::from_slice::<X500Name>(&u32::MAX.to_le_bytes()).is_err());
 }
 
 #[test]
-fn a_subtree_holds_its_base_and_what_extends_it() {
+fn subtree_contains_base_and_extensions() {
     let base = name("O=PartyA, L=London, C=GB");
     assert!(base.is_within(&base));
-    assert!(name("OU=Desk, O=PartyA, L=London, C=GB").is_within(&base));
-    assert!(!base.is_within(&name("OU=Desk, O=PartyA, L=London, C=GB")));
+    assert!(name("OU=Unit, O=PartyA, L=London, C=GB").is_within(&base));
+    assert!(!base.is_within(&name("OU=Unit, O=PartyA, L=London, C=GB")));
     assert!(!name("O=PartyB, L=London, C=GB").is_within(&base));
     assert!(!name("O=PartyA, L=London, ST=Kent, C=GB").is_within(&base));
 }
@@ -219,14 +219,14 @@ fn value(max: usize) -> impl Strategy<Value = String> {
     proptest::string::string_regex(&format!("[A-Za-z0-9À-ÖØ-öø-ıĴ-ľŁ-ňŊ-ž&.()/-]{{2,{max}}}"))
         .expect("a pattern")
         .prop_map(|text| format!("Ab{}", &text.chars().skip(2).collect::<String>()))
-        .prop_filter("a word of the system", |text| {
+        .prop_filter("contains a reserved word", |text| {
             let folded = text.to_lowercase();
             !folded.contains("node") && !folded.contains("server")
         })
 }
 
 #[test]
-fn bytes_after_the_last_attribute_are_refused() {
+fn trailing_der_bytes_are_rejected() {
     let mut der = name("O=PartyA, L=London, C=GB").to_der();
     der[1] += 1;
     der.push(0);

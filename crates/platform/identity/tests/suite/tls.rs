@@ -1,9 +1,9 @@
-//! Handshakes in memory: both ends of a connection over buffers, no sockets.
+//! In-memory TLS handshakes between nodes, and between RPC clients and servers.
 
 use std::sync::Arc;
 
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_client_config, rpc_server_config};
-use quorate_identity::tls::peer_refusal;
+use quorate_identity::tls::peer_rejection;
 use quorate_identity::{
     CertificateAuthority, Clock, NodeKeys, PathError, PeerError, SignatureScheme, UnixTime,
     X500Name, peer_name, server_name, tls_client_config, tls_server_config,
@@ -29,30 +29,34 @@ fn party_b() -> X500Name {
     name("O=PartyB, L=Osaka, C=JP")
 }
 
-fn keys(authority: &CertificateAuthority, name: &X500Name) -> NodeKeys {
-    NodeKeys::generate(authority, name, SignatureScheme::Ed25519, NOW).expect("keys")
+fn keys(ca: &CertificateAuthority, name: &X500Name) -> NodeKeys {
+    NodeKeys::generate(ca, name, SignatureScheme::Ed25519, NOW).expect("keys")
 }
 
-/// Both ends after a handshake, or the error of the end that refused first.
+/// Both connections after a successful handshake, or the error of the side that failed first.
 #[derive(Debug)]
 enum Outcome {
     Connected(Box<(ClientConnection, ServerConnection)>),
-    ClientRefused(rustls::Error),
-    ServerRefused(rustls::Error),
+    ClientRejected(rustls::Error),
+    ServerRejected(rustls::Error),
 }
 
 impl Outcome {
-    fn client_refusal(&self) -> &PeerError {
+    fn client_rejection(&self) -> &PeerError {
         match self {
-            Self::ClientRefused(error) => peer_refusal(error).expect("a refusal of ours"),
-            other => panic!("the client should have refused: {other:?}"),
+            Self::ClientRejected(error) => {
+                peer_rejection(error).expect("the error comes from our verifier")
+            }
+            other => panic!("expected the client to reject the handshake: {other:?}"),
         }
     }
 
-    fn server_refusal(&self) -> &PeerError {
+    fn server_rejection(&self) -> &PeerError {
         match self {
-            Self::ServerRefused(error) => peer_refusal(error).expect("a refusal of ours"),
-            other => panic!("the server should have refused: {other:?}"),
+            Self::ServerRejected(error) => {
+                peer_rejection(error).expect("the error comes from our verifier")
+            }
+            other => panic!("expected the server to reject the handshake: {other:?}"),
         }
     }
 }
@@ -64,7 +68,7 @@ fn handshake(
 ) -> Outcome {
     let mut client = ClientConnection::new(client, host).expect("a client");
     let mut server = ServerConnection::new(server).expect("a server");
-    // A handshake takes a few flights; what is not done after ten never will be.
+    // A handshake needs only a few flights, so ten rounds are enough.
     for _ in 0..10 {
         let mut flight = Vec::new();
         while client.wants_write() {
@@ -74,7 +78,7 @@ fn handshake(
         while !rest.is_empty() {
             server.read_tls(&mut rest).expect("a buffer");
             if let Err(error) = server.process_new_packets() {
-                return Outcome::ServerRefused(error);
+                return Outcome::ServerRejected(error);
             }
         }
         let mut flight = Vec::new();
@@ -85,14 +89,14 @@ fn handshake(
         while !rest.is_empty() {
             client.read_tls(&mut rest).expect("a buffer");
             if let Err(error) = client.process_new_packets() {
-                return Outcome::ClientRefused(error);
+                return Outcome::ClientRejected(error);
             }
         }
         if !client.is_handshaking() && !server.is_handshaking() && !client.wants_write() {
             return Outcome::Connected(Box::new((client, server)));
         }
     }
-    panic!("the handshake does not end");
+    panic!("the handshake did not finish");
 }
 
 /// PartyA connects to PartyB.
@@ -105,22 +109,22 @@ fn connect(client: &NodeKeys, server: &NodeKeys, now: UnixTime) -> Outcome {
 }
 
 #[test]
-fn both_ends_know_the_others_name() {
-    // Authorities of both schemes: the path may be Ed25519 where TLS itself is P-256.
-    let authorities = [
+fn handshake_authenticates_both_names() {
+    // Test CAs of both schemes: the certificate path may use Ed25519 while the TLS key is P-256.
+    let cas = [
         CertificateAuthority::development(),
         CertificateAuthority::generate(
             &name("O=Network, L=London, C=GB"),
             SignatureScheme::EcdsaP256,
             NOW,
         )
-        .expect("an authority"),
+        .expect("a CA"),
     ];
-    for authority in authorities {
-        let (a, b) = (keys(&authority, &party_a()), keys(&authority, &party_b()));
+    for ca in cas {
+        let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
         for _ in 0..2 {
             let Outcome::Connected(ends) = connect(&a, &b, NOW) else {
-                panic!("refused");
+                panic!("the handshake was rejected");
             };
             let (client, server) = *ends;
             assert_eq!(
@@ -130,7 +134,7 @@ fn both_ends_know_the_others_name() {
             let seen = |certificates: Option<&[_]>| peer_name(certificates.expect("certificates"));
             assert_eq!(seen(client.peer_certificates()).expect("a name"), party_b());
             assert_eq!(seen(server.peer_certificates()).expect("a name"), party_a());
-            // Never resumed: a resumed session would skip the path rules.
+            // Sessions are never resumed, because resumption would skip path validation.
             assert_eq!(server.handshake_kind(), Some(rustls::HandshakeKind::Full));
         }
     }
@@ -138,8 +142,8 @@ fn both_ends_know_the_others_name() {
 
 #[test]
 fn tls_1_2_works_too() {
-    let authority = CertificateAuthority::development();
-    let (a, b) = (keys(&authority, &party_a()), keys(&authority, &party_b()));
+    let ca = CertificateAuthority::development();
+    let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
     let server = tls_server_config(&b, clock(NOW));
     let mut old = rustls::ClientConfig::builder_with_details(
         Arc::new(rustls::crypto::aws_lc_rs::default_provider()),
@@ -149,13 +153,14 @@ fn tls_1_2_works_too() {
     .expect("TLS 1.2")
     .with_root_certificates(rustls::RootCertStore::empty())
     .with_no_client_auth();
-    // Our verifier and certificate in an old client.
+    // Use our client certificate in a TLS 1.2 client.
     let ours = tls_client_config(&a, &[party_b()], clock(NOW));
     old.client_auth_cert_resolver = ours.client_auth_cert_resolver.clone();
-    old.dangerous().set_certificate_verifier(Arc::new(Trusting));
+    old.dangerous()
+        .set_certificate_verifier(Arc::new(AcceptAnyServer));
     let outcome = handshake(Arc::new(old), server, server_name(&party_b()));
     let Outcome::Connected(ends) = outcome else {
-        panic!("refused: {outcome:?}");
+        panic!("the handshake was rejected: {outcome:?}");
     };
     assert_eq!(
         ends.1.protocol_version(),
@@ -168,52 +173,52 @@ fn tls_1_2_works_too() {
 }
 
 #[test]
-fn somebody_else_at_the_address_is_refused_by_name() {
-    let authority = CertificateAuthority::development();
-    let (a, b) = (keys(&authority, &party_a()), keys(&authority, &party_b()));
-    let wanted = name("O=PartyC, L=Paris, C=FR");
-    // PartyB answers although asked for itself, where PartyC was expected.
+fn unexpected_server_name_is_rejected() {
+    let ca = CertificateAuthority::development();
+    let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
+    let requested = name("O=PartyC, L=Paris, C=FR");
+    // The client expects PartyC but sends PartyB's SNI name, so PartyB presents its certificate.
     let outcome = handshake(
-        tls_client_config(&a, std::slice::from_ref(&wanted), clock(NOW)),
+        tls_client_config(&a, std::slice::from_ref(&requested), clock(NOW)),
         tls_server_config(&b, clock(NOW)),
         server_name(&party_b()),
     );
-    match outcome.client_refusal() {
+    match outcome.client_rejection() {
         PeerError::UnexpectedName { found, expected } => {
             assert_eq!(found, &party_b());
             assert_eq!(expected.len(), 1);
-            assert_eq!(expected[0], wanted);
+            assert_eq!(expected[0], requested);
         }
         other => panic!("{other}"),
     }
-    // Asked for a name that it does not serve, PartyB shows no certificate at all.
+    // PartyB presents no certificate for an SNI name that it does not serve.
     let outcome = handshake(
-        tls_client_config(&a, std::slice::from_ref(&wanted), clock(NOW)),
+        tls_client_config(&a, std::slice::from_ref(&requested), clock(NOW)),
         tls_server_config(&b, clock(NOW)),
-        server_name(&wanted),
+        server_name(&requested),
     );
-    assert!(matches!(outcome, Outcome::ServerRefused(_)), "{outcome:?}");
+    assert!(matches!(outcome, Outcome::ServerRejected(_)), "{outcome:?}");
 }
 
 #[test]
 fn a_notary_is_reached_under_its_service_name() {
-    let authority = CertificateAuthority::development();
+    let ca = CertificateAuthority::development();
     let service = name("O=Notary Service, L=Zurich, C=CH");
-    let identity = authority
+    let identity = ca
         .service_identity(&service, SignatureScheme::Ed25519, NOW)
         .expect("a service");
-    let a = keys(&authority, &party_a());
-    let b = keys(&authority, &party_b()).with_notary_service(identity);
+    let a = keys(&ca, &party_a());
+    let b = keys(&ca, &party_b()).with_notary_service(identity);
     let expected = [party_b(), service.clone()];
-    for asked in &expected {
+    for requested in &expected {
         let outcome = handshake(
             tls_client_config(&a, &expected, clock(NOW)),
             tls_server_config(&b, clock(NOW)),
-            server_name(asked),
+            server_name(requested),
         );
         assert!(matches!(outcome, Outcome::Connected(_)), "{outcome:?}");
     }
-    // A client that asks for nobody gets the certificate, and decides.
+    // Without SNI the server presents its certificate, and the client validates the name.
     let outcome = handshake(
         tls_client_config(&a, &expected, clock(NOW)),
         tls_server_config(&b, clock(NOW)),
@@ -223,83 +228,83 @@ fn a_notary_is_reached_under_its_service_name() {
 }
 
 #[test]
-fn members_of_another_network_are_refused_by_both_ends() {
+fn foreign_root_is_rejected_by_both_sides() {
     let ours = CertificateAuthority::development();
     let theirs = CertificateAuthority::generate(
         &name("O=Other Network, L=London, C=GB"),
         SignatureScheme::Ed25519,
         NOW,
     )
-    .expect("an authority");
+    .expect("a CA");
     let (a, b) = (keys(&ours, &party_a()), keys(&theirs, &party_b()));
     let outcome = connect(&a, &b, NOW);
     assert!(matches!(
-        outcome.client_refusal(),
-        PeerError::Path(PathError::ForeignRoot { .. })
+        outcome.client_rejection(),
+        PeerError::Path(PathError::UntrustedRoot { .. })
     ));
-    // A client that does not look leaves the refusal to the server.
-    let careless = careless_client(Some(&a));
+    // If the client skips validation, the server rejects the connection.
+    let insecure = insecure_client(Some(&a));
     let outcome = handshake(
-        careless,
+        insecure,
         tls_server_config(&b, clock(NOW)),
         server_name(&party_b()),
     );
     assert!(matches!(
-        outcome.server_refusal(),
-        PeerError::Path(PathError::ForeignRoot { .. })
+        outcome.server_rejection(),
+        PeerError::Path(PathError::UntrustedRoot { .. })
     ));
 }
 
 #[test]
-fn certificates_count_in_their_time_only() {
-    let authority = CertificateAuthority::development();
-    let (a, b) = (keys(&authority, &party_a()), keys(&authority, &party_b()));
+fn validity_period_is_enforced() {
+    let ca = CertificateAuthority::development();
+    let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
     let outcome = connect(&a, &b, NOW.plus_days(4_000));
     assert!(matches!(
-        outcome.client_refusal(),
+        outcome.client_rejection(),
         PeerError::Path(PathError::Expired { .. })
     ));
     let outcome = connect(&a, &b, NOW.plus_days(-3));
     assert!(matches!(
-        outcome.client_refusal(),
+        outcome.client_rejection(),
         PeerError::Path(PathError::NotYetValid { .. })
     ));
-    // Seen from the server, whose clock is another.
+    // The server validates against its own clock.
     let outcome = handshake(
         tls_client_config(&a, &[party_b()], clock(NOW)),
         tls_server_config(&b, clock(NOW.plus_days(4_000))),
         server_name(&party_b()),
     );
     assert!(matches!(
-        outcome.server_refusal(),
+        outcome.server_rejection(),
         PeerError::Path(PathError::Expired { .. })
     ));
 }
 
 #[test]
-fn a_client_without_a_tls_certificate_is_refused() {
-    let authority = CertificateAuthority::development();
-    let (a, b) = (keys(&authority, &party_a()), keys(&authority, &party_b()));
+fn client_without_tls_certificate_is_rejected() {
+    let ca = CertificateAuthority::development();
+    let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
     let outcome = handshake(
-        careless_client(None),
+        insecure_client(None),
         tls_server_config(&b, clock(NOW)),
         server_name(&party_b()),
     );
     assert!(
         matches!(
             outcome,
-            Outcome::ServerRefused(rustls::Error::NoCertificatesPresented)
+            Outcome::ServerRejected(rustls::Error::NoCertificatesPresented)
         ),
         "{outcome:?}"
     );
     assert!(matches!(peer_name(&[]), Err(PeerError::NoCertificate)));
-    // The certificate that signs on the ledger does not open connections.
+    // The legal identity certificate cannot be used for TLS.
     let legal = a.legal_identity().path().leaf().der().clone();
     assert!(matches!(peer_name(&[legal]), Err(PeerError::NotTls { .. })));
 }
 
 #[test]
-fn nonsense_bytes_end_the_handshake_with_an_error() {
+fn invalid_bytes_fail_the_handshake() {
     let b = keys(&CertificateAuthority::development(), &party_b());
     let config = tls_server_config(&b, clock(NOW));
     for bytes in [
@@ -314,7 +319,7 @@ fn nonsense_bytes_end_the_handshake_with_an_error() {
 }
 
 #[test]
-fn rpc_clients_trust_the_pinned_certificate_in_its_time() {
+fn rpc_client_trusts_pinned_certificate_while_valid() {
     let server = RpcIdentity::self_signed(&["rpc.example".to_owned()], NOW).expect("an identity");
     let other = RpcIdentity::self_signed(&["rpc.example".to_owned()], NOW).expect("an identity");
     let connect = |trust: &RpcIdentity, host: &str, now| {
@@ -325,10 +330,10 @@ fn rpc_clients_trust_the_pinned_certificate_in_its_time() {
             ServerName::try_from(host.to_owned()).expect("a host name"),
         )
     };
-    // The pinned certificate is accepted wherever the server is reached.
+    // The pinned certificate is accepted for any host name.
     for host in ["rpc.example", "10.0.0.1", "elsewhere.example"] {
         let Outcome::Connected(ends) = connect(&server, host, NOW) else {
-            panic!("refused at {host}");
+            panic!("the handshake was rejected for {host}");
         };
         assert_eq!(ends.0.alpn_protocol(), Some(&b"h2"[..]));
     }
@@ -339,15 +344,15 @@ fn rpc_clients_trust_the_pinned_certificate_in_its_time() {
     ] {
         assert!(matches!(
             connect(trust, "rpc.example", now),
-            Outcome::ClientRefused(_)
+            Outcome::ClientRejected(_)
         ));
     }
     assert!(rpc_client_config(b"nothing", &[], clock(NOW)).is_err());
     assert!(RpcIdentity::from_pem(b"nothing", b"nothing").is_err());
 
-    // Kept in an encrypted file, it is the same server.
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("rpcsslkeystore.json");
+    // The identity round-trips through an encrypted key store.
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("rpcsslkeystore.json");
     server.save(&path, "secret").expect("saved");
     assert!(RpcIdentity::load(&path, "wrong").is_err());
     let loaded = RpcIdentity::load(&path, "secret").expect("loaded");
@@ -355,8 +360,8 @@ fn rpc_clients_trust_the_pinned_certificate_in_its_time() {
     assert!(rpc_server_config(&loaded, &[], clock(NOW)).is_ok());
 }
 
-/// A client that trusts any server, to let the server's own checks be seen.
-fn careless_client(keys: Option<&NodeKeys>) -> Arc<ClientConfig> {
+/// Returns a client configuration that trusts any server, so that tests reach the server's checks.
+fn insecure_client(keys: Option<&NodeKeys>) -> Arc<ClientConfig> {
     let mut config = ClientConfig::builder_with_details(
         Arc::new(rustls::crypto::aws_lc_rs::default_provider()),
         Arc::new(rustls::time_provider::DefaultTimeProvider),
@@ -364,7 +369,7 @@ fn careless_client(keys: Option<&NodeKeys>) -> Arc<ClientConfig> {
     .with_safe_default_protocol_versions()
     .expect("versions")
     .dangerous()
-    .with_custom_certificate_verifier(Arc::new(Trusting))
+    .with_custom_certificate_verifier(Arc::new(AcceptAnyServer))
     .with_no_client_auth();
     if let Some(keys) = keys {
         config.client_auth_cert_resolver = tls_client_config(keys, &[], clock(NOW))
@@ -375,9 +380,9 @@ fn careless_client(keys: Option<&NodeKeys>) -> Arc<ClientConfig> {
 }
 
 #[derive(Debug)]
-struct Trusting;
+struct AcceptAnyServer;
 
-impl rustls::client::danger::ServerCertVerifier for Trusting {
+impl rustls::client::danger::ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _: &rustls_pki_types::CertificateDer<'_>,

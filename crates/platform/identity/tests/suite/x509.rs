@@ -1,4 +1,4 @@
-//! X.509 by Go's rules: keys and hashes of all kinds, and chains that hold or do not.
+//! Tests X.509 keys, signatures and chain validation, which follow Go's rules.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use p256::ecdsa::signature::hazmat::PrehashSigner as _;
 use quorate_identity::UnixTime;
 use quorate_identity::x509::{
     Certificate, ChainOptions, Curve, ExtendedUsage, KeyKind, Pool, PublicKey, SignatureAlgorithm,
-    SigningKey, X509Error, chains, pem,
+    SigningKey, X509Error, build_chains, pem,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -25,7 +25,7 @@ fn params(name: &str) -> CertificateParams {
     params
 }
 
-fn authority(name: &str, key: KeyPair) -> CertifiedIssuer<'static, KeyPair> {
+fn self_signed_ca(name: &str, key: KeyPair) -> CertifiedIssuer<'static, KeyPair> {
     let mut params = params(name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     CertifiedIssuer::self_signed(params, key).unwrap()
@@ -43,7 +43,7 @@ fn pool(certificates: &[&Certificate]) -> Pool {
 const NOW: UnixTime = UnixTime(1_735_689_600);
 
 #[test]
-fn authorities_with_keys_of_all_kinds_certify() {
+fn cas_of_all_key_types_verify() {
     for (algorithm, kind) in [
         (&PKCS_ECDSA_P256_SHA256, KeyKind::Ecdsa(Curve::P256)),
         (&PKCS_ECDSA_P384_SHA384, KeyKind::Ecdsa(Curve::P384)),
@@ -51,7 +51,7 @@ fn authorities_with_keys_of_all_kinds_certify() {
         (&PKCS_ED25519, KeyKind::Ed25519),
         (&PKCS_RSA_SHA256, KeyKind::Rsa),
     ] {
-        let issuer = authority("root", KeyPair::generate_for(algorithm).unwrap());
+        let issuer = self_signed_ca("root", KeyPair::generate_for(algorithm).unwrap());
         let root = read(&issuer.pem());
         assert_eq!(root.public_key().kind(), kind);
         let leaf = params("leaf")
@@ -59,10 +59,10 @@ fn authorities_with_keys_of_all_kinds_certify() {
             .unwrap();
         let leaf = read(&leaf.pem());
         leaf.verify_signed_by(&root).unwrap();
-        let stranger = authority("root", KeyPair::generate_for(algorithm).unwrap());
-        let stranger = read(&stranger.pem());
+        let other_root = self_signed_ca("root", KeyPair::generate_for(algorithm).unwrap());
+        let other_root = read(&other_root.pem());
         assert!(matches!(
-            leaf.verify_signed_by(&stranger),
+            leaf.verify_signed_by(&other_root),
             Err(X509Error::SignatureMismatch(_))
         ));
         let none = Pool::new();
@@ -73,13 +73,13 @@ fn authorities_with_keys_of_all_kinds_certify() {
             grace: Duration::ZERO,
             usage: ExtendedUsage::Any,
         };
-        let both = pool(&[&stranger, &root]);
+        let both = pool(&[&other_root, &root]);
         assert_eq!(
-            chains(&leaf, &options(&both)).unwrap(),
+            build_chains(&leaf, &options(&both)).unwrap(),
             [[leaf.clone(), root.clone()]]
         );
-        assert_eq!(chains(&root, &options(&both)).unwrap(), [[root]]);
-        let error = chains(&leaf, &options(&pool(&[&stranger]))).unwrap_err();
+        assert_eq!(build_chains(&root, &options(&both)).unwrap(), [[root]]);
+        let error = build_chains(&leaf, &options(&pool(&[&other_root]))).unwrap_err();
         assert!(
             error.to_string().starts_with(
                 "x509: certificate signed by unknown authority (possibly because of \"x509: "
@@ -103,7 +103,7 @@ fn every_curve_signs_low_and_verifies() {
             let message = [number; 50];
             let signature = key.sign(&message);
             public.verify(&message, &signature).unwrap();
-            assert_eq!(public.lowered(&signature).unwrap(), None);
+            assert_eq!(public.to_low_s(&signature).unwrap(), None);
             assert_eq!(
                 public.verify(&[0xff], &signature),
                 Err(X509Error::SignatureMismatch("ECDSA"))
@@ -113,7 +113,7 @@ fn every_curve_signs_low_and_verifies() {
 }
 
 #[test]
-fn the_larger_s_is_refused_and_can_be_lowered() {
+fn high_s_is_rejected_and_can_be_normalised() {
     let key = SigningKey::generate();
     let low = key.sign(b"message");
     let (r, s) = p256::ecdsa::Signature::from_der(&low)
@@ -125,10 +125,11 @@ fn the_larger_s_is_refused_and_can_be_lowered() {
         key.public_key().verify(b"message", &high),
         Err(X509Error::HighS)
     );
-    assert_eq!(key.public_key().lowered(&high).unwrap(), Some(low));
+    assert_eq!(key.public_key().to_low_s(&high).unwrap(), Some(low));
 }
 
-/// Wycheproof cases that add bytes after a valid `r` and `s`. They are not valid DER signatures, but Fabric accepts them.
+/// Wycheproof cases that add bytes after a valid `r` and `s`. They are not valid DER signatures,
+/// but Fabric accepts them.
 const TRAILING_BYTES: [&str; 10] = [
     "appending 0's to sequence [r, s]",
     "appending unused 0's to sequence [r, s]",
@@ -151,9 +152,10 @@ fn verification_matches_wycheproof_under_fabric_rules() {
         for test in group.tests {
             let case = format!("case {}: {}", test.tc_id, test.comment);
             let result = key.verify(&test.msg, &test.sig);
-            // Many cases have a high S. Verify the low form too, so that the low-S rule cannot hide another mistake.
+            // Many cases have a high S. Verify the low form too, so that the low-S rule cannot hide
+            // another mistake.
             let low_result = key
-                .lowered(&test.sig)
+                .to_low_s(&test.sig)
                 .and_then(|lowered| key.verify(&test.msg, lowered.as_deref().unwrap_or(&test.sig)));
             if test.result == TestResult::Valid {
                 let s = p256::ecdsa::Signature::from_der(&test.sig).unwrap().s();
@@ -202,9 +204,9 @@ fn trailing_bytes_are_accepted_but_flipped_bits_and_other_keys_are_not() {
 }
 
 #[test]
-fn a_longer_hash_is_cut_to_the_curve() {
+fn long_hash_is_truncated_to_curve_size() {
     let key = SigningKey::generate();
-    let secret = p256::ecdsa::SigningKey::from_slice(&key.secret_number()).unwrap();
+    let secret = p256::ecdsa::SigningKey::from_slice(&key.private_scalar()).unwrap();
     let hash = digest(&SHA512, b"message");
     let signature: p256::ecdsa::Signature = secret.sign_prehash(hash.as_ref()).unwrap();
     let signature = signature.to_der();
@@ -230,8 +232,8 @@ fn a_longer_hash_is_cut_to_the_curve() {
 }
 
 #[test]
-fn usage_and_time_are_judged() {
-    let issuer = authority("root", KeyPair::generate().unwrap());
+fn key_usage_and_validity_are_checked() {
+    let issuer = self_signed_ca("root", KeyPair::generate().unwrap());
     let root = pool(&[&read(&issuer.pem())]);
     let mut params = params("client");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -239,7 +241,7 @@ fn usage_and_time_are_judged() {
         .signed_by(&KeyPair::generate().unwrap(), &issuer)
         .unwrap();
     let leaf = read(&leaf.pem());
-    let judge = |at, usage| {
+    let count_chains = |at, usage| {
         let options = ChainOptions {
             roots: &root,
             intermediates: &Pool::new(),
@@ -247,31 +249,31 @@ fn usage_and_time_are_judged() {
             grace: Duration::ZERO,
             usage,
         };
-        chains(&leaf, &options).map(|found| found.len())
+        build_chains(&leaf, &options).map(|found| found.len())
     };
-    assert_eq!(judge(NOW, ExtendedUsage::Client), Ok(1));
-    assert_eq!(judge(NOW, ExtendedUsage::Any), Ok(1));
+    assert_eq!(count_chains(NOW, ExtendedUsage::Client), Ok(1));
+    assert_eq!(count_chains(NOW, ExtendedUsage::Any), Ok(1));
     assert_eq!(
-        judge(NOW, ExtendedUsage::Server),
+        count_chains(NOW, ExtendedUsage::Server),
         Err(X509Error::IncompatibleUsage)
     );
     assert_eq!(
-        judge(UnixTime(0), ExtendedUsage::Any)
+        count_chains(UnixTime(0), ExtendedUsage::Any)
             .unwrap_err()
             .to_string(),
         "x509: certificate has expired or is not yet valid: current time 1970-01-01T00:00:00Z is before 2024-01-01T00:00:00Z"
     );
     let late = leaf.not_after().plus_seconds(1);
-    assert_eq!(judge(leaf.not_after(), ExtendedUsage::Any), Ok(1));
-    assert!(judge(late, ExtendedUsage::Any).is_err());
+    assert_eq!(count_chains(leaf.not_after(), ExtendedUsage::Any), Ok(1));
+    assert!(count_chains(late, ExtendedUsage::Any).is_err());
 }
 
-/// Many authorities of one name, each with the others' signature: a search must end.
+/// Chain building terminates when many CAs with the same name cross-sign each other.
 #[test]
-fn a_search_for_chains_has_an_end() {
+fn chain_building_terminates() {
     let key = || KeyPair::generate().unwrap();
     let mut intermediates = Pool::new();
-    let issuers: Vec<_> = (0..8).map(|_| authority("maze", key())).collect();
+    let issuers: Vec<_> = (0..8).map(|_| self_signed_ca("maze", key())).collect();
     for issuer in &issuers {
         for other in &issuers {
             let mut params = params("maze");
@@ -288,19 +290,19 @@ fn a_search_for_chains_has_an_end() {
         usage: ExtendedUsage::Any,
     };
     assert_eq!(
-        chains(&read(&leaf.pem()), &options),
+        build_chains(&read(&leaf.pem()), &options),
         Err(X509Error::SignatureCheckLimit)
     );
 }
 
 #[test]
-fn a_certificate_has_one_form() {
-    let issuer = authority("root", KeyPair::generate().unwrap());
+fn certificate_requires_canonical_der() {
+    let issuer = self_signed_ca("root", KeyPair::generate().unwrap());
     let der = pem::first(issuer.pem().as_bytes()).unwrap().0.bytes;
     let certificate = Certificate::from_der(&der).unwrap();
     let longer = [der.as_slice(), &[0]].concat();
     assert_eq!(Certificate::from_der(&longer), Err(X509Error::TrailingData));
-    // The same length, written with a superfluous byte.
+    // The same length in a non-minimal encoding.
     let mut padded = vec![0x30, 0x83, 0x00];
     padded.extend_from_slice(&der[2..]);
     assert!(Certificate::from_der(&padded).is_err());
@@ -310,7 +312,7 @@ fn a_certificate_has_one_form() {
 }
 
 #[test]
-fn private_keys_of_no_use_say_why() {
+fn unusable_private_keys_have_specific_errors() {
     let read = |text: &str| SigningKey::from_pem(text.as_bytes()).unwrap_err();
     assert_eq!(read("nothing"), X509Error::NoPem);
     assert_eq!(

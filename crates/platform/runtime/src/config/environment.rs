@@ -1,4 +1,5 @@
-//! Overrides from the environment, in the spellings that Corda has and that container platforms allow.
+//! Configuration overrides from environment variables, in Corda's spelling and in the spellings
+//! that container platforms allow.
 
 use std::collections::BTreeMap;
 
@@ -6,26 +7,30 @@ use super::Report;
 use super::nearest::nearest;
 use crate::hocon::{Environment, Kind, MAX_DEPTH, Object, Origin, Value, parse_str};
 
-/// What a variable's name must begin with, in whatever case, before `_` or `.`.
+/// The prefixes that mark an environment variable as an override. A prefix is case-insensitive and
+/// is followed by `_` or `.`.
 const PREFIXES: [&str; 2] = ["corda", "quorate"];
 
-/// The most parts that a quoted key with dots is taken apart into.
-const MAX_PARTS: usize = 8;
+/// A quoted dotted key with more parts than this is not split.
+const MAX_KEY_PARTS: usize = 8;
 
-/// Lays environment variables over a configuration: `corda_rpcSettings_address`, `CORDA_RPCSETTINGS_ADDRESS`,
-/// `corda.rpcSettings.address` and `QUORATE_rpcSettings_address` all set `rpcSettings.address`. The case of letters is
-/// only a suggestion, because platforms like to change it. A value that begins with `[` or `{` is read as HOCON.
-/// Elements of lists are reached by number: `corda_rpcUsers_0_password`.
+/// Applies environment variables as overrides to a configuration tree.
 ///
-/// Variables in `reserved` (compared in any case) belong to someone else. A variable that meets no known key becomes a
-/// warning, not a problem: a platform that runs a service called `corda` sets `CORDA_PORT` by itself.
+/// `corda_rpcSettings_address`, `CORDA_RPCSETTINGS_ADDRESS`, `corda.rpcSettings.address` and
+/// `QUORATE_rpcSettings_address` all set `rpcSettings.address`. Names are case-insensitive, because
+/// some platforms change their case. A value that starts with `[` or `{` is parsed as HOCON. List
+/// elements are addressed by index, as in `corda_rpcUsers_0_password`.
+///
+/// Variables listed in `reserved` (compared case-insensitively) are skipped. A variable that
+/// matches no known key causes a warning instead of an error, because a platform that runs a
+/// service named `corda` sets variables such as `CORDA_PORT` automatically.
 pub fn apply_environment(
     root: &mut Value,
     environment: &Environment,
     reserved: &[&str],
     report: &Report,
 ) {
-    let mut set: BTreeMap<String, (&str, &str)> = BTreeMap::new();
+    let mut seen: BTreeMap<String, (&str, &str)> = BTreeMap::new();
     for (name, text) in environment.iter() {
         if reserved
             .iter()
@@ -36,15 +41,21 @@ pub fn apply_environment(
         let Some(keys) = keys(name) else { continue };
         let origin = Origin::environment(name);
         let canonical = keys.join(".").to_ascii_lowercase();
-        if let Some((other, _)) = set.get(&canonical).filter(|(_, before)| *before != text) {
-            report.problem(
+        if let Some((other, _)) = seen
+            .get(&canonical)
+            .filter(|(_, previous)| *previous != text)
+        {
+            report.add_problem(
                 Some(origin),
                 keys.join("."),
-                format!("is also set by `{other}`, differently; unset one of them"),
+                format!(
+                    "is also set by `{other}`, to a different value; unset one of the \
+                     variables"
+                ),
             );
             continue;
         }
-        set.insert(canonical, (name, text));
+        seen.insert(canonical, (name, text));
         let value = if text.trim_start().starts_with(['[', '{']) {
             match parse_str(&format!("value = {text}"), name, &Environment::empty()) {
                 Ok(Value {
@@ -52,7 +63,7 @@ pub fn apply_environment(
                     ..
                 }) if members.len() == 1 => members
                     .remove("value")
-                    .map(|value| relocated(value, &origin)),
+                    .map(|value| with_origin(value, &origin)),
                 _ => None,
             }
         } else {
@@ -62,17 +73,19 @@ pub fn apply_environment(
             })
         };
         match value {
-            Some(value) => put(root, &keys, value, &origin, report),
-            None => report.problem(
+            Some(value) => set_path(root, &keys, value, &origin, report),
+            None => report.add_problem(
                 Some(origin),
                 keys.join("."),
-                "begins like a list or an object in HOCON, but is not a complete one; correct or quote it",
+                "starts with `[` or `{` but is not a valid HOCON list or object; correct or \
+                 quote the value",
             ),
         }
     }
 }
 
-/// The keys that a variable's name stands for.
+/// Splits a variable name into a configuration key path. Returns `None` if the name is not a valid
+/// override.
 fn keys(name: &str) -> Option<Vec<&str>> {
     let (prefix, rest) = name.split_once(['_', '.'])?;
     if !PREFIXES
@@ -90,18 +103,21 @@ fn keys(name: &str) -> Option<Vec<&str>> {
     (keys.len() <= MAX_DEPTH && keys.iter().all(|key| !key.is_empty())).then_some(keys)
 }
 
-fn put(at: &mut Value, keys: &[&str], value: Value, origin: &Origin, report: &Report) {
+fn set_path(node: &mut Value, keys: &[&str], value: Value, origin: &Origin, report: &Report) {
     let Some((key, rest)) = keys.split_first() else {
-        *at = value;
+        *node = value;
         return;
     };
-    match &mut at.kind {
+    match &mut node.kind {
         Kind::Object(members) => {
             let existing = if members.contains_key(*key) {
                 (*key).to_owned()
             } else {
-                let same = members.keys().find(|known| known.eq_ignore_ascii_case(key));
-                same.cloned().unwrap_or_else(|| (*key).to_owned())
+                let case_insensitive_match =
+                    members.keys().find(|known| known.eq_ignore_ascii_case(key));
+                case_insensitive_match
+                    .cloned()
+                    .unwrap_or_else(|| (*key).to_owned())
             };
             let member = members.entry(existing).or_insert_with(|| Value {
                 origin: origin.clone(),
@@ -111,54 +127,63 @@ fn put(at: &mut Value, keys: &[&str], value: Value, origin: &Origin, report: &Re
                     Kind::Object(Object::new())
                 },
             });
-            put(member, rest, value, origin, report);
+            set_path(member, rest, value, origin, report);
         }
         Kind::Array(items) => {
             let count = items.len();
-            match key.parse::<usize>().ok().and_then(|index| items.get_mut(index)) {
-                Some(item) => put(item, rest, value, origin, report),
-                None => report.problem(
+            match key
+                .parse::<usize>()
+                .ok()
+                .and_then(|index| items.get_mut(index))
+            {
+                Some(item) => set_path(item, rest, value, origin, report),
+                None => report.add_problem(
                     Some(origin.clone()),
                     *key,
-                    format!("is not the number of an element: the list at {} has {count}, counted from 0", at.origin),
+                    format!(
+                        "is not a valid index: the list at {} has length {count}, and \
+                         indexes start at 0",
+                        node.origin
+                    ),
                 ),
             }
         }
-        // A platform's own variables (`CORDA_PORT`, `CORDA_PORT_10002_TCP`) do not fit together, and need not.
-        _ if at.origin.environment_variable().is_some() => {
-            report.warning(
+        // Variables set by the platform (`CORDA_PORT`, `CORDA_PORT_10002_TCP`) can conflict with
+        // each other, which is harmless.
+        _ if node.origin.environment_variable().is_some() => {
+            report.add_warning(
                 Some(origin.clone()),
                 *key,
-                "is ignored: a variable with a shorter name sets a plain value",
+                "is ignored: another environment variable sets a parent key to a scalar value",
             );
         }
-        _ => report.problem(
+        _ => report.add_problem(
             Some(origin.clone()),
             *key,
             format!(
-                "lies below a plain value, written at {}; remove one of them",
-                at.origin
+                "is nested under a scalar value set at {}; remove one of the two settings",
+                node.origin
             ),
         ),
     }
 }
 
-/// The value with everything in it coming from `origin`.
-fn relocated(value: Value, origin: &Origin) -> Value {
+/// Sets the origin of `value` and of all nested values to `origin`.
+fn with_origin(value: Value, origin: &Origin) -> Value {
     let kind = match value.kind {
         Kind::Array(items) => Kind::Array(
             items
                 .into_iter()
-                .map(|item| relocated(item, origin))
+                .map(|item| with_origin(item, origin))
                 .collect(),
         ),
         Kind::Object(members) => Kind::Object(
             members
                 .into_iter()
-                .map(|(key, value)| (key, relocated(value, origin)))
+                .map(|(key, value)| (key, with_origin(value, origin)))
                 .collect(),
         ),
-        plain => plain,
+        scalar => scalar,
     };
     Value {
         origin: origin.clone(),
@@ -166,20 +191,21 @@ fn relocated(value: Value, origin: &Origin) -> Value {
     }
 }
 
-/// Reads quoted keys with dots (`"dataSource.url" = …`), as generated files have them, as if they were not quoted.
+/// Expands quoted dotted keys (`"dataSource.url" = …`), which generated files contain, into nested
+/// objects as if they were unquoted.
 pub fn expand_dotted_keys(value: Value) -> Value {
     let Value { origin, kind } = value;
     let kind = match kind {
         Kind::Array(items) => Kind::Array(items.into_iter().map(expand_dotted_keys).collect()),
         Kind::Object(members) => {
-            let mut whole = Value {
+            let mut expanded = Value {
                 origin: origin.clone(),
                 kind: Kind::Object(Object::new()),
             };
             for (key, value) in members {
                 let value = expand_dotted_keys(value);
                 let mut parts: Vec<&str> = key.split('.').collect();
-                if parts.len() > MAX_PARTS || parts.iter().any(|part| part.is_empty()) {
+                if parts.len() > MAX_KEY_PARTS || parts.iter().any(|part| part.is_empty()) {
                     parts = vec![&key];
                 }
                 let mut nested = value;
@@ -190,28 +216,33 @@ pub fn expand_dotted_keys(value: Value) -> Value {
                         kind: Kind::Object(Object::from([(part.to_owned(), nested)])),
                     };
                 }
-                whole = whole.overlaid_with(nested);
+                expanded = expanded.merged_with(nested);
             }
-            whole.kind
+            expanded.kind
         }
-        plain => plain,
+        scalar => scalar,
     };
     Value { origin, kind }
 }
 
-/// The remedy for a key that nobody asked for.
-pub(super) fn advice<'a>(key: &str, known: impl Iterator<Item = &'a str> + Clone) -> String {
-    /// Up to this many known keys are listed when none is near.
-    const LISTED: usize = 12;
-    if let Some(meant) = nearest(key, known.clone()) {
-        return format!("is not a known key; did you mean `{meant}`?");
+/// Builds the message for an unknown key, suggesting a similar known key if there is one.
+pub(super) fn unknown_key_message<'a>(
+    key: &str,
+    known: impl Iterator<Item = &'a str> + Clone,
+) -> String {
+    /// If no known key is similar, the message lists the known keys, provided there are at most
+    /// this many.
+    const MAX_LISTED_KEYS: usize = 12;
+    if let Some(suggestion) = nearest(key, known.clone()) {
+        return format!("is not a known key; did you mean `{suggestion}`?");
     }
     let known: Vec<&str> = known.collect();
     match known.len() {
-        1..=LISTED => format!(
-            "is not a known key; known here are {}; remove it or correct its place",
+        1..=MAX_LISTED_KEYS => format!(
+            "is not a known key; this section accepts {}; remove the key or move it to the \
+             right section",
             known.join(", ")
         ),
-        _ => "is not a known key; remove it, or check its place and spelling".to_owned(),
+        _ => "is not a known key; remove it, or check its section and spelling".to_owned(),
     }
 }

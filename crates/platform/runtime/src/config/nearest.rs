@@ -1,50 +1,52 @@
-//! Which known key was probably meant.
+//! "Did you mean" suggestions for misspelt configuration keys.
 
-/// The longest key compared; longer ones are not typing mistakes.
-const MAX_COMPARED: usize = 64;
+/// Keys with more characters than this get no suggestion, because they are unlikely to be typos.
+const MAX_COMPARED_CHARS: usize = 64;
 
-/// The known name that is most like `wanted`, if one is like it at all: at most a third of its characters differ,
-/// where upper and lower case are the same and two neighbours in the wrong order count as one difference.
-pub fn nearest<'a>(wanted: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let folded = |name: &str| {
+/// Returns the known name that is most similar to `input`, or `None` if no name is close.
+///
+/// A name is close if the edit distance is at most 1 or a third of the longer name's length. The
+/// comparison ignores case, and swapping two adjacent characters counts as one edit.
+pub fn nearest<'a>(input: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let lowercase_chars = |name: &str| {
         name.chars()
             .flat_map(char::to_lowercase)
             .collect::<Vec<char>>()
     };
-    let wanted = folded(wanted);
-    if wanted.len() > MAX_COMPARED {
+    let input = lowercase_chars(input);
+    if input.len() > MAX_COMPARED_CHARS {
         return None;
     }
     known
         .into_iter()
         .filter_map(|name| {
-            let candidate = folded(name);
-            let allowed = (candidate.len().max(wanted.len()) / 3).max(1);
-            let differences = distance(&wanted, &candidate);
-            (differences <= allowed).then_some((differences, name))
+            let candidate = lowercase_chars(name);
+            let max_distance = (candidate.len().max(input.len()) / 3).max(1);
+            let differences = edit_distance(&input, &candidate);
+            (differences <= max_distance).then_some((differences, name))
         })
         .min()
         .map(|(_, name)| name)
 }
 
-/// Edit distance with transposition of neighbours.
-fn distance(one: &[char], other: &[char]) -> usize {
-    let mut before: Vec<usize> = Vec::new();
-    let mut above: Vec<usize> = (0..=other.len()).collect();
-    for (row, left) in one.iter().enumerate() {
+/// Computes the edit distance, counting a transposition of adjacent characters as one edit.
+fn edit_distance(source: &[char], target: &[char]) -> usize {
+    let mut two_rows_up: Vec<usize> = Vec::new();
+    let mut previous_row: Vec<usize> = (0..=target.len()).collect();
+    for (row, left) in source.iter().enumerate() {
         let mut current = vec![row + 1];
-        for (column, right) in other.iter().enumerate() {
-            let mut best = (above[column] + usize::from(left != right))
-                .min(above[column + 1] + 1)
+        for (column, right) in target.iter().enumerate() {
+            let mut best = (previous_row[column] + usize::from(left != right))
+                .min(previous_row[column + 1] + 1)
                 .min(current[column] + 1);
-            if row > 0 && column > 0 && *left == other[column - 1] && one[row - 1] == *right {
-                best = best.min(before[column - 1] + 1);
+            if row > 0 && column > 0 && *left == target[column - 1] && source[row - 1] == *right {
+                best = best.min(two_rows_up[column - 1] + 1);
             }
             current.push(best);
         }
-        before = std::mem::replace(&mut above, current);
+        two_rows_up = std::mem::replace(&mut previous_row, current);
     }
-    above[other.len()]
+    previous_row[target.len()]
 }
 
 #[cfg(test)]
@@ -52,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn typing_mistakes_find_their_key() {
+    fn typos_match_the_intended_key() {
         let known = [
             "myLegalName",
             "p2pAddress",
@@ -61,7 +63,7 @@ mod tests {
             "devMode",
             "on",
         ];
-        for (wanted, expected) in [
+        for (input, expected) in [
             ("mylegalname", Some("myLegalName")),
             ("myLeaglName", Some("myLegalName")),
             ("p2pAdress", Some("p2pAddress")),
@@ -72,29 +74,32 @@ mod tests {
             ("somethingElse", None),
             ("", None),
         ] {
-            assert_eq!(nearest(wanted, known), expected, "{wanted}");
+            assert_eq!(nearest(input, known), expected, "{input}");
         }
         assert_eq!(nearest(&"x".repeat(100_000), known), None);
     }
 
     #[test]
-    fn distances() {
-        let of = |one: &str, other: &str| {
-            distance(
-                &one.chars().collect::<Vec<_>>(),
-                &other.chars().collect::<Vec<_>>(),
+    fn edit_distance_counts_transpositions() {
+        let distance_between = |source: &str, target: &str| {
+            edit_distance(
+                &source.chars().collect::<Vec<_>>(),
+                &target.chars().collect::<Vec<_>>(),
             )
         };
-        for (one, other, expected) in [
+        for (source, target, expected) in [
             ("", "", 0),
             ("", "abc", 3),
             ("ab", "ba", 1),
             ("kitten", "sitting", 3),
         ] {
             assert_eq!(
-                (of(one, other), of(other, one)),
+                (
+                    distance_between(source, target),
+                    distance_between(target, source)
+                ),
                 (expected, expected),
-                "{one} {other}"
+                "{source} {target}"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! One object of the tree, decoded key by key.
+//! Typed access to the keys of one configuration object.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -7,14 +7,17 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::environment::advice;
+use super::environment::unknown_key_message;
 use super::units::{parse_bytes, parse_duration};
 use super::{OnUnknownKeys, REDACTED, Report, Secret};
 use crate::hocon::{Kind, Object, Origin, Value};
-use crate::tasks::chain;
+use crate::tasks::error_chain;
 
-/// An object of the configuration, or its absence, in which every key has its default. A value that cannot be decoded
-/// becomes a problem in the report, and the getter answers as if the key were absent: the report decides in the end.
+/// A configuration object whose keys are decoded one by one. If the object is absent, every key has
+/// its default.
+///
+/// A value that cannot be decoded is recorded as a problem in the [`Report`], and the getter
+/// behaves as if the key were absent. [`Report::finish`] then returns all problems together.
 pub struct Section<'a> {
     report: &'a Report,
     path: String,
@@ -24,20 +27,20 @@ pub struct Section<'a> {
 }
 
 impl<'a> Section<'a> {
-    /// The whole configuration.
+    /// Returns the section for the top-level object of a configuration.
     pub fn root(value: &'a Value, report: &'a Report) -> Self {
-        Self::at(report, String::new(), Some(value))
+        Self::new(report, String::new(), Some(value))
     }
 
-    fn at(report: &'a Report, path: String, value: Option<&'a Value>) -> Self {
+    fn new(report: &'a Report, path: String, value: Option<&'a Value>) -> Self {
         let members = value.and_then(Value::as_object);
         if let (Some(value), None) = (value, members) {
-            report.problem(
+            report.add_problem(
                 Some(value.origin.clone()),
                 path.clone(),
                 format!(
-                    "is {} but must be an object `{{ … }}` of keys and values",
-                    value.noun()
+                    "is {} but must be an object `{{ … }}`",
+                    value.type_description()
                 ),
             );
         }
@@ -50,30 +53,32 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// What was read from a file that `key` of this section names. Its keys are reported below that of the file.
-    pub fn read_elsewhere<'b>(&self, key: &str, value: &'b Value) -> Section<'b>
+    /// Returns a section for `value`, which was parsed from the file that `key` names. Keys of the
+    /// new section are reported as children of `key`.
+    pub fn external_section<'b>(&self, key: &str, value: &'b Value) -> Section<'b>
     where
         'a: 'b,
     {
-        Section::at(self.report, self.full(key), Some(value))
+        Section::new(self.report, self.full_key(key), Some(value))
     }
 
-    /// Whether the section was written at all.
+    /// Returns whether the section exists in the configuration.
     pub fn is_present(&self) -> bool {
         self.members.is_some()
     }
 
-    /// Whether the key was written, with something else than `null`.
+    /// Returns whether `key` is set to a value other than `null`.
     pub fn has(&self, key: &str) -> bool {
         self.value(key).is_some()
     }
 
-    /// The undecoded value. Makes the key known; what is below it is not checked.
+    /// Returns the undecoded value of `key` and marks the key as known. Nested keys are not
+    /// checked.
     pub fn value(&self, key: &str) -> Option<&'a Value> {
         self.known.borrow_mut().insert(key.to_owned());
         let members = self.members?;
         let found = members.get(key).or_else(|| {
-            // The case of a variable's name is only a suggestion.
+            // Keys that come from environment variables match case-insensitively.
             members
                 .iter()
                 .find(|(name, value)| {
@@ -84,15 +89,15 @@ impl<'a> Section<'a> {
         found.filter(|value| value.kind != Kind::Null)
     }
 
-    /// Where the key was written; else where the section was.
+    /// Returns the source location of `key`, or that of the section if the key is absent.
     pub fn origin(&self, key: &str) -> Option<Origin> {
         self.value(key)
             .map(|value| value.origin.clone())
             .or_else(|| self.origin.clone())
     }
 
-    /// The full name of a key of this section.
-    pub fn full(&self, key: &str) -> String {
+    /// Returns the full dotted path of a key in this section.
+    pub fn full_key(&self, key: &str) -> String {
         if self.path.is_empty() {
             key.to_owned()
         } else {
@@ -100,72 +105,77 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// Reports that something is wrong with a key.
-    pub fn problem(&self, key: &str, reason: impl Into<String>) {
+    /// Reports an error about `key`.
+    pub fn report_problem(&self, key: &str, reason: impl Into<String>) {
         self.report
-            .problem(self.origin(key), self.full(key), reason);
+            .add_problem(self.origin(key), self.full_key(key), reason);
     }
 
-    /// Reports that something is odd about a key.
-    pub fn warning(&self, key: &str, reason: impl Into<String>) {
+    /// Reports a warning about `key`.
+    pub fn report_warning(&self, key: &str, reason: impl Into<String>) {
         self.report
-            .warning(self.origin(key), self.full(key), reason);
+            .add_warning(self.origin(key), self.full_key(key), reason);
     }
 
-    /// A key that is accepted for the sake of existing files and has no effect here: a warning, if it was written.
-    pub fn ignored(&self, key: &str, why: &str) {
+    /// Warns that `key` has no effect, if the key is set. Use this for keys that are accepted only
+    /// for compatibility with existing files.
+    pub fn warn_ignored(&self, key: &str, explanation: &str) {
         if self.has(key) {
-            self.warning(key, format!("has no effect: {why}"));
+            self.report_warning(key, format!("has no effect: {explanation}"));
         }
     }
 
-    /// A key that existing files have and that is not needed here, without harm: a note, if it was written.
-    pub fn unneeded(&self, key: &str, why: &str) {
+    /// Adds a note that `key` is not needed, if the key is set. Use this for harmless keys that
+    /// existing files contain.
+    pub fn note_unneeded(&self, key: &str, explanation: &str) {
         if self.has(key) {
-            let reason = format!("is not needed: {why}");
-            self.report.note(self.origin(key), self.full(key), reason);
+            let reason = format!("is not needed: {explanation}");
+            self.report
+                .add_note(self.origin(key), self.full_key(key), reason);
         }
     }
 
-    /// A key for something that we do not have: a problem, if it was written.
-    pub fn refused(&self, key: &str, why: &str) {
+    /// Reports an error if `key` is set. Use this for keys of unsupported features.
+    pub fn reject_if_set(&self, key: &str, explanation: &str) {
         if self.has(key) {
-            self.problem(key, why);
+            self.report_problem(key, explanation);
         }
     }
 
-    /// Remembers an effective value that was decoded by hand.
-    pub fn show(&self, key: &str, shown: impl Into<String>) {
+    /// Records the effective value of a key that the caller decoded itself.
+    pub fn record_setting(&self, key: &str, display_value: impl Into<String>) {
         let origin = self.value(key).map(|value| value.origin.clone());
-        self.report.setting(self.full(key), shown, origin);
+        self.report
+            .add_setting(self.full_key(key), display_value, origin);
     }
 
-    /// A key's text, without remembering it as a setting: for values that need a form of their own to be shown in.
+    /// Returns the text of `key` without recording it as an effective value. Use this for values
+    /// that need custom formatting when displayed.
     pub fn raw_text(&self, key: &str) -> Option<&'a str> {
         let value = self.value(key)?;
         if value.text().is_none() {
-            self.problem(
+            self.report_problem(
                 key,
-                format!("is {} but must be a single value", value.noun()),
+                format!("is {} but must be a single value", value.type_description()),
             );
         }
         value.text()
     }
 
-    /// A text. Numbers and booleans are texts too.
+    /// Returns the value of `key` as a string. Numbers and booleans are accepted as strings too.
     pub fn text(&self, key: &str) -> Option<String> {
         let text = self.raw_text(key)?.to_owned();
-        self.show(key, &text);
+        self.record_setting(key, &text);
         Some(text)
     }
 
-    /// A text, or the default.
+    /// Returns the value of `key` as a string, or `default` if the key is absent.
     pub fn text_or(&self, key: &str, default: &str) -> String {
         self.text(key)
-            .unwrap_or_else(|| self.defaulted(key, default.to_owned()))
+            .unwrap_or_else(|| self.record_default(key, default.to_owned()))
     }
 
-    /// A text that is read as a `T`.
+    /// Parses the value of `key` as a `T`. Returns `None` if the key is absent or invalid.
     pub fn parsed<T>(&self, key: &str) -> Option<T>
     where
         T: FromStr + fmt::Display,
@@ -174,55 +184,58 @@ impl<'a> Section<'a> {
         let text = self.raw_text(key)?;
         match text.parse::<T>() {
             Ok(value) => {
-                self.show(key, value.to_string());
+                self.record_setting(key, value.to_string());
                 Some(value)
             }
             Err(error) => {
-                self.problem(key, chain(&error));
+                self.report_problem(key, error_chain(&error));
                 None
             }
         }
     }
 
-    /// A text that is read as a `T`, or the default.
+    /// Parses the value of `key` as a `T`, or returns `default` if the key is absent or invalid.
     pub fn parsed_or<T>(&self, key: &str, default: T) -> T
     where
         T: FromStr + fmt::Display,
         T::Err: std::error::Error,
     {
         self.parsed(key)
-            .unwrap_or_else(|| self.defaulted(key, default))
+            .unwrap_or_else(|| self.record_default(key, default))
     }
 
-    /// A text that must be there; `remedy` says what to write.
+    /// Parses the value of a mandatory key. If the key is missing, reports an error that includes
+    /// `remedy`.
     pub fn required<T>(&self, key: &str, remedy: &str) -> Option<T>
     where
         T: FromStr + fmt::Display,
         T::Err: std::error::Error,
     {
         if !self.has(key) {
-            self.problem(key, format!("is missing; {remedy}"));
+            self.report_problem(key, format!("is missing; {remedy}"));
             return None;
         }
         self.parsed(key)
     }
 
-    /// Whether something is asked for that is not offered: `true` is a problem, `false` or nothing is fine.
-    pub fn refused_if_true(&self, key: &str, why: &str) {
+    /// Reports an error if the boolean `key` is `true`. Use this for switches that enable an
+    /// unsupported feature.
+    pub fn reject_if_true(&self, key: &str, explanation: &str) {
         if self.has(key) && self.boolean_or(key, false) {
-            self.problem(key, why);
+            self.report_problem(key, explanation);
         }
     }
 
-    /// Whether something is asked for that does not happen here, without harm: `true` is a warning, `false` or nothing is
-    /// fine.
-    pub fn ignored_if_true(&self, key: &str, why: &str) {
+    /// Warns that the boolean `key` has no effect if it is `true`. Use this for switches that can
+    /// safely be ignored.
+    pub fn warn_ignored_if_true(&self, key: &str, explanation: &str) {
         if self.has(key) && self.boolean_or(key, false) {
-            self.ignored(key, why);
+            self.warn_ignored(key, explanation);
         }
     }
 
-    /// `true` or `false`, also in quotes, as generated files have it.
+    /// Returns the value of `key` as a boolean, or `default`. Quoted values are accepted, because
+    /// generated files contain them.
     pub fn boolean_or(&self, key: &str, default: bool) -> bool {
         let value = self
             .raw_text(key)
@@ -230,37 +243,39 @@ impl<'a> Section<'a> {
                 "true" | "yes" | "on" => Some(true),
                 "false" | "no" | "off" => Some(false),
                 _ => {
-                    self.problem(key, "must be true or false");
+                    self.report_problem(key, "must be true or false");
                     None
                 }
             });
         if let Some(value) = value {
-            self.show(key, value.to_string());
+            self.record_setting(key, value.to_string());
         }
-        value.unwrap_or_else(|| self.defaulted(key, default))
+        value.unwrap_or_else(|| self.record_default(key, default))
     }
 
-    /// A whole number within bounds, or the default.
-    pub fn integer_or(&self, key: &str, default: u64, bounds: RangeInclusive<u64>) -> u64 {
-        self.integer(key, bounds)
-            .unwrap_or_else(|| self.defaulted(key, default))
+    /// Returns the value of `key` as an integer within `range`, or `default` if the key is absent
+    /// or invalid.
+    pub fn integer_or(&self, key: &str, default: u64, range: RangeInclusive<u64>) -> u64 {
+        self.integer(key, range)
+            .unwrap_or_else(|| self.record_default(key, default))
     }
 
-    /// A whole number within bounds.
-    pub fn integer(&self, key: &str, bounds: RangeInclusive<u64>) -> Option<u64> {
+    /// Returns the value of `key` as an integer within `range`, or `None` if the key is absent or
+    /// invalid.
+    pub fn integer(&self, key: &str, range: RangeInclusive<u64>) -> Option<u64> {
         let text = self.raw_text(key)?;
         match text.parse::<u64>() {
-            Ok(value) if bounds.contains(&value) => {
-                self.show(key, value.to_string());
+            Ok(value) if range.contains(&value) => {
+                self.record_setting(key, value.to_string());
                 Some(value)
             }
             _ => {
-                self.problem(
+                self.report_problem(
                     key,
                     format!(
                         "must be a whole number from {} to {}",
-                        bounds.start(),
-                        bounds.end()
+                        range.start(),
+                        range.end()
                     ),
                 );
                 None
@@ -268,79 +283,83 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// A duration, or the default. A number alone counts `unit`s: `milliseconds` or `seconds`.
+    /// Returns the value of `key` as a duration within `range`, or `default`. A number without a
+    /// unit is interpreted in `unit`, which is `milliseconds` or `seconds`.
     pub fn duration_or(
         &self,
         key: &str,
         unit: &'static str,
         default: Duration,
-        bounds: RangeInclusive<Duration>,
+        range: RangeInclusive<Duration>,
     ) -> Duration {
         let decoded = self
             .raw_text(key)
             .and_then(|text| match parse_duration(text, unit) {
-                Ok(duration) if bounds.contains(&duration) => Some(duration),
+                Ok(duration) if range.contains(&duration) => Some(duration),
                 Ok(_) => {
-                    self.problem(
+                    self.report_problem(
                         key,
-                        format!("must be from {:?} to {:?}", bounds.start(), bounds.end()),
+                        format!("must be from {:?} to {:?}", range.start(), range.end()),
                     );
                     None
                 }
                 Err(error) => {
-                    self.problem(key, error.to_string());
+                    self.report_problem(key, error.to_string());
                     None
                 }
             });
         if let Some(duration) = decoded {
-            self.show(key, format!("{duration:?}"));
+            self.record_setting(key, format!("{duration:?}"));
             return duration;
         }
         self.report
-            .setting(self.full(key), format!("{default:?}"), None);
+            .add_setting(self.full_key(key), format!("{default:?}"), None);
         default
     }
 
-    /// A number of bytes, or the default.
-    pub fn bytes_or(&self, key: &str, default: u64, bounds: RangeInclusive<u64>) -> u64 {
+    /// Returns the value of `key` as a size in bytes within `range`, or `default`.
+    pub fn bytes_or(&self, key: &str, default: u64, range: RangeInclusive<u64>) -> u64 {
         let decoded = self.raw_text(key).and_then(|text| match parse_bytes(text) {
-            Ok(bytes) if bounds.contains(&bytes) => Some(bytes),
+            Ok(bytes) if range.contains(&bytes) => Some(bytes),
             Ok(_) => {
-                self.problem(
+                self.report_problem(
                     key,
-                    format!("must be from {} to {} bytes", bounds.start(), bounds.end()),
+                    format!("must be from {} to {} bytes", range.start(), range.end()),
                 );
                 None
             }
             Err(error) => {
-                self.problem(key, error.to_string());
+                self.report_problem(key, error.to_string());
                 None
             }
         });
         if let Some(bytes) = decoded {
-            self.show(key, bytes.to_string());
+            self.record_setting(key, bytes.to_string());
         }
-        decoded.unwrap_or_else(|| self.defaulted(key, default))
+        decoded.unwrap_or_else(|| self.record_default(key, default))
     }
 
-    /// A secret. It is shown nowhere.
+    /// Returns the value of `key` as a [`Secret`]. The value is redacted in the effective
+    /// configuration.
     pub fn secret(&self, key: &str) -> Option<Secret> {
         let secret = Secret::new(self.raw_text(key)?);
-        self.show(key, REDACTED);
+        self.record_setting(key, REDACTED);
         Some(secret)
     }
 
-    /// A list of texts. A single text is a list of one.
+    /// Returns the value of `key` as a list of strings. A single string is treated as a list with
+    /// one element.
     pub fn texts(&self, key: &str) -> Vec<String> {
         let found: Vec<String> = self
             .elements(key)
             .map(|(_, text)| text.to_owned())
             .collect();
-        self.show_list(key, &found);
+        self.record_list_setting(key, &found);
         found
     }
 
-    /// A list of texts that are read as `T`s.
+    /// Parses each element of the list at `key` as a `T`. Invalid elements are reported and
+    /// skipped.
     pub fn parsed_list<T>(&self, key: &str) -> Vec<T>
     where
         T: FromStr + fmt::Display,
@@ -350,41 +369,48 @@ impl<'a> Section<'a> {
         for (value, text) in self.elements(key) {
             match text.parse::<T>() {
                 Ok(parsed) => found.push(parsed),
-                Err(error) => {
-                    self.report
-                        .problem(Some(value.origin.clone()), self.full(key), chain(&error))
-                }
+                Err(error) => self.report.add_problem(
+                    Some(value.origin.clone()),
+                    self.full_key(key),
+                    error_chain(&error),
+                ),
             }
         }
-        self.show_list(key, &found);
+        self.record_list_setting(key, &found);
         found
     }
 
-    /// The section below a key, or an absent one.
+    /// Returns the subsection at `key`. If the key is absent, all keys of the subsection have their
+    /// defaults.
     pub fn section(&self, key: &str) -> Section<'a> {
-        Section::at(self.report, self.full(key), self.value(key))
+        Section::new(self.report, self.full_key(key), self.value(key))
     }
 
-    /// The sections in a list.
+    /// Returns a section for each object in the list at `key`.
     pub fn sections(&self, key: &str) -> Vec<Section<'a>> {
         let Some(value) = self.value(key) else {
             return Vec::new();
         };
         let Kind::Array(items) = &value.kind else {
-            self.problem(
+            self.report_problem(
                 key,
-                format!("is {} but must be a list `[ {{ … }}, … ]`", value.noun()),
+                format!(
+                    "is {} but must be a list `[ {{ … }}, … ]`",
+                    value.type_description()
+                ),
             );
             return Vec::new();
         };
-        let path = self.full(key);
-        let numbered =
-            |(index, item)| Section::at(self.report, format!("{path}[{index}]"), Some(item));
-        items.iter().enumerate().map(numbered).collect()
+        let path = self.full_key(key);
+        let indexed_section =
+            |(index, item)| Section::new(self.report, format!("{path}[{index}]"), Some(item));
+        items.iter().enumerate().map(indexed_section).collect()
     }
 
-    /// Ends decoding of this section: from here on, keys that nobody asked for are unknown. Dropping does the same, so
-    /// that no section is forgotten; so a section is kept until all its keys have been asked for.
+    /// Finishes decoding this section and reports the keys that were never requested as unknown.
+    ///
+    /// Dropping the section has the same effect, so keep it alive until all its keys have been
+    /// read.
     pub fn finish(self) {}
 
     fn elements(&self, key: &str) -> impl Iterator<Item = (&'a Value, &'a str)> + '_ {
@@ -400,22 +426,25 @@ impl<'a> Section<'a> {
         values.iter().filter_map(move |value| {
             let text = value.text();
             if text.is_none() {
-                let reason = format!("holds {} where a single value is expected", value.noun());
+                let reason = format!(
+                    "contains {} where a single value is expected",
+                    value.type_description()
+                );
                 self.report
-                    .problem(Some(value.origin.clone()), self.full(&key), reason);
+                    .add_problem(Some(value.origin.clone()), self.full_key(&key), reason);
             }
             text.map(|text| (value, text))
         })
     }
 
-    fn show_list<T: fmt::Display>(&self, key: &str, list: &[T]) {
-        let shown: Vec<String> = list.iter().map(ToString::to_string).collect();
-        self.show(key, format!("[{}]", shown.join(", ")));
+    fn record_list_setting<T: fmt::Display>(&self, key: &str, list: &[T]) {
+        let display_value: Vec<String> = list.iter().map(ToString::to_string).collect();
+        self.record_setting(key, format!("[{}]", display_value.join(", ")));
     }
 
-    fn defaulted<T: fmt::Display>(&self, key: &str, default: T) -> T {
+    fn record_default<T: fmt::Display>(&self, key: &str, default: T) -> T {
         self.report
-            .setting(self.full(key), default.to_string(), None);
+            .add_setting(self.full_key(key), default.to_string(), None);
         default
     }
 }
@@ -426,19 +455,19 @@ impl Drop for Section<'_> {
         let known = self.known.borrow();
         for (key, value) in members {
             let from_environment = value.origin.environment_variable().is_some();
-            let asked_for = known.contains(key)
+            let is_known = known.contains(key)
                 || from_environment && known.iter().any(|known| known.eq_ignore_ascii_case(key));
-            if asked_for {
+            if is_known {
                 continue;
             }
             let origin = Some(value.origin.clone());
-            let reason = advice(key, known.iter().map(String::as_str));
-            match self.report.unknown {
+            let reason = unknown_key_message(key, known.iter().map(String::as_str));
+            match self.report.on_unknown_keys {
                 OnUnknownKeys::Fail if !from_environment => {
-                    self.report.problem(origin, self.full(key), reason);
+                    self.report.add_problem(origin, self.full_key(key), reason);
                 }
                 OnUnknownKeys::Ignore => {}
-                _ => self.report.warning(origin, self.full(key), reason),
+                _ => self.report.add_warning(origin, self.full_key(key), reason),
             }
         }
     }

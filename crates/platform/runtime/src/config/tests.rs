@@ -2,13 +2,14 @@ use super::*;
 use crate::hocon::{Environment, Value, parse_str};
 use std::time::Duration;
 
-fn tree(text: &str) -> Value {
+fn parse_tree(text: &str) -> Value {
     expand_dotted_keys(parse_str(text, "node.conf", &Environment::empty()).unwrap())
 }
 
-/// Decodes a small configuration and answers what came of it.
+/// Decodes a small configuration. Returns the effective configuration and the warnings, or the
+/// problems.
 fn decode(text: &str, environment: &[(&str, &str)]) -> Result<(String, Vec<String>), Vec<String>> {
-    let mut value = tree(text);
+    let mut value = parse_tree(text);
     let report = Report::new(OnUnknownKeys::Fail);
     let environment: Environment = environment.iter().copied().collect();
     apply_environment(&mut value, &environment, &["QUORATE_LOG"], &report);
@@ -31,27 +32,27 @@ fn decode(text: &str, environment: &[(&str, &str)]) -> Result<(String, Vec<Strin
         user.secret("password");
         user.finish();
     }
-    root.ignored("jarDirs", "there are no jars");
-    root.refused("raft", "is not offered");
+    root.warn_ignored("jarDirs", "there are no jars");
+    root.reject_if_set("raft", "is not offered");
     root.finish();
     match report.finish() {
-        Ok(findings) => Ok((
-            findings.describe(),
-            findings.warnings.iter().map(ToString::to_string).collect(),
+        Ok(summary) => Ok((
+            summary.describe(),
+            summary.warnings.iter().map(ToString::to_string).collect(),
         )),
         Err(problems) => Err(problems.0.iter().map(ToString::to_string).collect()),
     }
 }
 
 #[test]
-fn the_effective_configuration_is_shown_without_secrets() {
-    let (shown, warnings) = decode(
+fn effective_configuration_redacts_secrets() {
+    let (description, warnings) = decode(
         "port = 1\npassword = s3cret\nusers = [{user = u, password = p4ss}]\njarDirs = [a]\n\"lease.wait\" = 2 s",
         &[("corda_devMode", "true")],
     )
     .unwrap();
     assert_eq!(
-        shown,
+        description,
         "addresses = []  # default\n\
          devMode = true  # environment variable corda_devMode\n\
          lease.size = 10  # default\n\
@@ -68,7 +69,7 @@ fn the_effective_configuration_is_shown_without_secrets() {
 }
 
 #[test]
-fn all_problems_are_reported_at_once_with_place_key_and_remedy() {
+fn all_problems_are_reported_together() {
     let problems = decode(
         "port = many\ndevMode = perhaps\nlease { wiat = 1, wait = 0, size = 1000 }\nusers = 5\nraft {}\n\
          addresses = [a, {}]\nzzz = 1\npassword = [s3cret]",
@@ -85,9 +86,10 @@ fn all_problems_are_reported_at_once_with_place_key_and_remedy() {
             "node.conf:3:36: `lease.size`: must be from 1 to 100 bytes",
             "node.conf:4:9: `users`: is a number but must be a list `[ { … }, … ]`",
             "node.conf:5:6: `raft`: is not offered",
-            "node.conf:6:17: `addresses`: holds an object where a single value is expected",
-            "node.conf:7:7: `zzz`: is not a known key; known here are addresses, devMode, jarDirs, lease, password, \
-             port, raft, users; remove it or correct its place",
+            "node.conf:6:17: `addresses`: contains an object where a single value is expected",
+            "node.conf:7:7: `zzz`: is not a known key; this section accepts addresses, \
+             devMode, jarDirs, lease, password, port, raft, users; remove the key or move it \
+             to the right section",
             "node.conf:8:12: `password`: is a list but must be a single value",
         ]
     );
@@ -98,7 +100,7 @@ fn all_problems_are_reported_at_once_with_place_key_and_remedy() {
 }
 
 #[test]
-fn the_environment_overrides_in_every_spelling() {
+fn environment_overrides_accept_every_spelling() {
     for name in [
         "corda_lease_wait",
         "CORDA_LEASE_WAIT",
@@ -111,14 +113,14 @@ fn the_environment_overrides_in_every_spelling() {
             "port = 1, lease.wait = 9",
             "port = 1, lease { size = 5 }",
         ] {
-            let (shown, _) = decode(text, &[(name, "7 s")]).unwrap();
+            let (description, _) = decode(text, &[(name, "7 s")]).unwrap();
             assert!(
-                shown.contains(&format!("lease.wait = 7s  # environment variable {name}")),
-                "{name}\n{shown}"
+                description.contains(&format!("lease.wait = 7s  # environment variable {name}")),
+                "{name}\n{description}"
             );
         }
     }
-    let (shown, _) = decode(
+    let (description, _) = decode(
         "port = 1, users = [{user = u}]",
         &[
             ("corda_addresses", "[a, \"b:1\"]"),
@@ -128,14 +130,15 @@ fn the_environment_overrides_in_every_spelling() {
     )
     .unwrap();
     assert!(
-        shown.contains("addresses = [a, b:1]") && shown.contains("users[0].password = ********"),
-        "{shown}"
+        description.contains("addresses = [a, b:1]")
+            && description.contains("users[0].password = ********"),
+        "{description}"
     );
 }
 
 #[test]
-fn variables_that_fit_nothing_are_warnings_and_contradictions_are_problems() {
-    // What Kubernetes sets for a service of this name.
+fn unknown_variables_warn_and_conflicts_fail() {
+    // Kubernetes sets such variables for services whose names start with `corda`.
     let (_, warnings) = decode(
         "port = 1",
         &[
@@ -146,38 +149,38 @@ fn variables_that_fit_nothing_are_warnings_and_contradictions_are_problems() {
     )
     .unwrap();
     assert_eq!(warnings.len(), 3, "{warnings:?}");
-    for (text, environment, words) in [
+    for (text, environment, expected_text) in [
         (
             "port = 1",
             vec![("corda_lease_wait", "1 s"), ("CORDA_LEASE_WAIT", "2 s")],
-            "differently",
+            "to a different value",
         ),
         (
             "port = 1, users = [{}]",
             vec![("corda_users_7_user", "x")],
-            "has 1, counted from 0",
+            "has length 1, and indexes start at 0",
         ),
         (
             "port = 1",
             vec![("corda_port_x", "x")],
-            "below a plain value",
+            "nested under a scalar value",
         ),
         (
             "port = 1",
             vec![("corda_addresses", "[s3cret")],
-            "not a complete one",
+            "not a valid HOCON list or object",
         ),
     ] {
         let problems = decode(text, &environment).unwrap_err();
         assert!(
-            problems[0].contains(words) && !problems[0].contains("s3cret"),
+            problems[0].contains(expected_text) && !problems[0].contains("s3cret"),
             "{problems:?}"
         );
     }
 }
 
 #[test]
-fn a_secret_is_not_shown() {
+fn secret_debug_output_is_redacted() {
     let secret = Secret::new("s3cret");
     assert_eq!(
         (format!("{secret:?}").as_str(), secret.expose()),

@@ -1,30 +1,31 @@
-//! Durations and sizes with units.
+//! Parses durations and sizes with units.
 
 use std::time::Duration;
 
-/// A text that is not a quantity.
+/// The error returned when a string is not a valid duration or size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum UnitError {
     /// The number is missing, negative, not decimal or too large.
-    #[error("a number is expected, such as 20000, 2.5 or 1e3, and not below zero")]
+    #[error("expected a non-negative number such as 20000, 2.5 or 1e3")]
     Number,
     /// The unit of a duration is unknown.
-    #[error("the unit is unknown; use ms, s, m, h or d (a number alone means {0})")]
+    #[error("unknown duration unit; use ms, s, m, h or d (a number without a unit means {0})")]
     DurationUnit(&'static str),
     /// The unit of a size is unknown.
     #[error(
-        "the unit is unknown; use B, kB, MB, GB, or KiB, MiB, GiB (a number alone means bytes)"
+        "unknown size unit; use B, kB, MB, GB, KiB, MiB or GiB (a number without a unit \
+         means bytes)"
     )]
     SizeUnit,
 }
 
-/// A duration such as `20000`, `20 s`, `1.5 minutes`. A number alone counts `unit`s, one of `milliseconds` and
-/// `seconds`.
+/// Parses a duration such as `20000`, `20 s` or `1.5 minutes`. A number without a unit is
+/// interpreted in `unit`, which is `milliseconds` or `seconds`.
 ///
 /// # Errors
-/// The text is no such thing.
+/// Returns an error if the number or the unit is invalid.
 pub(super) fn parse_duration(text: &str, unit: &'static str) -> Result<Duration, UnitError> {
-    let (number, suffix) = split(text)?;
+    let (number, suffix) = split_number_and_unit(text)?;
     let suffix = if suffix.is_empty() { unit } else { suffix };
     let seconds = match suffix {
         "ns" | "nano" | "nanos" | "nanosecond" | "nanoseconds" => 1e-9,
@@ -36,7 +37,8 @@ pub(super) fn parse_duration(text: &str, unit: &'static str) -> Result<Duration,
         "d" | "day" | "days" => 86400.0,
         _ => return Err(UnitError::DurationUnit(unit)),
     };
-    // To the nanosecond: 0.1 has no exact binary form, and a lease of 19999.999 ms would look odd.
+    // Round to whole nanoseconds. Otherwise, floating-point error could turn 20 s into 19999.999
+    // ms.
     let nanos = (number * seconds * 1e9).round();
     if nanos > u64::MAX as f64 {
         return Err(UnitError::Number);
@@ -44,12 +46,12 @@ pub(super) fn parse_duration(text: &str, unit: &'static str) -> Result<Duration,
     Ok(Duration::from_nanos(nanos as u64))
 }
 
-/// A number of bytes such as `10485760`, `10 MiB`, `100MB`.
+/// Parses a size such as `10485760`, `10 MiB` or `100MB` into bytes.
 ///
 /// # Errors
-/// The text is no such thing.
+/// Returns an error if the number or the unit is invalid.
 pub(super) fn parse_bytes(text: &str) -> Result<u64, UnitError> {
-    let (number, suffix) = split(text)?;
+    let (number, suffix) = split_number_and_unit(text)?;
     let factor: f64 = match suffix {
         "" | "B" | "b" | "byte" | "bytes" => 1.0,
         "kB" | "KB" | "kilobyte" | "kilobytes" => 1e3,
@@ -61,26 +63,27 @@ pub(super) fn parse_bytes(text: &str) -> Result<u64, UnitError> {
         _ => return Err(UnitError::SizeUnit),
     };
     let bytes = (number * factor).round();
-    // Beyond 2⁵³ a floating-point number no longer counts single bytes.
+    // Above 2⁵³, an `f64` cannot represent every integer.
     if bytes > 9_007_199_254_740_992.0 {
         return Err(UnitError::Number);
     }
     Ok(bytes as u64)
 }
 
-fn split(text: &str) -> Result<(f64, &str), UnitError> {
+fn split_number_and_unit(text: &str) -> Result<(f64, &str), UnitError> {
     let text = text.trim();
-    let exponent = |at: usize| {
-        text[at + 1..].starts_with(|next: char| next.is_ascii_digit() || next == '+' || next == '-')
+    let is_exponent = |index: usize| {
+        text[index + 1..]
+            .starts_with(|next: char| next.is_ascii_digit() || next == '+' || next == '-')
     };
     let end = text
         .char_indices()
-        .find(|(at, character)| match character {
+        .find(|(index, character)| match character {
             '0'..='9' | '.' | '+' | '-' => false,
-            'e' | 'E' => !exponent(*at),
+            'e' | 'E' => !is_exponent(*index),
             _ => true,
         })
-        .map_or(text.len(), |(at, _)| at);
+        .map_or(text.len(), |(index, _)| index);
     let number: f64 = text[..end].parse().map_err(|_| UnitError::Number)?;
     if !number.is_finite() || number < 0.0 {
         return Err(UnitError::Number);
@@ -94,7 +97,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn durations() {
+    fn durations_are_parsed() {
         for (text, millis) in [
             ("20000", 20_000),
             ("20 s", 20_000),
@@ -117,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes() {
+    fn sizes_are_parsed() {
         for (text, bytes) in [
             ("10485760", 10_485_760),
             ("10 MiB", 10_485_760),

@@ -1,5 +1,5 @@
-//! Reading: from characters to assignments that are not yet resolved. Keys, values, objects and lists are read here,
-//! strings in `text`, included files in `include`.
+//! Parses HOCON keys, values, objects and lists into unresolved assignments. Submodules parse
+//! strings and `include` directives.
 
 mod include;
 mod text;
@@ -9,52 +9,54 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::resolve::{Assignment, Expression, Piece, Slot, Substitution};
-use super::{Environment, Error, Kind, MAX_DEPTH, Missing, Origin, Value};
-use text::classified;
+use super::{Environment, Error, Kind, MAX_DEPTH, MissingVariables, Origin, Value};
+use text::classify_unquoted;
 
-/// Characters that end an unquoted string, besides whitespace and `//`.
-const RESERVED: &str = "$\"{}[]:=,+#`^?!@*&\\";
+/// Characters that end an unquoted string, in addition to whitespace and `//`.
+const RESERVED_CHARS: &str = "$\"{}[]:=,+#`^?!@*&\\";
 
-/// Stands for "some element of an array" in paths, where no key can say it.
-const ELEMENT: &str = "\0";
+/// The placeholder path component for an array element, which has no key.
+const ARRAY_ELEMENT: &str = "\0";
 
-/// What the files of one configuration share.
+/// Parser state that is shared between a configuration file and the files it includes.
 #[derive(Default)]
-struct Shared {
-    /// Number of the next assignment. Order of numbers is order of reading, over all files.
+struct SharedState {
+    /// The most recent sequence number. Sequence numbers order assignments as they were read,
+    /// across all files.
     sequence: u64,
     includes: usize,
-    missing: Missing,
+    missing: MissingVariables,
 }
 
-pub(super) struct Reader<'a> {
+pub(super) struct Parser<'a> {
     characters: Vec<char>,
     position: usize,
     line: u32,
     column: u32,
     source: Arc<str>,
-    directory: Option<PathBuf>,
+    dir: Option<PathBuf>,
     environment: &'a Environment,
-    /// The path at which this file was included: its substitutions look there first.
+    /// The key path at which this file was included. Substitutions in the file are looked up
+    /// relative to this path first.
     base: Rc<[String]>,
-    /// The path of the value that is being read.
+    /// The key path of the value being parsed.
     path: Vec<String>,
     include_depth: usize,
-    shared: Shared,
+    shared: SharedState,
 }
 
-/// How an object literal ends.
+/// The token that terminates an object literal.
 #[derive(Clone, Copy, PartialEq)]
-enum End {
+enum ObjectEnd {
     Brace,
     EndOfFile,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> Parser<'a> {
     pub(super) fn new(
         text: &str,
         source: Arc<str>,
-        directory: Option<PathBuf>,
+        dir: Option<PathBuf>,
         environment: &'a Environment,
     ) -> Self {
         Self {
@@ -67,107 +69,108 @@ impl<'a> Reader<'a> {
             line: 1,
             column: 1,
             source,
-            directory,
+            dir,
             environment,
             base: Rc::from([]),
             path: Vec::new(),
             include_depth: 0,
-            shared: Shared::default(),
+            shared: SharedState::default(),
         }
     }
 
-    /// The whole text as one object, and the variables in quoted strings that have no value.
-    pub(super) fn root(mut self) -> Result<(Slot, Missing), Error> {
-        let slot = self.whole()?;
+    /// Parses the whole input as one object. Also returns the undefined environment variables used
+    /// in quoted strings.
+    pub(super) fn parse_root(mut self) -> Result<(Slot, MissingVariables), Error> {
+        let slot = self.parse_document()?;
         Ok((slot, self.shared.missing))
     }
 
-    fn whole(&mut self) -> Result<Slot, Error> {
-        self.skip_blank();
+    fn parse_document(&mut self) -> Result<Slot, Error> {
+        self.skip_trivia();
         match self.peek() {
             Some('{') => {
-                let slot = self.object()?;
-                self.skip_blank();
+                let slot = self.parse_object()?;
+                self.skip_trivia();
                 match self.peek() {
                     None => Ok(slot),
                     Some(found) => Err(self.error(format!(
-                        "{} after the closing `}}` of the whole; remove it, or an unbalanced `}}` above",
-                        shown(found)
+                        "unexpected {} after the closing `}}` of the root object; remove it, \
+                         or remove an extra `}}` above",
+                        describe_char(found)
                     ))),
                 }
             }
-            Some('[') => {
-                Err(self.error("a configuration is an object of keys and values, not a list"))
-            }
-            _ => self.members(End::EndOfFile, &self.here()),
+            Some('[') => Err(self.error("the configuration root must be an object, not a list")),
+            _ => self.parse_members(ObjectEnd::EndOfFile, &self.current_origin()),
         }
     }
 
-    /// `{ … }`
-    fn object(&mut self) -> Result<Slot, Error> {
-        let opened = self.here();
+    /// Parses an object literal, `{ … }`.
+    fn parse_object(&mut self) -> Result<Slot, Error> {
+        let opened_at = self.current_origin();
         self.bump();
-        self.members(End::Brace, &opened)
+        self.parse_members(ObjectEnd::Brace, &opened_at)
     }
 
-    fn members(&mut self, end: End, opened: &Origin) -> Result<Slot, Error> {
-        self.check_depth(opened)?;
-        let mut slot = Slot::new(Rc::from(self.path.as_slice()), opened.clone());
-        slot.mark(self.next_sequence());
+    fn parse_members(&mut self, end: ObjectEnd, opened_at: &Origin) -> Result<Slot, Error> {
+        self.check_depth(opened_at)?;
+        let mut slot = Slot::new(Rc::from(self.path.as_slice()), opened_at.clone());
+        slot.mark_object(self.next_sequence());
         let mut comma_allowed = false;
         loop {
-            self.skip_blank();
+            self.skip_trivia();
             match self.peek() {
-                None if end == End::EndOfFile => return Ok(slot),
+                None if end == ObjectEnd::EndOfFile => return Ok(slot),
                 None => {
                     return Err(self.error(format!(
                         "the file ends inside the object that was opened with `{{` in line {}; add the missing `}}`, \
                          or restore the rest of the file",
-                        opened.line
+                        opened_at.line
                     )));
                 }
-                Some('}') if end == End::Brace => {
+                Some('}') if end == ObjectEnd::Brace => {
                     self.bump();
                     return Ok(slot);
                 }
-                Some('}') => return Err(self.error("a `}` without its `{`")),
+                Some('}') => return Err(self.error("unexpected `}` without a matching `{`")),
                 Some(',') if comma_allowed => {
                     self.bump();
                     comma_allowed = false;
                     continue;
                 }
-                Some(',') => return Err(self.error("a comma without a value before it")),
+                Some(',') => return Err(self.error("unexpected comma without a preceding value")),
                 Some(_) => {}
             }
-            if self.include(&mut slot)? {
-                self.end_of_member(false)?;
+            if self.parse_include(&mut slot)? {
+                self.expect_member_end(false)?;
             } else {
-                let ended_with_brace = self.member(&mut slot)?;
-                self.end_of_member(ended_with_brace)?;
+                let ended_with_brace = self.parse_member(&mut slot)?;
+                self.expect_member_end(ended_with_brace)?;
             }
             comma_allowed = true;
         }
     }
 
-    /// After a member: a comma, a new line or the end. After a `}` the next key may follow at once.
-    fn end_of_member(&mut self, ended_with_brace: bool) -> Result<(), Error> {
+    /// Checks that an object member is followed by a comma, a newline or the end of the object.
+    /// After a `}`, the next key may follow directly.
+    fn expect_member_end(&mut self, ended_with_brace: bool) -> Result<(), Error> {
         self.skip_space();
         match self.peek() {
             None | Some(',' | '\n' | '}' | '#') => Ok(()),
             Some('/') if self.peek_at(1) == Some('/') => Ok(()),
             Some(_) if ended_with_brace => Ok(()),
             Some(found) => Err(self.error(format!(
-                "{} cannot follow here; put the value in double quotes, or start a new line",
-                shown(found)
+                "unexpected {}; put the value in double quotes, or start a new line",
+                describe_char(found)
             ))),
         }
     }
 
-    /// `key = value` and its variants. Answers whether the value ended with `}`.
-    fn member(&mut self, slot: &mut Slot) -> Result<bool, Error> {
-        let origin = self.here();
-        let keys = self.key()?;
-        let named = || format!("`{}`", keys.join(".").escape_debug());
+    /// Parses `key = value` and its variants. Returns whether the value ended with `}`.
+    fn parse_member(&mut self, slot: &mut Slot) -> Result<bool, Error> {
+        let origin = self.current_origin();
+        let keys = self.parse_key()?;
+        let quoted_key = || format!("`{}`", keys.join(".").escape_debug());
         let mut append = false;
         match self.peek() {
             Some(':' | '=') => self.bump(),
@@ -182,7 +185,7 @@ impl<'a> Reader<'a> {
                     &origin,
                     format!(
                         "the file ends after the key {}; restore the rest of the file",
-                        named()
+                        quoted_key()
                     ),
                 ));
             }
@@ -190,27 +193,27 @@ impl<'a> Reader<'a> {
                 let found = if found == '\n' {
                     "the end of the line".to_owned()
                 } else {
-                    shown(found)
+                    describe_char(found)
                 };
                 return Err(Error::new(
                     &origin,
                     format!(
                         "the key {} is followed by {found} instead of `=` and a value",
-                        named()
+                        quoted_key()
                     ),
                 ));
             }
         }
-        self.skip_blank();
-        let before = self.path.len();
+        self.skip_trivia();
+        let parent_depth = self.path.len();
         self.path.extend(keys.iter().cloned());
         self.check_depth(&origin)?;
-        let value = self.value()?;
-        self.path.truncate(before);
+        let value = self.parse_value()?;
+        self.path.truncate(parent_depth);
         let Some((value, ended_with_brace)) = value else {
             return Err(Error::new(
                 &origin,
-                format!("the key {} has no value", named()),
+                format!("the key {} has no value", quoted_key()),
             ));
         };
         let sequence = self.next_sequence();
@@ -226,42 +229,47 @@ impl<'a> Reader<'a> {
         Ok(ended_with_brace)
     }
 
-    /// A key: names joined by dots, up to what separates it from the value.
-    fn key(&mut self) -> Result<Vec<String>, Error> {
-        self.dotted("a key", |reader| match reader.peek() {
+    /// Parses a dotted key, up to the separator before its value.
+    fn parse_key(&mut self) -> Result<Vec<String>, Error> {
+        self.parse_dotted_path("a key", |parser| match parser.peek() {
             None | Some(':' | '=' | '{' | '\n') => true,
-            Some('+') => reader.peek_at(1) == Some('='),
+            Some('+') => parser.peek_at(1) == Some('='),
             _ => false,
         })
     }
 
-    /// Names joined by dots. A quoted part is taken as it is; blanks inside belong to the name, around it they do not.
-    fn dotted(&mut self, what: &str, at_end: impl Fn(&Self) -> bool) -> Result<Vec<String>, Error> {
-        let start = self.here();
+    /// Parses names separated by dots. Quoted parts are taken literally. Whitespace inside a name
+    /// is kept, and whitespace around it is dropped.
+    fn parse_dotted_path(
+        &mut self,
+        description: &str,
+        is_at_end: impl Fn(&Self) -> bool,
+    ) -> Result<Vec<String>, Error> {
+        let start = self.current_origin();
         let mut names = Vec::new();
         let mut name: Option<String> = None;
-        let mut blanks = String::new();
+        let mut whitespace = String::new();
         loop {
-            if at_end(self) {
+            if is_at_end(self) {
                 break;
             }
             match self.peek() {
                 None => break,
                 Some('"') => {
-                    let text = self.quoted(false)?;
+                    let text = self.parse_quoted(false)?;
                     let name = name.get_or_insert_default();
-                    name.push_str(&std::mem::take(&mut blanks));
+                    name.push_str(&std::mem::take(&mut whitespace));
                     name.push_str(&text);
                 }
                 Some('.') => {
                     self.bump();
-                    blanks.clear();
+                    whitespace.clear();
                     match name.take() {
                         Some(name) => names.push(name),
                         None => {
                             return Err(Error::new(
                                 &start,
-                                format!("{what} has a dot without a name before it"),
+                                format!("{description} has a dot without a name before it"),
                             ));
                         }
                     }
@@ -269,25 +277,26 @@ impl<'a> Reader<'a> {
                 Some(blank) if is_space(blank) => {
                     self.bump();
                     if name.is_some() {
-                        blanks.push(blank);
+                        whitespace.push(blank);
                     }
                 }
-                Some(found) if RESERVED.contains(found) || found == '\n' => {
+                Some(found) if RESERVED_CHARS.contains(found) || found == '\n' => {
                     return Err(self.error(format!(
-                        "{} cannot stand in {what}; put the name in double quotes, or remove it",
-                        shown(found)
+                        "{} is not allowed in {description}; put the name in double quotes, \
+                         or remove the character",
+                        describe_char(found)
                     )));
                 }
                 Some('/') if self.peek_at(1) == Some('/') => {
                     return Err(Error::new(
                         &start,
-                        format!("{what} is cut off by a comment"),
+                        format!("{description} is interrupted by a comment"),
                     ));
                 }
                 Some(character) => {
                     self.bump();
                     let name = name.get_or_insert_default();
-                    name.push_str(&std::mem::take(&mut blanks));
+                    name.push_str(&std::mem::take(&mut whitespace));
                     name.push(character);
                 }
             }
@@ -295,72 +304,76 @@ impl<'a> Reader<'a> {
         match name {
             Some(name) => names.push(name),
             None if names.is_empty() => {
-                return Err(Error::new(&start, format!("{what} is expected here")));
+                return Err(Error::new(
+                    &start,
+                    format!("{description} is expected here"),
+                ));
             }
-            None => return Err(Error::new(&start, format!("{what} ends with a dot"))),
+            None => return Err(Error::new(&start, format!("{description} ends with a dot"))),
         }
         if names.len() > MAX_DEPTH {
             return Err(Error::new(
                 &start,
-                format!("{what} has more than {MAX_DEPTH} parts"),
+                format!("{description} has more than {MAX_DEPTH} parts"),
             ));
         }
         Ok(names)
     }
 
-    /// A value: one piece, or several on the same line. `None` when there is none. Also answers whether it ended with
-    /// an object's `}`.
-    fn value(&mut self) -> Result<Option<(Expression, bool)>, Error> {
-        let origin = self.here();
+    /// Parses a value, which may be a concatenation of several pieces on one line. Returns the
+    /// value and whether it ended with an object's `}`, or `None` if there is no value.
+    fn parse_value(&mut self) -> Result<Option<(Expression, bool)>, Error> {
+        let origin = self.current_origin();
         let mut pieces: Vec<Piece> = Vec::new();
-        let mut blanks = String::new();
+        let mut whitespace = String::new();
         let mut unquoted = false;
         let mut ended_with_brace = false;
         while let Some(character) = self.peek() {
             if is_space(character) {
                 self.bump();
-                blanks.push(character);
+                whitespace.push(character);
                 continue;
             }
-            if matches!(character, '\n' | ',' | '}' | ']' | '#') || self.at_comment() {
+            if matches!(character, '\n' | ',' | '}' | ']' | '#') || self.is_at_comment() {
                 break;
             }
-            // Text cannot be joined to an object, so what looks like text after `}` is the next key.
+            // A string cannot be concatenated to an object, so text after `}` must be the next key.
             if ended_with_brace && !matches!(character, '{' | '[' | '$') {
                 break;
             }
-            let piece_origin = self.here();
+            let piece_origin = self.current_origin();
             ended_with_brace = false;
             unquoted = false;
             let piece = match character {
                 '"' => Expression::Literal(Value {
-                    kind: Kind::String(self.quoted(true)?),
+                    kind: Kind::String(self.parse_quoted(true)?),
                     origin: piece_origin,
                 }),
                 '{' => {
                     ended_with_brace = true;
-                    Expression::Object(Box::new(self.object()?))
+                    Expression::Object(Box::new(self.parse_object()?))
                 }
-                '[' => self.array()?,
-                '$' if self.peek_at(1) == Some('{') => self.substitution()?,
-                _ if RESERVED.contains(character) => {
+                '[' => self.parse_array()?,
+                '$' if self.peek_at(1) == Some('{') => self.parse_substitution()?,
+                _ if RESERVED_CHARS.contains(character) => {
                     return Err(self.error(format!(
-                        "{} cannot stand in a value outside of quotes; put the value in double quotes",
-                        shown(character)
+                        "{} is not allowed in an unquoted value; put the value in double \
+                         quotes",
+                        describe_char(character)
                     )));
                 }
                 _ => {
                     unquoted = true;
                     Expression::Literal(Value {
-                        kind: Kind::String(self.unquoted()),
+                        kind: Kind::String(self.parse_unquoted()),
                         origin: piece_origin,
                     })
                 }
             };
             if !pieces.is_empty() {
-                pieces.push(Piece::Blanks(std::mem::take(&mut blanks)));
+                pieces.push(Piece::Whitespace(std::mem::take(&mut whitespace)));
             }
-            blanks.clear();
+            whitespace.clear();
             pieces.push(Piece::Value(piece));
         }
         if pieces.len() <= 1 {
@@ -370,7 +383,7 @@ impl<'a> Reader<'a> {
                     origin,
                 }))) if unquoted => Some((
                     Expression::Literal(Value {
-                        kind: classified(text),
+                        kind: classify_unquoted(text),
                         origin,
                     }),
                     false,
@@ -379,58 +392,62 @@ impl<'a> Reader<'a> {
                 _ => None,
             });
         }
-        Ok(Some((Expression::Joined(pieces, origin), ended_with_brace)))
+        Ok(Some((
+            Expression::Concatenation(pieces, origin),
+            ended_with_brace,
+        )))
     }
 
-    /// `[ … ]`
-    fn array(&mut self) -> Result<Expression, Error> {
-        let opened = self.here();
+    /// Parses an array literal, `[ … ]`.
+    fn parse_array(&mut self) -> Result<Expression, Error> {
+        let opened_at = self.current_origin();
         self.bump();
-        self.path.push(ELEMENT.to_owned());
-        self.check_depth(&opened)?;
+        self.path.push(ARRAY_ELEMENT.to_owned());
+        self.check_depth(&opened_at)?;
         let mut items = Vec::new();
         let mut comma_allowed = false;
         loop {
-            self.skip_blank();
+            self.skip_trivia();
             match self.peek() {
                 None => {
                     return Err(self.error(format!(
                         "the file ends inside the list that was opened with `[` in line {}; add the missing `]`, or \
                          restore the rest of the file",
-                        opened.line
+                        opened_at.line
                     )));
                 }
                 Some(']') => {
                     self.bump();
                     self.path.pop();
-                    return Ok(Expression::Array(items, opened));
+                    return Ok(Expression::Array(items, opened_at));
                 }
                 Some(',') if comma_allowed => {
                     self.bump();
                     comma_allowed = false;
                     continue;
                 }
-                Some(',') => return Err(self.error("a comma without a value before it")),
+                Some(',') => return Err(self.error("unexpected comma without a preceding value")),
                 Some('}') => {
                     return Err(self.error(format!(
-                        "a `}}` inside the list that was opened with `[` in line {}; close the list first",
-                        opened.line
+                        "unexpected `}}` inside the list that was opened with `[` in line \
+                         {}; close the list first",
+                        opened_at.line
                     )));
                 }
                 Some(_) => {}
             }
-            match self.value()? {
+            match self.parse_value()? {
                 Some((item, _)) => items.push(item),
                 None => return Err(self.error("a value is expected here")),
             }
             self.skip_space();
             match self.peek() {
                 None | Some(',' | '\n' | ']' | '#') => {}
-                _ if self.at_comment() => {}
+                _ if self.is_at_comment() => {}
                 Some(found) => {
                     return Err(self.error(format!(
-                        "{} cannot follow here; separate the values of a list by commas or new lines",
-                        shown(found)
+                        "unexpected {}; separate list elements with commas or newlines",
+                        describe_char(found)
                     )));
                 }
             }
@@ -438,16 +455,16 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// `${path}` or `${?path}`
-    fn substitution(&mut self) -> Result<Expression, Error> {
-        let origin = self.here();
+    /// Parses `${path}` or `${?path}`.
+    fn parse_substitution(&mut self) -> Result<Expression, Error> {
+        let origin = self.current_origin();
         self.bump();
         self.bump();
         let optional = self.peek() == Some('?');
         if optional {
             self.bump();
         }
-        let path = self.dotted("a substitution", |reader| reader.peek() == Some('}'))?;
+        let path = self.parse_dotted_path("a substitution", |parser| parser.peek() == Some('}'))?;
         if self.peek() != Some('}') {
             return Err(Error::new(
                 &origin,
@@ -455,13 +472,14 @@ impl<'a> Reader<'a> {
             ));
         }
         self.bump();
-        let at: Rc<[String]> = Rc::from(self.path.as_slice());
-        // What is inside an array or a joined object has no assignment of its own to look back from.
+        let key_path: Rc<[String]> = Rc::from(self.path.as_slice());
+        // Values inside an array or a concatenated object have no assignment of their own, so use
+        // the current sequence number.
         let sequence = self.shared.sequence;
         Ok(Expression::Substitution(Substitution {
             path,
             base: self.base.clone(),
-            at,
+            key_path,
             sequence,
             optional,
             origin,
@@ -483,7 +501,7 @@ impl<'a> Reader<'a> {
         self.shared.sequence
     }
 
-    fn here(&self) -> Origin {
+    fn current_origin(&self) -> Origin {
         Origin {
             source: self.source.clone(),
             line: self.line,
@@ -492,7 +510,7 @@ impl<'a> Reader<'a> {
     }
 
     fn error(&self, reason: impl Into<String>) -> Error {
-        Error::new(&self.here(), reason)
+        Error::new(&self.current_origin(), reason)
     }
 
     fn peek(&self) -> Option<char> {
@@ -515,7 +533,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn at_comment(&self) -> bool {
+    fn is_at_comment(&self) -> bool {
         self.peek() == Some('/') && self.peek_at(1) == Some('/')
     }
 
@@ -525,12 +543,12 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Skips space, new lines and comments.
-    fn skip_blank(&mut self) {
+    /// Skips whitespace, newlines and comments.
+    fn skip_trivia(&mut self) {
         loop {
             match self.peek() {
                 Some('#') => self.skip_line(),
-                Some('/') if self.at_comment() => self.skip_line(),
+                Some('/') if self.is_at_comment() => self.skip_line(),
                 Some(character) if is_space(character) || character == '\n' => self.bump(),
                 _ => return,
             }
@@ -544,12 +562,12 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Whitespace other than the new line, which separates.
+/// Returns whether `character` is whitespace other than a newline, which is a separator in HOCON.
 fn is_space(character: char) -> bool {
     character != '\n' && (character.is_whitespace() || character == '\u{feff}')
 }
 
-fn shown(character: char) -> String {
+fn describe_char(character: char) -> String {
     if character == '\n' {
         "the end of the line".to_owned()
     } else {

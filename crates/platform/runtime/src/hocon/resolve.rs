@@ -1,16 +1,17 @@
-//! Resolving: from assignments in the order of reading to one tree of values.
+//! Resolves substitutions and merges parsed assignments into one tree of values.
 //!
-//! A [`Slot`] is a key with the history of what was assigned to it; object literals are spread over the slots of their
-//! members, so that `a { b = 1 }` and `a.b = 1` are the same. Every assignment has a number that tells its place in
-//! the order of reading. The value of a slot is its history laid one over the other; a substitution that refers to the
-//! key it is assigned to sees the history up to its own number only, which is how `path = ${path} "more"` works.
+//! A [`Slot`] holds the history of assignments to one key. Object literals are distributed over the
+//! slots of their members, so `a { b = 1 }` and `a.b = 1` are equivalent. Every assignment has a
+//! sequence number that gives its position in reading order. A slot's value is the result of
+//! merging its assignments in that order. A substitution that refers to its own key sees only
+//! earlier assignments, which makes `path = ${path} "more"` work.
 
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 
 use super::{
-    Environment, Error, Kind, MAX_RESOLUTION_DEPTH, MAX_RESOLUTION_WORK, Missing, Object, Origin,
-    Value,
+    Environment, Error, Kind, MAX_RESOLUTION_DEPTH, MAX_RESOLUTION_WORK, MissingVariables, Object,
+    Origin, Value,
 };
 
 pub(super) enum Expression {
@@ -18,23 +19,25 @@ pub(super) enum Expression {
     Array(Vec<Expression>, Origin),
     Object(Box<Slot>),
     Substitution(Substitution),
-    /// Several pieces side by side: text that is joined, or lists or objects that are.
-    Joined(Vec<Piece>, Origin),
+    /// Adjacent strings, lists or objects that are concatenated.
+    Concatenation(Vec<Piece>, Origin),
 }
 
 pub(super) enum Piece {
     Value(Expression),
-    /// The blanks between two pieces, which count if the whole turns out to be text.
-    Blanks(String),
+    /// The whitespace between two pieces. It is kept only if the concatenation yields a string.
+    Whitespace(String),
 }
 
 pub(super) struct Substitution {
     pub(super) path: Vec<String>,
-    /// Where the file with this substitution was included: looked up there first.
+    /// The key path at which the containing file was included. The substitution is looked up
+    /// relative to this path first.
     pub(super) base: Rc<[String]>,
-    /// The path of the key that it is part of.
-    pub(super) at: Rc<[String]>,
-    /// Everything with a higher number comes after it.
+    /// The path of the key whose value contains this substitution.
+    pub(super) key_path: Rc<[String]>,
+    /// The substitution's position in reading order. Assignments with higher sequence numbers come
+    /// after it.
     pub(super) sequence: u64,
     pub(super) optional: bool,
     pub(super) origin: Origin,
@@ -50,9 +53,10 @@ pub(super) struct Assignment {
 pub(super) struct Slot {
     path: Rc<[String]>,
     origin: Origin,
-    /// Numbers at which an object literal (or a dotted key through here) said that this is an object; ascending.
-    marks: Vec<u64>,
-    /// What else was assigned; ascending numbers.
+    /// The sequence numbers, in ascending order, at which an object literal or a dotted key made
+    /// this slot an object.
+    object_marks: Vec<u64>,
+    /// All assignments other than object literals, in ascending order of sequence number.
     history: Vec<Assignment>,
     members: BTreeMap<String, Slot>,
 }
@@ -62,26 +66,26 @@ impl Slot {
         Self {
             path,
             origin,
-            marks: Vec::new(),
+            object_marks: Vec::new(),
             history: Vec::new(),
             members: BTreeMap::new(),
         }
     }
 
-    pub(super) fn mark(&mut self, sequence: u64) {
-        self.marks.push(sequence);
+    pub(super) fn mark_object(&mut self, sequence: u64) {
+        self.object_marks.push(sequence);
     }
 
-    /// Assigns to the member reached by `keys`.
+    /// Records an assignment to the nested member at the path `keys`.
     pub(super) fn assign(&mut self, keys: &[String], assignment: Assignment) {
         let Some((key, rest)) = keys.split_first() else {
             match assignment.value {
-                Expression::Object(slot) if !assignment.append => self.absorb(*slot),
+                Expression::Object(slot) if !assignment.append => self.merge(*slot),
                 _ => self.history.push(assignment),
             }
             return;
         };
-        self.mark_last(assignment.first_sequence());
+        self.mark_object_if_newer(assignment.first_sequence());
         let path = &self.path;
         let member = self.members.entry(key.clone()).or_insert_with(|| {
             let path: Vec<String> = path.iter().chain([key]).cloned().collect();
@@ -90,18 +94,18 @@ impl Slot {
         member.assign(rest, assignment);
     }
 
-    /// Lays another slot, read later, over this one.
-    pub(super) fn absorb(&mut self, later: Slot) {
-        if self.marks.is_empty() && self.history.is_empty() && self.members.is_empty() {
+    /// Merges a slot that was parsed later into this slot.
+    pub(super) fn merge(&mut self, later: Slot) {
+        if self.object_marks.is_empty() && self.history.is_empty() && self.members.is_empty() {
             *self = later;
             return;
         }
-        self.marks.extend(later.marks);
+        self.object_marks.extend(later.object_marks);
         self.history.extend(later.history);
         for (key, slot) in later.members {
             match self.members.entry(key) {
                 std::collections::btree_map::Entry::Occupied(mut member) => {
-                    member.get_mut().absorb(slot)
+                    member.get_mut().merge(slot)
                 }
                 std::collections::btree_map::Entry::Vacant(vacant) => {
                     vacant.insert(slot);
@@ -110,46 +114,50 @@ impl Slot {
         }
     }
 
-    fn mark_last(&mut self, sequence: u64) {
-        if self.marks.last().is_none_or(|last| *last < sequence) {
-            self.marks.push(sequence);
+    fn mark_object_if_newer(&mut self, sequence: u64) {
+        if self.object_marks.last().is_none_or(|last| *last < sequence) {
+            self.object_marks.push(sequence);
         }
     }
 
     fn is_object_between(&self, after: u64, before: u64) -> bool {
-        let first = self.marks.partition_point(|mark| *mark <= after);
-        self.marks.get(first).is_some_and(|mark| *mark < before)
+        let first = self.object_marks.partition_point(|mark| *mark <= after);
+        self.object_marks
+            .get(first)
+            .is_some_and(|mark| *mark < before)
     }
 }
 
 impl Assignment {
-    /// The number from which this assignment counts: an object's members have lower numbers than the object's end.
+    /// Returns the first sequence number that this assignment covers. An object's members have
+    /// lower numbers than the assignment of the object itself.
     fn first_sequence(&self) -> u64 {
         match &self.value {
-            Expression::Object(slot) => slot.marks.first().copied().unwrap_or(self.sequence),
+            Expression::Object(slot) => slot.object_marks.first().copied().unwrap_or(self.sequence),
             _ => self.sequence,
         }
     }
 }
 
-/// What is known about a path.
+/// The result of looking up a key path.
 #[derive(Clone)]
-enum Found {
-    /// Nothing was said about it.
+enum Lookup {
+    /// Nothing was assigned to the path.
     Absent,
-    /// Something on the way is not an object, which hides what was said before.
+    /// A parent of the path was set to a non-object value, which hides earlier assignments to the
+    /// path.
     Hidden,
-    Is(Value),
+    Present(Value),
 }
 
-impl Found {
-    fn overlay(&mut self, above: Found) {
+impl Lookup {
+    fn overlay(&mut self, above: Lookup) {
         match above {
-            Found::Absent => {}
-            Found::Hidden => *self = Found::Hidden,
-            Found::Is(value) => {
-                *self = Found::Is(match std::mem::replace(self, Found::Absent) {
-                    Found::Is(below) => below.overlaid_with(value),
+            Lookup::Absent => {}
+            Lookup::Hidden => *self = Lookup::Hidden,
+            Lookup::Present(value) => {
+                *self = Lookup::Present(match std::mem::replace(self, Lookup::Absent) {
+                    Lookup::Present(below) => below.merged_with(value),
                     _ => value,
                 });
             }
@@ -158,65 +166,66 @@ impl Found {
 
     fn value(self) -> Option<Value> {
         match self {
-            Found::Is(value) => Some(value),
-            Found::Absent | Found::Hidden => None,
+            Lookup::Present(value) => Some(value),
+            Lookup::Absent | Lookup::Hidden => None,
         }
     }
 }
 
-/// Everything that comes before the end.
+/// A sequence limit that includes every assignment.
 const NO_LIMIT: u64 = u64::MAX;
 
 pub(super) fn resolve(
     root: &Slot,
-    missing: Missing,
+    missing: MissingVariables,
     origin: &Origin,
     environment: &Environment,
 ) -> Result<Value, Error> {
     let mut resolver = Resolver {
         root,
         environment,
-        known: HashMap::new(),
-        active: Vec::new(),
+        cache: HashMap::new(),
+        in_progress: Vec::new(),
         missing,
         depth: 0,
         work: 0,
     };
-    let whole = resolver.value(root, &[], 0, NO_LIMIT);
-    // Whatever else is wrong may come of these.
+    let result = resolver.value(root, &[], 0, NO_LIMIT);
+    // Report undefined variables first, because they may be the cause of any other error.
     if let Some(error) = resolver.missing.into_error() {
         return Err(error);
     }
-    Ok(whole?.value().unwrap_or_else(|| Value {
+    Ok(result?.value().unwrap_or_else(|| Value {
         origin: origin.clone(),
         kind: Kind::Object(Object::new()),
     }))
 }
 
-/// A path, and the number before which its history counts.
-type Question = (Vec<String>, u64);
+/// A key path and an exclusive upper limit on the sequence numbers of the assignments to consider.
+type Query = (Vec<String>, u64);
 
 struct Resolver<'a> {
     root: &'a Slot,
     environment: &'a Environment,
-    known: HashMap<Question, Found>,
-    active: Vec<Question>,
-    missing: Missing,
+    cache: HashMap<Query, Lookup>,
+    in_progress: Vec<Query>,
+    missing: MissingVariables,
     depth: usize,
     work: usize,
 }
 
 impl<'a> Resolver<'a> {
-    /// The value below `slot` at `rest`, from what was assigned after number `after` and before number `before`.
+    /// Resolves the value at the path `rest` below `slot`, using the assignments with sequence
+    /// numbers strictly between `after` and `before`.
     fn value(
         &mut self,
         slot: &'a Slot,
         rest: &[String],
         after: u64,
         before: u64,
-    ) -> Result<Found, Error> {
+    ) -> Result<Lookup, Error> {
         self.enter(&slot.origin)?;
-        let mut found = Found::Absent;
+        let mut found = Lookup::Absent;
         let mut from = after;
         let first = slot
             .history
@@ -228,24 +237,24 @@ impl<'a> Resolver<'a> {
             }
             self.overlay_members(slot, rest, from, sequence, &mut found)?;
             if rest.is_empty() && after == 0 {
-                // Exactly the answer that a reference to this key's former value will ask for. Without keeping it,
-                // a key that refers to itself n times would be resolved 2ⁿ times.
-                self.charge(&found, &assignment.origin)?;
-                self.known
+                // Memoise the key's previous value for self-references. Otherwise a key that refers
+                // to itself n times would be resolved 2ⁿ times.
+                self.charge_lookup(&found, &assignment.origin)?;
+                self.cache
                     .insert((slot.path.to_vec(), sequence), found.clone());
             }
             if assignment.append {
                 if rest.is_empty() {
-                    let former = match after {
-                        0 => std::mem::replace(&mut found, Found::Absent),
+                    let previous = match after {
+                        0 => std::mem::replace(&mut found, Lookup::Absent),
                         _ => self.lookup(&slot.path, sequence, &assignment.origin)?,
                     };
-                    found = Found::Is(self.appended(former, assignment)?);
+                    found = Lookup::Present(self.append_to_list(previous, assignment)?);
                 } else {
-                    found = Found::Hidden;
+                    found = Lookup::Hidden;
                 }
             } else if let Some(value) = self.evaluate(&assignment.value)? {
-                found.overlay(dig(value, rest));
+                found.overlay(descend(value, rest));
             }
             from = sequence;
         }
@@ -254,14 +263,15 @@ impl<'a> Resolver<'a> {
         Ok(found)
     }
 
-    /// Lays over `found` what the members say between two numbers.
+    /// Merges into `found` the member assignments with sequence numbers strictly between `after`
+    /// and `before`.
     fn overlay_members(
         &mut self,
         slot: &'a Slot,
         rest: &[String],
         after: u64,
         before: u64,
-        found: &mut Found,
+        found: &mut Lookup,
     ) -> Result<(), Error> {
         if !slot.is_object_between(after, before) {
             return Ok(());
@@ -278,11 +288,11 @@ impl<'a> Resolver<'a> {
                     origin: slot.origin.clone(),
                     kind: Kind::Object(members),
                 };
-                found.overlay(Found::Is(value));
+                found.overlay(Lookup::Present(value));
             }
             Some((key, rest)) => {
-                if matches!(found, Found::Hidden) {
-                    *found = Found::Absent;
+                if matches!(found, Lookup::Hidden) {
+                    *found = Lookup::Absent;
                 }
                 if let Some(member) = slot.members.get(key) {
                     let above = self.value(member, rest, after, before)?;
@@ -296,7 +306,7 @@ impl<'a> Resolver<'a> {
     fn evaluate(&mut self, expression: &'a Expression) -> Result<Option<Value>, Error> {
         match expression {
             Expression::Literal(value) => {
-                self.spend(value.weight(), &value.origin)?;
+                self.charge_work(value.weight(), &value.origin)?;
                 Ok(Some(value.clone()))
             }
             Expression::Array(items, origin) => {
@@ -319,74 +329,89 @@ impl<'a> Resolver<'a> {
                 })))
             }
             Expression::Substitution(substitution) => self.substitute(substitution),
-            Expression::Joined(pieces, origin) => self.join(pieces, origin),
+            Expression::Concatenation(pieces, origin) => self.concatenate(pieces, origin),
         }
     }
 
-    fn substitute(&mut self, wanted: &Substitution) -> Result<Option<Value>, Error> {
-        let full: Vec<String> = wanted.base.iter().chain(&wanted.path).cloned().collect();
+    fn substitute(&mut self, substitution: &Substitution) -> Result<Option<Value>, Error> {
+        let full: Vec<String> = substitution
+            .base
+            .iter()
+            .chain(&substitution.path)
+            .cloned()
+            .collect();
         let mut candidates = vec![full];
-        if !wanted.base.is_empty() {
-            candidates.push(wanted.path.clone());
+        if !substitution.base.is_empty() {
+            candidates.push(substitution.path.clone());
         }
         for path in candidates {
-            // Inside its own value a key means what it was before.
-            let own = path.starts_with(&wanted.at) || wanted.at.starts_with(&path);
-            let before = if own { wanted.sequence + 1 } else { NO_LIMIT };
-            if let Found::Is(value) = self.lookup(&path, before, &wanted.origin)? {
+            // A self-reference resolves to the key's previous value.
+            let is_self_reference = path.starts_with(&substitution.key_path)
+                || substitution.key_path.starts_with(&path);
+            let before = if is_self_reference {
+                substitution.sequence + 1
+            } else {
+                NO_LIMIT
+            };
+            if let Lookup::Present(value) = self.lookup(&path, before, &substitution.origin)? {
                 return Ok(Some(value));
             }
         }
-        let name = wanted.path.join(".");
+        let name = substitution.path.join(".");
         if let Some(text) = self.environment.get(&name) {
-            self.spend(text.len(), &wanted.origin)?;
+            self.charge_work(text.len(), &substitution.origin)?;
             return Ok(Some(Value {
-                origin: wanted.origin.clone(),
+                origin: substitution.origin.clone(),
                 kind: Kind::String(text.to_owned()),
             }));
         }
-        if !wanted.optional {
-            let shown = name.escape_debug();
+        if !substitution.optional {
+            let escaped_name = name.escape_debug();
             let reason = format!(
-                "`${{{shown}}}` is neither a key of this configuration nor an environment variable; define it, or write \
-                 `${{?{shown}}}` if it may be missing"
+                "`${{{escaped_name}}}` is neither a key of this configuration nor an \
+                 environment variable; define it, or write `${{?{escaped_name}}}` if it is \
+                 optional"
             );
-            self.missing.add(&wanted.origin, &name, reason);
+            self.missing.add(&substitution.origin, &name, reason);
         }
         Ok(None)
     }
 
-    fn lookup(&mut self, path: &[String], before: u64, origin: &Origin) -> Result<Found, Error> {
-        let question = (path.to_vec(), before);
-        if let Some(found) = self.known.get(&question).cloned() {
-            self.charge(&found, origin)?;
+    fn lookup(&mut self, path: &[String], before: u64, origin: &Origin) -> Result<Lookup, Error> {
+        let query = (path.to_vec(), before);
+        if let Some(found) = self.cache.get(&query).cloned() {
+            self.charge_lookup(&found, origin)?;
             return Ok(found);
         }
-        if self.active.contains(&question) {
+        if self.in_progress.contains(&query) {
             let name = path.join(".");
             return Err(Error::new(
                 origin,
-                format!("`${{{}}}` leads back to itself", name.escape_debug()),
+                format!("`${{{}}}` is a circular reference", name.escape_debug()),
             ));
         }
-        self.active.push(question);
+        self.in_progress.push(query);
         let found = self.value(self.root, path, 0, before)?;
-        self.charge(&found, origin)?;
-        if let Some(question) = self.active.pop() {
-            self.known.insert(question, found.clone());
+        self.charge_lookup(&found, origin)?;
+        if let Some(query) = self.in_progress.pop() {
+            self.cache.insert(query, found.clone());
         }
         Ok(found)
     }
 
-    fn join(&mut self, pieces: &'a [Piece], origin: &Origin) -> Result<Option<Value>, Error> {
+    fn concatenate(
+        &mut self,
+        pieces: &'a [Piece],
+        origin: &Origin,
+    ) -> Result<Option<Value>, Error> {
         self.enter(origin)?;
         let mut text = String::new();
-        let mut whole: Option<Value> = None;
-        let mut any_text = false;
+        let mut result: Option<Value> = None;
+        let mut has_text = false;
         for piece in pieces {
             let value = match piece {
-                Piece::Blanks(blanks) => {
-                    text.push_str(blanks);
+                Piece::Whitespace(whitespace) => {
+                    text.push_str(whitespace);
                     continue;
                 }
                 Piece::Value(expression) => match self.evaluate(expression)? {
@@ -394,12 +419,12 @@ impl<'a> Resolver<'a> {
                     None => continue,
                 },
             };
-            match (whole.take(), value) {
+            match (result.take(), value) {
                 (None, value) if value.text().is_some() => {
                     text.push_str(value.text().unwrap_or_default());
-                    any_text = true;
+                    has_text = true;
                 }
-                (None, value) if !any_text => whole = Some(value),
+                (None, value) if !has_text => result = Some(value),
                 (
                     Some(Value {
                         kind: Kind::Array(mut items),
@@ -411,7 +436,7 @@ impl<'a> Resolver<'a> {
                     },
                 ) => {
                     items.extend(more);
-                    whole = Some(Value {
+                    result = Some(Value {
                         kind: Kind::Array(items),
                         origin,
                     });
@@ -428,44 +453,48 @@ impl<'a> Resolver<'a> {
                         ..
                     },
                 ) => {
-                    whole = Some(below.overlaid_with(above));
+                    result = Some(below.merged_with(above));
                 }
                 (_, value) => {
                     return Err(Error::new(
                         &value.origin,
                         format!(
-                            "{} cannot be joined to what stands before it on the line",
-                            value.noun()
+                            "{} cannot be concatenated with the preceding value on this line",
+                            value.type_description()
                         ),
                     ));
                 }
             }
         }
-        self.spend(text.len(), origin)?;
+        self.charge_work(text.len(), origin)?;
         self.depth -= 1;
-        if whole.is_some() {
-            return Ok(whole);
+        if result.is_some() {
+            return Ok(result);
         }
-        Ok(any_text.then(|| Value {
+        Ok(has_text.then(|| Value {
             origin: origin.clone(),
             kind: Kind::String(text),
         }))
     }
 
-    fn appended(&mut self, former: Found, assignment: &'a Assignment) -> Result<Value, Error> {
-        let mut list = match former {
-            Found::Absent | Found::Hidden => Value {
+    fn append_to_list(
+        &mut self,
+        previous: Lookup,
+        assignment: &'a Assignment,
+    ) -> Result<Value, Error> {
+        let mut list = match previous {
+            Lookup::Absent | Lookup::Hidden => Value {
                 origin: assignment.origin.clone(),
                 kind: Kind::Array(Vec::new()),
             },
-            Found::Is(value) => value,
+            Lookup::Present(value) => value,
         };
         let Kind::Array(items) = &mut list.kind else {
             return Err(Error::new(
                 &assignment.origin,
                 format!(
-                    "`+=` adds to a list, but the key is {} so far (see {})",
-                    list.noun(),
+                    "`+=` appends to a list, but the key's current value is {} (see {})",
+                    list.type_description(),
                     list.origin
                 ),
             ));
@@ -474,50 +503,52 @@ impl<'a> Resolver<'a> {
         Ok(list)
     }
 
-    /// One level deeper; the caller takes it back when it succeeds (an error ends everything).
+    /// Increments the recursion depth and checks its limit. The caller decrements the depth on
+    /// success. An error aborts the whole resolution.
     fn enter(&mut self, origin: &Origin) -> Result<(), Error> {
         self.depth += 1;
         if self.depth > MAX_RESOLUTION_DEPTH {
             return Err(Error::new(
                 origin,
                 format!(
-                    "substitutions lead more than {MAX_RESOLUTION_DEPTH} levels deep; write fewer of them"
+                    "substitutions are nested more than {MAX_RESOLUTION_DEPTH} levels deep; \
+                     shorten the chain of references"
                 ),
             ));
         }
-        self.spend(1, origin)
+        self.charge_work(1, origin)
     }
 
-    fn charge(&mut self, found: &Found, origin: &Origin) -> Result<(), Error> {
+    fn charge_lookup(&mut self, found: &Lookup, origin: &Origin) -> Result<(), Error> {
         match found {
-            Found::Is(value) => self.spend(value.weight(), origin),
-            Found::Absent | Found::Hidden => self.spend(1, origin),
+            Lookup::Present(value) => self.charge_work(value.weight(), origin),
+            Lookup::Absent | Lookup::Hidden => self.charge_work(1, origin),
         }
     }
 
-    fn spend(&mut self, weight: usize, origin: &Origin) -> Result<(), Error> {
+    fn charge_work(&mut self, weight: usize, origin: &Origin) -> Result<(), Error> {
         self.work = self.work.saturating_add(weight);
         if self.work > MAX_RESOLUTION_WORK {
             return Err(Error::new(
                 origin,
-                "substitutions multiply this configuration beyond all bounds",
+                "substitutions expand this configuration beyond the size limit",
             ));
         }
         Ok(())
     }
 }
 
-/// What an assigned value says about a path below it.
-fn dig(value: Value, rest: &[String]) -> Found {
+/// Looks up the path `rest` inside an assigned value.
+fn descend(value: Value, rest: &[String]) -> Lookup {
     let mut value = value;
     for key in rest {
         match value.kind {
             Kind::Object(mut members) => match members.remove(key) {
                 Some(member) => value = member,
-                None => return Found::Absent,
+                None => return Lookup::Absent,
             },
-            _ => return Found::Hidden,
+            _ => return Lookup::Hidden,
         }
     }
-    Found::Is(value)
+    Lookup::Present(value)
 }

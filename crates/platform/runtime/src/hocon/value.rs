@@ -1,22 +1,23 @@
-//! The tree that a configuration becomes.
+//! The tree of values that a parsed configuration consists of.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// Where a value was written.
+/// The source location of a configuration value.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Origin {
-    /// The file, or `environment variable NAME`.
+    /// The file path, or `environment variable NAME`.
     pub source: Arc<str>,
-    /// Line, from 1; 0 when the source has no lines.
+    /// The line number, starting at 1, or 0 if the origin has no position within its source.
     pub line: u32,
-    /// Column in characters, from 1; 0 when the source has no lines.
+    /// The column in characters, starting at 1, or 0 if the origin has no position within its
+    /// source.
     pub column: u32,
 }
 
 impl Origin {
-    /// A source as a whole.
+    /// Creates an origin that refers to a whole file, without a line or column.
     pub fn file(source: Arc<str>) -> Self {
         Self {
             source,
@@ -25,26 +26,26 @@ impl Origin {
         }
     }
 
-    /// The environment variable `name`.
+    /// Creates an origin that refers to the environment variable `name`.
     pub fn environment(name: &str) -> Self {
         Self {
-            source: Arc::from(format!("{ENVIRONMENT}{name}")),
+            source: Arc::from(format!("{ENVIRONMENT_PREFIX}{name}")),
             line: 0,
             column: 0,
         }
     }
 
-    /// The variable's name, if this is the origin of a value that came from the environment.
+    /// Returns the name of the environment variable that this origin refers to, if any.
     pub fn environment_variable(&self) -> Option<&str> {
         if self.line == 0 {
-            self.source.strip_prefix(ENVIRONMENT)
+            self.source.strip_prefix(ENVIRONMENT_PREFIX)
         } else {
             None
         }
     }
 }
 
-const ENVIRONMENT: &str = "environment variable ";
+const ENVIRONMENT_PREFIX: &str = "environment variable ";
 
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -61,37 +62,38 @@ impl fmt::Debug for Origin {
     }
 }
 
-/// The members of an object, by key.
+/// The members of a HOCON object, by key.
 pub type Object = BTreeMap<String, Value>;
 
-/// What a value is.
+/// The type and contents of a HOCON value.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Kind {
-    /// `null`: as good as absent.
+    /// `null`, which is treated like an absent key.
     Null,
-    /// `true` or `false`, unquoted.
+    /// An unquoted `true` or `false`.
     Boolean(bool),
-    /// A number, as written.
+    /// A number, kept as its source text.
     Number(String),
-    /// Any other text.
+    /// A quoted string, or unquoted text that is not a number, a boolean or `null`.
     String(String),
-    /// `[…]`
+    /// An array, written as `[…]`.
     Array(Vec<Value>),
-    /// `{…}`
+    /// An object, written as `{…}`.
     Object(Object),
 }
 
-/// A value and where it was written. `Debug` does not show contents, which may be secrets.
+/// A configuration value with its source location. `Debug` output omits the contents, which may be
+/// secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Value {
-    /// Where it was written.
+    /// The source location of the value.
     pub origin: Origin,
-    /// What it is.
+    /// The type and contents of the value.
     pub kind: Kind,
 }
 
 impl Value {
-    /// The text of a string, number, boolean or null, as written.
+    /// Returns the text of a string, number, boolean or null, or `None` for an array or object.
     pub fn text(&self) -> Option<&str> {
         match &self.kind {
             Kind::Null => Some("null"),
@@ -102,7 +104,7 @@ impl Value {
         }
     }
 
-    /// The members, if this is an object.
+    /// Returns the members if this value is an object.
     pub fn as_object(&self) -> Option<&Object> {
         match &self.kind {
             Kind::Object(object) => Some(object),
@@ -110,8 +112,8 @@ impl Value {
         }
     }
 
-    /// What this is, for messages: `a string`, `an object` …
-    pub fn noun(&self) -> &'static str {
+    /// Returns the value's type for use in error messages, such as `a string` or `an object`.
+    pub fn type_description(&self) -> &'static str {
         match self.kind {
             Kind::Null => "null",
             Kind::Boolean(_) => "a boolean",
@@ -122,7 +124,7 @@ impl Value {
         }
     }
 
-    /// The same tree as JSON, secrets and all.
+    /// Converts the value to JSON. Secrets are not redacted.
     pub fn to_json(&self) -> serde_json::Value {
         match &self.kind {
             Kind::Null => serde_json::Value::Null,
@@ -140,20 +142,21 @@ impl Value {
         }
     }
 
-    /// `other` laid over this: objects are merged member by member, anything else replaces.
-    pub(crate) fn overlaid_with(self, other: Value) -> Value {
+    /// Merges `other` over this value. Two objects are merged recursively. In all other cases,
+    /// `other` replaces this value.
+    pub(crate) fn merged_with(self, other: Value) -> Value {
         match (self.kind, other.kind) {
-            (Kind::Object(mut below), Kind::Object(above)) => {
-                for (key, value) in above {
-                    let merged = match below.remove(&key) {
-                        Some(old) => old.overlaid_with(value),
+            (Kind::Object(mut base), Kind::Object(overrides)) => {
+                for (key, value) in overrides {
+                    let merged = match base.remove(&key) {
+                        Some(old) => old.merged_with(value),
                         None => value,
                     };
-                    below.insert(key, merged);
+                    base.insert(key, merged);
                 }
                 Value {
                     origin: self.origin,
-                    kind: Kind::Object(below),
+                    kind: Kind::Object(base),
                 }
             }
             (_, kind) => Value {
@@ -163,7 +166,8 @@ impl Value {
         }
     }
 
-    /// Values and characters in here: what it costs to copy.
+    /// Returns the cost of copying this value: the number of nested values plus the length of their
+    /// keys and text.
     pub(super) fn weight(&self) -> usize {
         1 + match &self.kind {
             Kind::Null | Kind::Boolean(_) => 0,
@@ -179,6 +183,6 @@ impl Value {
 
 impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at {}", self.noun(), self.origin)
+        write!(f, "{} at {}", self.type_description(), self.origin)
     }
 }

@@ -5,15 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-struct Endpoint {
+struct TestEndpoint {
     tasks: Tasks,
     address: SocketAddr,
     operations: Operations,
 }
 
-async fn endpoint() -> Endpoint {
+async fn endpoint() -> TestEndpoint {
     let tasks = Tasks::new("");
     let operations = Operations {
         health: Health::new(),
@@ -31,48 +31,49 @@ async fn endpoint() -> Endpoint {
         .start(&tasks, &format!("127.0.0.1:{}", free_port()))
         .await
         .unwrap();
-    Endpoint {
+    TestEndpoint {
         tasks,
         address,
         operations,
     }
 }
 
-/// Status and body of one request, by hand: an independent reading of what was sent.
-async fn ask(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, String) {
+/// Sends one request and returns the status and body. It uses no HTTP library, so the response is
+/// checked independently.
+async fn send_request(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!(
         "{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (
         head.split(' ').nth(1).unwrap().parse().unwrap(),
         body.to_owned(),
     )
 }
 
-impl Endpoint {
+impl TestEndpoint {
     async fn get(&self, path: &str) -> (u16, Value) {
-        let (status, body) = ask(self.address, "GET", path, "").await;
+        let (status, body) = send_request(self.address, "GET", path, "").await;
         (status, serde_json::from_str(&body).unwrap())
     }
 }
 
 #[tokio::test]
-async fn health_is_told_in_fabrics_format() {
+async fn healthz_uses_fabric_format() {
     let endpoint = endpoint().await;
     assert_eq!(
         endpoint.get("/healthz").await,
         (200, json!({"status": "OK", "time": "2009-11-10T23:00:00Z"}))
     );
     let up = Arc::new(AtomicBool::new(false));
-    let seen = up.clone();
+    let up_flag = up.clone();
     endpoint.operations.health.register("database", move || {
-        let up = seen.load(Ordering::SeqCst);
+        let up = up_flag.load(Ordering::SeqCst);
         async move {
             if up {
                 Ok(())
@@ -117,11 +118,11 @@ async fn health_is_told_in_fabrics_format() {
     up.store(false, Ordering::SeqCst);
     endpoint.operations.health.deregister("database");
     assert_eq!(endpoint.get("/healthz").await.0, 200);
-    assert!(endpoint.tasks.stop(PATIENCE).await.is_clean());
+    assert!(endpoint.tasks.stop(TIMEOUT).await.is_clean());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_check_that_hangs_has_failed_and_delays_no_other() {
+async fn hung_check_fails_without_delaying_others() {
     let health = Health::new();
     health.register("hung", || async {
         std::future::pending::<()>().await;
@@ -133,8 +134,8 @@ async fn a_check_that_hangs_has_failed_and_delays_no_other() {
             Ok(())
         });
     }
-    let outcomes = health.run_within(Duration::from_millis(50)).await;
-    assert_eq!(outcomes["hung"], Err("no answer within 50ms".to_owned()));
+    let outcomes = health.run_with_timeout(Duration::from_millis(50)).await;
+    assert_eq!(outcomes["hung"], Err("no response within 50ms".to_owned()));
     assert_eq!(
         (&outcomes["before"], &outcomes["later"]),
         (&Ok(()), &Ok(()))
@@ -142,16 +143,16 @@ async fn a_check_that_hangs_has_failed_and_delays_no_other() {
 }
 
 #[tokio::test]
-async fn readiness_says_where_traffic_should_go() {
+async fn readyz_reflects_readiness_report() {
     let endpoint = endpoint().await;
     assert_eq!(
         endpoint.get("/readyz").await,
         (503, json!({"status": "starting", "ready": false}))
     );
-    endpoint.operations.readiness.report_with(|| {
-        ReadyReport::new(false, "standby")
-            .with("holder", "host-1")
-            .with("takeover_in_seconds", 12)
+    endpoint.operations.readiness.set_reporter(|| {
+        ReadinessReport::new(false, "standby")
+            .with_detail("holder", "host-1")
+            .with_detail("takeover_in_seconds", 12)
     });
     assert_eq!(
         endpoint.get("/readyz").await,
@@ -163,7 +164,7 @@ async fn readiness_says_where_traffic_should_go() {
     endpoint
         .operations
         .readiness
-        .set(ReadyReport::new(true, "active"));
+        .set(ReadinessReport::new(true, "active"));
     assert_eq!(endpoint.get("/readyz").await.0, 200);
 }
 
@@ -174,7 +175,7 @@ async fn log_levels_are_read_and_changed() {
         endpoint.get("/logspec").await,
         (200, json!({"spec": "info"}))
     );
-    let put = |body: &'static str| ask(endpoint.address, "PUT", "/logspec", body);
+    let put = |body: &'static str| send_request(endpoint.address, "PUT", "/logspec", body);
     assert_eq!(
         put(r#"{"spec": "messaging=debug:warn"}"#).await,
         (204, String::new())
@@ -196,7 +197,7 @@ async fn log_levels_are_read_and_changed() {
             "{body}"
         );
     }
-    let (status, _) = ask(
+    let (status, _) = send_request(
         endpoint.address,
         "PUT",
         "/logspec",
@@ -218,7 +219,7 @@ async fn metrics_version_and_unknown_paths() {
         .metrics
         .counter("quorate_things", "Things.")
         .inc_by(3);
-    let (status, text) = ask(endpoint.address, "GET", "/metrics", "").await;
+    let (status, text) = send_request(endpoint.address, "GET", "/metrics", "").await;
     assert!(
         status == 200 && text.contains("\nquorate_things 3\n"),
         "{text}"
@@ -227,45 +228,56 @@ async fn metrics_version_and_unknown_paths() {
         endpoint.get("/version").await,
         (200, json!({"CommitSHA": "abc", "Version": "1.2.3"}))
     );
-    assert_eq!(ask(endpoint.address, "GET", "/other", "").await.0, 404);
-    assert_eq!(ask(endpoint.address, "DELETE", "/healthz", "").await.0, 405);
+    assert_eq!(
+        send_request(endpoint.address, "GET", "/other", "").await.0,
+        404
+    );
+    assert_eq!(
+        send_request(endpoint.address, "DELETE", "/healthz", "")
+            .await
+            .0,
+        405
+    );
 }
 
 #[tokio::test]
-async fn nonsense_and_probes_harm_nobody_and_stopping_closes_the_port() {
+async fn endpoint_tolerates_bad_clients_and_closes_on_stop() {
     let endpoint = endpoint().await;
-    // A load balancer's probe, a client that says nothing, one that says nonsense, one that stays.
+    // A load balancer probe, a client that sends nothing, a client that sends garbage, and an idle
+    // keep-alive client.
     drop(TcpStream::connect(endpoint.address).await.unwrap());
-    let silent = TcpStream::connect(endpoint.address).await.unwrap();
-    let mut rude = TcpStream::connect(endpoint.address).await.unwrap();
-    rude.write_all(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\r\n\r\n")
+    let silent_client = TcpStream::connect(endpoint.address).await.unwrap();
+    let mut garbage_client = TcpStream::connect(endpoint.address).await.unwrap();
+    garbage_client
+        .write_all(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\r\n\r\n")
         .await
         .unwrap();
-    let mut answer = Vec::new();
-    let _ = rude.read_to_end(&mut answer).await;
-    let mut idle = TcpStream::connect(endpoint.address).await.unwrap();
-    idle.write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n")
+    let mut response = Vec::new();
+    let _ = garbage_client.read_to_end(&mut response).await;
+    let mut idle_client = TcpStream::connect(endpoint.address).await.unwrap();
+    idle_client
+        .write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n")
         .await
         .unwrap();
-    idle.read_buf(&mut answer).await.unwrap();
+    idle_client.read_buf(&mut response).await.unwrap();
     assert_eq!(endpoint.get("/healthz").await.0, 200);
 
-    let taken = endpoint
+    let bind_error = endpoint
         .operations
         .clone()
         .start(&endpoint.tasks, &endpoint.address.to_string())
         .await
         .unwrap_err();
     assert_eq!(
-        taken.to_string(),
+        bind_error.to_string(),
         format!(
             "the operations endpoint cannot listen on {}",
             endpoint.address
         )
     );
 
-    let report = endpoint.tasks.stop(PATIENCE).await;
+    let report = endpoint.tasks.stop(TIMEOUT).await;
     assert!(report.is_clean(), "{report}");
     assert!(TcpStream::connect(endpoint.address).await.is_err());
-    drop(silent);
+    drop(silent_client);
 }

@@ -1,11 +1,13 @@
-//! Fabric's layout of a log line.
+//! Formats log lines as Fabric does.
 //!
-//! `2026-11-20 14:12:55.392 UTC [orderer.consensus.etcdraft] run -> INFO 05b Raft leader changed: 0 -> 1 channel=c node=1`,
-//! where everything up to the number is in the level's colour. Behind the message come the fields in logfmt, `channel`
-//! first and `node` second, since scripts look for them right behind the message.
+//! An example is `2026-11-20 14:12:55.392 UTC [orderer.consensus.etcdraft] run -> INFO 05b Raft
+//! leader changed: 0 -> 1 channel=c node=1`. The part before the message is coloured by level.
+//! Fields follow the message in logfmt. `channel` and `node` come first, because scripts expect
+//! them directly after the message.
 //!
-//! The layout is given by a text such as [`DEFAULT_FORMAT`], with the verbs of Fabric's `FABRIC_LOGGING_FORMAT`. Where
-//! Fabric shows the name of a Go function, we show the last part of the module's name. Times are UTC.
+//! The layout is a pattern such as [`DEFAULT_FORMAT`], with the verbs of Fabric's
+//! `FABRIC_LOGGING_FORMAT`. Where Fabric prints the name of a Go function, Quorate prints the last
+//! component of the module path. Times are in UTC.
 
 use std::fmt::{self, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,24 +20,24 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use super::format::Escaped;
+use super::format::EscapingWriter;
 use super::levels::logger;
 
-/// Fabric's default layout.
+/// Fabric's default log format pattern.
 const DEFAULT_FORMAT: &str = "%{color}%{time:2006-01-02 15:04:05.000 MST} [%{module}] %{shortfunc} -> %{level:.4s} %{id:03x}%{color:reset} %{message}";
 
-/// The longest layout accepted, in bytes.
+/// The maximum length of a log format pattern, in bytes.
 const MAX_FORMAT_BYTES: usize = 1024;
 
-/// The widest column that a layout may ask for.
+/// The maximum column width in a log format pattern.
 const MAX_WIDTH: usize = 64;
 
-/// A layout that cannot be understood.
+/// The error returned for an invalid Fabric log format pattern.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid log format: {0}")]
 pub struct FormatError(String);
 
-/// The layout of a log line, in Fabric's notation.
+/// A parsed log format pattern in the notation of `FABRIC_LOGGING_FORMAT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FabricFormat {
     pieces: Vec<Piece>,
@@ -50,7 +52,7 @@ enum Piece {
     Reset,
     Id {
         width: usize,
-        zeros: bool,
+        zero_padded: bool,
         hexadecimal: bool,
     },
     Level(Column),
@@ -60,10 +62,10 @@ enum Piece {
     Time(Vec<TimePiece>),
 }
 
-/// What C's `printf` may do to a text: `-10.4s`.
+/// The alignment, width and precision of a `printf` string directive such as `-10.4s`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Column {
-    left: bool,
+    left_aligned: bool,
     width: usize,
     precision: Option<usize>,
 }
@@ -77,7 +79,8 @@ enum TimePiece {
     Hour,
     Minute,
     Second,
-    /// So many digits, with a dot before them; trailing zeros are left out or not.
+    /// Fractional seconds: a dot followed by `digits` digits. If `trimmed` is set, trailing zeros
+    /// are omitted.
     Fraction {
         digits: usize,
         trimmed: bool,
@@ -89,16 +92,16 @@ impl Default for FabricFormat {
     fn default() -> Self {
         DEFAULT_FORMAT
             .parse()
-            .expect("the default layout is written in our own source")
+            .expect("the default log format is valid")
     }
 }
 
 impl FabricFormat {
-    /// The same layout for whoever reads a file or a journal.
+    /// Returns the format without ANSI colour codes, for output to a file or the system journal.
     #[must_use]
     pub fn without_colours(mut self) -> Self {
-        let colours = |piece: &Piece| matches!(piece, Piece::Color { .. } | Piece::Reset);
-        self.pieces.retain(|piece| !colours(piece));
+        let is_colour = |piece: &Piece| matches!(piece, Piece::Color { .. } | Piece::Reset);
+        self.pieces.retain(|piece| !is_colour(piece));
         self
     }
 }
@@ -109,7 +112,7 @@ impl std::str::FromStr for FabricFormat {
     fn from_str(text: &str) -> Result<Self, FormatError> {
         if text.len() > MAX_FORMAT_BYTES {
             return Err(FormatError(format!(
-                "it is longer than {MAX_FORMAT_BYTES} bytes"
+                "the pattern is longer than {MAX_FORMAT_BYTES} bytes"
             )));
         }
         let mut pieces = Vec::new();
@@ -150,7 +153,7 @@ fn piece(verb: &str) -> Result<Piece, FormatError> {
         "message" => Piece::Message(column(directive)?),
         "module" => Piece::Module(column(directive)?),
         "shortfunc" => Piece::Function(column(directive)?),
-        "time" => Piece::Time(time_pieces(if directive.is_empty() {
+        "time" => Piece::Time(parse_time_layout(if directive.is_empty() {
             "2006-01-02T15:04:05.999Z07:00"
         } else {
             directive
@@ -171,7 +174,7 @@ fn id(directive: &str) -> Result<Piece, FormatError> {
     };
     Ok(Piece::Id {
         width: width(digits, directive)?,
-        zeros: digits.starts_with('0'),
+        zero_padded: digits.starts_with('0'),
         hexadecimal,
     })
 }
@@ -180,19 +183,19 @@ fn column(directive: &str) -> Result<Column, FormatError> {
     let text = directive.strip_suffix('s').unwrap_or(directive);
     let left = text.starts_with('-');
     let text = text.strip_prefix('-').unwrap_or(text);
-    let (wide, precision) = match text.split_once('.') {
-        Some((wide, precision)) => (wide, Some(width(precision, directive)?)),
+    let (width_text, precision) = match text.split_once('.') {
+        Some((width_text, precision)) => (width_text, Some(width(precision, directive)?)),
         None => (text, None),
     };
     Ok(Column {
-        left,
-        width: width(wide, directive)?,
+        left_aligned: left,
+        width: width(width_text, directive)?,
         precision,
     })
 }
 
 fn width(text: &str, directive: &str) -> Result<usize, FormatError> {
-    let wrong = || {
+    let invalid_directive = || {
         FormatError(format!(
             "`{}` is not a directive such as .4s, -10s or 03x",
             directive.escape_debug()
@@ -201,15 +204,15 @@ fn width(text: &str, directive: &str) -> Result<usize, FormatError> {
     if text.is_empty() {
         return Ok(0);
     }
-    let width: usize = text.parse().map_err(|_| wrong())?;
+    let width: usize = text.parse().map_err(|_| invalid_directive())?;
     if width > MAX_WIDTH {
-        return Err(wrong());
+        return Err(invalid_directive());
     }
     Ok(width)
 }
 
-/// Go shows a layout by example: 2006 is the year, 01 the month …
-fn time_pieces(layout: &str) -> Vec<TimePiece> {
+/// Parses a Go time layout, in which `2006` stands for the year, `01` for the month, and so on.
+fn parse_time_layout(layout: &str) -> Vec<TimePiece> {
     let known: [(&str, TimePiece); 10] = [
         ("2006", TimePiece::Year),
         ("01", TimePiece::Month),
@@ -272,14 +275,14 @@ fn write_time(out: &mut String, pieces: &[TimePiece], now: OffsetDateTime) -> fm
             TimePiece::Second => write!(out, "{:02}", now.second())?,
             TimePiece::Fraction { digits, trimmed } => {
                 let nanos = format!("{:09}", now.nanosecond());
-                let shown = nanos.get(..*digits).unwrap_or(&nanos);
-                let shown = if *trimmed {
-                    shown.trim_end_matches('0')
+                let rendered = nanos.get(..*digits).unwrap_or(&nanos);
+                let rendered = if *trimmed {
+                    rendered.trim_end_matches('0')
                 } else {
-                    shown
+                    rendered
                 };
-                if !shown.is_empty() {
-                    write!(out, ".{shown}")?;
+                if !rendered.is_empty() {
+                    write!(out, ".{rendered}")?;
                 }
             }
             TimePiece::Zone(name) => out.push_str(name),
@@ -290,32 +293,32 @@ fn write_time(out: &mut String, pieces: &[TimePiece], now: OffsetDateTime) -> fm
 
 impl Column {
     fn write(self, out: &mut String, text: &str) -> fmt::Result {
-        let shown = match self.precision {
+        let rendered = match self.precision {
             Some(precision) => {
                 let end = text
                     .char_indices()
                     .nth(precision)
-                    .map_or(text.len(), |(at, _)| at);
+                    .map_or(text.len(), |(index, _)| index);
                 &text[..end]
             }
             None => text,
         };
         let width = self.width;
-        if self.left {
-            write!(out, "{shown:<width$}")
+        if self.left_aligned {
+            write!(out, "{rendered:<width$}")
         } else {
-            write!(out, "{shown:>width$}")
+            write!(out, "{rendered:>width$}")
         }
     }
 }
 
-/// Counts the lines of the process; the number tells whether some are missing.
-static LINES: AtomicU64 = AtomicU64::new(0);
+/// The process-wide sequence number of log lines. Gaps in the output reveal missing lines.
+static LINE_COUNTER: AtomicU64 = AtomicU64::new(0);
 
 /// Writes events in Fabric's layout.
-pub(super) struct FabricLines(pub(super) FabricFormat);
+pub(super) struct FabricFormatter(pub(super) FabricFormat);
 
-impl<S, N> FormatEvent<S, N> for FabricLines
+impl<S, N> FormatEvent<S, N> for FabricFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -336,7 +339,7 @@ where
         };
         let module = metadata.module_path().unwrap_or(metadata.target());
         let function = module.rsplit("::").next().unwrap_or(module);
-        let mut record = Record::default();
+        let mut record = EventFields::default();
         event.record(&mut record);
 
         let mut line = String::with_capacity(256);
@@ -348,11 +351,11 @@ where
                 Piece::Reset => line.push_str("\x1b[0m"),
                 Piece::Id {
                     width,
-                    zeros,
+                    zero_padded,
                     hexadecimal,
                 } => {
-                    let number = LINES.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
-                    match (zeros, hexadecimal) {
+                    let number = LINE_COUNTER.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
+                    match (zero_padded, hexadecimal) {
                         (true, true) => write!(line, "{number:0width$x}")?,
                         (false, true) => write!(line, "{number:width$x}")?,
                         (true, false) => write!(line, "{number:0width$}")?,
@@ -371,8 +374,8 @@ where
             }
         }
         out.write_str(&line)?;
-        out.write_str(&record.first[0])?;
-        out.write_str(&record.first[1])?;
+        out.write_str(&record.leading_fields[0])?;
+        out.write_str(&record.leading_fields[1])?;
         if let Some(scope) = context.event_scope() {
             for span in scope.from_root() {
                 if let Some(fields) = span.extensions().get::<FormattedFields<N>>() {
@@ -385,7 +388,7 @@ where
     }
 }
 
-/// Writes the fields of spans as those of events are written.
+/// Formats span fields in logfmt, in the same way as event fields.
 pub(super) struct LogfmtFields;
 
 impl<'writer> FormatFields<'writer> for LogfmtFields {
@@ -394,10 +397,10 @@ impl<'writer> FormatFields<'writer> for LogfmtFields {
         mut writer: Writer<'writer>,
         fields: R,
     ) -> fmt::Result {
-        let mut record = Record::default();
+        let mut record = EventFields::default();
         fields.record(&mut record);
-        writer.write_str(&record.first[0])?;
-        writer.write_str(&record.first[1])?;
+        writer.write_str(&record.leading_fields[0])?;
+        writer.write_str(&record.leading_fields[1])?;
         writer.write_str(&record.fields)
     }
 
@@ -406,36 +409,38 @@ impl<'writer> FormatFields<'writer> for LogfmtFields {
         current: &'writer mut FormattedFields<Self>,
         fields: &tracing::span::Record<'_>,
     ) -> fmt::Result {
-        // Without the space that would come between: every field brings its own.
+        // The default implementation inserts a space, but every field already starts with one.
         self.format_fields(current.as_writer(), fields)
     }
 }
 
-/// The parts of an event: the message, the fields that come first, and the others.
+/// The formatted parts of a log event: the message, the leading `channel` and `node` fields, and
+/// the remaining fields.
 #[derive(Default)]
-struct Record {
+struct EventFields {
     message: String,
-    first: [String; 2],
+    leading_fields: [String; 2],
     fields: String,
 }
 
-impl Record {
+impl EventFields {
     fn record(&mut self, field: &Field, value: fmt::Arguments<'_>) {
         if field.name() == "message" {
-            // Writing to a string cannot fail; a value's own formatting may, and then what came before is kept.
-            let _ = Escaped(&mut self.message).write_fmt(value);
+            // Writing to a `String` cannot fail. If the value's own formatting fails, the partial
+            // output is kept.
+            let _ = EscapingWriter(&mut self.message).write_fmt(value);
             return;
         }
         let mut text = String::new();
         let _ = text.write_fmt(value);
         let fields = match field.name() {
-            "channel" => &mut self.first[0],
-            "node" => &mut self.first[1],
+            "channel" => &mut self.leading_fields[0],
+            "node" => &mut self.leading_fields[1],
             _ => &mut self.fields,
         };
         let _ = write!(fields, " {}=", field.name());
-        let plain = |c: char| c > ' ' && !matches!(c, '=' | '"' | '\u{fffd}') && !c.is_control();
-        if text.chars().all(plain) {
+        let is_plain = |c: char| c > ' ' && !matches!(c, '=' | '"' | '\u{fffd}') && !c.is_control();
+        if text.chars().all(is_plain) {
             fields.push_str(&text);
         } else {
             fields.push('"');
@@ -444,7 +449,7 @@ impl Record {
                     '"' => fields.push_str("\\\""),
                     '\\' => fields.push_str("\\\\"),
                     other => {
-                        let _ = Escaped(fields).write_char(other);
+                        let _ = EscapingWriter(fields).write_char(other);
                     }
                 }
             }
@@ -453,7 +458,7 @@ impl Record {
     }
 }
 
-impl Visit for Record {
+impl Visit for EventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         self.record(field, format_args!("{value:?}"));
     }
@@ -463,7 +468,7 @@ impl Visit for Record {
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
-        self.record(field, format_args!("{}", crate::tasks::chain(value)));
+        self.record(field, format_args!("{}", crate::tasks::error_chain(value)));
     }
 }
 
@@ -472,9 +477,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_shown_as_go_would() {
+    fn time_layouts_match_go() {
         let now = OffsetDateTime::from_unix_timestamp_nanos(1_795_097_575_392_000_000).unwrap();
-        for (layout, shown) in [
+        for (layout, rendered) in [
             ("2006-01-02 15:04:05.000 MST", "2026-11-19 14:12:55.392 UTC"),
             (
                 "2006-01-02T15:04:05.999999Z07:00",
@@ -484,13 +489,13 @@ mod tests {
             ("", ""),
         ] {
             let mut text = String::new();
-            write_time(&mut text, &time_pieces(layout), now).unwrap();
-            assert_eq!(text, shown);
+            write_time(&mut text, &parse_time_layout(layout), now).unwrap();
+            assert_eq!(text, rendered);
         }
     }
 
     #[test]
-    fn layouts_are_read_or_refused() {
+    fn invalid_formats_are_rejected() {
         for good in [
             DEFAULT_FORMAT,
             "",
@@ -514,8 +519,8 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_cut_and_padded() {
-        for (directive, shown) in [
+    fn columns_are_truncated_and_padded() {
+        for (directive, rendered) in [
             ("", "INFO"),
             (".2s", "IN"),
             ("6s", "  INFO"),
@@ -523,7 +528,7 @@ mod tests {
         ] {
             let mut text = String::new();
             column(directive).unwrap().write(&mut text, "INFO").unwrap();
-            assert_eq!(text, shown, "{directive}");
+            assert_eq!(text, rendered, "{directive}");
         }
     }
 }

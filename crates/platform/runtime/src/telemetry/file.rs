@@ -1,4 +1,4 @@
-//! A log file that is set aside when it has grown.
+//! Size-based log file rotation.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -11,9 +11,9 @@ use tracing_subscriber::fmt::MakeWriter;
 
 use super::FileOptions;
 
-/// A file that is set aside when it has grown.
+/// A log file that is rotated when it reaches a size limit.
 ///
-/// Lines are written at once and unbuffered: the last line before a crash is the one that will be read.
+/// Writes are unbuffered, so the last line before a crash is not lost.
 pub struct RollingFile {
     open: Mutex<OpenFile>,
 }
@@ -21,33 +21,33 @@ pub struct RollingFile {
 struct OpenFile {
     options: FileOptions,
     file: File,
-    written: u64,
+    size: u64,
 }
 
 impl RollingFile {
-    /// Opens the file, to write behind what it has; its directory is made if need be.
+    /// Opens the log file for appending, creating its directory if necessary.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns an error if the directory or the file cannot be created or opened.
     pub fn open(options: &FileOptions) -> io::Result<Self> {
-        if let Some(directory) = options.path.parent() {
-            fs::create_dir_all(directory)?;
+        if let Some(dir) = options.path.parent() {
+            fs::create_dir_all(dir)?;
         }
-        let file = append_to(&options.path)?;
-        let written = file.metadata()?.len();
+        let file = open_for_append(&options.path)?;
+        let size = file.metadata()?.len();
         Ok(Self {
             open: Mutex::new(OpenFile {
                 options: options.clone(),
                 file,
-                written,
+                size,
             }),
         })
     }
 
-    /// Writes a line, which brings its own end.
+    /// Writes one line, which must include its trailing newline.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns an error if writing to the file fails.
     pub fn write_line(&self, line: &[u8]) -> io::Result<()> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.write_line(line)
@@ -61,17 +61,17 @@ impl fmt::Debug for RollingFile {
 }
 
 impl<'a> MakeWriter<'a> for RollingFile {
-    type Writer = Line<'a>;
+    type Writer = LineWriter<'a>;
 
-    fn make_writer(&'a self) -> Line<'a> {
-        Line(self.open.lock().unwrap_or_else(PoisonError::into_inner))
+    fn make_writer(&'a self) -> LineWriter<'a> {
+        LineWriter(self.open.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// The right to write one line.
-pub struct Line<'a>(MutexGuard<'a, OpenFile>);
+/// Holds the log file's lock while one line is written.
+pub struct LineWriter<'a>(MutexGuard<'a, OpenFile>);
 
-impl Write for Line<'_> {
+impl Write for LineWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.write_line(bytes)?;
         Ok(bytes.len())
@@ -85,40 +85,40 @@ impl Write for Line<'_> {
 impl OpenFile {
     fn write_line(&mut self, bytes: &[u8]) -> io::Result<()> {
         let length = bytes.len() as u64;
-        if self.written > 0 && self.written + length > self.options.max_bytes {
-            // When it cannot be set aside, going on in the same file is better than silence.
-            if let Ok(file) = self.set_aside() {
+        if self.size > 0 && self.size + length > self.options.max_bytes {
+            // If rotation fails, keep writing to the current file instead of losing log lines.
+            if let Ok(file) = self.rotate() {
                 self.file = file;
             }
-            self.written = 0;
+            self.size = 0;
         }
         self.file.write_all(bytes)?;
-        self.written += length;
+        self.size += length;
         Ok(())
     }
 
-    fn set_aside(&self) -> io::Result<File> {
+    fn rotate(&self) -> io::Result<File> {
         let path = &self.options.path;
-        for number in (1..self.options.kept).rev() {
-            let (from, to) = (numbered(path, number), numbered(path, number + 1));
+        for number in (1..self.options.max_rotated_files).rev() {
+            let (from, to) = (rotated_path(path, number), rotated_path(path, number + 1));
             if from.exists() {
                 fs::rename(from, to)?;
             }
         }
-        if self.options.kept == 0 {
+        if self.options.max_rotated_files == 0 {
             fs::remove_file(path)?;
         } else {
-            fs::rename(path, numbered(path, 1))?;
+            fs::rename(path, rotated_path(path, 1))?;
         }
-        append_to(path)
+        open_for_append(path)
     }
 }
 
-fn append_to(path: &Path) -> io::Result<File> {
+fn open_for_append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-fn numbered(path: &Path, number: u32) -> PathBuf {
+fn rotated_path(path: &Path, number: u32) -> PathBuf {
     let mut name = OsString::from(path);
     name.push(format!(".{number}"));
     PathBuf::from(name)
@@ -129,16 +129,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_set_aside_and_the_oldest_is_dropped() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("deep/node.log");
+    fn rotation_deletes_oldest_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("deep/node.log");
         let options = FileOptions {
             path: path.clone(),
             max_bytes: 10,
-            kept: 2,
+            max_rotated_files: 2,
         };
         for text in ["first\n", "second\n", "third\n", "fourth\n"] {
-            // Opened anew each time, as after a restart: the size found counts.
+            // Reopen the file each time, as after a restart. Its existing size must count towards
+            // the limit.
             RollingFile::open(&options)
                 .unwrap()
                 .make_writer()
@@ -147,8 +148,8 @@ mod tests {
         }
         let read = |path: &Path| fs::read_to_string(path).unwrap();
         assert_eq!(read(&path), "fourth\n");
-        assert_eq!(read(&numbered(&path, 1)), "third\n");
-        assert_eq!(read(&numbered(&path, 2)), "second\n");
-        assert!(!numbered(&path, 3).exists());
+        assert_eq!(read(&rotated_path(&path, 1)), "third\n");
+        assert_eq!(read(&rotated_path(&path, 2)), "second\n");
+        assert!(!rotated_path(&path, 3).exists());
     }
 }

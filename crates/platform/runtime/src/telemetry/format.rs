@@ -1,4 +1,4 @@
-//! Corda's layout of a log line.
+//! Formats log lines as Corda does.
 
 use std::fmt::{self, Write as _};
 
@@ -11,12 +11,12 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
-const TIME: &[BorrowedFormatItem<'static>] =
+const TIME_FORMAT: &[BorrowedFormatItem<'static>] =
     format_description!("[year]-[month]-[day]T[hour]:[minute]:[second],[subsecond digits:3]Z");
 
-pub(super) struct CordaLines;
+pub(super) struct CordaFormatter;
 
-impl<S, N> FormatEvent<S, N> for CordaLines
+impl<S, N> FormatEvent<S, N> for CordaFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -35,7 +35,7 @@ where
             Level::TRACE => "TRACE",
         };
         let now = OffsetDateTime::now_utc()
-            .format(TIME)
+            .format(TIME_FORMAT)
             .map_err(|_| fmt::Error)?;
         let thread = std::thread::current();
         let target = event.metadata().target();
@@ -52,8 +52,8 @@ where
                 if let Some(fields) = span.extensions().get::<FormattedFields<N>>()
                     && !fields.is_empty()
                 {
-                    line.begin_field();
-                    let _ = write!(Escaped(&mut line.fields), "{}.{fields}", span.name());
+                    line.start_field();
+                    let _ = write!(EscapingWriter(&mut line.fields), "{}.{fields}", span.name());
                 }
             }
         }
@@ -73,20 +73,21 @@ struct Line {
 }
 
 impl Line {
-    fn begin_field(&mut self) {
+    fn start_field(&mut self) {
         if !self.fields.is_empty() {
             self.fields.push_str(", ");
         }
     }
 
     fn record(&mut self, field: &Field, value: fmt::Arguments<'_>) {
-        // Writing to a string cannot fail; a value's own formatting may, and then what came before is kept.
+        // Writing to a `String` cannot fail. If the value's own formatting fails, the partial
+        // output is kept.
         if field.name() == "message" {
-            let _ = Escaped(&mut self.message).write_fmt(value);
+            let _ = EscapingWriter(&mut self.message).write_fmt(value);
         } else {
-            self.begin_field();
+            self.start_field();
             let _ = write!(self.fields, "{}=", field.name());
-            let _ = Escaped(&mut self.fields).write_fmt(value);
+            let _ = EscapingWriter(&mut self.fields).write_fmt(value);
         }
     }
 }
@@ -101,14 +102,15 @@ impl Visit for Line {
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
-        self.record(field, format_args!("{}", crate::tasks::chain(value)));
+        self.record(field, format_args!("{}", crate::tasks::error_chain(value)));
     }
 }
 
-/// Writes control characters as escapes: one event is one line, whatever a peer has put into it.
-pub(super) struct Escaped<'a>(pub(super) &'a mut String);
+/// Escapes control characters, so that each event stays on one line even if it contains text from a
+/// peer.
+pub(super) struct EscapingWriter<'a>(pub(super) &'a mut String);
 
-impl fmt::Write for Escaped<'_> {
+impl fmt::Write for EscapingWriter<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for character in text.chars() {
             if character.is_control() || matches!(character, '\u{2028}' | '\u{2029}') {

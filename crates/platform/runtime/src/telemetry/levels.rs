@@ -1,4 +1,4 @@
-//! Which events are written: a [`LogSpec`](super::LogSpec) made ready for many quick questions.
+//! Filters log events by the levels of a [`LogSpec`](super::LogSpec).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,8 +10,8 @@ use tracing::{Metadata, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// The name of the logger that a target belongs to: module paths are written with dots and without `quorate_`; a name
-/// given as the target is left as it is.
+/// Converts a `tracing` target to a logger name by removing the `quorate_` prefix and replacing
+/// `::` with dots. Explicit dotted targets are unchanged.
 pub(super) fn logger(target: &str) -> Cow<'_, str> {
     let target = target.strip_prefix("quorate_").unwrap_or(target);
     if target.contains("::") {
@@ -21,24 +21,24 @@ pub(super) fn logger(target: &str) -> Cow<'_, str> {
     }
 }
 
-/// Levels by logger. A logger without one has that of the nearest logger whose name, cut at a dot, is the beginning of
-/// its own.
+/// A `tracing` layer that filters events by logger. A logger without its own level inherits that of
+/// its nearest ancestor in the dotted hierarchy.
 #[derive(Debug, Clone)]
-pub(super) struct Levels {
+pub(super) struct LevelFilterLayer {
     pub(super) default: LevelFilter,
     pub(super) loggers: BTreeMap<String, LevelFilter>,
-    /// For this very logger only, not for those below it.
+    /// Levels that apply only to the named logger and not to its descendants.
     pub(super) exact: BTreeMap<String, LevelFilter>,
-    /// Parts of the program that have been about to write a line, by the names of their loggers up to the first dot.
-    pub(super) heard: Arc<Mutex<BTreeSet<String>>>,
+    /// The top-level logger names (up to the first dot) of all components that have tried to log.
+    pub(super) seen_components: Arc<Mutex<BTreeSet<String>>>,
 }
 
-fn part(logger: &str) -> &str {
+fn top_level_name(logger: &str) -> &str {
     logger.split('.').next().unwrap_or(logger)
 }
 
-impl Levels {
-    fn of(&self, target: &str) -> LevelFilter {
+impl LevelFilterLayer {
+    fn level_for(&self, target: &str) -> LevelFilter {
         let name = logger(target);
         if let Some(level) = self.exact.get(name.as_ref()) {
             return *level;
@@ -55,28 +55,36 @@ impl Levels {
         }
     }
 
-    /// The loggers that have a level, and belong to no part of the program that has been heard.
-    pub(super) fn unheard(&self) -> Vec<String> {
-        let heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Returns the configured loggers whose top-level name matches no component that has tried to
+    /// log.
+    pub(super) fn unmatched_loggers(&self) -> Vec<String> {
+        let seen_components = self
+            .seen_components
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let loggers = self.loggers.keys();
         loggers
-            .filter(|logger| !heard.contains(part(logger)))
+            .filter(|logger| !seen_components.contains(top_level_name(logger)))
             .cloned()
             .collect()
     }
 
-    fn lets_through(&self, metadata: &Metadata<'_>) -> bool {
-        *metadata.level() <= self.of(metadata.target())
+    fn is_enabled(&self, metadata: &Metadata<'_>) -> bool {
+        *metadata.level() <= self.level_for(metadata.target())
     }
 }
 
-impl<S: Subscriber> Layer<S> for Levels {
+impl<S: Subscriber> Layer<S> for LevelFilterLayer {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
-        let heard = part(&logger(metadata.target())).to_owned();
-        let mut all_heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        all_heard.insert(heard);
-        // The answer depends on nothing else, so it need not be asked again until the levels change.
-        if self.lets_through(metadata) {
+        let component = top_level_name(&logger(metadata.target())).to_owned();
+        let mut seen_components = self
+            .seen_components
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        seen_components.insert(component);
+        // The result depends only on the callsite, so `tracing` can cache it until the levels
+        // change.
+        if self.is_enabled(metadata) {
             Interest::always()
         } else {
             Interest::never()
@@ -84,7 +92,7 @@ impl<S: Subscriber> Layer<S> for Levels {
     }
 
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        self.lets_through(metadata)
+        self.is_enabled(metadata)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {

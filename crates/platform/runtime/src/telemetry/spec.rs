@@ -1,7 +1,7 @@
-//! Fabric's logging specifications: `[logger[,logger…]=]level[:…]`.
+//! Parses logging specifications in Fabric's notation, `[logger[,logger…]=]level[:…]`.
 //!
-//! There are two readings of the same notation. [`LogSpec::from_str`] is ours: it also knows `trace` and `off`, tolerates
-//! spaces, and shows every level by its own name. [`LogSpec::fabric`] is Fabric's, to the letter of its answers.
+//! There are two parsers. [`LogSpec::from_str`] is lenient: it also accepts `trace`, `off` and
+//! spaces. [`LogSpec::fabric`] reproduces Fabric's behaviour exactly, including its error messages.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,26 +10,26 @@ use std::sync::Arc;
 
 use tracing::level_filters::LevelFilter;
 
-use super::levels::Levels;
+use super::levels::LevelFilterLayer;
 
-/// The longest specification accepted, in bytes.
+/// The maximum length of a logging specification, in bytes.
 const MAX_SPEC_BYTES: usize = 8 * 1024;
 
-/// How urgent a line must be. Fabric's `PANIC`, `DPANIC` and `FATAL` are read as `ERROR`, its `WARNING` as `WARN`;
-/// Corda's `TRACE` and an `OFF` are understood too.
+/// The minimum severity of the lines to log. Fabric's `PANIC`, `DPANIC` and `FATAL` are parsed as
+/// `ERROR`, and `WARNING` as `WARN`. Corda's `TRACE` and `OFF` are also accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Nothing.
+    /// Disables logging.
     Off,
-    /// A human is asked to come.
+    /// Failures that need an operator's attention.
     Error,
-    /// Something is not as it should be.
+    /// Unexpected conditions that may indicate a problem.
     Warn,
-    /// What an operator wants to know.
+    /// Normal events of interest to operators.
     Info,
-    /// What a developer wants to know.
+    /// Diagnostic details for developers.
     Debug,
-    /// Everything.
+    /// The most verbose level, which logs everything.
     Trace,
 }
 
@@ -80,7 +80,8 @@ impl From<Level> for LevelFilter {
     }
 }
 
-/// A specification that cannot be understood: which segment, why, and what is expected.
+/// The error returned for an invalid logging specification. The message names the invalid part and
+/// the reason.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SpecError(String);
@@ -91,15 +92,17 @@ impl SpecError {
     }
 }
 
-/// Levels by logger, and the level of all others. The default is `info`.
+/// A logging specification: levels for individual loggers, and a default level for all others. The
+/// default is `info`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSpec {
     default: Level,
     loggers: BTreeMap<String, Level>,
-    /// For these very loggers, not for those below them.
+    /// Levels that apply only to the named logger and not to its descendants.
     exact: BTreeMap<String, Level>,
-    /// How it is shown, if not by the above.
-    shown: Option<String>,
+    /// Fabric's canonical text of the specification. If set, `Display` prints it instead of
+    /// formatting the other fields.
+    canonical: Option<String>,
 }
 
 impl Default for LogSpec {
@@ -109,33 +112,36 @@ impl Default for LogSpec {
 }
 
 impl LogSpec {
-    /// The same level for all loggers.
+    /// Creates a specification with the same level for all loggers.
     pub fn level(level: Level) -> Self {
         Self {
             default: level,
             loggers: BTreeMap::new(),
             exact: BTreeMap::new(),
-            shown: None,
+            canonical: None,
         }
     }
 
-    /// Reads a specification exactly as Fabric does: with its levels, its rule for names (a dot at the end means this
-    /// very logger), its error texts, and shown again in its canonical form. Fabric's `payload` shows everything; its
-    /// `dpanic`, `panic` and `fatal` show errors, because we have nothing more urgent.
+    /// Parses a specification exactly as Fabric does, with Fabric's level names, logger name rules,
+    /// error messages and canonical form.
+    ///
+    /// A trailing dot selects only the named logger and not its descendants. `payload` logs
+    /// everything. `dpanic`, `panic` and `fatal` log errors, because Quorate has no higher
+    /// severity.
     ///
     /// # Errors
-    /// A segment has no valid level or a logger has no valid name.
+    /// Returns an error if the text is too long, or contains an invalid level or logger name.
     pub fn fabric(text: &str) -> Result<Self, SpecError> {
         let bad =
-            |what: String| SpecError(format!("invalid logging specification '{text}': {what}"));
+            |detail: String| SpecError(format!("invalid logging specification '{text}': {detail}"));
         if text.len() > MAX_SPEC_BYTES {
             return Err(SpecError::new(format!(
-                "it is longer than {MAX_SPEC_BYTES} bytes"
+                "the specification is longer than {MAX_SPEC_BYTES} bytes"
             )));
         }
         let mut spec = LogSpec::default();
         let mut default = "info";
-        let mut shown: BTreeMap<&str, &str> = BTreeMap::new();
+        let mut level_names: BTreeMap<&str, &str> = BTreeMap::new();
         for segment in text.split(':') {
             let bad_segment = || bad(format!("bad segment '{segment}'"));
             let (loggers, level) = match segment.split_once('=') {
@@ -157,16 +163,16 @@ impl LogSpec {
             let (level, name) = fabric_level(level).ok_or_else(bad_segment)?;
             for logger in loggers.split(',') {
                 let bare = logger.strip_suffix('.').unwrap_or(logger);
-                let valid = |part: &str| {
+                let is_valid = |part: &str| {
                     !part.is_empty()
                         && part
                             .chars()
                             .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '#' | '-'))
                 };
-                if !bare.split('.').all(valid) {
+                if !bare.split('.').all(is_valid) {
                     return Err(bad(format!("bad logger name '{logger}'")));
                 }
-                shown.insert(logger, name);
+                level_names.insert(logger, name);
                 let levels = if bare.len() == logger.len() {
                     &mut spec.loggers
                 } else {
@@ -175,43 +181,44 @@ impl LogSpec {
                 levels.insert(bare.to_owned(), level);
             }
         }
-        let mut fields: Vec<String> = shown
+        let mut fields: Vec<String> = level_names
             .iter()
             .map(|(logger, level)| format!("{logger}={level}"))
             .collect();
         fields.sort();
         fields.push(default.to_owned());
-        spec.shown = Some(fields.join(":"));
+        spec.canonical = Some(fields.join(":"));
         Ok(spec)
     }
 
-    pub(super) fn levels(&self) -> Levels {
+    pub(super) fn levels(&self) -> LevelFilterLayer {
         let filters = |levels: &BTreeMap<String, Level>| {
             levels
                 .iter()
                 .map(|(logger, level)| {
-                    // A logger is named after its module without our prefix.
+                    // Logger names omit the `quorate_` prefix of the crate name.
                     let name = logger.strip_prefix("quorate_").unwrap_or(logger);
                     (name.to_owned(), LevelFilter::from(*level))
                 })
                 .collect()
         };
-        Levels {
+        LevelFilterLayer {
             default: LevelFilter::from(self.default),
             loggers: filters(&self.loggers),
             exact: filters(&self.exact),
-            heard: Arc::default(),
+            seen_components: Arc::default(),
         }
     }
 }
 
-/// Fabric's levels, all in capitals or all in small letters, with the name by which it shows them.
+/// Parses a Fabric level name, which must be all upper case or all lower case. Returns the level
+/// and its canonical name.
 fn fabric_level(text: &str) -> Option<(Level, &'static str)> {
-    let small = text.to_ascii_lowercase();
-    if text != small && text != text.to_ascii_uppercase() {
+    let lowercase = text.to_ascii_lowercase();
+    if text != lowercase && text != text.to_ascii_uppercase() {
         return None;
     }
-    Some(match small.as_str() {
+    Some(match lowercase.as_str() {
         "payload" => (Level::Trace, "payload"),
         "debug" => (Level::Debug, "debug"),
         "info" | "notice" => (Level::Info, "info"),
@@ -230,7 +237,7 @@ impl FromStr for LogSpec {
     fn from_str(text: &str) -> Result<Self, SpecError> {
         if text.len() > MAX_SPEC_BYTES {
             return Err(SpecError::new(format!(
-                "it is longer than {MAX_SPEC_BYTES} bytes"
+                "the specification is longer than {MAX_SPEC_BYTES} bytes"
             )));
         }
         let mut spec = LogSpec::default();
@@ -245,11 +252,12 @@ impl FromStr for LogSpec {
             let level: Level = level.parse()?;
             for logger in loggers.split(',').map(str::trim) {
                 let logger = logger.trim_end_matches('.');
-                let known =
+                let is_allowed =
                     |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '/' | '#');
-                if logger.is_empty() || !logger.chars().all(known) {
+                if logger.is_empty() || !logger.chars().all(is_allowed) {
                     return Err(SpecError::new(format!(
-                        "`{}` in `{}` is not a logger's name; write for example `messaging,node.vault=debug:info`",
+                        "`{}` in `{}` is not a valid logger name; a valid specification is \
+                         `messaging,node.vault=debug:info`",
                         logger.escape_debug(),
                         segment.escape_debug()
                     )));
@@ -263,8 +271,8 @@ impl FromStr for LogSpec {
 
 impl fmt::Display for LogSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(shown) = &self.shown {
-            return f.write_str(shown);
+        if let Some(canonical) = &self.canonical {
+            return f.write_str(canonical);
         }
         for (logger, level) in &self.loggers {
             write!(f, "{logger}={level}:")?;
@@ -279,8 +287,8 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn specifications_are_read_and_written_as_fabric_does() {
-        for (given, canonical) in [
+    fn lenient_parser_produces_canonical_form() {
+        for (input, canonical) in [
             ("", "info"),
             ("DEBUG", "debug"),
             ("a=debug:info", "a=debug:info"),
@@ -290,9 +298,9 @@ mod tests {
             ("a.=debug", "a=debug:info"),
         ] {
             assert_eq!(
-                given.parse::<LogSpec>().unwrap().to_string(),
+                input.parse::<LogSpec>().unwrap().to_string(),
                 canonical,
-                "{given}"
+                "{input}"
             );
         }
         for bad in [
@@ -309,8 +317,8 @@ mod tests {
     }
 
     #[test]
-    fn fabrics_reading_is_fabrics() {
-        for (given, canonical) in [
+    fn fabric_parser_matches_fabric() {
+        for (input, canonical) in [
             ("", "info"),
             ("INFO", "info"),
             ("debug:", "info"),
@@ -322,12 +330,12 @@ mod tests {
             ("WARNING:a-b#1.c_d=notice", "a-b#1.c_d=info:warn"),
         ] {
             assert_eq!(
-                LogSpec::fabric(given).unwrap().to_string(),
+                LogSpec::fabric(input).unwrap().to_string(),
                 canonical,
-                "{given}"
+                "{input}"
             );
         }
-        for (given, reason) in [
+        for (input, reason) in [
             ("a=nosuchlevel", "bad segment 'a=nosuchlevel'"),
             ("a=b=c", "bad segment 'a=b=c'"),
             ("=debug", "no logger specified in segment '=debug'"),
@@ -338,8 +346,8 @@ mod tests {
             ("a,,b=info", "bad logger name ''"),
         ] {
             assert_eq!(
-                LogSpec::fabric(given).unwrap_err().to_string(),
-                format!("invalid logging specification '{given}': {reason}")
+                LogSpec::fabric(input).unwrap_err().to_string(),
+                format!("invalid logging specification '{input}': {reason}")
             );
         }
     }
@@ -348,8 +356,8 @@ mod tests {
         #[test]
         fn any_text_is_read_by_fabrics_reading_or_refused(text in "[a-z.,=: ]{0,40}|\\PC{0,40}") {
             if let Ok(spec) = LogSpec::fabric(&text) {
-                let shown = spec.to_string();
-                prop_assert_eq!(LogSpec::fabric(&shown).unwrap().to_string(), shown);
+                let canonical = spec.to_string();
+                prop_assert_eq!(LogSpec::fabric(&canonical).unwrap().to_string(), canonical);
             }
         }
 

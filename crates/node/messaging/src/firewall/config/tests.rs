@@ -1,4 +1,5 @@
-//! Corda's examples are accepted as they stand, and mistakes are named.
+//! Tests that Corda's example firewall configurations are accepted unchanged and that errors name
+//! the faulty key.
 
 use super::*;
 
@@ -8,7 +9,7 @@ fn parse(text: &str) -> Result<Configuration, String> {
         .map_err(|error| error.to_string())
 }
 
-/// The files of Corda's guide to its firewall, but for names.
+/// The example configurations from Corda's firewall documentation, with only the names changed.
 const FLOAT: &str = r#"
 firewallMode = FloatOuter
 inboundConfig {
@@ -70,7 +71,7 @@ networkParametersPath = network-parameters
 "#;
 
 #[test]
-fn the_guides_examples_are_accepted() {
+fn corda_examples_are_accepted() {
     let float = parse(FLOAT).unwrap();
     let outer = float.float_outer.unwrap();
     assert_eq!(outer.float_address.to_string(), "dmzinternal1:12005");
@@ -83,7 +84,10 @@ fn the_guides_examples_are_accepted() {
 
     let bridge = parse(BRIDGE).unwrap();
     let outbound = bridge.outbound.as_ref().unwrap();
-    assert_eq!((outbound.nodes.len(), outbound.link.private), (2, true));
+    assert_eq!(
+        (outbound.nodes.len(), outbound.link.has_own_keys),
+        (2, true)
+    );
     let proxy = outbound.proxy.as_ref().unwrap();
     assert_eq!(proxy.version, ProxyVersion::Socks5);
     assert_eq!(
@@ -96,9 +100,9 @@ fn the_guides_examples_are_accepted() {
         "{:?}",
         bridge.findings.notes
     );
-    let shown = bridge.describe();
+    let description = bridge.describe();
     for secret in ["bridgepass", "artemisStorePass", "\"password\""] {
-        assert!(!shown.contains(secret), "{shown}");
+        assert!(!description.contains(secret), "{description}");
     }
 
     let both = parse(BOTH).unwrap();
@@ -108,21 +112,21 @@ fn the_guides_examples_are_accepted() {
         Path::new("/base/certificates/sslkeystore.json")
     );
     assert_eq!(
-        (link.private, link.key_store_password.expose()),
+        (link.has_own_keys, link.key_store_password.expose()),
         (false, "cordacadevpass")
     );
 }
 
 #[test]
-fn everything_configurable_arrives() {
-    let more = "artemisReconnectionIntervalMin = 200, artemisReconnectionIntervalMax = 400\n\
+fn all_settings_are_decoded() {
+    let extra = "artemisReconnectionIntervalMin = 200, artemisReconnectionIntervalMax = 400\n\
                 sslHandshakeTimeout = 3000, bridgeConnectionTTLSeconds = 7, healthCheckPhrase = hello\n\
                 auditServiceConfiguration.loggingIntervalSec = 5, silencedIPs = [ \"10.0.0.1\", \"::1\" ]\n\
                 inboundConfig { maxPendingHandshakes = 9, maxConnections = 8 }\n\
                 operations.address = \"localhost:9443\", revocationConfig.mode = OFF, healthCheck = true";
-    let float = parse(&format!("{FLOAT}{more}")).unwrap();
+    let float = parse(&format!("{FLOAT}{extra}")).unwrap();
     let millis = Duration::from_millis;
-    assert_eq!(float.reconnection, (millis(200), millis(400)));
+    assert_eq!(float.reconnect_backoff, (millis(200), millis(400)));
     assert_eq!(float.handshake_timeout, millis(3000));
     assert_eq!(float.connection_ttl, Some(Duration::from_secs(7)));
     assert_eq!(float.statistics_interval, Duration::from_secs(5));
@@ -137,8 +141,8 @@ fn everything_configurable_arrives() {
 }
 
 #[test]
-fn mistakes_are_named_with_the_way_out() {
-    for (text, key, words) in [
+fn errors_name_the_key_and_remedy() {
+    for (text, key, expected) in [
         (
             "firewallMode = Bridge".to_owned(),
             "firewallMode",
@@ -148,12 +152,12 @@ fn mistakes_are_named_with_the_way_out() {
         (
             "firewallMode = FloatOuter".to_owned(),
             "inboundConfig",
-            "is missing; a FloatOuter needs it",
+            "is missing; mode FloatOuter requires it",
         ),
         (
             format!("{FLOAT}outboundConfig.artemisBrokerAddress = \"a:1\""),
             "outboundConfig",
-            "must not be there",
+            "is not allowed in mode",
         ),
         (
             format!("{FLOAT}inboundConfig.listenAddress = \"a:1\""),
@@ -168,7 +172,7 @@ fn mistakes_are_named_with_the_way_out() {
         (
             format!("{FLOAT}revocationConfig.mode = HARD_FAIL"),
             "revocationConfig.mode",
-            "write OFF",
+            "set OFF",
         ),
         (
             format!("{FLOAT}enableAMQPPacketTrace = true"),
@@ -188,7 +192,7 @@ fn mistakes_are_named_with_the_way_out() {
         (
             format!("{BRIDGE}outboundConfig.proxyConfig.version = SOCKS4"),
             "outboundConfig.proxyConfig.password",
-            "not known to SOCKS4",
+            "not supported by SOCKS4",
         ),
         (
             format!(
@@ -207,18 +211,18 @@ fn mistakes_are_named_with_the_way_out() {
     ] {
         let error = parse(&text).unwrap_err();
         assert!(
-            error.contains(&format!("`{key}`")) && error.contains(words),
+            error.contains(&format!("`{key}`")) && error.contains(expected),
             "{key}: {error}"
         );
     }
-    let (open, _) = FLOAT.split_once("tunnelSSLConfiguration").unwrap();
-    let float = parse(&format!("{open}}}")).unwrap();
-    assert!(!float.float_outer.unwrap().link.private);
+    let (prefix, _) = FLOAT.split_once("tunnelSSLConfiguration").unwrap();
+    let float = parse(&format!("{prefix}}}")).unwrap();
+    assert!(!float.float_outer.unwrap().link.has_own_keys);
     assert_eq!(float.findings.warnings.len(), 1);
 }
 
 #[test]
-fn the_recipes_are_sound() {
+fn deployment_examples_load_without_warnings() {
     let environment: Environment = [
         "OUTER_ADDRESS",
         "INNER_ADDRESS",

@@ -1,4 +1,4 @@
-//! Floats and bridges with their files.
+//! Starts floats and bridges with their configuration and key stores.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,17 +9,17 @@ use std::time::Duration;
 use quorate_identity::{TlsParty, link_keys};
 use quorate_messaging::HostAndPort;
 use quorate_messaging::firewall::{
-    Configuration, Firewall, FirewallHandle, LoadOptions, Surroundings,
+    Configuration, Firewall, FirewallContext, FirewallHandle, LoadOptions,
 };
 use quorate_runtime::telemetry::{FileOptions, RollingFile};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use serde_json::Value;
 
-use crate::support::{NOW, Party, free_address, name, until};
+use crate::support::{NOW, Party, free_address, name, wait_until};
 
 const PASSWORD: &str = "linkpass";
 
-/// What one organisation has between itself and the others.
+/// The DMZ of one organisation: the keys and files for its floats and bridges.
 pub(crate) struct Dmz {
     directory: tempfile::TempDir,
     node: TlsParty,
@@ -27,13 +27,13 @@ pub(crate) struct Dmz {
     links: BTreeMap<&'static str, TlsParty>,
 }
 
-/// A float, a bridge, or both in one.
-pub(crate) struct Process {
+/// A running float, bridge, or combined firewall.
+pub(crate) struct FirewallProcess {
     configuration: Configuration,
     audit: PathBuf,
     tasks: Tasks,
     pub(crate) handle: FirewallHandle,
-    /// Where a float awaits bridges.
+    /// The address on which a float listens for bridges.
     pub(crate) tunnel: SocketAddr,
 }
 
@@ -42,9 +42,9 @@ impl Dmz {
         let directory = tempfile::tempdir().unwrap();
         let names = [name("Ledger"), name("Bridge")];
         let mut inner = link_keys::generate(&name("Artemis"), &names, NOW).unwrap();
-        let names = [name("Float"), name("Bridge"), name("Stranger")];
+        let names = [name("Float"), name("Bridge"), name("Outsider")];
         let outer = link_keys::generate(&name("Tunnel"), &names, NOW).unwrap();
-        let mut links: BTreeMap<_, _> = ["float", "bridge", "stranger"]
+        let mut links: BTreeMap<_, _> = ["float", "bridge", "outsider"]
             .into_iter()
             .zip(outer)
             .collect();
@@ -56,63 +56,63 @@ impl Dmz {
         }
     }
 
-    /// What nodes recognise the bridges by.
+    /// Returns the TLS identity with which nodes authenticate their link to the bridges.
     pub(crate) fn node_link(&self) -> TlsParty {
         self.node.clone()
     }
 
-    fn link(&self, whose: &str) -> String {
+    fn link(&self, store_name: &str) -> String {
         let path = self.directory.path();
         // Saved on first use, because each key store costs a key derivation.
-        if !path.join(format!("{whose}.json")).exists() {
-            save(path, whose, &self.links[whose]);
+        if !path.join(format!("{store_name}.json")).exists() {
+            save(path, store_name, &self.links[store_name]);
         }
         format!(
-            "{{ sslKeystore = \"{0}/{whose}.json\", keyStorePassword = {PASSWORD}, \
-             trustStoreFile = \"{0}/{whose}-trust.json\", trustStorePassword = {PASSWORD} }}",
+            "{{ sslKeystore = \"{0}/{store_name}.json\", keyStorePassword = {PASSWORD}, \
+             trustStoreFile = \"{0}/{store_name}-trust.json\", trustStorePassword = {PASSWORD} }}",
             path.display()
         )
     }
 
-    pub(crate) async fn float(&self, more: &str) -> Process {
+    pub(crate) async fn float(&self, extra_config: &str) -> FirewallProcess {
         let (peers, bridges) = (free_address(), free_address());
         let text = format!(
             "firewallMode = FloatOuter\ninboundConfig {{ listeningAddress = \"{peers}\" }}\n\
              floatOuterConfig {{ floatAddress = \"{bridges}\", expectedCertificateSubject = \"{}\", \
-             tunnelSSLConfiguration {} }}\n{more}\n",
+             tunnelSSLConfiguration {} }}\n{extra_config}\n",
             name("Bridge"),
             self.link("float"),
         );
-        Process::start(&text, self.directory.path()).await
+        FirewallProcess::start(&text, self.directory.path()).await
     }
 
     pub(crate) async fn bridge(
         &self,
         nodes: &[&Party],
-        floats: &[&Process],
-        more: &str,
-    ) -> Process {
+        floats: &[&FirewallProcess],
+        extra_config: &str,
+    ) -> FirewallProcess {
         let nodes: Vec<HostAndPort> = nodes.iter().map(|node| node.address.into()).collect();
-        self.bridge_to(&nodes, floats, more).await
+        self.bridge_to(&nodes, floats, extra_config).await
     }
 
     pub(crate) async fn bridge_to(
         &self,
         nodes: &[HostAndPort],
-        floats: &[&Process],
-        more: &str,
-    ) -> Process {
-        self.bridge_as("bridge", nodes, floats, more).await
+        floats: &[&FirewallProcess],
+        extra_config: &str,
+    ) -> FirewallProcess {
+        self.bridge_as("bridge", nodes, floats, extra_config).await
     }
 
-    /// With the keys of somebody who may be no bridge.
+    /// Starts a bridge with the named key store, which may belong to an unauthorised party.
     pub(crate) async fn bridge_as(
         &self,
-        whose: &str,
+        store_name: &str,
         nodes: &[HostAndPort],
-        floats: &[&Process],
-        more: &str,
-    ) -> Process {
+        floats: &[&FirewallProcess],
+        extra_config: &str,
+    ) -> FirewallProcess {
         let quoted = |address: String| format!("\"{address}\"");
         let floats: Vec<_> = floats
             .iter()
@@ -127,29 +127,33 @@ impl Dmz {
              alternateArtemisBrokerAddresses = [ {} ], artemisSSLConfiguration {} }}\n\
              bridgeInnerConfig {{ floatAddresses = [ {} ], expectedCertificateSubject = \"{}\", \
              tunnelSSLConfiguration {} }}\n\
-             artemisReconnectionIntervalMin = 100, artemisReconnectionIntervalMax = 400\n{more}\n",
+             artemisReconnectionIntervalMin = 100, artemisReconnectionIntervalMax = 400\n{extra_config}\n",
             nodes[0],
             others.join(", "),
             self.link("artemis"),
             floats.join(", "),
             name("Float"),
-            self.link(whose),
+            self.link(store_name),
         );
-        Process::start(&text, self.directory.path()).await
+        FirewallProcess::start(&text, self.directory.path()).await
     }
 
-    /// Bridge and float in one, with a copy of the node's TLS key.
-    pub(crate) async fn sender_receiver(&self, node: &Party, more: &str) -> Process {
+    /// Starts a combined bridge and float that has a copy of the node's TLS key.
+    pub(crate) async fn sender_receiver(
+        &self,
+        node: &Party,
+        extra_config: &str,
+    ) -> FirewallProcess {
         let path = self.directory.path().join("certificates");
         node.keys.save(&path, PASSWORD, PASSWORD).unwrap();
         let text = format!(
             "firewallMode = SenderReceiver\nkeyStorePassword = {PASSWORD}, trustStorePassword = {PASSWORD}\n\
              inboundConfig {{ listeningAddress = \"{}\" }}\n\
-             outboundConfig {{ artemisBrokerAddress = \"{}\" }}\n{more}\n",
+             outboundConfig {{ artemisBrokerAddress = \"{}\" }}\n{extra_config}\n",
             free_address(),
             node.address,
         );
-        Process::start(&text, self.directory.path()).await
+        FirewallProcess::start(&text, self.directory.path()).await
     }
 }
 
@@ -162,7 +166,7 @@ fn save(directory: &Path, name: &str, party: &TlsParty) {
     .unwrap();
 }
 
-impl Process {
+impl FirewallProcess {
     async fn start(text: &str, base: &Path) -> Self {
         let configuration =
             Configuration::parse(text, "firewall.conf", base, &LoadOptions::default())
@@ -179,27 +183,27 @@ impl Process {
         }
     }
 
-    /// Ends it without any goodbye.
+    /// Stops the firewall abruptly, as a crash would.
     pub(crate) async fn kill(&mut self) {
         self.tasks.stop(Duration::ZERO).await;
     }
 
-    /// Starts it again with the same configuration.
+    /// Restarts the firewall with the same configuration.
     pub(crate) async fn restart(&mut self) {
         (self.tasks, self.handle) = run(&self.configuration, &self.audit).await;
     }
 
-    /// Where peers are accepted, as soon as they are.
+    /// Waits until the firewall listens for peers, and returns the address.
     pub(crate) async fn listening(&self) -> SocketAddr {
-        until("the float listens", || async {
+        wait_until("the float listens", || async {
             self.handle.status().listening.is_some()
         })
         .await;
         self.handle.status().listening.unwrap()
     }
 
-    /// Waits for a line of the audit log.
-    pub(crate) async fn audited(&self, direction: &str, event: &str, about: &str) -> Value {
+    /// Waits for a matching line in the audit log, and returns it.
+    pub(crate) async fn wait_for_audit(&self, direction: &str, event: &str, needle: &str) -> Value {
         let find = || {
             let text = fs::read_to_string(&self.audit).unwrap_or_default();
             text.lines()
@@ -207,11 +211,11 @@ impl Process {
                 .find(|line| {
                     line["direction"] == direction
                         && line["event"] == event
-                        && line.to_string().contains(about)
+                        && line.to_string().contains(needle)
                 })
         };
-        until(
-            &format!("{event} {direction} {about} is in the audit log"),
+        wait_until(
+            &format!("{event} {direction} {needle} is in the audit log"),
             || async { find().is_some() },
         )
         .await;
@@ -222,13 +226,13 @@ impl Process {
 async fn run(configuration: &Configuration, audit: &Path) -> (Tasks, FirewallHandle) {
     let tasks = Tasks::new("");
     let (clock, _) = Clock::manual(NOW.0 * 1_000_000);
-    let surroundings = Surroundings {
+    let context = FirewallContext {
         clock,
         entropy: Entropy::system(),
         metrics: Metrics::new(),
         audit_log: Some(RollingFile::open(&FileOptions::new(audit)).unwrap()),
     };
-    let firewall = Firewall::prepare(configuration, surroundings)
+    let firewall = Firewall::prepare(configuration, context)
         .await
         .unwrap_or_else(|error| panic!("{error:?}"));
     let handle = firewall.start(&tasks);

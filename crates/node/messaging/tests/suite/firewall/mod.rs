@@ -1,15 +1,17 @@
-//! Parties behind a firewall: what messaging promises holds from node to node, whatever stands and falls in between.
+//! The delivery guarantees hold end to end for parties behind a firewall, even if floats and
+//! bridges crash.
 //!
-//! Floats and bridges are real, with keys in files, in this process; the program's own tests run them as processes.
+//! These tests run real floats and bridges in this process, with keys in files. The tests of the
+//! `quorate` binary run them as separate processes.
 
 mod dmz;
+mod hostile;
 mod proxies;
-mod strangers;
 
 use std::time::Duration;
 
-use self::dmz::{Dmz, Process};
-use crate::support::{self, Party, until};
+use self::dmz::{Dmz, FirewallProcess};
+use crate::support::{self, Party, wait_until};
 use quorate_messaging::HostAndPort;
 use quorate_testkit::tier;
 
@@ -21,9 +23,9 @@ async fn messages_pass_float_and_bridge_both_ways_in_order() {
     let inside = Party::start_behind("Inside", Some(dmz.node_link()));
     let float = dmz.float("").await;
     let bridge = dmz.bridge(&[&inside], &[&float], "").await;
-    let door = float.listening().await;
-    inside.knows(&outside);
-    outside.knows_at(&inside.name, &[door]);
+    let float_address = float.listening().await;
+    inside.add_peer(&outside);
+    outside.add_peer_at(&inside.name, &[float_address]);
     for index in 0..COUNT {
         outside.send(&inside.name, format!("in {index}").into_bytes());
         inside.send(&outside.name, format!("out {index}").into_bytes());
@@ -31,8 +33,8 @@ async fn messages_pass_float_and_bridge_both_ways_in_order() {
     let large = vec![7; inside.options.max_message_bytes];
     outside.send(&inside.name, large.clone());
     inside.send(&outside.name, large.clone());
-    outside.settled(&inside.name).await;
-    inside.settled(&outside.name).await;
+    outside.wait_until_settled(&inside.name).await;
+    inside.wait_until_settled(&outside.name).await;
     for (receiver, sender, word) in [(&inside, &outside, "in"), (&outside, &inside, "out")] {
         let seen = receiver.inbox.seen();
         assert_eq!(seen.len(), COUNT + 1);
@@ -41,29 +43,29 @@ async fn messages_pass_float_and_bridge_both_ways_in_order() {
             assert_eq!(message.body, format!("{word} {index}").into_bytes());
         }
         assert!(seen[COUNT].body == large);
-        assert_eq!(*receiver.inbox.repeated.lock().unwrap(), 0);
+        assert_eq!(*receiver.inbox.duplicates.lock().unwrap(), 0);
     }
-    // The float knows who came, and the bridge who came and who was called.
+    // The float audits inbound connections. The bridge audits both directions.
     let peer = outside.name.to_string();
-    float.audited("inbound", "connected", &peer).await;
-    bridge.audited("inbound", "connected", &peer).await;
-    bridge.audited("outbound", "connected", &peer).await;
+    float.wait_for_audit("inbound", "connected", &peer).await;
+    bridge.wait_for_audit("inbound", "connected", &peer).await;
+    bridge.wait_for_audit("outbound", "connected", &peer).await;
     outside.kill().await;
-    float.audited("inbound", "disconnected", &peer).await;
+    float.wait_for_audit("inbound", "disconnected", &peer).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_process_does_the_work_of_both_with_a_copy_of_the_nodes_key() {
+async fn sender_receiver_mode_relays_both_ways() {
     let dmz = Dmz::new();
     let outside = Party::start("Outside");
     let inside = Party::start_behind("Inside", None);
     let firewall = dmz.sender_receiver(&inside, "").await;
-    inside.knows(&outside);
-    outside.knows_at(&inside.name, &[firewall.listening().await]);
+    inside.add_peer(&outside);
+    outside.add_peer_at(&inside.name, &[firewall.listening().await]);
     outside.send_many(&inside.name, 50);
     inside.send_many(&outside.name, 50);
-    outside.settled(&inside.name).await;
-    inside.settled(&outside.name).await;
+    outside.wait_until_settled(&inside.name).await;
+    inside.wait_until_settled(&outside.name).await;
     assert_eq!((inside.inbox.count(), outside.inbox.count()), (50, 50));
 }
 
@@ -76,19 +78,19 @@ async fn one_bridge_and_one_float_serve_several_nodes_by_name() {
     let float = dmz.float("").await;
     let all: Vec<&Party> = nodes.iter().collect();
     let _bridge = dmz.bridge(&all, &[&float], "").await;
-    let door = float.listening().await;
+    let float_address = float.listening().await;
     for node in &nodes {
-        node.knows(&outside);
-        outside.knows_at(&node.name, &[door]);
+        node.add_peer(&outside);
+        outside.add_peer_at(&node.name, &[float_address]);
         outside.send(&node.name, node.name.to_string().into_bytes());
         node.send(&outside.name, b"hello".to_vec());
     }
-    // From one to the other: out through the bridge, and in again through the float.
-    nodes[0].knows_at(&nodes[1].name, &[door]);
+    // A message between two of the nodes leaves through the bridge and returns through the float.
+    nodes[0].add_peer_at(&nodes[1].name, &[float_address]);
     nodes[0].send(&nodes[1].name, b"neighbour".to_vec());
     for node in &nodes {
-        outside.settled(&node.name).await;
-        node.settled(&outside.name).await;
+        outside.wait_until_settled(&node.name).await;
+        node.wait_until_settled(&outside.name).await;
         let from_outside = node.inbox.seen();
         assert!(
             from_outside
@@ -98,27 +100,28 @@ async fn one_bridge_and_one_float_serve_several_nodes_by_name() {
         );
         assert_eq!(outside.inbox.count_from(&node.name), 1);
     }
-    nodes[0].settled(&nodes[1].name).await;
+    nodes[0].wait_until_settled(&nodes[1].name).await;
     assert_eq!(nodes[1].inbox.count_from(&nodes[0].name), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whichever_dies_on_the_way_nothing_is_lost_doubled_or_overtaken() {
-    // One process dies per 100 messages. After 12 deaths, each has been restarted both at once and after a delay.
+async fn delivery_survives_float_and_bridge_crashes() {
+    // One process crashes per 100 messages. After 12 crashes, each has been restarted both
+    // immediately and after a delay.
     let count = tier::scale(1_200, 3_000);
     let dmz = Dmz::new();
     let outside = Party::start("Outside");
     let inside = Party::start_behind("Inside", Some(dmz.node_link()));
     let mut floats = [dmz.float("").await, dmz.float("").await];
-    let both: Vec<&Process> = floats.iter().collect();
+    let both: Vec<&FirewallProcess> = floats.iter().collect();
     let mut bridges = [
         dmz.bridge(&[&inside], &both, "").await,
         dmz.bridge(&[&inside], &both, "").await,
     ];
-    let doors = [floats[0].listening().await, floats[1].listening().await];
-    inside.knows(&outside);
-    outside.knows_at(&inside.name, &doors);
-    let (mut sent, mut deaths) = (0, 0);
+    let float_addresses = [floats[0].listening().await, floats[1].listening().await];
+    inside.add_peer(&outside);
+    outside.add_peer_at(&inside.name, &float_addresses);
+    let (mut sent, mut crashes) = (0, 0);
     while sent < count {
         for _ in 0..100 {
             outside.send(&inside.name, format!("in {sent}").into_bytes());
@@ -126,55 +129,57 @@ async fn whichever_dies_on_the_way_nothing_is_lost_doubled_or_overtaken() {
             sent += 1;
         }
         tokio::time::sleep(Duration::from_millis(40)).await;
-        let victim = match deaths % 4 {
+        let victim = match crashes % 4 {
             0 => &mut floats[0],
             1 => &mut bridges[0],
             2 => &mut floats[1],
             _ => &mut bridges[1],
         };
         victim.kill().await;
-        if deaths % 3 == 0 {
+        if crashes % 3 == 0 {
             tokio::time::sleep(Duration::from_millis(150)).await;
         }
         victim.restart().await;
-        deaths += 1;
+        crashes += 1;
     }
-    outside.settled(&inside.name).await;
-    inside.settled(&outside.name).await;
+    outside.wait_until_settled(&inside.name).await;
+    inside.wait_until_settled(&outside.name).await;
     for (receiver, word) in [(&inside, "in"), (&outside, "out")] {
-        // The inbox itself fails the test when something is lost or overtaken.
+        // The inbox itself fails the test if a message is lost or reordered.
         let seen = receiver.inbox.seen();
         assert_eq!(seen.len(), count);
         for (index, message) in seen.iter().enumerate() {
             assert_eq!(message.body, format!("{word} {index}").into_bytes());
         }
         println!(
-            "{} came again after {deaths} deaths",
-            receiver.inbox.repeated.lock().unwrap()
+            "{} duplicates after {crashes} crashes",
+            receiver.inbox.duplicates.lock().unwrap()
         );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_returns_through_the_float_is_dialled_at_once() {
+async fn connection_through_float_cancels_backoff() {
     let dmz = Dmz::new();
     let mut outside = Party::start("Outside");
     let link = Some(dmz.node_link());
     let inside = Party::start_behind_with("Inside", link, support::retry_rarely);
     let float = dmz.float("").await;
     let _bridge = dmz.bridge(&[&inside], &[&float], "").await;
-    let door = float.listening().await;
+    let float_address = float.listening().await;
     outside.kill().await;
-    inside.misses(&outside.name, &[outside.address]).await;
+    inside
+        .enter_backoff(&outside.name, &[outside.address])
+        .await;
     outside.restart();
-    outside.knows_at(&inside.name, &[door]);
+    outside.add_peer_at(&inside.name, &[float_address]);
     outside.send_many(&inside.name, 1);
-    inside.settled(&outside.name).await;
+    inside.wait_until_settled(&outside.name).await;
     assert_eq!(outside.inbox.count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_float_listens_only_while_somebody_is_behind_it() {
+async fn float_listens_only_while_node_is_reachable() {
     let dmz = Dmz::new();
     let outside = Party::start("Outside");
     let mut inside = Party::start_behind("Inside", Some(dmz.node_link()));
@@ -182,53 +187,53 @@ async fn a_float_listens_only_while_somebody_is_behind_it() {
     assert_eq!(float.handle.status().listening, None);
     assert!(!float.handle.readiness().ready);
     let mut bridge = dmz.bridge(&[&inside], &[&float], "").await;
-    let door = float.listening().await;
+    let float_address = float.listening().await;
     assert!(float.handle.readiness().ready && bridge.handle.readiness().ready);
-    outside.knows_at(&inside.name, &[door]);
+    outside.add_peer_at(&inside.name, &[float_address]);
     outside.send_many(&inside.name, 5);
-    outside.settled(&inside.name).await;
+    outside.wait_until_settled(&inside.name).await;
 
-    // Without the node the port is closed, and with it open again.
+    // The float closes its port while the node is down, and reopens it when the node returns.
     inside.kill().await;
-    until("the port is closed", || async {
-        tokio::net::TcpStream::connect(door).await.is_err()
+    wait_until("the port is closed", || async {
+        tokio::net::TcpStream::connect(float_address).await.is_err()
     })
     .await;
     outside.send_many(&inside.name, 5);
     inside.restart();
-    outside.settled(&inside.name).await;
+    outside.wait_until_settled(&inside.name).await;
 
-    // The same without the bridge.
+    // The same happens while the bridge is down.
     bridge.kill().await;
-    until("the port is closed", || async {
-        tokio::net::TcpStream::connect(door).await.is_err()
+    wait_until("the port is closed", || async {
+        tokio::net::TcpStream::connect(float_address).await.is_err()
     })
     .await;
     outside.send_many(&inside.name, 5);
     bridge.restart().await;
-    outside.settled(&inside.name).await;
+    outside.wait_until_settled(&inside.name).await;
     assert_eq!(inside.inbox.count(), 15);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_of_a_certain_age_is_opened_anew() {
+async fn connection_is_reopened_after_ttl() {
     let dmz = Dmz::new();
     let outside = Party::start("Outside");
     let inside = Party::start_behind("Inside", Some(dmz.node_link()));
     let float = dmz.float("bridgeConnectionTTLSeconds = 1").await;
     let _bridge = dmz.bridge(&[&inside], &[&float], "").await;
-    outside.knows_at(&inside.name, &[float.listening().await]);
+    outside.add_peer_at(&inside.name, &[float.listening().await]);
     let peer = outside.name.to_string();
     outside.send_many(&inside.name, 1);
-    outside.settled(&inside.name).await;
-    float.audited("inbound", "disconnected", &peer).await;
+    outside.wait_until_settled(&inside.name).await;
+    float.wait_for_audit("inbound", "disconnected", &peer).await;
     outside.send_many(&inside.name, 1);
-    outside.settled(&inside.name).await;
+    outside.wait_until_settled(&inside.name).await;
     assert_eq!(inside.inbox.count(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bridge_finds_the_machine_that_serves_among_those_of_a_node() {
+async fn bridge_finds_active_instance() {
     let dmz = Dmz::new();
     let outside = Party::start("Outside");
     let mut inside = Party::start_behind("Inside", Some(dmz.node_link()));
@@ -236,20 +241,20 @@ async fn a_bridge_finds_the_machine_that_serves_among_those_of_a_node() {
     let float = dmz.float("").await;
     let addresses = [inside.address, standby].map(HostAndPort::from);
     let _bridge = dmz.bridge_to(&addresses, &[&float], "").await;
-    outside.knows_at(&inside.name, &[float.listening().await]);
-    inside.knows(&outside);
+    outside.add_peer_at(&inside.name, &[float.listening().await]);
+    inside.add_peer(&outside);
     for serving in [standby, inside.address, standby] {
         outside.send_many(&inside.name, 10);
         inside.send_many(&outside.name, 10);
-        outside.settled(&inside.name).await;
-        inside.settled(&outside.name).await;
+        outside.wait_until_settled(&inside.name).await;
+        inside.wait_until_settled(&outside.name).await;
         inside.kill().await;
         outside.send_many(&inside.name, 10);
         inside.address = serving;
         inside.restart();
-        inside.knows(&outside);
+        inside.add_peer(&outside);
     }
-    outside.settled(&inside.name).await;
+    outside.wait_until_settled(&inside.name).await;
     assert_eq!(inside.inbox.count(), 60);
     assert_eq!(outside.inbox.count(), 30);
 }

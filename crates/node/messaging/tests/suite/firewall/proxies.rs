@@ -1,4 +1,5 @@
-//! The bridge's way out through proxies, which are made here.
+//! Outbound connections of the bridge through SOCKS4, SOCKS5 and HTTP proxies, which this module
+//! implements.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,24 +10,25 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::dmz::{Dmz, Process};
-use crate::support::{Party, until};
+use super::dmz::{Dmz, FirewallProcess};
+use crate::support::{Party, wait_until};
 
 #[derive(Debug, Clone, Copy)]
-enum Kind {
+enum ProxyKind {
     Socks4,
     Socks5,
     Http,
 }
 
-/// A proxy with a user `proxyuser` and a password `secret`, where its kind has passwords.
+/// A proxy that accepts the user `proxyuser` and, if its protocol has passwords, the password
+/// `secret`.
 struct TestProxy {
     address: SocketAddr,
     used: Arc<AtomicUsize>,
 }
 
 impl TestProxy {
-    async fn start(kind: Kind) -> Self {
+    async fn start(kind: ProxyKind) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let used = Arc::new(AtomicUsize::new(0));
@@ -36,9 +38,9 @@ impl TestProxy {
                 let counter = counter.clone();
                 tokio::spawn(async move {
                     let outcome = match kind {
-                        Kind::Socks4 => socks4(tcp).await,
-                        Kind::Socks5 => socks5(tcp).await,
-                        Kind::Http => http(tcp).await,
+                        ProxyKind::Socks4 => socks4(tcp).await,
+                        ProxyKind::Socks5 => socks5(tcp).await,
+                        ProxyKind::Http => http(tcp).await,
                     };
                     if let Some((mut inner, mut outer)) = outcome {
                         counter.fetch_add(1, Ordering::SeqCst);
@@ -51,17 +53,17 @@ impl TestProxy {
     }
 }
 
-type Joined = Option<(TcpStream, TcpStream)>;
+type ProxiedStreams = Option<(TcpStream, TcpStream)>;
 
-async fn socks4(mut tcp: TcpStream) -> Joined {
+async fn socks4(mut tcp: TcpStream) -> ProxiedStreams {
     let mut head = [0; 8];
     tcp.read_exact(&mut head).await.ok()?;
     assert_eq!(head[..2], [4, 1]);
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     let mut reader = BufReader::new(&mut tcp);
-    let mut zero_ended = Vec::new();
-    reader.read_until(0, &mut zero_ended).await.ok()?;
-    let user = text(zero_ended);
+    let mut nul_terminated = Vec::new();
+    reader.read_until(0, &mut nul_terminated).await.ok()?;
+    let user = text(nul_terminated);
     let host = if head[4..7] == [0, 0, 0] {
         let mut name = Vec::new();
         reader.read_until(0, &mut name).await.ok()?;
@@ -79,7 +81,7 @@ async fn socks4(mut tcp: TcpStream) -> Joined {
     Some((tcp, outer))
 }
 
-async fn socks5(mut tcp: TcpStream) -> Joined {
+async fn socks5(mut tcp: TcpStream) -> ProxiedStreams {
     let mut head = [0; 2];
     tcp.read_exact(&mut head).await.ok()?;
     let mut methods = vec![0; usize::from(head[1])];
@@ -96,9 +98,9 @@ async fn socks5(mut tcp: TcpStream) -> Joined {
         tcp.read_exact(&mut text).await.ok()?;
         credentials.push(String::from_utf8(text).unwrap());
     }
-    let right = credentials == ["proxyuser", "secret"];
-    tcp.write_all(&[1, u8::from(!right)]).await.ok()?;
-    if !right {
+    let authenticated = credentials == ["proxyuser", "secret"];
+    tcp.write_all(&[1, u8::from(!authenticated)]).await.ok()?;
+    if !authenticated {
         return None;
     }
     let mut request = [0; 4];
@@ -115,12 +117,13 @@ async fn socks5(mut tcp: TcpStream) -> Joined {
             tcp.read_exact(&mut name).await.ok()?;
             String::from_utf8(name).unwrap()
         }
-        other => panic!("address of kind {other}"),
+        other => panic!("unexpected address type {other}"),
     };
     let port = tcp.read_u16().await.ok()?;
     match TcpStream::connect((host.as_str(), port)).await {
         Ok(outer) => {
-            // The bound address as a name, which has the length that is easiest to get wrong.
+            // Replies with a domain name as the bound address, because its variable length is the
+            // easiest to get wrong.
             tcp.write_all(b"\x05\x00\x00\x03\x05bound\x00\x01")
                 .await
                 .ok()?;
@@ -133,20 +136,20 @@ async fn socks5(mut tcp: TcpStream) -> Joined {
     }
 }
 
-async fn http(mut tcp: TcpStream) -> Joined {
+async fn http(mut tcp: TcpStream) -> ProxiedStreams {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(tcp.read_u8().await.ok()?);
     }
     let head = String::from_utf8(head).unwrap();
-    let wanted = format!(
+    let expected = format!(
         "Proxy-Authorization: Basic {}\r\n",
         BASE64.encode("proxyuser:secret")
     );
-    if !head.contains(&wanted) {
-        let answer =
+    if !head.contains(&expected) {
+        let response =
             b"HTTP/1.1 407 Proxy Authentication Required\r\nProxy-Authenticate: Basic\r\n\r\n";
-        let _ = tcp.write_all(answer).await;
+        let _ = tcp.write_all(response).await;
         return None;
     }
     let target = head.strip_prefix("CONNECT ")?.split(' ').next()?.to_owned();
@@ -164,7 +167,10 @@ async fn http(mut tcp: TcpStream) -> Joined {
     }
 }
 
-async fn behind(kind: Kind, credentials: &str) -> (Dmz, Party, Party, TestProxy, Process) {
+async fn start_behind_proxy(
+    kind: ProxyKind,
+    credentials: &str,
+) -> (Dmz, Party, Party, TestProxy, FirewallProcess) {
     let proxy = TestProxy::start(kind).await;
     let dmz = Dmz::new();
     let inside = Party::start_behind("Inside", None);
@@ -185,50 +191,64 @@ async fn behind(kind: Kind, credentials: &str) -> (Dmz, Party, Party, TestProxy,
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_are_reached_through_each_kind_of_proxy() {
     for (kind, credentials) in [
-        (Kind::Socks4, "userName = proxyuser"),
-        (Kind::Socks5, "userName = proxyuser, password = secret"),
-        (Kind::Http, "userName = proxyuser, password = secret"),
+        (ProxyKind::Socks4, "userName = proxyuser"),
+        (ProxyKind::Socks5, "userName = proxyuser, password = secret"),
+        (ProxyKind::Http, "userName = proxyuser, password = secret"),
     ] {
-        let (_dmz, inside, outside, proxy, firewall) = behind(kind, credentials).await;
-        // By name: the proxy looks it up.
+        let (_dmz, inside, outside, proxy, firewall) = start_behind_proxy(kind, credentials).await;
+        // Uses a host name, which the proxy resolves.
         let by_name = format!("localhost:{}", outside.address.port());
         inside
             .handle
             .set_addresses(&outside.name, vec![by_name.parse().unwrap()]);
         inside.send_many(&outside.name, 20);
-        inside.settled(&outside.name).await;
+        inside.wait_until_settled(&outside.name).await;
         assert_eq!(outside.inbox.count(), 20, "{kind:?}");
         assert!(proxy.used.load(Ordering::SeqCst) > 0, "{kind:?}");
         let peer = outside.name.to_string();
-        firewall.audited("outbound", "connected", &peer).await;
+        firewall
+            .wait_for_audit("outbound", "connected", &peer)
+            .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proxy_that_does_not_believe_us_is_named_with_its_reason() {
+async fn proxy_auth_error_names_proxy_and_reason() {
     for (kind, credentials, reason) in [
-        (Kind::Socks4, "userName = somebody", "believe who we are"),
         (
-            Kind::Socks5,
-            "userName = proxyuser, password = guess",
-            "accept user name and password",
+            ProxyKind::Socks4,
+            "userName = somebody",
+            "the identd check failed",
         ),
-        (Kind::Socks5, "", "wants a user name"),
-        (Kind::Http, "userName = proxyuser, password = guess", "407"),
+        (
+            ProxyKind::Socks5,
+            "userName = proxyuser, password = guess",
+            "user name or password was rejected",
+        ),
+        (
+            ProxyKind::Socks5,
+            "",
+            "a user name and password are required",
+        ),
+        (
+            ProxyKind::Http,
+            "userName = proxyuser, password = guess",
+            "407",
+        ),
     ] {
-        let (_dmz, inside, outside, proxy, _firewall) = behind(kind, credentials).await;
-        inside.knows(&outside);
+        let (_dmz, inside, outside, proxy, _firewall) = start_behind_proxy(kind, credentials).await;
+        inside.add_peer(&outside);
         inside.send_many(&outside.name, 1);
-        // The next attempt may fail for another reason, and soon.
-        let told = Mutex::new(String::new());
-        until("the reason is known", || async {
+        // Keeps the matching error, because the next attempt may soon replace it with another.
+        let last_error = Mutex::new(String::new());
+        wait_until("the reason is known", || async {
             let error = inside.last_error(&outside.name);
             let is_known = error.contains(reason);
-            *told.lock().unwrap() = error;
+            *last_error.lock().unwrap() = error;
             is_known
         })
         .await;
-        let error = told.into_inner().unwrap();
+        let error = last_error.into_inner().unwrap();
         assert!(error.contains(&proxy.address.to_string()), "{error}");
         assert!(!error.contains("guess"), "{error}");
         assert_eq!(outside.inbox.count(), 0);
@@ -236,17 +256,17 @@ async fn a_proxy_that_does_not_believe_us_is_named_with_its_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_the_proxy_cannot_reach_costs_nothing_but_its_own_queue() {
+async fn unreachable_peer_blocks_only_its_queue() {
     let (_dmz, inside, outside, _proxy, _firewall) =
-        behind(Kind::Http, "userName = proxyuser, password = secret").await;
+        start_behind_proxy(ProxyKind::Http, "userName = proxyuser, password = secret").await;
     let gone = Party::start("Gone");
     gone.kill().await;
-    inside.knows(&gone);
-    inside.knows(&outside);
+    inside.add_peer(&gone);
+    inside.add_peer(&outside);
     inside.send_many(&gone.name, 5);
     inside.send_many(&outside.name, 5);
-    inside.settled(&outside.name).await;
-    until("the reason is known", || async {
+    inside.wait_until_settled(&outside.name).await;
+    wait_until("the reason is known", || async {
         inside.last_error(&gone.name).contains("502")
     })
     .await;

@@ -1,9 +1,13 @@
-//! A follower's part: messages on their way to the leader, and submitters who wait until a block holds theirs.
+//! Forwards a follower's messages to the leader, and tracks submitters that wait for their message
+//! to commit.
 //!
-//! A message whose submitter waits for its block is *kept*: the leader may order it in its present term, or not at all. So
-//! when an entry of a later term is applied here and the message has not appeared, it never will by itself, and is given to
-//! the next leader. The submitter notices nothing but the time that passes. Leaders that know nothing of terms (Fabric's)
-//! are given the message without that condition; should one of them be lost, the message's fate may remain unknown.
+//! If a submitter waits for the commit, the follower *retains* the message and restricts it to the
+//! leader's current term. Once an entry of a later term is applied and the message has not
+//! appeared, it never will, so the follower forwards it to the next leader. The submitter only sees
+//! a delay.
+//!
+//! Fabric's orderers do not support term restrictions and receive the message without one. If such
+//! a leader fails, the outcome of the message may remain unknown.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -11,61 +15,63 @@ use std::time::Duration;
 use bytes::Bytes;
 use tracing::debug;
 
-use super::updates::Stage;
-use super::{AFTER_ELECTION, AFTER_LOSS, Item};
+use super::updates::UpdateStage;
+use super::{AcceptedMessage, ELECTION_GRACE_PERIOD, FORWARD_FAILURE_GRACE_PERIOD};
 use crate::channel::Ack;
 use crate::channel::core::{Action, Channel, ForwardId, LOG, Ticket};
 use crate::cluster::{ForwardError, Transaction};
 
 #[derive(Debug)]
-pub(super) enum Forwarding {
-    Normal(Item),
-    /// Kept, and forwarded to the leader of this term.
-    Kept(Ticket, u64),
+pub(super) enum PendingForward {
+    Normal(AcceptedMessage),
+    /// A retained message that was forwarded to the leader of the given term.
+    Retained(Ticket, u64),
     Config(u64),
 }
 
-/// A submitter who waits for a block.
+/// A submitter that is waiting for its message to appear in a block.
 #[derive(Debug)]
 struct Waiter {
     deadline: Duration,
     envelope: Bytes,
-    kept: Option<Kept>,
+    retained: Option<Retained>,
 }
 
-/// A message that the leader of a term has, and nobody else will order.
+/// A forwarded message that only the leader of `term` may order, retained so that it can be
+/// forwarded again.
 #[derive(Debug)]
-struct Kept {
-    item: Item,
+struct Retained {
+    item: AcceptedMessage,
     term: u64,
-    /// Until when it may still turn up, its way to the leader having broken.
-    doubtful_until: Option<Duration>,
+    /// Set when forwarding failed: the time until which the message may still appear in a block.
+    grace_deadline: Option<Duration>,
 }
 
-/// Submitters of forwarded messages, who wait for a block.
+/// The submitters of forwarded messages that are waiting for a commit.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct CommitWaiters {
     tickets: BTreeMap<Ticket, Waiter>,
-    // Looked up, never iterated: the order of a hash map must not decide anything.
+    // Never iterate over this map, because hash order would make the state machine
+    // non-deterministic.
     by_envelope: HashMap<Bytes, VecDeque<Ticket>>,
-    /// Whether the leader heeds terms, as far as we know.
-    pub(super) keeps: bool,
-    /// No message is kept for the leader of an earlier term.
+    /// Whether the leader is assumed to enforce term restrictions.
+    pub(super) leader_enforces_terms: bool,
+    /// No retained message belongs to a term before this one.
     term: u64,
 }
 
-impl Default for Waiting {
+impl Default for CommitWaiters {
     fn default() -> Self {
         Self {
             tickets: BTreeMap::new(),
             by_envelope: HashMap::new(),
-            keeps: true,
+            leader_enforces_terms: true,
             term: 0,
         }
     }
 }
 
-impl Waiting {
+impl CommitWaiters {
     pub(super) fn len(&self) -> usize {
         self.tickets.len()
     }
@@ -82,7 +88,7 @@ impl Waiting {
         self.tickets.insert(ticket, waiter);
     }
 
-    pub(super) fn settle(&mut self, envelope: &Bytes) -> Option<Ticket> {
+    pub(super) fn take_ticket(&mut self, envelope: &Bytes) -> Option<Ticket> {
         let ticket = *self.by_envelope.get(envelope)?.front()?;
         self.remove(ticket);
         Some(ticket)
@@ -99,54 +105,66 @@ impl Waiting {
         Some(waiter)
     }
 
-    /// What is kept under this ticket, for the leader of this term.
-    fn kept(&mut self, ticket: Ticket, term: u64) -> Option<&mut Kept> {
-        let kept = self.tickets.get_mut(&ticket)?.kept.as_mut()?;
-        (kept.term == term).then_some(kept)
+    /// Returns the retained message with this ticket, if it was forwarded in `term`.
+    fn retained(&mut self, ticket: Ticket, term: u64) -> Option<&mut Retained> {
+        let retained = self.tickets.get_mut(&ticket)?.retained.as_mut()?;
+        (retained.term == term).then_some(retained)
     }
 
-    /// Messages kept for leaders of terms before this one, the oldest first.
-    fn take_before(&mut self, term: u64) -> Vec<Item> {
+    /// Removes and returns the retained messages that were forwarded before `term`, oldest first.
+    fn take_retained_before(&mut self, term: u64) -> Vec<AcceptedMessage> {
         if term <= self.term {
             return Vec::new();
         }
         self.term = term;
-        let before = |waiter: &Waiter| waiter.kept.as_ref().is_some_and(|kept| kept.term < term);
+        let is_earlier = |waiter: &Waiter| {
+            waiter
+                .retained
+                .as_ref()
+                .is_some_and(|retained| retained.term < term)
+        };
         let tickets: Vec<Ticket> = self
             .tickets
             .iter()
-            .filter(|(_, waiter)| before(waiter))
+            .filter(|(_, waiter)| is_earlier(waiter))
             .map(|(ticket, _)| *ticket)
             .collect();
         let waiters = tickets.into_iter().filter_map(|ticket| self.remove(ticket));
         waiters
-            .filter_map(|waiter| Some(waiter.kept?.item))
+            .filter_map(|waiter| Some(waiter.retained?.item))
             .collect()
     }
 
-    /// Nobody whose message is not kept waits longer than until `latest` from now on.
-    fn hasten(&mut self, latest: Duration) {
+    /// Limits the deadlines of all messages that are not retained to `latest`.
+    fn cap_deadlines(&mut self, latest: Duration) {
         for waiter in self.tickets.values_mut() {
-            if waiter.kept.is_none() {
+            if waiter.retained.is_none() {
                 waiter.deadline = latest.min(waiter.deadline);
             }
         }
     }
 
-    /// Those whose time is up under the present term and leader, the oldest first.
-    pub(super) fn expired(&mut self, now: Duration, (term, leader): (u64, u64)) -> Vec<Ticket> {
-        let is_over = |waiter: &Waiter| {
-            // Without a leader, or under another, there is still hope.
-            let doubtful = waiter.kept.as_ref().is_some_and(|kept| {
-                let over = kept.doubtful_until.is_some_and(|end| end <= now);
-                over && kept.term == term && leader != 0
+    /// Removes and returns the tickets that have timed out, oldest first, given the current term
+    /// and leader.
+    pub(super) fn take_expired(
+        &mut self,
+        now: Duration,
+        (term, leader): (u64, u64),
+    ) -> Vec<Ticket> {
+        let is_expired = |waiter: &Waiter| {
+            // Without a leader, or in a later term, the message can still be retried.
+            let grace_expired = waiter.retained.as_ref().is_some_and(|retained| {
+                let passed = retained
+                    .grace_deadline
+                    .is_some_and(|deadline| deadline <= now);
+                passed && retained.term == term && leader != 0
             });
-            doubtful || waiter.deadline <= now
+            grace_expired || waiter.deadline <= now
         };
         let expired: Vec<Ticket> = self
             .tickets
             .iter()
-            .filter(|(_, waiter)| is_over(waiter))
+            .filter(|(_, waiter)| is_expired(waiter))
             .map(|(ticket, _)| *ticket)
             .collect();
         for ticket in &expired {
@@ -161,63 +179,64 @@ impl Waiting {
 }
 
 impl Channel {
-    pub(super) fn next_forward(&mut self, forwarding: Forwarding) -> ForwardId {
+    pub(super) fn register_forward(&mut self, forwarding: PendingForward) -> ForwardId {
         self.ordering.next_forward += 1;
         let id = ForwardId(self.ordering.next_forward);
         self.ordering.forwards.insert(id, forwarding);
         id
     }
 
-    pub(super) fn forward(&mut self, item: Item) {
-        let (term, leader) = self.group.reign();
-        let waits = item.ticket.filter(|_| item.ack == Ack::Committed);
-        let keeps = self.ordering.waiting.keeps && waits.is_some();
-        if keeps && leader != self.role.leader {
-            // We are about to hear of another leader.
-            self.ordering.orphans.push_back(item);
-            self.ordering.orphans_wait = true;
+    pub(super) fn forward(&mut self, item: AcceptedMessage) {
+        let (term, leader) = self.group.term_and_leader();
+        let waiting_ticket = item.ticket.filter(|_| item.ack == Ack::Committed);
+        let retain = self.ordering.waiting.leader_enforces_terms && waiting_ticket.is_some();
+        if retain && leader != self.role.leader {
+            // Raft already has a different leader, and the channel is about to process the change.
+            self.ordering.retries.push_back(item);
+            self.ordering.retries_paused = true;
             return;
         }
         debug!(target: LOG, channel = %self.name, node = self.raft_id,
             "Forwarding transaction to the leader {}", self.role.leader);
         let transaction = Transaction {
             validated_at: item.validated_at,
-            term: keeps.then_some(term),
+            term: retain.then_some(term),
             envelope: item.envelope.encoded().clone(),
         };
-        let forwarding = match waits {
-            // Before it leaves: its block may be here before we know that it has arrived there.
+        let forwarding = match waiting_ticket {
+            // Register the waiter before sending, because the block may arrive before the
+            // forwarding result.
             Some(ticket) => {
                 let (deadline, envelope) = (item.deadline, transaction.envelope.clone());
-                let (kept, forwarding) = if keeps {
-                    let kept = Kept {
+                let (retained, forwarding) = if retain {
+                    let retained = Retained {
                         item,
                         term,
-                        doubtful_until: None,
+                        grace_deadline: None,
                     };
-                    (Some(kept), Forwarding::Kept(ticket, term))
+                    (Some(retained), PendingForward::Retained(ticket, term))
                 } else {
-                    (None, Forwarding::Normal(item))
+                    (None, PendingForward::Normal(item))
                 };
                 let waiter = Waiter {
                     deadline,
                     envelope,
-                    kept,
+                    retained,
                 };
                 self.ordering.waiting.add(ticket, waiter);
                 forwarding
             }
-            None => Forwarding::Normal(item),
+            None => PendingForward::Normal(item),
         };
-        let id = self.next_forward(forwarding);
-        self.out.push(Action::Forward {
+        let id = self.register_forward(forwarding);
+        self.pending_actions.push(Action::Forward {
             id,
             to: self.role.leader,
             transaction,
         });
     }
 
-    pub(in crate::channel) fn forwarded(
+    pub(in crate::channel) fn on_forward_result(
         &mut self,
         id: ForwardId,
         result: Result<(), ForwardError>,
@@ -226,81 +245,86 @@ impl Channel {
             return;
         };
         match (forwarding, result) {
-            // An update is answered by its block, and given to a leader again if none appears.
-            (Forwarding::Config(_) | Forwarding::Kept(..), Ok(())) => {}
-            (Forwarding::Config(key), Err(reason)) => {
+            // The response is sent when the block commits. If no block appears, the message is
+            // forwarded again.
+            (PendingForward::Config(_) | PendingForward::Retained(..), Ok(())) => {}
+            (PendingForward::Config(key), Err(reason)) => {
                 debug!(target: LOG, channel = %self.name, node = self.raft_id,
-                    "The configuration update is forwarded again later: {reason}");
-                let soon = self.now.monotonic;
+                    "Failed to forward the configuration update, will retry: {reason}");
+                let retry_at = self.now.monotonic;
                 for update in &mut self.ordering.updates {
-                    if update.key == key && matches!(update.stage, Stage::Forwarded(_)) {
-                        update.stage = Stage::Forwarded(soon);
+                    if update.key == key && matches!(update.stage, UpdateStage::Forwarded(_)) {
+                        update.stage = UpdateStage::Forwarded(retry_at);
                     }
                 }
             }
-            (Forwarding::Kept(ticket, term), Err(error)) => self.not_taken(ticket, term, error),
-            (Forwarding::Normal(item), Ok(())) => {
+            (PendingForward::Retained(ticket, term), Err(error)) => {
+                self.on_retained_forward_failed(ticket, term, error)
+            }
+            (PendingForward::Normal(item), Ok(())) => {
                 if item.ack == Ack::Enqueued {
                     self.reply(item.ticket, Ok(()));
                 }
             }
-            (Forwarding::Normal(mut item), Err(error)) => {
+            (PendingForward::Normal(mut item), Err(error)) => {
                 if let Some(ticket) = item.ticket {
                     self.ordering.waiting.remove(ticket);
                 }
                 match error {
-                    // The leader is another than the one that would have checked it.
-                    ForwardError::Unable => {
-                        if self.is_allowed(&mut item) {
+                    // The current leader does not validate forwarded messages, so validate here.
+                    ForwardError::Unsupported => {
+                        if self.revalidate(&mut item) {
                             self.forward(item);
                         }
                     }
-                    ForwardError::Refused(refusal) => {
-                        self.reply(item.ticket, Err(refusal.into()));
+                    ForwardError::Rejected(rejection) => {
+                        self.reply(item.ticket, Err(rejection.into()));
                     }
                     ForwardError::Failed(reason) if item.ticket.is_some() => {
-                        self.unavailable(item.ticket, &reason);
+                        self.reply_unavailable(item.ticket, &reason);
                     }
                     ForwardError::Failed(_) => {
-                        // Acknowledged already, in another office. Not at once again, or a dead leader would keep us
-                        // busy.
-                        self.ordering.orphans.push_back(item);
-                        self.ordering.orphans_wait = true;
+                        // This orderer acknowledged the message while it was the leader, so it must
+                        // retry. Wait for the next tick, or a dead leader would cause a busy loop.
+                        self.ordering.retries.push_back(item);
+                        self.ordering.retries_paused = true;
                     }
                 }
             }
         }
     }
 
-    /// The leader of that term does not have a message that we keep, or we cannot know.
-    fn not_taken(&mut self, ticket: Ticket, term: u64, error: ForwardError) {
-        let Some(kept) = self.ordering.waiting.kept(ticket, term) else {
-            // It has appeared, or another leader has it.
+    /// Handles a failure to forward a retained message. The leader of `term` may or may not have
+    /// received the message.
+    fn on_retained_forward_failed(&mut self, ticket: Ticket, term: u64, error: ForwardError) {
+        let Some(retained) = self.ordering.waiting.retained(ticket, term) else {
+            // The message has been committed, or forwarded to another leader.
             return;
         };
         if let ForwardError::Failed(_) = error {
-            kept.doubtful_until = Some(self.now.monotonic + AFTER_LOSS);
+            retained.grace_deadline = Some(self.now.monotonic + FORWARD_FAILURE_GRACE_PERIOD);
             return;
         }
         let waiter = self.ordering.waiting.remove(ticket);
-        let Some(Kept { mut item, .. }) = waiter.and_then(|waiter| waiter.kept) else {
+        let Some(Retained { mut item, .. }) = waiter.and_then(|waiter| waiter.retained) else {
             return;
         };
-        if let ForwardError::Refused(refusal) = error {
-            self.reply(item.ticket, Err(refusal.into()));
+        if let ForwardError::Rejected(rejection) = error {
+            self.reply(item.ticket, Err(rejection.into()));
             return;
         }
-        // Nothing was sent. That the leader does not heed terms may be wrong: its connection was new. We ask again later.
-        self.ordering.waiting.keeps = false;
-        if self.is_allowed(&mut item) {
+        // Nothing was sent. The leader may support term restrictions after all, if its connection
+        // was merely new, so the next tick resets this flag.
+        self.ordering.waiting.leader_enforces_terms = false;
+        if self.revalidate(&mut item) {
             self.forward(item);
         }
     }
 
-    /// What we kept for earlier leaders, or proposed as one, and has not appeared looks for a place again: the log has gone on to
-    /// a later term without it.
-    pub(super) fn take_back(&mut self) {
-        // While blocks are fetched, it may be in one of them.
+    /// Queues for a retry all retained messages and own proposals of earlier terms. The log has
+    /// reached a later term without them, so they can no longer commit.
+    pub(super) fn requeue_uncommitted(&mut self) {
+        // During a catch-up, the messages may be in blocks that are not fetched yet.
         if self.catch_up.is_some() {
             return;
         }
@@ -309,18 +333,20 @@ impl Channel {
             .in_flight
             .pop_front_if(|block| block.term < ordering.applied_term)
         {
-            ordering.orphans.extend(block.items);
+            ordering.retries.extend(block.items);
         }
-        let lost = ordering.waiting.take_before(ordering.applied_term);
-        ordering.orphans.extend(lost);
+        let lost = ordering.waiting.take_retained_before(ordering.applied_term);
+        ordering.retries.extend(lost);
     }
 
-    /// Another leader was elected. Most of what was forwarded to the former one died with it; only a former leader that
-    /// lives on may still bring it to the new one, and does so at once. Whoever waits is told soon that its message's fate
-    /// is unknown, rather than after [`PATIENCE`](super::PATIENCE), unless we have kept the message.
-    pub(in crate::channel) fn hasten_waiting(&mut self) {
-        let latest = self.now.monotonic + AFTER_ELECTION;
-        self.ordering.waiting.hasten(latest);
-        self.ordering.waiting.keeps = true;
+    /// Shortens the wait for messages that are not retained, after a new leader was elected.
+    ///
+    /// Most messages forwarded to the previous leader were lost with it. A previous leader that is
+    /// still running passes them on at once. So the submitters get an unknown outcome soon, rather
+    /// than after [`ORDERING_TIMEOUT`](super::ORDERING_TIMEOUT).
+    pub(in crate::channel) fn shorten_waits_after_election(&mut self) {
+        let latest = self.now.monotonic + ELECTION_GRACE_PERIOD;
+        self.ordering.waiting.cap_deadlines(latest);
+        self.ordering.waiting.leader_enforces_terms = true;
     }
 }

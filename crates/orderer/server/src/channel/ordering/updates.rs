@@ -1,110 +1,117 @@
-//! Configuration updates on their way: each waits for its turn, is given to the leader again and again until its block
-//! appears, and may make a leader hand over before it is ordered.
+//! Tracks pending configuration updates.
+//!
+//! Each update waits for its turn, and a follower forwards it repeatedly until its block commits. A
+//! leader transfers leadership before ordering an update that removes it or rotates its
+//! certificate.
 
 use std::time::Duration;
 
-use quorate_consensus::Membership;
+use quorate_consensus::MembershipChange;
 use quorate_fabric::envelope::RawEnvelope;
 use tracing::{debug, info, warn};
 
-use super::forwarding::Forwarding;
-use super::{MAX_CONFIG_UPDATES, MAX_FORWARDS, PATIENCE};
+use super::forwarding::PendingForward;
+use super::{MAX_CONFIG_UPDATES, MAX_FORWARDS, ORDERING_TIMEOUT};
 use crate::channel::core::{Action, Channel, LOG, Ticket};
 use crate::channel::{Submission, consenters};
-use crate::checks::{self, Refusal};
+use crate::checks::{self, Rejection};
 use crate::cluster::Transaction;
 
-/// Elections' worth of time for handing over before a leader orders an update that removes it after all.
-const HANDOVER_ELECTIONS: u32 = 3;
+/// How many election timeouts a leader spends on transferring leadership before it orders its own
+/// removal or rotation itself.
+const TRANSFER_ELECTION_TIMEOUTS: u32 = 3;
 
-/// Where a configuration update is.
+/// The progress of a pending configuration update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
-    /// Waits for its turn.
+pub(super) enum UpdateStage {
+    /// The update is waiting to be proposed or forwarded.
     Queued,
-    /// Given to the leader; given to it again at this time.
+    /// The update was forwarded to the leader, and is forwarded again at the given time.
     Forwarded(Duration),
-    /// It removes this leader, who hands over first.
-    HandingOver,
-    /// Proposed by us.
+    /// The update removes this leader or rotates its certificate, so leadership is being
+    /// transferred first.
+    AwaitingTransfer,
+    /// This orderer has proposed the update.
     InFlight,
 }
 
 #[derive(Debug)]
-pub(super) struct ConfigUpdate {
+pub(super) struct PendingUpdate {
     pub(super) key: u64,
     pub(super) envelope: RawEnvelope,
     pub(super) validated_at: Option<u64>,
-    /// What identifies it whichever orderer wraps it.
+    /// The bytes that identify the update, regardless of which orderer wrapped it in a `CONFIG`
+    /// envelope.
     pub(super) update: Vec<u8>,
-    /// Whom to answer: several, when other orderers have given us the same update, too.
+    /// The submitters to respond to. There are several if other orderers forwarded the same update.
     pub(super) tickets: Vec<Ticket>,
     pub(super) deadline: Duration,
-    pub(super) stage: Stage,
-    /// Handing over was tried for long enough.
-    pub(super) insist: bool,
+    pub(super) stage: UpdateStage,
+    /// Whether the leadership transfer timed out, so that this leader orders the update itself.
+    pub(super) skip_transfer: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Handover {
+pub(super) struct LeadershipTransfer {
     pub(super) update: u64,
-    pub(super) until: Duration,
+    pub(super) deadline: Duration,
     pub(super) next_attempt: Duration,
     pub(super) tried: Vec<u64>,
 }
 
 impl Channel {
-    pub(super) fn take_update(&mut self, ticket: Ticket, submission: Submission) {
-        let update = match checks::config_within(&submission.envelope) {
+    pub(super) fn accept_update(&mut self, ticket: Ticket, submission: Submission) {
+        let update = match checks::extract_config(&submission.envelope) {
             Ok(config) => consenters::last_update(&config).0,
-            Err(refusal) => return self.reply(Some(ticket), Err(refusal.into())),
+            Err(rejection) => return self.reply(Some(ticket), Err(rejection.into())),
         };
-        // An orderer that waits for the block gives us the update more than once.
-        if let Some(known) = self
-            .ordering
-            .updates
-            .iter_mut()
-            .find(|known| known.update == update && known.tickets.len() < MAX_CONFIG_UPDATES)
-        {
-            known.tickets.push(ticket);
+        // A follower forwards the same update repeatedly until its block commits.
+        if let Some(existing) = self.ordering.updates.iter_mut().find(|existing| {
+            existing.update == update && existing.tickets.len() < MAX_CONFIG_UPDATES
+        }) {
+            existing.tickets.push(ticket);
             return;
         }
         if self.ordering.updates.len() >= MAX_CONFIG_UPDATES {
-            self.unavailable(
+            self.reply_unavailable(
                 Some(ticket),
-                "too many configuration updates are waiting, try again when some are committed",
+                "too many configuration updates are pending: retry when some are committed",
             );
             return;
         }
         self.ordering.next_update += 1;
-        self.ordering.updates.push(ConfigUpdate {
+        self.ordering.updates.push(PendingUpdate {
             key: self.ordering.next_update,
             envelope: submission.envelope,
             validated_at: submission.validated_at,
             update,
             tickets: vec![ticket],
-            deadline: self.now.monotonic + PATIENCE,
-            stage: Stage::Queued,
-            insist: false,
+            deadline: self.now.monotonic + ORDERING_TIMEOUT,
+            stage: UpdateStage::Queued,
+            skip_transfer: false,
         });
     }
 
-    /// Checks an update again if the configuration has moved on. `false`: it is refused, and gone.
-    fn renew(&mut self, at: usize) -> bool {
+    /// Revalidates the update at `index` if the configuration has changed. Returns `false` if the
+    /// update was rejected and removed.
+    fn revalidate_update(&mut self, index: usize) -> bool {
         let sequence = self.config.sequence();
-        let Some(update) = self.ordering.updates.get_mut(at) else {
+        let Some(update) = self.ordering.updates.get_mut(index) else {
             return false;
         };
-        // A new channel leaves the system channel's configuration as it is, so this is asked each time.
-        if let Some(refusal) = checks::created_again(&update.envelope, &self.channels) {
-            self.refuse_update(at, &refusal);
+        // Creating a channel does not advance the system channel's configuration sequence, so check
+        // for duplicates every time.
+        if let Some(rejection) =
+            checks::duplicate_creation_rejection(&update.envelope, &self.channels)
+        {
+            self.reject_update(index, &rejection);
             return false;
         }
         match update.validated_at {
-            Some(earlier) if earlier >= sequence => return true,
-            Some(earlier) => {
+            Some(validated_at) if validated_at >= sequence => return true,
+            Some(validated_at) => {
                 warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                    "Config message was validated against {earlier}, although current config seq has advanced ({sequence})");
+                    "Config message was validated against {validated_at}, although current config seq has advanced ({sequence})");
             }
             None => {}
         }
@@ -115,26 +122,26 @@ impl Channel {
             signer: self.signer.as_ref(),
             entropy: &self.entropy,
         };
-        match checks::config_again(&context, &update.envelope, &self.rules, self.now.wall) {
+        match checks::revalidate_config(&context, &update.envelope, &self.rules, self.now.wall) {
             Ok(envelope) => {
                 update.envelope = envelope;
                 update.validated_at = Some(sequence);
                 true
             }
-            Err(refusal) => {
-                self.refuse_update(at, &refusal);
+            Err(rejection) => {
+                self.reject_update(index, &rejection);
                 false
             }
         }
     }
 
-    fn refuse_update(&mut self, at: usize, refusal: &Refusal) {
+    fn reject_update(&mut self, index: usize, rejection: &Rejection) {
         warn!(target: LOG, channel = %self.name, node = self.raft_id,
-            "Failed to order message: bad config message: {refusal}");
+            "Failed to order message: bad config message: {rejection}");
         self.gauges.proposal_failures += 1;
-        let update = self.ordering.updates.remove(at);
+        let update = self.ordering.updates.remove(index);
         for ticket in update.tickets {
-            self.reply(Some(ticket), Err(refusal.clone().into()));
+            self.reply(Some(ticket), Err(rejection.clone().into()));
         }
     }
 
@@ -142,34 +149,34 @@ impl Channel {
         self.ordering
             .updates
             .iter()
-            .position(|update| update.stage == Stage::Queued)
+            .position(|update| update.stage == UpdateStage::Queued)
     }
 
     pub(super) fn order_updates(&mut self) {
-        while self.is_open() {
-            let Some(at) = self.queued_update() else {
+        while self.can_order() {
+            let Some(index) = self.queued_update() else {
                 return;
             };
-            if !self.renew(at) {
+            if !self.revalidate_update(index) {
                 continue;
             }
-            if self.hands_over(at) {
+            if self.transfer_before_update(index) {
                 return;
             }
             self.cut();
-            if !self.is_open() {
-                // The batch before it filled the pipe.
+            if !self.can_order() {
+                // The batch that was just cut reached `MaxInflightBlocks`.
                 return;
             }
-            let Some(update) = self.ordering.updates.get(at) else {
+            let Some(update) = self.ordering.updates.get(index) else {
                 return;
             };
             let envelope = update.envelope.encoded().clone();
             if self.propose(vec![envelope], Vec::new()).is_some() {
                 return;
             }
-            if let Some(update) = self.ordering.updates.get_mut(at) {
-                update.stage = Stage::InFlight;
+            if let Some(update) = self.ordering.updates.get_mut(index) {
+                update.stage = UpdateStage::InFlight;
             }
             if let Some(leading) = &mut self.ordering.leading {
                 leading.config_in_flight = true;
@@ -179,12 +186,13 @@ impl Channel {
         }
     }
 
-    /// Whether the update takes the office, or the certificate, from us, so that another should order it.
-    fn hands_over(&mut self, at: usize) -> bool {
-        let Some(update) = self.ordering.updates.get(at) else {
+    /// Starts a leadership transfer if the update at `index` removes this leader or rotates its
+    /// certificate. Returns whether a transfer started.
+    fn transfer_before_update(&mut self, index: usize) -> bool {
+        let Some(update) = self.ordering.updates.get(index) else {
             return false;
         };
-        if update.insist {
+        if update.skip_transfer {
             return false;
         }
         let Ok(config) = checks::config_envelope(&update.envelope) else {
@@ -196,12 +204,12 @@ impl Channel {
             return false;
         };
         let rotated = change.rotated == Some(self.raft_id);
-        let removed = change.membership == Some(Membership::Remove(self.raft_id));
+        let removed = change.membership == Some(MembershipChange::Remove(self.raft_id));
         if !rotated && !removed {
             return false;
         }
         let key = update.key;
-        let Some(successor) = self.successor(&[]) else {
+        let Some(transferee) = self.pick_transferee(&[]) else {
             return false;
         };
         if rotated {
@@ -211,29 +219,30 @@ impl Channel {
             info!(target: LOG, channel = %self.name, node = self.raft_id,
                 "Detected eviction of ourselves from the configuration");
         }
-        // What came before it is proposed before we go.
+        // Propose the messages that arrived before the update while still leading.
         self.cut();
         let now = self.now.monotonic;
-        let election = self.election_timeout();
-        if let Some(update) = self.ordering.updates.get_mut(at) {
-            update.stage = Stage::HandingOver;
+        let election_timeout = self.election_timeout();
+        if let Some(update) = self.ordering.updates.get_mut(index) {
+            update.stage = UpdateStage::AwaitingTransfer;
         }
         if let Some(leading) = &mut self.ordering.leading {
-            leading.handover = Some(Handover {
+            leading.handover = Some(LeadershipTransfer {
                 update: key,
-                until: now + election.saturating_mul(HANDOVER_ELECTIONS),
-                next_attempt: now + election,
-                tried: vec![successor],
+                deadline: now + election_timeout.saturating_mul(TRANSFER_ELECTION_TIMEOUTS),
+                next_attempt: now + election_timeout,
+                tried: vec![transferee],
             });
         }
         info!(target: LOG, channel = %self.name, node = self.raft_id,
-            "Transferring leadership to {successor}");
-        self.group.transfer_leader(successor);
+            "Transferring leadership to {transferee}");
+        self.group.transfer_leader(transferee);
         true
     }
 
-    /// Who should lead after us: heard of, and furthest ahead.
-    pub(in crate::channel) fn successor(&self, tried: &[u64]) -> Option<u64> {
+    /// Picks the best member for a leadership transfer, excluding `tried`. Prefers active members,
+    /// then the longest replicated log.
+    pub(in crate::channel) fn pick_transferee(&self, tried: &[u64]) -> Option<u64> {
         let status = self.group.status();
         status
             .members
@@ -251,26 +260,26 @@ impl Channel {
 
     pub(super) fn forward_updates(&mut self) {
         while self.ordering.forwards.len() < MAX_FORWARDS {
-            let Some(at) = self.queued_update() else {
+            let Some(index) = self.queued_update() else {
                 return;
             };
-            if !self.renew(at) {
+            if !self.revalidate_update(index) {
                 continue;
             }
-            let again = self.now.monotonic + self.election_timeout();
+            let retry_at = self.now.monotonic + self.election_timeout();
             let to = self.role.leader;
-            let Some(update) = self.ordering.updates.get_mut(at) else {
+            let Some(update) = self.ordering.updates.get_mut(index) else {
                 return;
             };
-            update.stage = Stage::Forwarded(again);
+            update.stage = UpdateStage::Forwarded(retry_at);
             let key = update.key;
             let transaction = Transaction {
                 validated_at: update.validated_at,
                 term: None,
                 envelope: update.envelope.encoded().clone(),
             };
-            let id = self.next_forward(Forwarding::Config(key));
-            self.out.push(Action::Forward {
+            let id = self.register_forward(PendingForward::Config(key));
+            self.pending_actions.push(Action::Forward {
                 id,
                 to,
                 transaction,
@@ -278,31 +287,32 @@ impl Channel {
         }
     }
 
-    /// A configuration block with this update is in the chain.
-    pub(in crate::channel) fn settle_update(&mut self, update: &[u8]) {
+    /// Responds to the submitters of a configuration update whose block has committed.
+    pub(in crate::channel) fn on_update_committed(&mut self, update: &[u8]) {
         if let Some(leading) = &mut self.ordering.leading {
             leading.config_in_flight = false;
         }
-        let mut settled = Vec::new();
+        let mut tickets = Vec::new();
         self.ordering.updates.retain_mut(|pending| {
             let done = pending.update == update;
             if done {
-                settled.append(&mut pending.tickets);
+                tickets.append(&mut pending.tickets);
             }
             !done
         });
-        for ticket in settled {
+        for ticket in tickets {
             self.reply(Some(ticket), Ok(()));
         }
-        // The others may no longer fit: whoever waits for them learns it now, not when they are due to be forwarded again.
+        // The other pending updates may now be invalid. Requeue them so that their submitters learn
+        // this now, not at the next forwarding attempt.
         for pending in &mut self.ordering.updates {
-            if matches!(pending.stage, Stage::Forwarded(_)) {
-                pending.stage = Stage::Queued;
+            if matches!(pending.stage, UpdateStage::Forwarded(_)) {
+                pending.stage = UpdateStage::Queued;
             }
         }
     }
 
-    pub(super) fn handover_tick(&mut self) {
+    pub(super) fn transfer_tick(&mut self) {
         let now = self.now.monotonic;
         let Some(handover) = self
             .ordering
@@ -313,9 +323,10 @@ impl Channel {
             return;
         };
         let key = handover.update;
-        if now >= handover.until {
+        if now >= handover.deadline {
             warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Nobody took over the leadership: the update that removes this leader is ordered here");
+                "No consenter took over leadership, so this leader orders the update that \
+                 removes it");
             if let Some(leading) = &mut self.ordering.leading {
                 leading.handover = None;
             }
@@ -325,26 +336,26 @@ impl Channel {
                 .iter_mut()
                 .find(|update| update.key == key)
             {
-                update.insist = true;
-                update.stage = Stage::Queued;
+                update.skip_transfer = true;
+                update.stage = UpdateStage::Queued;
             }
             return;
         }
         if now < handover.next_attempt {
             return;
         }
-        let successor = self
-            .successor(&handover.tried)
-            .or_else(|| self.successor(&[]));
+        let transferee = self
+            .pick_transferee(&handover.tried)
+            .or_else(|| self.pick_transferee(&[]));
         let next_attempt = now + self.election_timeout();
         if let Some(leading) = &mut self.ordering.leading
             && let Some(handover) = &mut leading.handover
         {
             handover.next_attempt = next_attempt;
-            handover.tried.extend(successor);
+            handover.tried.extend(transferee);
         }
-        if let Some(successor) = successor {
-            self.group.transfer_leader(successor);
+        if let Some(transferee) = transferee {
+            self.group.transfer_leader(transferee);
         }
     }
 }

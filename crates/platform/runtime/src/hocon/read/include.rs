@@ -1,48 +1,49 @@
-//! `include`: one configuration in several files.
+//! Parses HOCON's `include` directive, which splits a configuration over several files.
 
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::super::{Error, MAX_INCLUDE_DEPTH, MAX_INCLUDES, Origin, Unreadable, read_text};
-use super::{Reader, Slot, is_space};
+use super::super::{Error, MAX_INCLUDE_DEPTH, MAX_INCLUDES, Origin, ReadFileError, read_text};
+use super::{Parser, Slot, is_space};
 
-impl Reader<'_> {
-    /// `include …`, if that is what comes next.
-    pub(super) fn include(&mut self, slot: &mut Slot) -> Result<bool, Error> {
-        const WORD: &str = "include";
-        if !WORD
+impl Parser<'_> {
+    /// Parses an `include` directive and merges the included file into `slot`. Returns `false` if
+    /// the next token is not such a directive.
+    pub(super) fn parse_include(&mut self, slot: &mut Slot) -> Result<bool, Error> {
+        const KEYWORD: &str = "include";
+        if !KEYWORD
             .chars()
             .enumerate()
             .all(|(ahead, expected)| self.peek_at(ahead) == Some(expected))
         {
             return Ok(false);
         }
-        let mut ahead = WORD.len();
+        let mut ahead = KEYWORD.len();
         while self.peek_at(ahead).is_some_and(is_space) {
             ahead += 1;
         }
-        // `include = 1` and `includes = 1` are ordinary members.
-        let kinds = ["\"", "file(", "required(", "url(", "classpath(", "package("];
-        let begins = |start: &str| {
+        // `include = 1` and `includes = 1` are ordinary keys.
+        let argument_prefixes = ["\"", "file(", "required(", "url(", "classpath(", "package("];
+        let is_followed_by = |start: &str| {
             start
                 .chars()
                 .enumerate()
                 .all(|(i, c)| self.peek_at(ahead + i) == Some(c))
         };
-        if ahead == WORD.len() || !kinds.iter().any(|start| begins(start)) {
+        if ahead == KEYWORD.len() || !argument_prefixes.iter().any(|start| is_followed_by(start)) {
             return Ok(false);
         }
-        let origin = self.here();
+        let origin = self.current_origin();
         for _ in 0..ahead {
             self.bump();
         }
         let mut required = false;
-        let mut open = 0;
+        let mut open_parentheses = 0;
         while self.peek() != Some('"') {
-            let kind = self.unquoted_until_parenthesis();
-            match kind.as_str() {
-                "required(" if open == 0 => required = true,
+            let qualifier = self.parse_include_qualifier();
+            match qualifier.as_str() {
+                "required(" if open_parentheses == 0 => required = true,
                 "file(" => {}
                 _ => {
                     return Err(Error::new(
@@ -52,24 +53,24 @@ impl Reader<'_> {
                     ));
                 }
             }
-            open += 1;
+            open_parentheses += 1;
             self.skip_space();
         }
-        let name = self.quoted(true)?;
-        for _ in 0..open {
+        let name = self.parse_quoted(true)?;
+        for _ in 0..open_parentheses {
             self.skip_space();
             if self.peek() != Some(')') {
                 return Err(self.error("a `)` is missing after the included file's name"));
             }
             self.bump();
         }
-        if let Some(included) = self.included(&origin, &name, required)? {
-            slot.absorb(included);
+        if let Some(included_slot) = self.load_include(&origin, &name, required)? {
+            slot.merge(included_slot);
         }
         Ok(true)
     }
 
-    fn unquoted_until_parenthesis(&mut self) -> String {
+    fn parse_include_qualifier(&mut self) -> String {
         let mut text = String::new();
         while let Some(character) = self.peek()
             && (character.is_ascii_alphabetic() || character == '(')
@@ -83,23 +84,24 @@ impl Reader<'_> {
         text
     }
 
-    fn included(
+    fn load_include(
         &mut self,
         origin: &Origin,
         name: &str,
         required: bool,
     ) -> Result<Option<Slot>, Error> {
-        let Some(directory) = &self.directory else {
+        let Some(dir) = &self.dir else {
             return Err(Error::new(
                 origin,
-                "nothing can be included here, because this text is not a file",
+                "`include` is not allowed here, because this text is not a file",
             ));
         };
         if self.include_depth >= MAX_INCLUDE_DEPTH {
             return Err(Error::new(
                 origin,
                 format!(
-                    "files include files more than {MAX_INCLUDE_DEPTH} deep; does one include itself?"
+                    "includes are nested more than {MAX_INCLUDE_DEPTH} deep; does a file \
+                     include itself?"
                 ),
             ));
         }
@@ -110,41 +112,40 @@ impl Reader<'_> {
             ));
         }
         self.shared.includes += 1;
-        // As elsewhere, the ending may be left out.
-        let mut candidates = vec![directory.join(name)];
+        // As in other HOCON implementations, the file extension may be omitted.
+        let mut candidates = vec![dir.join(name)];
         if Path::new(name).extension().is_none() {
             candidates
-                .extend(["conf", "json"].map(|ending| directory.join(name).with_extension(ending)));
+                .extend(["conf", "json"].map(|extension| dir.join(name).with_extension(extension)));
         }
         for path in candidates {
             let text = match read_text(&path) {
                 Ok(text) => text,
-                Err(Unreadable::Io(error)) if error.kind() == std::io::ErrorKind::NotFound => {
+                Err(ReadFileError::Io(error)) if error.kind() == std::io::ErrorKind::NotFound => {
                     continue;
                 }
-                Err(failure) => {
-                    return Err(
-                        failure.at(origin, &format!("the included file {}", path.display()))
-                    );
+                Err(read_error) => {
+                    return Err(read_error
+                        .into_error(origin, &format!("the included file {}", path.display())));
                 }
             };
             let mut base = self.base.to_vec();
             base.extend(self.path.iter().cloned());
-            let mut inner = Reader {
+            let mut nested_parser = Parser {
                 include_depth: self.include_depth + 1,
                 base: Rc::from(base),
                 path: self.path.clone(),
                 shared: std::mem::take(&mut self.shared),
-                directory: path.parent().map(Path::to_owned),
-                ..Reader::new(
+                dir: path.parent().map(Path::to_owned),
+                ..Parser::new(
                     &text,
                     Arc::from(path.to_string_lossy()),
                     None,
                     self.environment,
                 )
             };
-            let slot = inner.whole()?;
-            self.shared = inner.shared;
+            let slot = nested_parser.parse_document()?;
+            self.shared = nested_parser.shared;
             return Ok(Some(slot));
         }
         if required {
@@ -152,7 +153,7 @@ impl Reader<'_> {
                 origin,
                 format!(
                     "the required file {} does not exist",
-                    directory.join(name).display()
+                    dir.join(name).display()
                 ),
             ));
         }

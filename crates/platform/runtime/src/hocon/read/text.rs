@@ -1,20 +1,20 @@
-//! Strings, quoted and not, and what an unquoted one means.
+//! Parses quoted and unquoted HOCON strings, and determines the type of unquoted values.
 
-use super::{Error, Kind, Origin, RESERVED, Reader, is_space};
+use super::{Error, Kind, Origin, Parser, RESERVED_CHARS, is_space};
 
-impl Reader<'_> {
-    pub(super) fn unquoted(&mut self) -> String {
+impl Parser<'_> {
+    pub(super) fn parse_unquoted(&mut self) -> String {
         let mut text = String::new();
         while let Some(character) = self.peek() {
             let exponent_sign = character == '+'
                 && text.ends_with(['e', 'E'])
                 && text.starts_with(|first: char| first.is_ascii_digit() || first == '-')
                 && self.peek_at(1).is_some_and(|next| next.is_ascii_digit());
-            let ends = RESERVED.contains(character)
+            let is_terminator = RESERVED_CHARS.contains(character)
                 || is_space(character)
                 || character == '\n'
-                || self.at_comment();
-            if ends && !exponent_sign {
+                || self.is_at_comment();
+            if is_terminator && !exponent_sign {
                 break;
             }
             text.push(character);
@@ -23,19 +23,20 @@ impl Reader<'_> {
         text
     }
 
-    /// A quoted or triple-quoted string. In values, environment variables inside a quoted one are expanded.
-    pub(super) fn quoted(&mut self, expand: bool) -> Result<String, Error> {
-        let opened = self.here();
+    /// Parses a quoted or triple-quoted string. If `expand` is set, environment variables in a
+    /// string that is not triple-quoted are expanded.
+    pub(super) fn parse_quoted(&mut self, expand: bool) -> Result<String, Error> {
+        let opened_at = self.current_origin();
         if self.peek_at(1) == Some('"') && self.peek_at(2) == Some('"') {
-            return self.triple_quoted(&opened);
+            return self.parse_triple_quoted(&opened_at);
         }
         self.bump();
         let mut text = String::new();
         loop {
-            let at = self.here();
+            let origin = self.current_origin();
             let Some(character) = self.peek() else {
                 return Err(Error::new(
-                    &opened,
+                    &opened_at,
                     "the file ends inside this string; add the closing quote",
                 ));
             };
@@ -46,16 +47,18 @@ impl Reader<'_> {
                 }
                 '\n' => {
                     return Err(Error::new(
-                        &opened,
-                        "this string is not closed on its line; add the closing quote, or use triple quotes for text \
-                         of several lines",
+                        &opened_at,
+                        "this string is not closed on its line; add the closing quote, or \
+                         use triple quotes for a multi-line string",
                     ));
                 }
                 '\\' => {
                     self.bump();
-                    text.push(self.escape(&at)?);
+                    text.push(self.parse_escape(&origin)?);
                 }
-                '$' if expand && self.peek_at(1) == Some('{') => self.variable(&at, &mut text),
+                '$' if expand && self.peek_at(1) == Some('{') => {
+                    self.expand_variable(&origin, &mut text)
+                }
                 _ => {
                     self.bump();
                     text.push(character);
@@ -64,7 +67,7 @@ impl Reader<'_> {
         }
     }
 
-    fn triple_quoted(&mut self, opened: &Origin) -> Result<String, Error> {
+    fn parse_triple_quoted(&mut self, opened_at: &Origin) -> Result<String, Error> {
         for _ in 0..3 {
             self.bump();
         }
@@ -77,7 +80,8 @@ impl Reader<'_> {
                     quotes += 1;
                     text.push('"');
                 }
-                // The string ends with the last three of a run of quotes; those before belong to it.
+                // The last three quotes in a run close the string. Any earlier quotes are part of
+                // it.
                 _ if quotes >= 3 => {
                     text.truncate(text.len() - 3);
                     return Ok(text);
@@ -89,15 +93,15 @@ impl Reader<'_> {
                 }
                 None => {
                     return Err(Error::new(
-                        opened,
-                        "the file ends inside this text; add the closing triple quotes",
+                        opened_at,
+                        "the file ends inside this string; add the closing triple quotes",
                     ));
                 }
             }
         }
     }
 
-    fn escape(&mut self, at: &Origin) -> Result<char, Error> {
+    fn parse_escape(&mut self, origin: &Origin) -> Result<char, Error> {
         let character = self.peek();
         if character.is_some() {
             self.bump();
@@ -112,41 +116,43 @@ impl Reader<'_> {
             Some('r') => '\r',
             Some('t') => '\t',
             Some('u') => {
-                let bad = || {
+                let invalid_escape = || {
                     Error::new(
-                        at,
-                        "`\\u` must be followed by four hexadecimal digits of a character",
+                        origin,
+                        "`\\u` must be followed by four hexadecimal digits that encode a \
+                         valid character",
                     )
                 };
-                let first = self.hex4().ok_or_else(bad)?;
+                let first = self.parse_hex4().ok_or_else(invalid_escape)?;
                 let code = if (0xD800..0xDC00).contains(&first) {
-                    // A character beyond the first 65,536 is written as a pair.
+                    // A character outside the Basic Multilingual Plane is written as a surrogate
+                    // pair.
                     if self.peek() != Some('\\') || self.peek_at(1) != Some('u') {
-                        return Err(bad());
+                        return Err(invalid_escape());
                     }
                     self.bump();
                     self.bump();
                     let second = self
-                        .hex4()
+                        .parse_hex4()
                         .filter(|second| (0xDC00..0xE000).contains(second))
-                        .ok_or_else(bad)?;
+                        .ok_or_else(invalid_escape)?;
                     0x10000 + ((first - 0xD800) << 10) + (second - 0xDC00)
                 } else {
                     first
                 };
-                char::from_u32(code).ok_or_else(bad)?
+                char::from_u32(code).ok_or_else(invalid_escape)?
             }
             _ => {
                 return Err(Error::new(
-                    at,
-                    "an unknown escape in a string; write `\\\\` for a backslash, or one of \\\" \\/ \\b \\f \\n \\r \
-                     \\t \\uXXXX",
+                    origin,
+                    "unknown escape sequence; write `\\\\` for a backslash, or use one of \
+                     \\\" \\/ \\b \\f \\n \\r \\t \\uXXXX",
                 ));
             }
         })
     }
 
-    fn hex4(&mut self) -> Option<u32> {
+    fn parse_hex4(&mut self) -> Option<u32> {
         let mut code = 0;
         for _ in 0..4 {
             code = code * 16 + self.peek()?.to_digit(16)?;
@@ -155,8 +161,9 @@ impl Reader<'_> {
         Some(code)
     }
 
-    /// `${NAME}` inside quotes. What does not look like a variable is left as it is.
-    fn variable(&mut self, at: &Origin, text: &mut String) {
+    /// Expands `${NAME}` inside a quoted string. Text that is not a valid variable reference is
+    /// kept unchanged.
+    fn expand_variable(&mut self, origin: &Origin, text: &mut String) {
         let mut ahead = 2;
         let optional = self.peek_at(ahead) == Some('?');
         if optional {
@@ -182,17 +189,18 @@ impl Reader<'_> {
             None if optional => {}
             None => {
                 let reason = format!(
-                    "the environment variable `{name}` is not set; set it, write `${{?{name}}}` if it may be missing, or \
-                     `\\u0024{{{name}}}` if these characters are meant"
+                    "the environment variable `{name}` is not set; set it, write \
+                     `${{?{name}}}` if it is optional, or write `\\u0024{{{name}}}` for the \
+                     literal characters"
                 );
-                self.shared.missing.add(at, &name, reason);
+                self.shared.missing.add(origin, &name, reason);
             }
         }
     }
 }
 
-/// What an unquoted text that stands alone means.
-pub(super) fn classified(text: String) -> Kind {
+/// Classifies a standalone unquoted value as a boolean, null, number or string.
+pub(super) fn classify_unquoted(text: String) -> Kind {
     match text.as_str() {
         "true" => Kind::Boolean(true),
         "false" => Kind::Boolean(false),
@@ -202,21 +210,22 @@ pub(super) fn classified(text: String) -> Kind {
     }
 }
 
-/// JSON's grammar of numbers. `007` is a string: a text of digits keeps its zeros.
+/// Returns whether `text` is a JSON number. `007` is not, so it stays a string and keeps its
+/// leading zeros.
 fn is_number(text: &str) -> bool {
-    let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let unsigned = text.strip_prefix('-').unwrap_or(text);
     let (mantissa, exponent) = match unsigned.split_once(['e', 'E']) {
         Some((mantissa, exponent)) => (mantissa, Some(exponent)),
         None => (unsigned, None),
     };
-    let (whole, fraction) = match mantissa.split_once('.') {
-        Some((whole, fraction)) => (whole, Some(fraction)),
+    let (integer, fraction) = match mantissa.split_once('.') {
+        Some((integer, fraction)) => (integer, Some(fraction)),
         None => (mantissa, None),
     };
-    digits(whole)
-        && (whole == "0" || !whole.starts_with('0'))
-        && fraction.is_none_or(digits)
+    is_digits(integer)
+        && (integer == "0" || !integer.starts_with('0'))
+        && fraction.is_none_or(is_digits)
         && exponent
-            .is_none_or(|exponent| digits(exponent.strip_prefix(['+', '-']).unwrap_or(exponent)))
+            .is_none_or(|exponent| is_digits(exponent.strip_prefix(['+', '-']).unwrap_or(exponent)))
 }

@@ -1,0 +1,90 @@
+//! A budget for pending messages and suspended flows, shared fairly between parties.
+//!
+//! Messages and flows are durable in the store, so anything that exceeds the memory budget can be
+//! evicted and reloaded on demand. A party may use no more of the budget than remains free. A
+//! single party therefore gets at most about half, and capacity is left for other parties.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quorate_identity::X500Name;
+
+/// A limited resource, measured in bytes or messages, whose usage is tracked per party.
+pub(crate) struct MemoryBudget {
+    limit: usize,
+    used: Arc<Mutex<Usage>>,
+}
+
+#[derive(Default)]
+struct Usage {
+    total: usize,
+    by_party: BTreeMap<X500Name, usize>,
+}
+
+/// A share of a [`MemoryBudget`], released on drop.
+pub(crate) struct Permit {
+    used: Arc<Mutex<Usage>>,
+    party: X500Name,
+    size: usize,
+}
+
+fn lock(usage: &Mutex<Usage>) -> MutexGuard<'_, Usage> {
+    usage.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl MemoryBudget {
+    pub(crate) fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            used: Arc::default(),
+        }
+    }
+
+    /// Acquires `size` units on behalf of `party`. Returns `None` if the party's total would exceed
+    /// the capacity that is currently free.
+    pub(crate) fn try_acquire(&self, party: &X500Name, size: usize) -> Option<Permit> {
+        let mut usage = lock(&self.used);
+        let free = self.limit.saturating_sub(usage.total);
+        let party_usage = usage.by_party.get(party).copied().unwrap_or_default();
+        if party_usage.saturating_add(size) > free {
+            return None;
+        }
+        usage.total += size;
+        *usage.by_party.entry(party.clone()).or_default() += size;
+        Some(Permit {
+            used: Arc::clone(&self.used),
+            party: party.clone(),
+            size,
+        })
+    }
+
+    /// Returns the amount in use by all parties.
+    pub(crate) fn used(&self) -> usize {
+        lock(&self.used).total
+    }
+
+    /// Returns the amount in use by `party`.
+    pub(crate) fn used_by(&self, party: &X500Name) -> usize {
+        let usage = lock(&self.used);
+        usage.by_party.get(party).copied().unwrap_or_default()
+    }
+}
+
+impl Permit {
+    pub(crate) fn size(&self) -> usize {
+        self.size
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut usage = lock(&self.used);
+        usage.total -= self.size;
+        if let Some(party_usage) = usage.by_party.get_mut(&self.party) {
+            *party_usage -= self.size;
+            if *party_usage == 0 {
+                usage.by_party.remove(&self.party);
+            }
+        }
+    }
+}

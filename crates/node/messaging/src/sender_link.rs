@@ -1,0 +1,575 @@
+//! Sends a peer's queued messages over one AMQP connection.
+//!
+//! Messages are fetched in order and pipelined up to a window. Dispositions are processed in order,
+//! and accepted messages are reported to the queue. All waiting happens in one function that
+//! returns an event, and the events are handled synchronously.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::future::{Future, pending};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use fe2o3_amqp::link::delivery::DeliveryFut;
+use fe2o3_amqp::link::{LinkStateError, SendError};
+use fe2o3_amqp::types::definitions::{ErrorCondition, LinkError};
+use fe2o3_amqp::types::messaging::Outcome;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use quorate_runtime::tasks::error_chain;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, sleep_until, timeout};
+
+use crate::bridge::Bridge;
+use crate::dial::{Link, describe_amqp_error, describe_close};
+use crate::exchange::{Epoch, OutboundQueue, Outgoing, QueueError};
+use crate::message::pack;
+use crate::options::MESSAGE_OVERHEAD_BYTES;
+use crate::service::Peer;
+
+/// Maximum number of messages per fetch from the queue.
+const FETCH_LIMIT: usize = 128;
+/// The target size of one fetch in bytes. The fetch limit is derived from it and from the size of
+/// the most recently fetched message.
+const FETCH_BYTES: usize = 8 * 1024 * 1024;
+/// Number of messages in the first fetch, before their sizes are known.
+const FIRST_FETCH_LIMIT: usize = 16;
+/// How long to wait for AMQP link credit before retrying the send. The AMQP library can miss the
+/// arrival of credit, and a retry detects it.
+const CREDIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A message up to this size is passed to the AMQP library in a few frames without yielding, so a
+/// timeout while waiting for credit cannot leave it half sent.
+const SMALL_MESSAGE_BYTES: usize = 64 * 1024;
+/// Delay before retrying after a queue operation failed.
+const QUEUE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of transfers on one connection before it is reopened. This stays far below the
+/// limit of the AMQP library's 32-bit counter, which does not wrap.
+const MAX_TRANSFERS: u64 = 1 << 30;
+/// The assumed minimum size of a transfer in bytes, used to estimate the number of transfers
+/// without knowing the peer's frame size.
+const TRANSFER_BYTES: u64 = 4096;
+/// How many times the connection's idle time is checked per idle timeout.
+const IDLE_CHECKS_PER_TIMEOUT: u32 = 8;
+
+/// The reason why an outbound connection was closed.
+#[derive(Debug)]
+pub(crate) enum CloseReason {
+    /// There was nothing to send for a long time.
+    Idle,
+    /// The node is shutting down, and no messages are in flight.
+    Stopped,
+    /// The connection failed, or the peer closed it.
+    Lost(String),
+    /// Nothing was received from the peer within the idle timeout, so no graceful close is
+    /// attempted.
+    TimedOut,
+    /// The peer rejected a message, or the message exceeds a size limit.
+    Rejected(RejectedMessage),
+}
+
+#[derive(Debug)]
+pub(crate) struct RejectedMessage {
+    pub(crate) sequence: u64,
+    reason: Option<String>,
+    pub(crate) retry: bool,
+    /// Whether this specific message is known to exceed the local or the peer's size limit.
+    pub(crate) too_large: bool,
+}
+
+/// The state machine that sends queued messages over one connection to a peer.
+pub(crate) struct SenderLink<'a> {
+    bridge: &'a mut Bridge,
+    queue: &'a dyn OutboundQueue,
+    link: Link,
+    /// Messages that were sent and await their disposition, in order.
+    in_flight: VecDeque<InFlight>,
+    in_flight_bytes: usize,
+    /// Messages that were fetched from the queue but not sent yet.
+    unsent: VecDeque<Outgoing>,
+    fetched_up_to: u64,
+    /// Whether the queue may hold messages that have not been fetched.
+    may_have_more: bool,
+    fetch_limit: usize,
+    fetching: Option<FetchFuture<'a>>,
+    settling: Option<(u64, BoxFuture<'a, Result<(), QueueError>>)>,
+    queue_retry_at: Option<Instant>,
+    transfers: u64,
+    no_credit_since: Option<Instant>,
+    idle_since: Instant,
+    idle_check: Interval,
+    stopping: bool,
+}
+
+struct InFlight {
+    sequence: u64,
+    bytes: usize,
+    disposition: DeliveryFut<Disposition>,
+}
+
+pub(crate) type Disposition = Result<Outcome, SendError>;
+type FetchFuture<'a> = BoxFuture<'a, Result<(Epoch, Vec<Outgoing>), QueueError>>;
+
+/// An event that a [`SenderLink`] handles.
+pub(crate) enum SenderEvent {
+    Disposition(Disposition),
+    Fetched(Result<(Epoch, Vec<Outgoing>), QueueError>),
+    Settled(u64, Result<(), QueueError>),
+    /// A new message was added to the queue.
+    Woken,
+    /// The delay after a queue failure, or while waiting for link credit, has elapsed.
+    Retry,
+    IdleCheck,
+    StopRequested,
+    /// The peer closed the link or the connection, or the connection broke.
+    Closed(String),
+}
+
+/// The result of passing a message to the AMQP link.
+enum TransferResult {
+    Sent(DeliveryFut<Disposition>),
+    /// The peer has granted no link credit for another message.
+    NoCredit,
+    /// The message exceeds the local or the peer's size limit.
+    TooLarge(String),
+    Broken(String),
+}
+
+impl<'a> SenderLink<'a> {
+    pub(crate) fn new(bridge: &'a mut Bridge, queue: &'a dyn OutboundQueue, link: Link) -> Self {
+        let mut idle_check = interval(bridge.shared.options.idle_timeout / IDLE_CHECKS_PER_TIMEOUT);
+        idle_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            fetched_up_to: bridge.accepted_up_to,
+            bridge,
+            queue,
+            link,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
+            unsent: VecDeque::new(),
+            may_have_more: true,
+            fetch_limit: FIRST_FETCH_LIMIT,
+            fetching: None,
+            settling: None,
+            queue_retry_at: None,
+            transfers: 0,
+            no_credit_since: None,
+            idle_since: Instant::now(),
+            idle_check,
+            stopping: false,
+        }
+    }
+
+    /// Processes the available dispositions, starts any pending report or fetch, and sends
+    /// messages. Returns a reason if the connection must be closed.
+    pub(crate) async fn advance(&mut self) -> Option<CloseReason> {
+        // Process all available dispositions in one wake-up.
+        while let Some(disposition) = self
+            .in_flight
+            .front_mut()
+            .and_then(|first| (&mut first.disposition).now_or_never())
+        {
+            if let Some(close_reason) = self.handle_disposition(disposition) {
+                return Some(close_reason);
+            }
+        }
+        if self
+            .queue_retry_at
+            .is_some_and(|until| until <= Instant::now())
+        {
+            self.queue_retry_at = None;
+        }
+        let (accepted, reported) = (self.bridge.accepted_up_to, self.bridge.reported_up_to);
+        if self.settling.is_none() && accepted > reported && self.queue_retry_at.is_none() {
+            self.settling = Some((
+                accepted,
+                self.queue.settled(&self.bridge.peer.name, accepted),
+            ));
+        }
+        let should_fetch =
+            self.may_have_more && self.unsent.len() < self.fetch_limit && !self.stopping;
+        if self.fetching.is_none() && should_fetch && self.queue_retry_at.is_none() {
+            self.fetching = Some(self.queue.fetch(
+                &self.bridge.peer.name,
+                self.fetched_up_to,
+                self.fetch_limit,
+            ));
+        }
+        let close_reason = self.send().await;
+        self.bridge.peer.state().unsettled = self.in_flight.len();
+        if close_reason.is_some() {
+            return close_reason;
+        }
+        if self.stopping && self.in_flight.is_empty() && self.settling.is_none() {
+            // A failed final report is not retried, because the retries would only continue until
+            // the shutdown timeout.
+            return Some(CloseReason::Stopped);
+        }
+        if self.is_busy() {
+            self.idle_since = Instant::now();
+        }
+        None
+    }
+
+    /// Returns whether messages remain to be fetched, sent, acknowledged or reported. The
+    /// connection must stay open for such work, because no wake-up would restart it.
+    fn is_busy(&self) -> bool {
+        self.may_have_more
+            || self.fetching.is_some()
+            || !self.unsent.is_empty()
+            || !self.in_flight.is_empty()
+            || self.settling.is_some()
+            || self.bridge.accepted_up_to > self.bridge.reported_up_to
+    }
+
+    /// Sends fetched messages as far as the window and the link credit allow.
+    async fn send(&mut self) -> Option<CloseReason> {
+        let options = &self.bridge.shared.options;
+        let (window, window_bytes) = (options.window, options.window_bytes);
+        while let Some(outgoing) = self.unsent.front().filter(|_| !self.stopping) {
+            let (sequence, bytes) = (outgoing.sequence, outgoing.body.len());
+            let full =
+                self.in_flight.len() >= window || self.in_flight_bytes + bytes > window_bytes;
+            if full && !self.in_flight.is_empty() {
+                return None;
+            }
+            if self.transfers > MAX_TRANSFERS {
+                let renewed = || {
+                    CloseReason::Lost(
+                        "the connection reached its transfer limit and is being reopened"
+                            .to_owned(),
+                    )
+                };
+                return self.in_flight.is_empty().then(renewed);
+            }
+            match self.transfer_next().await {
+                TransferResult::Sent(disposition) => {
+                    self.unsent.pop_front();
+                    self.in_flight.push_back(InFlight {
+                        sequence,
+                        bytes,
+                        disposition,
+                    });
+                    self.in_flight_bytes += bytes;
+                    self.transfers += bytes as u64 / TRANSFER_BYTES + 1;
+                    self.no_credit_since = None;
+                    self.bridge.peer.sent.fetch_add(1, Ordering::Relaxed);
+                }
+                TransferResult::NoCredit => {
+                    let since = *self.no_credit_since.get_or_insert_with(Instant::now);
+                    let credit_timeout = self.bridge.shared.options.idle_timeout;
+                    let starved = || {
+                        CloseReason::Lost(
+                            "timed out waiting for link credit from the peer".to_owned(),
+                        )
+                    };
+                    return (self.in_flight.is_empty() && since.elapsed() > credit_timeout)
+                        .then(starved);
+                }
+                // Wait for the dispositions of the earlier messages first.
+                TransferResult::TooLarge(_) if !self.in_flight.is_empty() => return None,
+                TransferResult::TooLarge(reason) => {
+                    return Some(CloseReason::Rejected(RejectedMessage {
+                        sequence,
+                        reason: Some(reason),
+                        retry: false,
+                        too_large: true,
+                    }));
+                }
+                TransferResult::Broken(reason) => return Some(CloseReason::Lost(reason)),
+            }
+        }
+        None
+    }
+
+    /// Returns the largest message body in bytes that both this node and the peer allow. The limit
+    /// negotiated on the link also includes the message header.
+    fn max_body_bytes(&self) -> usize {
+        let local_limit = self.bridge.shared.options.max_message_bytes;
+        match self.link.sender.max_message_size() {
+            None => local_limit,
+            Some(agreed) => usize::try_from(agreed)
+                .unwrap_or(usize::MAX)
+                .saturating_sub(MESSAGE_OVERHEAD_BYTES)
+                .min(local_limit),
+        }
+    }
+
+    /// Passes the first unsent message to the AMQP link.
+    async fn transfer_next(&mut self) -> TransferResult {
+        let Some((outgoing, epoch)) = self.unsent.front().zip(self.bridge.epoch) else {
+            return TransferResult::NoCredit;
+        };
+        let options = &self.bridge.shared.options;
+        let (size, limit) = (outgoing.body.len(), self.max_body_bytes());
+        if size > limit {
+            let whose = if limit < options.max_message_bytes {
+                "the peer's"
+            } else {
+                "this node's"
+            };
+            return TransferResult::TooLarge(format!(
+                "it has {size} bytes, and {whose} limit is {limit}"
+            ));
+        }
+        let credit_timeout = if size <= SMALL_MESSAGE_BYTES {
+            CREDIT_POLL_INTERVAL
+        } else {
+            options.idle_timeout
+        };
+        let packed = pack(&options.own_name, &self.bridge.peer.name, epoch, outgoing);
+        match timeout(credit_timeout, self.link.sender.send_batchable(packed)).await {
+            Ok(Ok(disposition)) => TransferResult::Sent(disposition),
+            Ok(Err(SendError::MessageSizeExceeded(exceeded))) => TransferResult::TooLarge(format!(
+                "with its header it has {} bytes, and the peer's limit is {}",
+                exceeded.size, exceeded.max_size
+            )),
+            Ok(Err(error)) => TransferResult::Broken(describe_send_error(&error)),
+            // A large message may be half sent, and the next message would be read as its
+            // continuation, so the connection must close.
+            Err(_) if size > SMALL_MESSAGE_BYTES => {
+                TransferResult::Broken("timed out waiting for link credit from the peer".to_owned())
+            }
+            Err(_) => TransferResult::NoCredit,
+        }
+    }
+
+    /// Waits for the next event. This method is cancellation-safe.
+    pub(crate) async fn next_event(&mut self) -> SenderEvent {
+        let Self {
+            bridge,
+            link,
+            in_flight,
+            fetching,
+            settling,
+            idle_check,
+            ..
+        } = self;
+        let starved = self.no_credit_since.is_some();
+        let reading = fetching.is_some();
+        let (stopping, retry_at) = (self.stopping, self.queue_retry_at);
+        tokio::select! {
+            biased;
+            disposition = await_or_pending(in_flight.front_mut().map(|first| &mut first.disposition)) => SenderEvent::Disposition(disposition),
+            fetched = await_or_pending(fetching.as_mut()) => SenderEvent::Fetched(fetched),
+            settled = await_or_pending(settling.as_mut().map(|(_, settling)| settling)) => {
+                let up_to = settling.as_ref().map_or(0, |(up_to, _)| *up_to);
+                SenderEvent::Settled(up_to, settled)
+            }
+            () = bridge.shutdown.requested(), if !stopping => SenderEvent::StopRequested,
+            ended = link.connection.on_close() => SenderEvent::Closed(match ended {
+                Ok(()) => "the peer has closed the connection".to_owned(),
+                Err(error) => describe_close(&error),
+            }),
+            detached = link.sender.on_detach() => SenderEvent::Closed(error_chain(&detached)),
+            // Leave a wake-up pending during a fetch, because the fetch may not include the message
+            // that the wake-up announces.
+            () = bridge.peer.wake.notified(), if !reading => SenderEvent::Woken,
+            _ = idle_check.tick() => SenderEvent::IdleCheck,
+            () = await_or_pending(retry_at.map(|until| Box::pin(sleep_until(until)))) => SenderEvent::Retry,
+            () = sleep(CREDIT_POLL_INTERVAL / 10), if starved => SenderEvent::Retry,
+        }
+    }
+
+    pub(crate) fn handle_event(&mut self, event: SenderEvent) -> Option<CloseReason> {
+        match event {
+            SenderEvent::Disposition(disposition) => return self.handle_disposition(disposition),
+            SenderEvent::Fetched(fetched) => {
+                self.fetching = None;
+                match fetched {
+                    Ok((epoch, messages)) => return self.handle_fetched(epoch, messages),
+                    Err(error) => self.queue_failed(&error),
+                }
+            }
+            SenderEvent::Settled(up_to, settled) => {
+                self.settling = None;
+                match settled {
+                    Ok(()) => self.bridge.reported_up_to = up_to,
+                    Err(error) => self.queue_failed(&error),
+                }
+            }
+            SenderEvent::Woken => self.may_have_more = true,
+            SenderEvent::Retry => {}
+            SenderEvent::StopRequested => {
+                self.stopping = true;
+                self.fetching = None;
+            }
+            SenderEvent::IdleCheck => {
+                let options = &self.bridge.shared.options;
+                if self.link.monitor.idle_time() > options.idle_timeout {
+                    return Some(CloseReason::TimedOut);
+                }
+                if !self.is_busy() && self.idle_since.elapsed() > options.idle_close {
+                    return Some(CloseReason::Idle);
+                }
+            }
+            SenderEvent::Closed(reason) => return Some(CloseReason::Lost(reason)),
+        }
+        None
+    }
+
+    fn handle_fetched(&mut self, epoch: Epoch, messages: Vec<Outgoing>) -> Option<CloseReason> {
+        // A short fetch means that the queue is drained until the next wake-up. A wake-up during
+        // the fetch is still pending.
+        self.may_have_more = messages.len() >= self.fetch_limit;
+        if self
+            .bridge
+            .epoch
+            .replace(epoch)
+            .is_some_and(|previous| previous != epoch)
+        {
+            // The sequence numbers of the old epoch are meaningless in the new one.
+            self.bridge.accepted_up_to = 0;
+            self.bridge.reported_up_to = 0;
+            return Some(CloseReason::Lost(
+                "the queue has started a new epoch".to_owned(),
+            ));
+        }
+        for outgoing in messages {
+            let expected = self.fetched_up_to + 1;
+            // The first message may have any sequence number. After that, a gap would mean a lost
+            // message.
+            if outgoing.sequence < expected
+                || (self.fetched_up_to != 0 && outgoing.sequence != expected)
+            {
+                let text = format!(
+                    "it returned message {} where {expected} was expected",
+                    outgoing.sequence
+                );
+                self.queue_failed(&QueueError::new(text));
+                break;
+            }
+            self.fetched_up_to = outgoing.sequence;
+            let fetch_count = FETCH_BYTES / outgoing.body.len().max(1);
+            self.fetch_limit = fetch_count.clamp(1, FETCH_LIMIT);
+            self.unsent.push_back(outgoing);
+        }
+        None
+    }
+
+    fn queue_failed(&mut self, error: &QueueError) {
+        self.bridge.queue_failed(error);
+        self.may_have_more = true;
+        self.queue_retry_at = Some(Instant::now() + QUEUE_RETRY_DELAY);
+    }
+
+    /// Handles the peer's disposition of the oldest message in flight.
+    fn handle_disposition(&mut self, disposition: Disposition) -> Option<CloseReason> {
+        let first = self.in_flight.pop_front()?;
+        self.in_flight_bytes -= first.bytes;
+        let rejection = |reason, retry| {
+            Some(CloseReason::Rejected(RejectedMessage {
+                sequence: first.sequence,
+                reason,
+                retry,
+                too_large: false,
+            }))
+        };
+        match disposition {
+            Ok(Outcome::Accepted(_)) => {
+                self.bridge.record_accepted(first.sequence);
+                None
+            }
+            Ok(Outcome::Rejected(rejected)) => {
+                rejection(rejected.error.as_ref().map(describe_amqp_error), false)
+            }
+            Ok(Outcome::Released(_) | Outcome::Modified(_)) => rejection(None, true),
+            Err(SendError::LinkStateError(LinkStateError::RemoteClosedWithError(error)))
+                if error.condition == ErrorCondition::LinkError(LinkError::MessageSizeExceeded) =>
+            {
+                // The oversized message may be a later one, so this message must not be marked as
+                // too large.
+                rejection(Some(describe_amqp_error(&error)), false)
+            }
+            Err(error) => Some(CloseReason::Lost(describe_send_error(&error))),
+            #[allow(
+                unreachable_patterns,
+                reason = "the AMQP library has more outcomes when its transaction feature is \
+                     enabled"
+            )]
+            Ok(_) => Some(CloseReason::Lost(
+                "the peer sent an unexpected delivery outcome".to_owned(),
+            )),
+        }
+    }
+
+    /// Closes the connection and returns the close reason, refined by any error that the peer
+    /// reported.
+    pub(crate) async fn close(self, close_reason: CloseReason) -> CloseReason {
+        let Self {
+            bridge,
+            link,
+            settling,
+            ..
+        } = self;
+        let peer_reason = link
+            .close(!matches!(close_reason, CloseReason::TimedOut))
+            .await;
+        if let Some((up_to, settling)) = settling {
+            match settling.await {
+                Ok(()) => bridge.reported_up_to = bridge.reported_up_to.max(up_to),
+                Err(error) => bridge.queue_failed(&error),
+            }
+        }
+        match close_reason {
+            CloseReason::Lost(reason) => CloseReason::Lost(peer_reason.unwrap_or(reason)),
+            CloseReason::Rejected(mut rejected) => {
+                rejected.reason = rejected.reason.or(peer_reason);
+                CloseReason::Rejected(rejected)
+            }
+            other => other,
+        }
+    }
+}
+
+/// Awaits `future`, or waits forever if it is `None`.
+async fn await_or_pending<F: Future + Unpin>(future: Option<F>) -> F::Output {
+    match future {
+        Some(future) => future.await,
+        None => pending().await,
+    }
+}
+
+fn describe_send_error(error: &SendError) -> String {
+    match error {
+        SendError::LinkStateError(
+            LinkStateError::RemoteClosedWithError(error)
+            | LinkStateError::RemoteDetachedWithError(error),
+        ) => describe_amqp_error(error),
+        SendError::LinkStateError(_) => "the connection broke".to_owned(),
+        other => error_chain(other),
+    }
+}
+
+impl RejectedMessage {
+    pub(crate) fn reason(&self) -> &str {
+        self.reason.as_deref().unwrap_or("no reason was given")
+    }
+
+    pub(crate) fn describe(&self, peer: &Peer) -> String {
+        let (sequence, name, reason) = (self.sequence, &peer.name, self.reason());
+        if self.retry {
+            format!("{name} cannot accept message {sequence} at the moment: {reason}")
+        } else {
+            format!(
+                "message {sequence} to {name} was rejected: {reason}. It stays queued and \
+                 will be retried, and later messages are blocked until the cause is fixed"
+            )
+        }
+    }
+}
+
+impl fmt::Display for CloseReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Idle => f.write_str("the connection was idle"),
+            Self::Stopped => f.write_str("this node is stopping"),
+            Self::TimedOut => {
+                f.write_str("nothing was received from the peer within the idle timeout")
+            }
+            Self::Lost(reason) => f.write_str(reason),
+            Self::Rejected(rejected) if rejected.retry => {
+                write!(f, "message {} was temporarily rejected", rejected.sequence)
+            }
+            Self::Rejected(rejected) => write!(f, "message {} was rejected", rejected.sequence),
+        }
+    }
+}

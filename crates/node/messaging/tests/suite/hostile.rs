@@ -1,0 +1,785 @@
+//! Messaging rejects unauthenticated clients, impostors, and network members that violate the
+//! protocol. A well-behaved peer is served before, during and after each attack.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use crate::support::{NOW, Party, TIMEOUT, keys, localhost, name, retry_rarely, wait_until};
+use fe2o3_amqp::Sender;
+use fe2o3_amqp::connection::ConnectionHandle;
+use fe2o3_amqp::sasl_profile::SaslProfile;
+use fe2o3_amqp::session::SessionHandle;
+use fe2o3_amqp::types::messaging::{ApplicationProperties, Data, Message, Outcome};
+use fe2o3_amqp::types::primitives::SimpleValue;
+use futures::future::join_all;
+use quorate_identity::{
+    CertificateAuthority, NodeKeys, SignatureScheme as KeyScheme, X500Name, server_name,
+    tls_client_config, tls_server_config,
+};
+use quorate_messaging::{BridgeState, Options};
+use quorate_testkit::paused::pace_clock;
+use rustls::SignatureScheme;
+use rustls::client::ResolvesClientCert;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_util::task::AbortOnDropHandle;
+
+const SASL_HEADER: &[u8] = b"AMQP\x03\x01\x00\x00";
+const AMQP_HEADER: &[u8] = b"AMQP\x00\x01\x00\x00";
+
+/// Sends a message from a well-behaved peer and waits until it has arrived.
+async fn assert_served(good: &Party, node: &Party) {
+    good.send(&node.name, b"still there?".to_vec());
+    good.wait_until_settled(&node.name).await;
+}
+
+async fn pair() -> (Party, Party) {
+    pair_with(|_| {}).await
+}
+
+async fn pair_with(change: impl FnOnce(&mut Options)) -> (Party, Party) {
+    let (good, node) = (Party::start("Good"), Party::start_with("Receiver", change));
+    good.add_peer(&node);
+    assert_served(&good, &node).await;
+    (good, node)
+}
+
+/// Waits until the peer closes the connection, and discards any data that it sends.
+async fn assert_closed(stream: &mut (impl AsyncReadExt + Unpin)) {
+    let mut rest = Vec::new();
+    let _ = timeout(TIMEOUT, stream.read_to_end(&mut rest))
+        .await
+        .expect("the connection is closed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn load_balancer_probes_are_harmless() {
+    let (good, node) = pair().await;
+    for _ in 0..10 {
+        join_all((0..100).map(|_| async { drop(TcpStream::connect(node.address).await.unwrap()) }))
+            .await;
+    }
+    assert_served(&good, &node).await;
+    wait_until("all probe connections are closed", || async {
+        let status = node.handle.status();
+        status.pending_handshakes == 0 && status.inbound_connections == 1 && status.peers.len() == 1
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_connections_are_limited_and_time_out() {
+    pace_clock();
+    let (good, node) = pair_with(|options| {
+        options.max_pending_handshakes = 20;
+        options.handshake_timeout = Duration::from_secs(2);
+    })
+    .await;
+    let mut silent = Vec::new();
+    for _ in 0..100 {
+        let mut tcp = TcpStream::connect(node.address).await.unwrap();
+        // Every other connection sends a partial handshake.
+        if silent.len() % 2 == 0 {
+            tcp.write_all(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
+                .await
+                .unwrap();
+        }
+        silent.push(tcp);
+        assert!(node.handle.status().pending_handshakes <= 20);
+    }
+    // The existing peer is still served, and a new peer can connect while the handshake limit is
+    // reached.
+    assert_served(&good, &node).await;
+    let new_peer = Party::start("Newcomer");
+    new_peer.add_peer(&node);
+    assert_served(&new_peer, &node).await;
+    for tcp in &mut silent {
+        assert_closed(tcp).await;
+    }
+    wait_until("no handshakes are pending", || async {
+        node.handle.status().pending_handshakes == 0
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plaintext_connection_is_closed() {
+    let (good, node) = pair().await;
+    let texts: [&[u8]; 4] = [
+        b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
+        AMQP_HEADER,
+        SASL_HEADER,
+        &[0xff; 5000],
+    ];
+    for text in texts {
+        let mut tcp = TcpStream::connect(node.address).await.unwrap();
+        tcp.write_all(text).await.unwrap();
+        assert_closed(&mut tcp).await;
+    }
+    assert_served(&good, &node).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn impostor_at_peer_address_receives_nothing() {
+    let (a, b, c) = (
+        Party::start("PartyA"),
+        Party::start("PartyB"),
+        Party::start("PartyC"),
+    );
+    // The address configured for PartyB belongs to PartyC.
+    a.add_peer_at(&b.name, &[c.address]);
+    a.send(&b.name, b"for B only".to_vec());
+    a.wait_for_bridge(&b.name, "waiting", |state| state == BridgeState::Waiting)
+        .await;
+    assert!(
+        a.last_error(&b.name).contains("handshake"),
+        "{}",
+        a.last_error(&b.name)
+    );
+    // An impostor that accepts any server name and presents PartyC's valid certificate.
+    let impostor = TcpListener::bind(localhost()).await.unwrap();
+    a.add_peer_at(&b.name, &[impostor.local_addr().unwrap()]);
+    let mut config = (*tls_server_config(&c.keys, Arc::new(|| NOW))).clone();
+    config.cert_resolver = Arc::new(AnyName(certified(&c.keys)));
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let (tcp, _) = timeout(TIMEOUT, impostor.accept()).await.unwrap().unwrap();
+    if let Ok(mut tls) = acceptor.accept(tcp).await {
+        let mut received = Vec::new();
+        let _ = timeout(TIMEOUT, tls.read_to_end(&mut received)).await;
+        assert!(received.is_empty(), "{received:?}");
+    }
+    wait_until("the error names both parties", || async {
+        let error = a.last_error(&b.name);
+        error.contains("PartyC") && error.contains("PartyB")
+    })
+    .await;
+    assert_eq!((c.inbox.count(), a.queue.remaining(&b.name)), (0, 1));
+    a.add_peer(&b);
+    a.wait_until_settled(&b.name).await;
+}
+
+/// Presents the same certificate for every requested server name.
+#[derive(Debug)]
+struct AnyName(Arc<CertifiedKey>);
+
+impl ResolvesServerCert for AnyName {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.0.clone())
+    }
+}
+
+fn certified(keys: &NodeKeys) -> Arc<CertifiedKey> {
+    let path = keys
+        .tls()
+        .path()
+        .certificates()
+        .iter()
+        .map(|certificate| certificate.der().clone())
+        .collect();
+    let pkcs8 = keys.tls().key().pair().unwrap().to_pkcs8();
+    let key = any_supported_type(&PrivatePkcs8KeyDer::from(&pkcs8[..]).into()).unwrap();
+    Arc::new(CertifiedKey::new(path, key))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn foreign_certificate_is_rejected_on_both_sides() {
+    let (good, node) = pair().await;
+    let root = name("Foreign Root");
+    let foreign = CertificateAuthority::generate(&root, KeyScheme::EcdsaP256, NOW).unwrap();
+    let foreign_keys = |subject: &X500Name| {
+        NodeKeys::generate(&foreign, subject, KeyScheme::Ed25519, NOW).unwrap()
+    };
+    // As a client, under the name of a party that the node knows.
+    let config = tls_client_config(
+        &foreign_keys(&good.name),
+        std::slice::from_ref(&node.name),
+        Arc::new(|| NOW),
+    );
+    let tcp = TcpStream::connect(node.address).await.unwrap();
+    assert!(
+        TlsConnector::from(config)
+            .connect(server_name(&node.name), tcp)
+            .await
+            .is_err(),
+        "the foreign client does not trust the node"
+    );
+    // As a server, under the right name.
+    let impostor = TcpListener::bind(localhost()).await.unwrap();
+    let acceptor = TlsAcceptor::from(tls_server_config(
+        &foreign_keys(&node.name),
+        Arc::new(|| NOW),
+    ));
+    let other = Party::start("Other");
+    other.add_peer_at(&node.name, &[impostor.local_addr().unwrap()]);
+    other.send(&node.name, b"secret".to_vec());
+    let (tcp, _) = timeout(TIMEOUT, impostor.accept()).await.unwrap().unwrap();
+    assert!(
+        timeout(TIMEOUT, acceptor.accept(tcp))
+            .await
+            .unwrap()
+            .is_err()
+    );
+    wait_until("the failure is shown", || async {
+        other.last_error(&node.name).contains("TLS handshake")
+    })
+    .await;
+    assert_served(&good, &node).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_without_certificate_is_rejected() {
+    let (good, node) = pair().await;
+    let mut config = (*tls_client_config(
+        &good.keys,
+        std::slice::from_ref(&node.name),
+        Arc::new(|| NOW),
+    ))
+    .clone();
+    config.client_auth_cert_resolver = Arc::new(NoCertificate);
+    let tcp = TcpStream::connect(node.address).await.unwrap();
+    if let Ok(mut tls) = TlsConnector::from(Arc::new(config))
+        .connect(server_name(&node.name), tcp)
+        .await
+    {
+        let _ = tls.write_all(SASL_HEADER).await;
+        let mut received = Vec::new();
+        let _ = timeout(TIMEOUT, tls.read_to_end(&mut received))
+            .await
+            .expect("the connection is closed");
+        assert!(received.is_empty());
+    }
+    assert_served(&good, &node).await;
+}
+
+#[derive(Debug)]
+struct NoCertificate;
+
+impl ResolvesClientCert for NoCertificate {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        None
+    }
+
+    fn has_certs(&self) -> bool {
+        false
+    }
+}
+
+async fn tls_to(node: &Party, keys: &NodeKeys) -> TlsStream<TcpStream> {
+    let config = tls_client_config(keys, std::slice::from_ref(&node.name), Arc::new(|| NOW));
+    let tcp = TcpStream::connect(node.address).await.unwrap();
+    TlsConnector::from(config)
+        .connect(server_name(&node.name), tcp)
+        .await
+        .unwrap()
+}
+
+fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
+    let mut frame = (body.len() as u32 + 8).to_be_bytes().to_vec();
+    frame.extend_from_slice(&[2, kind, 0, 0]);
+    frame.extend_from_slice(body);
+    frame
+}
+
+const SASL_INIT: &[u8] = b"\x00\x53\x41\xc0\x0d\x02\xa3\x08EXTERNAL\xa0\x00";
+const OPEN: &[u8] = b"\x00\x53\x10\xc0\x04\x01\xa1\x01x";
+const BEGIN: &[u8] = b"\x00\x53\x11\xc0\x09\x04\x40\x43\x70\x00\x00\x10\x00\x43";
+
+// Needs the real clock: the AMQP library busy-polls while its close frame is unanswered, so a
+// paused clock would never advance.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn protocol_violation_closes_only_that_connection() {
+    let (good, node) =
+        pair_with(|options| options.handshake_timeout = Duration::from_secs(2)).await;
+    let evil = keys(&name("Evil"));
+    let logged_in = [SASL_HEADER, &frame(1, SASL_INIT), AMQP_HEADER].concat();
+    // A deeply nested value in the session's properties, where AMQP allows any value.
+    let mut value = b"\x45".to_vec();
+    for _ in 0..7000 {
+        let size = (value.len() as u32 + 4).to_be_bytes();
+        value = [b"\xd0".as_slice(), &size, b"\x00\x00\x00\x01", &value].concat();
+    }
+    let map_size = (value.len() as u32 + 7).to_be_bytes();
+    let map = [
+        b"\xd1".as_slice(),
+        &map_size,
+        b"\x00\x00\x00\x02\xa3\x01k",
+        &value,
+    ]
+    .concat();
+    let fields = [
+        b"\x40\x43\x70\x00\x00\x10\x00\x43\x40\x40\x40".as_slice(),
+        &map,
+    ]
+    .concat();
+    let list_size = (fields.len() as u32 + 4).to_be_bytes();
+    let deep = [
+        b"\x00\x53\x11\xd0".as_slice(),
+        &list_size,
+        b"\x00\x00\x00\x08",
+        &fields,
+    ]
+    .concat();
+    let sent: Vec<Vec<u8>> = vec![
+        vec![],
+        vec![0; 100],
+        vec![0xff; 100_000],
+        AMQP_HEADER.to_vec(),
+        SASL_HEADER.to_vec(),
+        b"AMQP\x02\x01\x00\x00AMQP".to_vec(),
+        [SASL_HEADER, &[0xff; 1000]].concat(),
+        [
+            SASL_HEADER,
+            &frame(1, b"\x00\x53\x41\xc0\x08\x01\xa3\x05PLAIN"),
+        ]
+        .concat(),
+        [
+            SASL_HEADER,
+            &frame(1, b"\x00\x53\x41\xd0\xff\xff\xff\xff\xff\xff\xff\xff"),
+        ]
+        .concat(),
+        [SASL_HEADER, &frame(1, SASL_INIT), b"nonsense"].concat(),
+        [&logged_in[..], &[0xee; 2000]].concat(),
+        [&logged_in[..], b"\xff\xff\xff\xff\x02\x00\x00\x00"].concat(),
+        [&logged_in[..], b"\x00\x00\x00\x00\x02\x00\x00\x00"].concat(),
+        [&logged_in[..], &frame(0, BEGIN)].concat(),
+        [&logged_in[..], &frame(0, OPEN), &frame(0, OPEN)].concat(),
+        [&logged_in[..], &frame(0, OPEN), &frame(0, &deep)].concat(),
+        [
+            &logged_in[..],
+            &frame(0, OPEN),
+            &frame(0, b"\x00\x53\x14\x45"),
+        ]
+        .concat(),
+        [
+            &logged_in[..],
+            &frame(0, OPEN),
+            &frame(0, BEGIN),
+            &frame(0, BEGIN),
+        ]
+        .concat(),
+        [
+            &logged_in[..],
+            &frame(0, OPEN),
+            &frame(0, BEGIN),
+            &frame(0, b"\x00\x53\x12\xc0\x05\x03\xa1\x00\x43\x42"),
+        ]
+        .concat(),
+        [
+            &logged_in[..],
+            &frame(0, OPEN),
+            &frame(0, BEGIN),
+            &frame(0, b"\x00\x53\x15\xc0\x08\x03\x41\x43\x70\xff\xff\xff\xff"),
+        ]
+        .concat(),
+    ];
+    for bytes in sent {
+        let mut tls = tls_to(&node, &evil).await;
+        // The node may close the connection before it has read everything.
+        let _ = tls.write_all(&bytes).await;
+        let _ = tls.flush().await;
+        assert_closed(&mut tls).await;
+        assert_served(&good, &node).await;
+    }
+    wait_until("only the good peer is left", || async {
+        node.handle.status().inbound_connections == 1
+    })
+    .await;
+    assert_eq!(node.inbox.count_from(&name("Evil")), 0);
+}
+
+/// A peer built on the AMQP library alone, with the library's own TLS and SASL.
+struct RawClient {
+    connection: ConnectionHandle<()>,
+    _session: SessionHandle<()>,
+    sender: Sender,
+}
+
+async fn raw_client(node: &Party, keys: &NodeKeys, address: &str) -> Result<RawClient, String> {
+    raw_client_at((node.address, node.name.clone()), keys, address).await
+}
+
+async fn raw_client_at(
+    (at, node): (SocketAddr, X500Name),
+    keys: &NodeKeys,
+    address: &str,
+) -> Result<RawClient, String> {
+    let connector = TlsConnector::from(tls_client_config(
+        keys,
+        std::slice::from_ref(&node),
+        Arc::new(|| NOW),
+    ));
+    let host = node.sni_hash();
+    let mut connection = fe2o3_amqp::Connection::builder()
+        .container_id("outsider")
+        .scheme("amqps")
+        .domain(Some(host.as_str()))
+        .hostname(Some(host.as_str()))
+        .alt_tls_establishment(true)
+        .sasl_profile(SaslProfile::External)
+        .tls_connector(connector)
+        .open_with_stream(TcpStream::connect(at).await.unwrap())
+        .await
+        .map_err(|error| error.to_string())?;
+    let mut session = fe2o3_amqp::Session::begin(&mut connection)
+        .await
+        .map_err(|error| error.to_string())?;
+    match Sender::attach(&mut session, "link", address).await {
+        Ok(sender) => Ok(RawClient {
+            connection,
+            _session: session,
+            sender,
+        }),
+        Err(error) => match timeout(TIMEOUT, connection.on_close()).await {
+            Ok(Err(closed)) => Err(closed.to_string()),
+            _ => Err(error.to_string()),
+        },
+    }
+}
+
+fn inbox_of(name: &X500Name) -> String {
+    format!("internal.peers.{}", name.sni_hash())
+}
+
+type Properties = Vec<(&'static str, SimpleValue)>;
+
+fn properties(sender: &X500Name, recipient: &X500Name, sequence: u64) -> Properties {
+    vec![
+        ("version", SimpleValue::Uint(1)),
+        ("sender", SimpleValue::String(sender.to_string())),
+        ("recipient", SimpleValue::String(recipient.to_string())),
+        (
+            "epoch",
+            SimpleValue::String("00112233445566778899aabbccddeeff".into()),
+        ),
+        ("sequence", SimpleValue::Ulong(sequence)),
+    ]
+}
+
+fn message(properties: Properties, body: &[u8]) -> Message<Data> {
+    let mut application = ApplicationProperties::builder();
+    for (key, value) in properties {
+        application = application.insert(key, value);
+    }
+    Message::builder()
+        .application_properties(application.build())
+        .data(body.to_vec())
+        .build()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_amqp_client_with_a_certificate_can_deliver() {
+    let node = Party::start("Receiver");
+    let own = name("Outsider");
+    let mut raw_client = raw_client(&node, &keys(&own), &inbox_of(&node.name))
+        .await
+        .unwrap();
+    for sequence in 1..4 {
+        let sent = message(properties(&own, &node.name, sequence), b"hello");
+        let outcome = raw_client.sender.send(sent).await.unwrap();
+        assert!(matches!(outcome, Outcome::Accepted(_)), "{outcome:?}");
+    }
+    assert_eq!(node.inbox.sequences(), [1, 2, 3]);
+    raw_client.connection.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forged_or_malformed_message_closes_connection() {
+    let (good, node) = pair().await;
+    let own = name("Liar");
+    let keys = keys(&own);
+    let without = |property: &str| {
+        let mut properties = properties(&own, &node.name, 1);
+        properties.retain(|(key, _)| *key != property);
+        properties
+    };
+    let with = |property: &'static str, value: SimpleValue| {
+        let mut properties = without(property);
+        properties.push((property, value));
+        properties
+    };
+    let other = "O=Somebody, L=Osaka, C=JP".to_owned();
+    let cases = [
+        (properties(&good.name, &node.name, 1), "sender is"),
+        (
+            with("recipient", SimpleValue::String(other)),
+            "the message is for",
+        ),
+        (without("sender"), "`sender`"),
+        (without("epoch"), "`epoch`"),
+        (with("epoch", SimpleValue::String("xyz".into())), "`epoch`"),
+        (
+            with("sequence", SimpleValue::String("1".into())),
+            "`sequence`",
+        ),
+        (with("version", SimpleValue::Uint(2)), "version 2"),
+        (vec![], "`version`"),
+    ];
+    for (properties, expected) in cases {
+        let mut raw_client = raw_client(&node, &keys, &inbox_of(&node.name))
+            .await
+            .unwrap();
+        match raw_client
+            .sender
+            .send(message(properties, b"x"))
+            .await
+            .unwrap()
+        {
+            Outcome::Rejected(rejected) => {
+                let text = rejected
+                    .error
+                    .and_then(|error| error.description)
+                    .unwrap_or_default();
+                assert!(text.contains(expected), "{text}");
+            }
+            outcome => panic!("{expected}: {outcome:?}"),
+        }
+        let closed = timeout(TIMEOUT, raw_client.connection.on_close())
+            .await
+            .expect("the connection is closed");
+        assert!(closed.is_err_and(|error| error.to_string().contains(expected)));
+    }
+    // A gap in the sequence numbers of one connection would mean a lost message.
+    let mut raw_client = raw_client(&node, &keys, &inbox_of(&node.name))
+        .await
+        .unwrap();
+    let first = raw_client
+        .sender
+        .send(message(properties(&own, &node.name, 1), b"x"))
+        .await
+        .unwrap();
+    assert!(matches!(first, Outcome::Accepted(_)));
+    let third = raw_client
+        .sender
+        .send(message(properties(&own, &node.name, 3), b"x"))
+        .await
+        .unwrap();
+    assert!(matches!(third, Outcome::Rejected(_)));
+    assert_served(&good, &node).await;
+    assert_eq!(
+        (
+            node.inbox.count_from(&own),
+            node.inbox.count_from(&good.name)
+        ),
+        (1, 2)
+    );
+}
+
+/// A member can issue any number of certificates for names under its own.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_with_many_names_cannot_exhaust_connections() {
+    let (good, node) = pair_with(|options| {
+        options.max_connections = 24;
+        // No connection times out before all others have been opened.
+        options.handshake_timeout = 2 * TIMEOUT;
+    })
+    .await;
+    let keys_for = |number: u32| {
+        let common_name = format!("Unit {number}");
+        keys(&name("Evil").with_common_name(&common_name).unwrap())
+    };
+    let mut silent = Vec::new();
+    for number in 0..30 {
+        silent.push(tls_to(&node, &keys_for(number)).await);
+    }
+    let new_peer = Party::start("Newcomer");
+    new_peer.add_peer(&node);
+    assert_served(&new_peer, &node).await;
+    assert_served(&good, &node).await;
+    drop(silent);
+    wait_until("the silent connections are closed", || async {
+        node.handle.status().inbound_connections == 2
+    })
+    .await;
+    for number in 0..3 {
+        let link = raw_client(&node, &keys_for(number), &inbox_of(&node.name)).await;
+        // The node's credit frame may cross the close frame, which the client library treats as an
+        // error.
+        let _ = link.unwrap().connection.close().await;
+    }
+    wait_until(
+        "only peers that have sent a message are tracked",
+        || async { node.handle.status().peers.len() == 2 },
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn link_to_wrong_inbox_is_rejected() {
+    let (good, node) = pair().await;
+    let wrong = raw_client(&node, &keys(&name("Lost")), &inbox_of(&good.name)).await;
+    assert!(wrong.err().unwrap().contains("this node is not the party"));
+    assert_served(&good, &node).await;
+}
+
+/// A peer leaves such connections behind when it dials several of our addresses and uses another
+/// one.
+#[tokio::test(start_paused = true)]
+async fn connection_without_link_does_not_replace_older() {
+    pace_clock();
+    let (good, node) =
+        pair_with(|options| options.handshake_timeout = Duration::from_secs(1)).await;
+    assert_served(&good, &node).await;
+    let mut events = good.handle.events();
+    drop(tls_to(&node, &good.keys).await);
+    assert_closed(&mut tls_to(&node, &good.keys).await).await;
+    assert_served(&good, &node).await;
+    assert!(events.try_recv().is_err(), "the older connection has ended");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn newer_connection_replaces_older() {
+    let (good, node) = pair().await;
+    let own = name("Twice");
+    let keys = keys(&own);
+    let mut older = raw_client(&node, &keys, &inbox_of(&node.name))
+        .await
+        .unwrap();
+    let first = older
+        .sender
+        .send(message(properties(&own, &node.name, 1), b"x"))
+        .await
+        .unwrap();
+    assert!(matches!(first, Outcome::Accepted(_)));
+    // The newer connection waits while a message from the older one is being made durable.
+    node.inbox.open_gate(false);
+    let second = older
+        .sender
+        .send_batchable(message(properties(&own, &node.name, 2), b"x"))
+        .await
+        .unwrap();
+    wait_until("the message is being delivered", || async {
+        node.inbox.waiting() > 0
+    })
+    .await;
+    let address = inbox_of(&node.name);
+    let newer = tokio::spawn({
+        let (keys, address) = (keys.clone(), address.clone());
+        let target: (SocketAddr, X500Name) = (node.address, node.name.clone());
+        async move { raw_client_at(target, &keys, &address).await }
+    });
+    wait_until("the newer connection is open", || async {
+        node.handle.status().inbound_connections == 3
+    })
+    .await;
+    node.inbox.open_gate(true);
+    assert!(
+        matches!(second.await.unwrap(), Outcome::Accepted(_)),
+        "the delivered message is accepted"
+    );
+    let mut newer = newer.await.unwrap().unwrap();
+    let closed = timeout(TIMEOUT, older.connection.on_close())
+        .await
+        .expect("the older connection is closed");
+    assert!(closed.is_err_and(|error| error.to_string().contains("newer connection")));
+    let third = newer
+        .sender
+        .send(message(properties(&own, &node.name, 3), b"x"))
+        .await
+        .unwrap();
+    assert!(matches!(third, Outcome::Accepted(_)));
+    assert_served(&good, &node).await;
+    assert_eq!(node.inbox.count_from(&own), 3);
+}
+
+/// The peer connects repeatedly, but closes every connection that is made to it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_inbound_connections_do_not_defeat_backoff() {
+    let node = Party::start_with("Receiver", retry_rarely);
+    let own = name("Restless");
+    let keys = keys(&own);
+    let connect_once = async || {
+        let link = raw_client(&node, &keys, &inbox_of(&node.name)).await;
+        // The node's credit frame may cross the close frame, which the client library treats as an
+        // error.
+        let _ = link.unwrap().connection.close().await;
+    };
+    // The same applies to the queue of a service identity that the peer hosts.
+    for target in [own.clone(), own.with_common_name("Service").unwrap()] {
+        let listener = TcpListener::bind(localhost()).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let dialled = Arc::new(AtomicUsize::new(0));
+        let _counting = AbortOnDropHandle::new(tokio::spawn({
+            let dialled = dialled.clone();
+            async move {
+                while listener.accept().await.is_ok() {
+                    dialled.fetch_add(1, Ordering::SeqCst);
+                }
+            }
+        }));
+        node.enter_backoff(&target, &[address]).await;
+        wait_until("the inbound connection triggers a dial", || async {
+            connect_once().await;
+            dialled.load(Ordering::SeqCst) > 1
+        })
+        .await;
+        for _ in 0..10 {
+            connect_once().await;
+        }
+        assert_eq!(dialled.load(Ordering::SeqCst), 2);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn malformed_response_causes_redial_without_loss() {
+    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
+    let server = TcpListener::bind(localhost()).await.unwrap();
+    a.add_peer_at(&b.name, &[server.local_addr().unwrap()]);
+    a.send_many(&b.name, 10);
+    let acceptor = TlsAcceptor::from(tls_server_config(&b.keys, Arc::new(|| NOW)));
+    let mechanisms = frame(1, b"\x00\x53\x40\xc0\x0e\x01\xe0\x0b\x01\xa3\x08EXTERNAL");
+    let outcome = |code: u8| {
+        frame(
+            1,
+            &[b"\x00\x53\x44\xc0\x03\x01\x50".as_slice(), &[code]].concat(),
+        )
+    };
+    let logged_in = [SASL_HEADER, &mechanisms, &outcome(0), AMQP_HEADER].concat();
+    let responses: Vec<Vec<u8>> = vec![
+        vec![],
+        b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec(),
+        AMQP_HEADER.to_vec(),
+        [
+            SASL_HEADER,
+            &frame(1, b"\x00\x53\x40\xc0\x08\x01\xa3\x05PLAIN"),
+        ]
+        .concat(),
+        [SASL_HEADER, &mechanisms, &outcome(1)].concat(),
+        [SASL_HEADER, &mechanisms, &frame(1, b"\x00\x53\x44\x45")].concat(),
+        [&logged_in[..], &[0xee; 100]].concat(),
+        [&logged_in[..], &frame(0, BEGIN)].concat(),
+        [
+            &logged_in[..],
+            &frame(0, OPEN),
+            &frame(0, b"\x00\x53\x14\x45"),
+        ]
+        .concat(),
+        [
+            &logged_in[..],
+            &frame(0, OPEN),
+            &frame(0, b"\x00\x53\x18\x45"),
+        ]
+        .concat(),
+    ];
+    for response in responses {
+        let (tcp, _) = timeout(TIMEOUT, server.accept())
+            .await
+            .expect("the sender dials again")
+            .unwrap();
+        let mut tls = acceptor.accept(tcp).await.unwrap();
+        tls.write_all(&response).await.unwrap();
+        tls.shutdown().await.unwrap();
+        assert_closed(&mut tls).await;
+    }
+    a.add_peer(&b);
+    a.wait_until_settled(&b.name).await;
+    assert_eq!(b.inbox.sequences(), (1..=10).collect::<Vec<_>>());
+}

@@ -1,0 +1,133 @@
+//! Converts the notary's commit results into signed responses.
+
+use std::collections::BTreeMap;
+
+use quorate_flow::{Envelope, SessionMessage};
+use quorate_identity::SigningError;
+use quorate_ledger::{
+    NotarisationResponse, NotaryError, TimeWindow, Timestamp, TransactionSignature, TxId,
+    try_sign_batch,
+};
+use quorate_storage::NotaryResult;
+
+use crate::metrics::NotaryMetrics;
+use crate::queue::ReturnAddress;
+use crate::service::Identity;
+
+/// Records whether a request was included in a batch or rejected beforehand.
+pub(crate) enum RequestStatus {
+    /// The request is the batch entry with this index.
+    InBatch(usize),
+    /// The request was rejected before it reached the batch.
+    Rejected(NotaryError),
+}
+
+/// Builds the responses for a batch. It is prepared before the commit and invoked during the
+/// commit.
+pub(crate) struct BatchResponder {
+    pub(crate) identity: Identity,
+    /// The transaction ID and time window of each batch entry.
+    pub(crate) entries: Vec<(TxId, Option<TimeWindow>)>,
+    /// The return address and status of each request that came from a peer's session.
+    pub(crate) sessions: Vec<(ReturnAddress, RequestStatus)>,
+    /// The time against which the batch's time windows are checked.
+    pub(crate) now: Timestamp,
+    pub(crate) metrics: NotaryMetrics,
+}
+
+/// The notary's signature for each committed transaction of a batch.
+pub(crate) type BatchSignatures = BTreeMap<TxId, TransactionSignature>;
+
+impl BatchResponder {
+    /// Signs the Merkle root of all committed transactions once, and returns a signature with an
+    /// inclusion proof for each.
+    ///
+    /// # Errors
+    /// Returns an error if the HSM that holds the notary's key fails to sign.
+    pub(crate) fn signatures(
+        &self,
+        results: &[NotaryResult],
+    ) -> Result<BatchSignatures, SigningError> {
+        let mut committed: Vec<TxId> = self
+            .entries
+            .iter()
+            .zip(results)
+            .filter(|(_, result)| matches!(result, NotaryResult::Committed))
+            .map(|((tx, _), _)| *tx)
+            .collect();
+        if committed.is_empty() {
+            return Ok(BatchSignatures::new());
+        }
+        committed.sort_unstable();
+        committed.dedup();
+        let timer = self.metrics.sign.start_timer();
+        let signatures = try_sign_batch(&self.identity.key, &committed)?;
+        timer.observe_duration();
+        Ok(committed.into_iter().zip(signatures).collect())
+    }
+
+    /// Builds the response to one request.
+    pub(crate) fn response(
+        &self,
+        status: &RequestStatus,
+        results: &[NotaryResult],
+        batch_signatures: &BatchSignatures,
+    ) -> NotarisationResponse {
+        let index = match status {
+            RequestStatus::Rejected(error) => return NotarisationResponse::Refused(error.clone()),
+            RequestStatus::InBatch(index) => *index,
+        };
+        let undecided =
+            || NotaryError::General("no result was recorded for the request; retry it".to_owned());
+        let (Some((tx, window)), Some(result)) = (self.entries.get(index), results.get(index))
+        else {
+            return NotarisationResponse::Refused(undecided());
+        };
+        let error = match (result, window) {
+            (NotaryResult::Committed, _) => match batch_signatures.get(tx) {
+                Some(signature) => return NotarisationResponse::Signed(vec![signature.clone()]),
+                None => undecided(),
+            },
+            (NotaryResult::Conflict(consumed), _) => NotaryError::Conflict {
+                tx: *tx,
+                consumed: consumed.clone(),
+            },
+            (NotaryResult::OutsideTimeWindow, Some(window)) => NotaryError::TimeWindowInvalid {
+                window: *window,
+                now: self.now,
+            },
+            (NotaryResult::OutsideTimeWindow, None) => undecided(),
+        };
+        NotarisationResponse::Refused(error)
+    }
+
+    /// Signs the batch and builds the response envelope for each session.
+    ///
+    /// # Errors
+    /// Returns an error if [`BatchResponder::signatures`] fails.
+    pub(crate) fn envelopes(
+        &self,
+        results: &[NotaryResult],
+    ) -> Result<Vec<Envelope>, SigningError> {
+        let batch_signatures = self.signatures(results)?;
+        let envelopes = self
+            .sessions
+            .iter()
+            .map(|(address, status)| {
+                let payload = self.response(status, results, &batch_signatures).encode();
+                Envelope::new(
+                    address.recipient.clone(),
+                    address.peer.clone(),
+                    (address.session, false),
+                    0,
+                    self.identity.owner.clone(),
+                    SessionMessage::Data {
+                        payload,
+                        last: true,
+                    },
+                )
+            })
+            .collect();
+        Ok(envelopes)
+    }
+}

@@ -1,0 +1,162 @@
+//! The notary's backpressure, shutdown and metrics.
+
+use std::time::Duration;
+
+use quorate_ledger::{
+    NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError, SignedTransaction,
+};
+use quorate_notary::Options;
+use quorate_storage::Engine;
+use rstest::rstest;
+
+use crate::support::*;
+
+fn retry_delay(response: &NotarisationResponse) -> Option<Duration> {
+    match response {
+        NotarisationResponse::Refused(NotaryError::Overloaded { retry_after_millis }) => {
+            Some(Duration::from_millis(*retry_after_millis))
+        }
+        _ => None,
+    }
+}
+
+#[rstest]
+#[case(Engine::Sqlite)]
+#[case(Engine::Postgres)]
+#[tokio::test(flavor = "multi_thread")]
+async fn full_queue_returns_retry_delay(#[case] engine: Engine) {
+    let db = database(engine).await;
+    let options = Options {
+        queue_size: 2,
+        batch_size: 5,
+        ..Options::default()
+    };
+    let service = TestNotary::open(&db, options).await;
+    service.gate.close();
+    let mut wires = vec![spend(&["0"]).build()];
+    let mut sessions = vec![service.submit_tx(&wires[0]).await];
+    service.gate.wait_for_batches(1).await;
+    // One request is being processed and two are queued. Submitting the others does not block,
+    // although the notary is stalled.
+    for number in 1..20 {
+        wires.push(spend(&[&number.to_string()]).build());
+        sessions.push(service.submit_tx(&wires[number]).await);
+    }
+    assert_eq!(service.metric("quorate_notary_request_queue_size"), 2.0);
+    assert_eq!(service.metric("quorate_notary_overloads_total"), 17.0);
+    let full = NotarisationPayload::Full {
+        tx: SignedTransaction::unsigned(wires[19].clone()),
+        dependencies: Vec::new(),
+    };
+    let full = NotarisationMessage::new(full, &key("PartyA"));
+    let by_flow = service
+        .handle
+        .notarise(party("PartyA"), full)
+        .await
+        .unwrap();
+    assert!(retry_delay(&by_flow).is_some());
+
+    service.gate.open();
+    let mut declined = Vec::new();
+    for (session, wire) in sessions.into_iter().zip(&wires) {
+        let response = service.wait_for_response(session).await;
+        match retry_delay(&response) {
+            None => assert_signs(response, wire),
+            Some(wait) => {
+                let range = Duration::from_secs(1)..=Duration::from_millis(1_500);
+                assert!(range.contains(&wait), "{wait:?}");
+                declined.push(wire);
+            }
+        }
+    }
+    assert_eq!(declined.len(), 17);
+    assert!(service.inbox().await.is_empty());
+    // An overload rejection is not final: a retry succeeds.
+    for wire in declined {
+        assert_signs(service.notarise(wire).await, wire);
+    }
+    assert_eq!(service.metric("quorate_notary_refusals_total"), 0.0);
+    service.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_eta_is_rejected_as_overload() {
+    let db = database(Engine::Sqlite).await;
+    let options = Options {
+        batch_size: 2,
+        eta_threshold: Duration::ZERO,
+        ..Options::default()
+    };
+    let service = TestNotary::open(&db, options).await;
+    // Lets the notary measure how long a batch takes.
+    let wire = spend(&["first"]).build();
+    assert_signs(service.notarise(&wire).await, &wire);
+    service.gate.close();
+    let mut sessions = vec![service.submit_tx(&spend(&["1"]).build()).await];
+    service.gate.wait_for_batches(2).await;
+    for number in 2..6 {
+        sessions.push(
+            service
+                .submit_tx(&spend(&[&number.to_string()]).build())
+                .await,
+        );
+    }
+    service.gate.open();
+    let mut responses = Vec::new();
+    for session in sessions {
+        responses.push(retry_delay(&service.wait_for_response(session).await).is_some());
+    }
+    // Requests that fit in the next batch are admitted regardless of the estimated wait.
+    assert_eq!(responses, [false, false, false, true, true]);
+    service.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopped_notary_leaves_requests_in_inbox() {
+    let db = database(Engine::Sqlite).await;
+    let service = TestNotary::open(&db, Options::default()).await;
+    let wire = spend(&["1"]).build();
+    let stored = service
+        .receive(
+            &party("PartyA").name,
+            Some(request(&wire, "PartyA").encode()),
+        )
+        .await;
+    let handle = service.handle.clone();
+    service.close().await;
+    handle.submit(stored.inbox, stored.envelope).await;
+    let message = request(&wire, "PartyA");
+    assert_eq!(handle.notarise(party("PartyA"), message).await, None);
+    drop(handle);
+    let service = TestNotary::open(&db, Options::default()).await;
+    assert_eq!(service.inbox().await.len(), 1);
+    service.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metric_names_are_stable() {
+    let db = database(Engine::Sqlite).await;
+    let service = TestNotary::open(&db, Options::default()).await;
+    let wire = spend(&["1"]).build();
+    assert_signs(service.notarise(&wire).await, &wire);
+    for name in [
+        "commits_total",
+        "conflicts_total",
+        "refusals_total",
+        "overloads_total",
+        "input_states_total",
+        "database_retries_total",
+        "request_queue_size",
+        "request_processing_eta_seconds",
+        "processed_batch_size_count",
+        "commit_seconds_count",
+        "batch_sign_seconds_count",
+    ] {
+        service.metric(&format!("quorate_notary_{name}"));
+    }
+    assert_eq!(
+        service.metric("quorate_notary_processed_batch_size_sum"),
+        1.0
+    );
+    service.close().await;
+}

@@ -1,0 +1,138 @@
+//! Trace spans for P2P messages.
+//!
+//! A send span lasts from the commit that queues a message until the peer acknowledges it. A
+//! receive span lasts from a message's arrival until it is durable in the inbox. Only messages with
+//! a trace context get spans, and only while tracing is enabled.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use quorate_flow::{Envelope, SessionMessage, TraceContext};
+use quorate_identity::X500Name;
+use quorate_runtime::traces::{Span, SpanKind};
+use quorate_runtime::{Clock, Traces};
+use quorate_storage::Queued;
+
+/// The maximum number of open send spans. Further messages get no span.
+const MAX_OPEN_SPANS: usize = 10_000;
+
+/// Records trace spans for sent and received messages. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct MessageSpans {
+    traces: Traces,
+    clock: Clock,
+    /// The open send spans, by recipient and sequence number.
+    open_spans: Arc<Mutex<BTreeMap<(X500Name, u64), Span>>>,
+}
+
+impl MessageSpans {
+    /// Creates a recorder that exports its spans to `traces`.
+    pub(crate) fn new(traces: Traces, clock: Clock) -> Self {
+        Self {
+            traces,
+            clock,
+            open_spans: Arc::default(),
+        }
+    }
+
+    /// Starts the send spans of messages that have been durably queued.
+    pub(crate) fn start_send_spans(&self, queued: &[Queued]) {
+        if !self.traces.is_enabled() {
+            return;
+        }
+        for message in queued {
+            let Ok(envelope) = Envelope::decode(&message.envelope) else {
+                continue;
+            };
+            let Some(trace) = envelope.trace else {
+                continue;
+            };
+            let span = self.span(&envelope, trace, SpanKind::Producer);
+            let mut open_spans = self
+                .open_spans
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            if open_spans.len() < MAX_OPEN_SPANS {
+                open_spans.insert((message.peer.clone(), message.sequence), span);
+            }
+        }
+    }
+
+    /// Finishes the send spans of the messages that `peer` has acknowledged, up to sequence number
+    /// `up_to`.
+    pub(crate) fn finish_send_spans(&self, peer: &X500Name, up_to: u64) {
+        if !self.traces.is_enabled() {
+            return;
+        }
+        let finished: Vec<Span> = {
+            let mut open_spans = self
+                .open_spans
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            let keys = open_spans.range((peer.clone(), 0)..=(peer.clone(), up_to));
+            let keys: Vec<_> = keys.map(|(key, _)| key.clone()).collect();
+            keys.iter()
+                .filter_map(|key| open_spans.remove(key))
+                .collect()
+        };
+        self.finish_spans(finished);
+    }
+
+    /// Starts and returns the receive spans of messages that have just arrived.
+    pub(crate) fn start_receive_spans(&self, envelopes: &[Envelope]) -> Vec<Span> {
+        if !self.traces.is_enabled() {
+            return Vec::new();
+        }
+        let traced = envelopes
+            .iter()
+            .filter_map(|envelope| Some((envelope, envelope.trace?)));
+        traced
+            .map(|(envelope, trace)| self.span(envelope, trace, SpanKind::Consumer))
+            .collect()
+    }
+
+    /// Finishes the spans at the current time and exports them.
+    pub(crate) fn finish_spans(&self, spans: Vec<Span>) {
+        for mut span in spans {
+            span.times.1 = self.clock.now_micros();
+            self.traces.record(span);
+        }
+    }
+
+    fn span(&self, envelope: &Envelope, trace: TraceContext, kind: SpanKind) -> Span {
+        let message_kind = match &envelope.body {
+            SessionMessage::Initiate { flow, .. } => flow.as_str(),
+            SessionMessage::Confirm => "confirm",
+            SessionMessage::Reject { .. } => "reject",
+            SessionMessage::Data { .. } => "data",
+            SessionMessage::End => "end",
+            SessionMessage::Error { .. } => "error",
+        };
+        let (verb, offset) = match kind {
+            SpanKind::Producer => ("send", 0),
+            _ => ("receive", 8),
+        };
+        // Sender and receiver know the same deduplication hash. Each derives its span id from a
+        // different part of it.
+        let mut span = [0; 8];
+        span.copy_from_slice(&envelope.dedup.as_bytes()[offset..offset + 8]);
+        Span {
+            trace_id: trace.trace,
+            span_id: span,
+            parent_id: Some(trace.span),
+            name: format!("{verb} {message_kind}"),
+            kind,
+            times: (self.clock.now_micros(), 0),
+            attributes: vec![
+                ("messaging.system", "amqp".to_owned()),
+                (
+                    "messaging.message.conversation_id",
+                    envelope.session.to_string(),
+                ),
+                ("quorate.sender", envelope.sender.to_string()),
+                ("quorate.recipient", envelope.recipient.to_string()),
+            ],
+            error: None,
+        }
+    }
+}

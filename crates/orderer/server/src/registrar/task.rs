@@ -1,0 +1,987 @@
+//! The registrar's task, which owns this orderer's role in every channel and performs all role
+//! changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use quorate_consensus::GroupId;
+use quorate_fabric::config::ChannelConfig;
+use quorate_runtime::Tasks;
+use quorate_runtime::tasks::{blocking, error_chain};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tracing::{error, info, warn};
+
+use super::consenter::{StartError, StoredChain};
+use super::incarnation::IncarnationError;
+use super::join::JoinBlock;
+use super::system::RegistrarChannelCreator;
+use super::{
+    ChannelRole, ChannelTable, Consenter, Inactive, LOG, RegistrarContext, RegistrarError,
+    channel_info, overview,
+};
+use crate::admin::{ChannelInfo, ChannelStatus, ConsensusRelation, JoinError, RemoveError};
+use crate::channel::{ChannelCreator, ChannelHandle, Halt};
+use crate::deliver::Channel as _;
+use crate::follower::{self, FollowTarget, Follower, FollowerStart, FollowerState};
+use crate::store::{BlockStore, StoreError};
+
+/// How long a channel's tasks may take to stop before they are aborted. Aborting them loses no
+/// data.
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Clusters up to this size deliver blocks even without a leader, as in Fabric. Otherwise one of
+/// two orderers could never deliver alone.
+const MAX_SMALL_CLUSTER_SIZE: usize = 2;
+
+/// How many consecutive times a channel halts over a wrong Raft ID before it fetches the newest
+/// blocks from other orderers.
+///
+/// Until then it restarts from its own ledger, because the sender may be mistaken. Fabric repeats
+/// that cycle until the channel is removed, and scripts that check for it wait for five cycles.
+const MAX_WRONG_ID_HALTS: u32 = 5;
+
+/// Wrong-ID halts that are further apart than this are unrelated, because a leader that really uses
+/// another ID retries within moments.
+const WRONG_ID_WINDOW: Duration = Duration::from_secs(3600);
+
+/// A command or a channel notification for the registrar task.
+pub(super) enum RegistrarRequest {
+    /// Join the channel of this configuration block.
+    Join(Bytes, oneshot::Sender<Result<ChannelInfo, JoinError>>),
+    /// Remove a channel. The response resolves when the removal has finished.
+    Remove(String, oneshot::Sender<Result<RemovalWaiter, RemoveError>>),
+    /// A consenter has halted.
+    Halted(String, RoleEpoch, Halt),
+    /// A follower has pulled a block that removes this orderer from the consenters.
+    Removed(String, RoleEpoch),
+    /// A follower has exited, because the orderer became a consenter or the follower reached its
+    /// target.
+    FollowerFinished(String, RoleEpoch),
+    /// The system channel has created a channel and its genesis block is on disk. The response is
+    /// sent once the channel is in the table.
+    Created(String, oneshot::Sender<()>),
+    /// Another orderer reports that an inactive channel lists this orderer as a consenter.
+    MaybeMember(String),
+    /// The removal of a channel has succeeded or failed. Dropping the sender wakes the waiting
+    /// caller.
+    RemovalFinished(
+        String,
+        RoleEpoch,
+        Result<(), String>,
+        oneshot::Sender<Never>,
+    ),
+}
+
+/// An uninhabited type for a oneshot channel that signals only by closing.
+pub(super) enum Never {}
+
+/// Resolves when the removal of a channel has succeeded or failed.
+pub(super) type RemovalWaiter = oneshot::Receiver<Never>;
+
+/// Distinguishes this orderer's successive roles in a channel, so that notifications from an
+/// earlier role are ignored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct RoleEpoch(u64);
+
+pub(super) struct ChannelEntry {
+    pub(super) role: ChannelRole,
+    epoch: RoleEpoch,
+    pub(super) tasks: Tasks,
+}
+
+pub(super) struct RegistrarTask {
+    pub(super) context: Arc<RegistrarContext>,
+    pub(super) entries: BTreeMap<String, ChannelEntry>,
+    /// The name of the system channel, if there is one.
+    pub(super) system: Option<String>,
+    pub(super) table: Arc<ArcSwap<ChannelTable>>,
+    pub(super) requests: mpsc::Sender<RegistrarRequest>,
+    tasks: Tasks,
+    /// Notified when a follower finishes onboarding, fails or changes membership, so that the
+    /// status is republished.
+    follower_changed: Arc<Notify>,
+    last_epoch: u64,
+    wrong_ids: WrongIdCounter,
+}
+
+/// Per channel, the number of consecutive halts over a wrong Raft ID and the time of the latest.
+#[derive(Default)]
+struct WrongIdCounter(BTreeMap<String, (u32, Duration)>);
+
+impl WrongIdCounter {
+    /// Records a wrong-ID halt at `now`. Returns whether the limit is reached, so that the other
+    /// orderers should be consulted.
+    fn record(&mut self, channel: &str, now: Duration) -> bool {
+        let (count, last) = self.0.remove(channel).unwrap_or_default();
+        let count = if now.saturating_sub(last) > WRONG_ID_WINDOW {
+            1
+        } else {
+            count + 1
+        };
+        let limit_reached = count >= MAX_WRONG_ID_HALTS;
+        if !limit_reached {
+            self.0.insert(channel.to_owned(), (count, now));
+        }
+        limit_reached
+    }
+
+    fn reset(&mut self, channel: &str) {
+        self.0.remove(channel);
+    }
+}
+
+impl RegistrarTask {
+    pub(super) fn new(
+        context: Arc<RegistrarContext>,
+        table: Arc<ArcSwap<ChannelTable>>,
+        requests: mpsc::Sender<RegistrarRequest>,
+        tasks: &Tasks,
+    ) -> Self {
+        Self {
+            context,
+            entries: BTreeMap::new(),
+            system: None,
+            table,
+            requests,
+            tasks: tasks.clone(),
+            follower_changed: Arc::default(),
+            last_epoch: 0,
+            wrong_ids: WrongIdCounter::default(),
+        }
+    }
+
+    /// Opens all channels that have a ledger or a join block on disk.
+    pub(super) async fn open(&mut self) -> Result<(), RegistrarError> {
+        self.open_system().await?;
+        let context = self.context.clone();
+        let (channels, joins) = blocking("list ledgers", move || {
+            let channels = context.ledgers.channels()?;
+            Ok::<_, StoreError>((channels, context.ledgers.join_blocks()?))
+        })
+        .await??;
+        let names: BTreeSet<String> = channels.into_iter().chain(joins.keys().cloned()).collect();
+        // Open the system channel last, because it checks creation requests against all existing
+        // channels.
+        let is_system = |name: &String| self.system.as_ref() == Some(name);
+        let (system, others): (Vec<String>, Vec<String>) =
+            names.iter().cloned().partition(is_system);
+        for name in others.into_iter().chain(system) {
+            self.open_channel(&name, joins.get(&name)).await;
+        }
+        let live_groups = self.remove_orphaned_incarnations(names).await?;
+        // Remove the Raft groups of channels whose removal was interrupted by a crash. Keep the
+        // groups of channels that failed to open, because their votes and entries are needed once
+        // the ledgers are repaired.
+        let is_orphan = |group: &GroupId| {
+            live_groups
+                .as_ref()
+                .is_some_and(|live_groups| !live_groups.contains(group))
+        };
+        let orphans: Vec<_> = std::mem::take(&mut *self.context.unclaimed())
+            .into_keys()
+            .filter(is_orphan)
+            .collect();
+        for group in orphans {
+            self.context.log.remove(group, Box::new(|_| ()));
+        }
+        self.publish();
+        match &self.system {
+            // Scripts match the start of this line, which is Fabric's text.
+            None => {
+                info!(target: LOG, "Registrar initializing without a system channel, number of application channels: {}", self.entries.len())
+            }
+            Some(system) => {
+                info!(target: LOG, "Registrar initialized with the system channel {system}, number of channels: {}", self.entries.len())
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a channel from its ledger or its join block.
+    pub(super) async fn open_channel(&mut self, name: &str, join: Option<&Bytes>) {
+        let epoch = self.next_epoch();
+        let tasks = self.tasks.child(&format!("channel {name}"));
+        let role = match self.reopen(name, join, epoch, &tasks).await {
+            Ok(Some(role)) => role,
+            Ok(None) => {
+                warn!(target: LOG, channel = %name, "Channel {name} has neither blocks nor a join block, ignoring it");
+                return;
+            }
+            Err(reason) => {
+                error!(target: LOG, channel = %name, "Channel {name} cannot be served: {reason}");
+                failed_role(name, reason)
+            }
+        };
+        self.entries
+            .insert(name.to_owned(), ChannelEntry { role, epoch, tasks });
+        self.log_if_follower(name);
+    }
+
+    /// Deletes the incarnation files of channels whose removal was interrupted by a crash. If such
+    /// a channel were joined again, a group ID without a group would look like a lost WAL.
+    ///
+    /// Returns the group IDs of the remaining channels, including those that are currently only
+    /// followed, or `None` if any incarnation file is unreadable.
+    async fn remove_orphaned_incarnations(
+        &self,
+        known: BTreeSet<String>,
+    ) -> Result<Option<BTreeSet<GroupId>>, RegistrarError> {
+        let context = self.context.clone();
+        let live_groups = blocking("remove orphaned incarnation files", move || {
+            let (mut live_groups, mut all_readable) = (BTreeSet::new(), true);
+            for channel in context.incarnations.channels()? {
+                if !known.contains(&channel) {
+                    warn!(target: LOG, %channel, "The ledger of channel {channel} no longer exists, so this orderer \
+                         does not serve the channel. If you did not intend to remove it, join \
+                         the channel again");
+                    context.incarnations.remove(&channel)?;
+                    continue;
+                }
+                match context.incarnations.read(&channel) {
+                    Ok(incarnation) => live_groups.extend(incarnation.map(|known| known.group())),
+                    // Keep all groups, because this one is needed if the file is repaired.
+                    Err(_) => all_readable = false,
+                }
+            }
+            Ok::<_, IncarnationError>(all_readable.then_some(live_groups))
+        });
+        Ok(live_groups.await??)
+    }
+
+    async fn reopen(
+        &mut self,
+        name: &str,
+        join: Option<&Bytes>,
+        epoch: RoleEpoch,
+        tasks: &Tasks,
+    ) -> Result<Option<ChannelRole>, String> {
+        let join = match join {
+            None => None,
+            Some(bytes) => match JoinBlock::validate(bytes.clone(), &self.context) {
+                Ok(join) if join.channel == name => Some(join),
+                Ok(join) => {
+                    return Err(format!(
+                        "its join block belongs to channel {}",
+                        join.channel
+                    ));
+                }
+                Err(reason) => return Err(format!("its join block is invalid: {reason}")),
+            },
+        };
+        let ledgers = self.context.ledgers.clone();
+        let (channel, has_join_block) = (name.to_owned(), join.is_some());
+        let opened = blocking("open ledger", move || {
+            if has_join_block {
+                ledgers.get_or_create(&channel).map(Some)
+            } else {
+                ledgers.get(&channel)
+            }
+        });
+        let Some(store) = flatten(opened.await)? else {
+            return Ok(None);
+        };
+        if let Some(join) = join {
+            if store.height() <= join.number() {
+                return self.join_ledger(join, store, epoch, tasks).await.map(Some);
+            }
+            let (ledgers, channel) = (self.context.ledgers.clone(), name.to_owned());
+            let removed = blocking("remove join block", move || {
+                ledgers.remove_join_block(&channel)
+            });
+            flatten(removed.await)?;
+        }
+        self.start_role(name, store, FollowTarget::CurrentHeight, epoch, tasks)
+            .await
+    }
+
+    /// Starts the role that the ledger's newest configuration gives this orderer, or returns `None`
+    /// if the ledger is empty. Unless `target` is `FollowTarget::CurrentHeight`, the orderer first
+    /// follows the channel up to `target`.
+    async fn start_role(
+        &mut self,
+        name: &str,
+        store: BlockStore,
+        target: FollowTarget,
+        epoch: RoleEpoch,
+        tasks: &Tasks,
+    ) -> Result<Option<ChannelRole>, String> {
+        let (context, owner, creator) =
+            (self.context.clone(), tasks.clone(), self.channel_creator());
+        let may_serve = matches!(target, FollowTarget::CurrentHeight);
+        let started = blocking("start channel", move || {
+            let Some(chain) = StoredChain::read(store)? else {
+                return Ok(None);
+            };
+            Ok::<_, StartError>(Some(match chain.raft_id(&context)? {
+                Some(raft_id) if may_serve => {
+                    StartedRole::Consenter(chain.serve(raft_id, &context, creator, &owner)?)
+                }
+                Some(_) => StartedRole::Follower(chain.store, chain.config, None),
+                None => {
+                    let rotated = chain.find_rotated_address(&context)?;
+                    StartedRole::Follower(chain.store, chain.config, rotated)
+                }
+            }))
+        });
+        Ok(match flatten(started.await)? {
+            None => None,
+            Some(StartedRole::Consenter(handle)) => {
+                Some(self.watch_consenter(name, handle, epoch, tasks))
+            }
+            Some(StartedRole::Follower(store, config, rotated)) => {
+                if let Some(address) = &rotated {
+                    warn!(target: LOG, channel = %name, "This orderer is not a consenter of channel {name}: {}", overview::rotated(address));
+                }
+                if self.system.is_some() {
+                    let inactive = self.start_inactive(name, store, config, target, epoch, tasks);
+                    let inactive = inactive.with_rotated_address(rotated);
+                    return Ok(Some(ChannelRole::Inactive(Arc::new(inactive))));
+                }
+                let configs = (config.clone(), Some(config));
+                let follower = self.start_follower(name, store, configs, target, epoch, tasks);
+                Some(ChannelRole::Follower(
+                    follower.with_rotated_address(rotated),
+                ))
+            }
+        })
+    }
+
+    fn channel_creator(&self) -> Arc<dyn ChannelCreator> {
+        Arc::new(RegistrarChannelCreator {
+            ledgers: self.context.ledgers.clone(),
+            requests: self.requests.clone(),
+        })
+    }
+
+    /// Marks a channel as inactive on this orderer, and pulls its blocks up to `target`.
+    fn start_inactive(
+        &self,
+        name: &str,
+        store: BlockStore,
+        config: Arc<ChannelConfig>,
+        target: FollowTarget,
+        epoch: RoleEpoch,
+        tasks: &Tasks,
+    ) -> Inactive {
+        let fetching = !matches!(target, FollowTarget::CurrentHeight);
+        // Create this before the follower starts to extend the ledger.
+        let inactive = Inactive::new(name, store.clone(), config.clone(), fetching);
+        if fetching {
+            let configs = (config.clone(), Some(config));
+            self.start_follower(name, store, configs, target, epoch, tasks);
+        } else {
+            self.context.trust.update_channel(name, &config);
+            info!(target: LOG, channel = %name, "Adding {name} to the set of chains to track");
+        }
+        inactive
+    }
+
+    /// Spawns a task that propagates a consenter's configuration changes, outages and halt.
+    fn watch_consenter(
+        &self,
+        name: &str,
+        handle: ChannelHandle,
+        epoch: RoleEpoch,
+        tasks: &Tasks,
+    ) -> ChannelRole {
+        let (outage_tx, outage) = watch::channel(false);
+        let (mut leader, mut view, mut halted) = (handle.leader(), handle.view(), handle.halted());
+        let (requests, channel) = (self.requests.clone(), name.to_owned());
+        let context = self.context.clone();
+        // Trust the channel's CAs before any peer connects for this channel.
+        let mut trusted_config = handle.config();
+        context.trust.update_channel(name, &trusted_config);
+        tasks.spawn(format!("watch channel {name}"), async move {
+            loop {
+                let current_view = view.borrow_and_update().clone();
+                if !Arc::ptr_eq(&trusted_config, &current_view.config) {
+                    context.trust.update_channel(&channel, &current_view.config);
+                    trusted_config = current_view.config.clone();
+                }
+                let small = current_view.consenters.len() <= MAX_SMALL_CLUSTER_SIZE;
+                let leaderless = *leader.borrow_and_update() == 0;
+                outage_tx.send_if_modified(|outage| {
+                    let previous = std::mem::replace(outage, leaderless && !small);
+                    previous != *outage
+                });
+                let halt = halted.borrow_and_update().clone();
+                if let Some(halt) = halt {
+                    // The receiver is gone if the process is shutting down.
+                    let _ = requests
+                        .send(RegistrarRequest::Halted(channel, epoch, halt))
+                        .await;
+                    return;
+                }
+                let closed = tokio::select! {
+                    changed = leader.changed() => changed.is_err(),
+                    changed = view.changed() => changed.is_err(),
+                    changed = halted.changed() => changed.is_err(),
+                };
+                // The channel's task has exited. If it published a halt reason, loop once more to
+                // report it.
+                if closed && halted.borrow().is_none() {
+                    return;
+                }
+            }
+        });
+        ChannelRole::Consenter(Arc::new(Consenter { handle, outage }))
+    }
+
+    /// Starts a follower. `config` is the newest known configuration, and `chain_config` is the one
+    /// at the end of the ledger.
+    fn start_follower(
+        &self,
+        name: &str,
+        store: BlockStore,
+        (config, chain_config): (Arc<ChannelConfig>, Option<Arc<ChannelConfig>>),
+        target: FollowTarget,
+        epoch: RoleEpoch,
+        tasks: &Tasks,
+    ) -> Follower {
+        // The channel's orderers may pull blocks from this follower.
+        self.context.trust.update_channel(name, &config);
+        let (context, channel) = (self.context.clone(), name.to_owned());
+        let notify = {
+            let (tasks, requests) = (tasks.clone(), self.requests.clone());
+            move |request: RegistrarRequest| {
+                let requests = requests.clone();
+                tasks.spawn("notify registrar", async move {
+                    // The receiver is gone if the process is shutting down.
+                    let _ = requests.send(request).await;
+                });
+            }
+        };
+        let (notify_removal, removed) = (notify.clone(), name.to_owned());
+        let is_system = config.consortiums().is_some();
+        let follower = follower::start(
+            FollowerStart {
+                name: name.to_owned(),
+                store,
+                ledgers: self.context.ledgers.clone(),
+                config,
+                chain_config,
+                target,
+                puller: self.context.puller.clone(),
+                metrics: self.context.metrics.replication.clone(),
+                is_member: Arc::new(move |config| context.is_member(config)),
+                keep_following: self.system.is_none(),
+                creator: is_system.then(|| self.channel_creator()),
+                on_removed: Box::new(move || {
+                    notify_removal(RegistrarRequest::Removed(removed.clone(), epoch))
+                }),
+                on_finished: Box::new(move || {
+                    notify(RegistrarRequest::FollowerFinished(channel, epoch))
+                }),
+            },
+            tasks,
+        );
+        // Ignore the progress, which changes constantly and has its own metrics.
+        let summary = |state: &FollowerState| (state.onboarding, state.is_member, state.failed);
+        let (mut state, follower_changed) = (follower.watch(), self.follower_changed.clone());
+        let mut known = summary(&state.borrow_and_update());
+        tasks.spawn(format!("watch channel {name}"), async move {
+            while state.changed().await.is_ok() {
+                let now = summary(&state.borrow_and_update());
+                if std::mem::replace(&mut known, now) != now {
+                    follower_changed.notify_one();
+                }
+            }
+        });
+        follower
+    }
+
+    /// Processes requests until shutdown.
+    pub(super) async fn run(mut self, mut incoming: mpsc::Receiver<RegistrarRequest>) {
+        let shutdown = self.tasks.shutdown().clone();
+        loop {
+            let request = tokio::select! {
+                () = shutdown.requested() => return,
+                request = incoming.recv() => request,
+                () = self.follower_changed.notified() => {
+                    self.publish();
+                    continue;
+                }
+            };
+            match request {
+                // Unreachable in practice, because `self` holds a sender.
+                None => return,
+                Some(RegistrarRequest::Join(block, reply)) => {
+                    let outcome = self.join(block).await;
+                    let _ = reply.send(outcome);
+                }
+                Some(RegistrarRequest::Remove(name, reply)) => {
+                    let outcome = match &self.system {
+                        Some(system) if *system == name => {
+                            let removed = self.remove_system_channel(&name).await;
+                            removed.map(|()| oneshot::channel().1)
+                        }
+                        _ => self.start_removal(&name),
+                    };
+                    self.publish();
+                    let _ = reply.send(outcome);
+                }
+                Some(RegistrarRequest::RemovalFinished(name, epoch, outcome, completion)) => {
+                    self.finish_removal(&name, epoch, outcome);
+                    self.publish();
+                    drop(completion);
+                }
+                Some(RegistrarRequest::Halted(name, epoch, halt)) => {
+                    self.on_halted(&name, epoch, halt).await
+                }
+                Some(RegistrarRequest::Removed(name, epoch)) => {
+                    if self.is_current(&name, epoch) {
+                        self.retire_group(&name).await;
+                    }
+                }
+                Some(RegistrarRequest::FollowerFinished(name, epoch)) => {
+                    if self.is_current(&name, epoch) {
+                        self.change_role(&name, FollowTarget::CurrentHeight).await;
+                    }
+                }
+                Some(RegistrarRequest::Created(name, reply)) => {
+                    self.on_channel_created(&name).await;
+                    let _ = reply.send(());
+                }
+                Some(RegistrarRequest::MaybeMember(name)) => self.on_maybe_member(&name).await,
+            }
+            self.publish();
+        }
+    }
+
+    async fn join(&mut self, block: Bytes) -> Result<ChannelInfo, JoinError> {
+        let join = JoinBlock::validate(block.clone(), &self.context)?;
+        let name = join.channel.clone();
+        match self.entries.get(&name).map(|entry| &entry.role) {
+            Some(ChannelRole::Removing(_)) => return Err(JoinError::PendingRemoval),
+            Some(ChannelRole::Failed {
+                during_removal: true,
+                ..
+            }) => return Err(JoinError::RemovalFailed),
+            _ if self.system.is_some() => return Err(JoinError::SystemChannelExists),
+            Some(_) => return Err(JoinError::ChannelExists),
+            None => {}
+        }
+        let is_system = join.config.consortiums().is_some();
+        if is_system && !self.entries.is_empty() {
+            return Err(JoinError::ApplicationChannelsExist);
+        }
+        let (epoch, tasks) = (
+            self.next_epoch(),
+            self.tasks.child(&format!("channel {name}")),
+        );
+        let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
+        let saved = blocking("save join block", move || {
+            ledgers.save_join_block(&channel, &block)?;
+            ledgers.get_or_create(&channel)
+        });
+        let joined = match flatten(saved.await) {
+            Ok(_) if is_system => self.join_system(join).await,
+            Ok(store) => self.join_ledger(join, store, epoch, &tasks).await,
+            Err(reason) => Err(reason),
+        };
+        match joined {
+            Ok(role) => {
+                let info = channel_info(&name, &role);
+                info!(target: LOG, channel = %name, "Joining channel {name}: {}, {}", info.consensus_relation, info.status);
+                self.entries
+                    .insert(name.clone(), ChannelEntry { role, epoch, tasks });
+                // Publish the channel before responding and before logging the follower, so that a
+                // subsequent query finds it.
+                self.publish();
+                self.log_if_follower(&name);
+                Ok(info)
+            }
+            Err(reason) => {
+                tasks.stop(STOP_TIMEOUT).await;
+                // Remove any partial state, which would block the next attempt to join.
+                let (context, channel) = (self.context.clone(), name);
+                let cleanup = blocking("undo join", move || erase_channel(&context, &channel));
+                if let Err(cleanup_error) = flatten_unit(cleanup.await) {
+                    error!(target: LOG, "Failed to clean up after a failed join: {cleanup_error}");
+                }
+                Err(join_failed(&reason))
+            }
+        }
+    }
+
+    /// Starts a channel whose ledger does not yet contain its join block.
+    async fn join_ledger(
+        &mut self,
+        join: JoinBlock,
+        store: BlockStore,
+        epoch: RoleEpoch,
+        tasks: &Tasks,
+    ) -> Result<ChannelRole, String> {
+        let name = join.channel.clone();
+        if join.number() == 0 && join.is_member {
+            let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
+            let appended = blocking("write genesis block", move || {
+                store.append(&join.block)?;
+                store.sync()?;
+                ledgers.remove_join_block(&channel)?;
+                Ok::<_, StoreError>(store)
+            });
+            let store = flatten(appended.await)?;
+            let role = self
+                .start_role(&name, store, FollowTarget::CurrentHeight, epoch, tasks)
+                .await?;
+            return role.ok_or_else(|| "the genesis block was not written".to_owned());
+        }
+        let ledger = store.clone();
+        let read = blocking("read ledger", move || StoredChain::read(ledger)).await;
+        let chain_config = flatten(read)?.map(|chain| chain.config);
+        let target = FollowTarget::Block(join.block);
+        // Pull from the orderers that the join block lists, because the channel's original orderers
+        // may be long gone.
+        let configs = (join.config, chain_config);
+        let follower = self.start_follower(&name, store, configs, target, epoch, tasks);
+        Ok(ChannelRole::Follower(follower))
+    }
+
+    fn start_removal(&mut self, name: &str) -> Result<RemovalWaiter, RemoveError> {
+        let epoch = self.next_epoch();
+        let has_system = self.system.is_some();
+        let entry = match self.entries.get_mut(name) {
+            Some(entry) if matches!(entry.role, ChannelRole::Removing(_)) => {
+                return Err(RemoveError::PendingRemoval);
+            }
+            _ if has_system => return Err(RemoveError::SystemChannelExists),
+            Some(entry)
+                if !matches!(
+                    entry.role,
+                    ChannelRole::Failed {
+                        during_removal: true,
+                        ..
+                    }
+                ) =>
+            {
+                entry
+            }
+            _ => return Err(RemoveError::ChannelNotExist),
+        };
+        let consensus_relation = channel_info(name, &entry.role).consensus_relation;
+        entry.role = ChannelRole::Removing(ChannelInfo {
+            name: name.to_owned(),
+            consensus_relation,
+            status: ChannelStatus::Inactive,
+            height: 0,
+        });
+        entry.epoch = epoch;
+        let (tasks, context, requests) = (
+            entry.tasks.clone(),
+            self.context.clone(),
+            self.requests.clone(),
+        );
+        let name = name.to_owned();
+        let (completion, waiter) = oneshot::channel();
+        info!(target: LOG, channel = %name, "Removing channel {name}");
+        self.tasks
+            .spawn(format!("remove channel {name}"), async move {
+                context.transport.remove(&name);
+                context.trust.remove_channel(&name);
+                // Write the removal marker first. The caller may get its response before the
+                // channel's tasks have stopped, and the channel must not reappear after a crash.
+                let (ledgers, channel) = (context.ledgers.clone(), name.clone());
+                let marked = blocking("write removal marker", move || {
+                    ledgers.mark_for_removal(&channel)
+                });
+                let marked = flatten(marked.await);
+                tasks.stop(STOP_TIMEOUT).await;
+                let channel = name.clone();
+                let erased = blocking("erase channel", move || {
+                    marked.and_then(|()| erase_channel(&context, &channel))
+                });
+                let erased = flatten_unit(erased.await);
+                // The receiver is gone if the process is shutting down.
+                let _ = requests
+                    .send(RegistrarRequest::RemovalFinished(
+                        name, epoch, erased, completion,
+                    ))
+                    .await;
+            });
+        Ok(waiter)
+    }
+
+    fn finish_removal(&mut self, name: &str, epoch: RoleEpoch, outcome: Result<(), String>) {
+        if !self.is_current(name, epoch) {
+            return;
+        }
+        match outcome {
+            Ok(()) => {
+                self.entries.remove(name);
+                self.wrong_ids.reset(name);
+                info!(target: LOG, channel = %name, "Channel {name} removed");
+            }
+            Err(reason) => {
+                error!(target: LOG, channel = %name, "Failed to remove channel {name}: {reason}");
+                if let Some(entry) = self.entries.remove(name) {
+                    self.removal_failed(name, entry, reason);
+                }
+            }
+        }
+    }
+
+    /// Marks a channel as failed because its removal did not succeed.
+    pub(super) fn removal_failed(&mut self, name: &str, entry: ChannelEntry, reason: String) {
+        let mut info = channel_info(name, &entry.role);
+        info.status = ChannelStatus::Failed;
+        let role = ChannelRole::Failed {
+            info,
+            during_removal: true,
+            reason,
+        };
+        self.entries
+            .insert(name.to_owned(), ChannelEntry { role, ..entry });
+    }
+
+    async fn on_halted(&mut self, name: &str, epoch: RoleEpoch, halt: Halt) {
+        let stopped = match self.entries.get(name) {
+            Some(ChannelEntry {
+                role: ChannelRole::Consenter(consenter),
+                epoch: current,
+                ..
+            }) if *current == epoch => consenter.handle.clone(),
+            _ => return,
+        };
+        let target = match halt {
+            Halt::Failed(reason) => {
+                error!(target: LOG, channel = %name, "Channel {name} is stopped until the orderer restarts: {reason}");
+                if let Some(entry) = self.entries.get_mut(name) {
+                    let mut info = channel_info(name, &entry.role);
+                    info.status = ChannelStatus::Failed;
+                    entry.role = ChannelRole::Failed {
+                        info,
+                        during_removal: false,
+                        reason,
+                    };
+                }
+                None
+            }
+            Halt::Removed => {
+                self.retire_group(name).await;
+                Some(FollowTarget::CurrentHeight)
+            }
+            // The eviction is only reported so far. Keep the Raft state until the local ledger
+            // confirms it.
+            Halt::Evicted(number) => {
+                info!(target: LOG, channel = %name, "Periodic check is stopping.");
+                Some(FollowTarget::Eviction(number))
+            }
+            // Either this orderer was removed and added again while it was down, or the sender is
+            // mistaken. Only the ledger can settle this, so keep the Raft state until then.
+            // Discarding votes that still count is unsafe, whereas keeping obsolete ones is
+            // harmless.
+            Halt::WrongId(_) => {
+                let now = self.context.clock.monotonic();
+                if self.system.is_some() || self.wrong_ids.record(name, now) {
+                    Some(FollowTarget::Newest)
+                } else {
+                    Some(FollowTarget::CurrentHeightAfterHalt)
+                }
+            }
+        };
+        if let Some(target) = target {
+            self.context.transport.remove(name);
+            self.replace_role(name, target).await;
+        } else {
+            self.publish();
+        }
+        stopped.log_stopped();
+        self.log_if_follower(name);
+    }
+
+    /// Discards the channel's Raft group after this orderer was removed from the consenters. If it
+    /// is added again, it starts with fresh Raft state.
+    async fn retire_group(&self, name: &str) {
+        let (context, channel) = (self.context.clone(), name.to_owned());
+        let discarded = blocking("discard Raft group", move || {
+            // First make the block that removes this orderer durable. Otherwise, after a power
+            // failure, it would restart as a consenter with empty Raft state and could elect a
+            // leader that lacks entries it had acknowledged.
+            let ledger = context.ledgers.get(&channel);
+            let synced = ledger.and_then(|store| store.map_or(Ok(0), |store| store.sync()));
+            synced.map_err(|error| error_chain(&error))?;
+            discard_group(&context, &channel)
+        });
+        if let Err(reason) = flatten_unit(discarded.await) {
+            error!(target: LOG, channel = %name, "Failed to discard the Raft group of channel {name}: {reason}");
+        }
+    }
+
+    /// Stops this orderer's current role in a channel and starts the role that the ledger gives it.
+    pub(super) async fn change_role(&mut self, name: &str, target: FollowTarget) {
+        self.replace_role(name, target).await;
+        self.log_if_follower(name);
+    }
+
+    /// Changes the role like [`Self::change_role`], but does not log the start of a follower.
+    async fn replace_role(&mut self, name: &str, target: FollowTarget) {
+        let (epoch, tasks) = (
+            self.next_epoch(),
+            self.tasks.child(&format!("channel {name}")),
+        );
+        let Some(entry) = self.entries.get(name) else {
+            return;
+        };
+        let store = match &entry.role {
+            ChannelRole::Consenter(consenter) => consenter.handle.store().clone(),
+            ChannelRole::Follower(follower) => follower.store().clone(),
+            ChannelRole::Inactive(inactive) => inactive.store().clone(),
+            ChannelRole::Removing(_) | ChannelRole::Failed { .. } => return,
+        };
+        entry.tasks.stop(STOP_TIMEOUT).await;
+        let role = match self.start_role(name, store, target, epoch, &tasks).await {
+            Ok(Some(role)) => role,
+            Ok(None) => {
+                error!(target: LOG, channel = %name, "The ledger of channel {name} is unexpectedly empty");
+                failed_role(name, "the ledger is unexpectedly empty".to_owned())
+            }
+            Err(reason) => {
+                error!(target: LOG, channel = %name, "Channel {name} cannot be served: {reason}");
+                failed_role(name, reason)
+            }
+        };
+        self.entries
+            .insert(name.to_owned(), ChannelEntry { role, epoch, tasks });
+        self.publish();
+    }
+
+    /// Logs the start of a follower if that is the channel's role. Publish the table first, because
+    /// scripts wait for this line and then query the status at once.
+    fn log_if_follower(&self, name: &str) {
+        let role = self.entries.get(name).map(|entry| &entry.role);
+        if matches!(role, Some(ChannelRole::Follower(_))) {
+            info!(target: LOG, channel = %name, "Created and started a follower.Chain for channel {name}");
+        }
+    }
+
+    fn is_current(&self, name: &str, epoch: RoleEpoch) -> bool {
+        self.entries
+            .get(name)
+            .is_some_and(|entry| entry.epoch == epoch)
+    }
+
+    fn next_epoch(&mut self) -> RoleEpoch {
+        self.last_epoch += 1;
+        RoleEpoch(self.last_epoch)
+    }
+
+    /// Publishes the current roles to the shared table and to the participation metrics.
+    pub(super) fn publish(&self) {
+        let roles = self.entries.iter();
+        let table = ChannelTable {
+            system: self.system.clone(),
+            roles: roles
+                .map(|(name, entry)| (name.clone(), entry.role.clone()))
+                .collect(),
+        };
+        let metrics = &self.context.metrics.participation;
+        for removed in self.table.load().roles.keys() {
+            if !table.roles.contains_key(removed) {
+                metrics.consensus_relation.remove([removed]);
+                metrics.status.remove([removed]);
+            }
+        }
+        for (name, role) in &table.roles {
+            let info = channel_info(name, role);
+            metrics
+                .consensus_relation
+                .with([name])
+                .set(info.consensus_relation.metric_value());
+            metrics.status.with([name]).set(info.status.metric_value());
+        }
+        self.table.store(Arc::new(table));
+    }
+}
+
+enum StartedRole {
+    Consenter(ChannelHandle),
+    /// The last field is the address of the consenter that this orderer would be with the right TLS
+    /// certificate, if any.
+    Follower(BlockStore, Arc<ChannelConfig>, Option<String>),
+}
+
+fn failed_role(name: &str, reason: String) -> ChannelRole {
+    ChannelRole::Failed {
+        info: ChannelInfo {
+            name: name.to_owned(),
+            consensus_relation: ConsensusRelation::Other,
+            status: ChannelStatus::Failed,
+            height: 0,
+        },
+        during_removal: false,
+        reason,
+    }
+}
+
+fn join_failed(reason: &str) -> JoinError {
+    JoinError::Failed(reason.to_owned())
+}
+
+/// Deletes all data of a channel. The ledger goes first, and its removal resumes after a crash. Any
+/// Raft state left by a crash is orphaned and is deleted at the next start.
+pub(super) fn erase_channel(context: &RegistrarContext, channel: &str) -> Result<(), String> {
+    let removed = context.ledgers.remove(channel);
+    removed.map_err(|error| error_chain(&error))?;
+    discard_group(context, channel)
+}
+
+/// Deletes a channel's Raft state. This orderer never acts as that group member again.
+fn discard_group(context: &RegistrarContext, channel: &str) -> Result<(), String> {
+    let incarnations = &context.incarnations;
+    let incarnation = incarnations.read(channel);
+    incarnations
+        .remove(channel)
+        .map_err(|error| error_chain(&error))?;
+    if let Ok(Some(incarnation)) = incarnation {
+        context.log.remove(incarnation.group(), Box::new(|_| ()));
+    }
+    // A channel subdirectory of the WAL directory contains only files left by a Fabric orderer.
+    for dir in [&context.wal_dir, &context.snapshot_dir] {
+        let dir = dir.join(channel);
+        match std::fs::remove_dir_all(&dir) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(format!("cannot remove {}: {error}", dir.display()));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Merges the failure of a blocking task with the task's own error text.
+pub(super) fn flatten_unit(
+    outcome: Result<Result<(), String>, quorate_runtime::tasks::TaskFailure>,
+) -> Result<(), String> {
+    outcome.unwrap_or_else(|failure| Err(failure.to_string()))
+}
+
+/// Returns the value of a blocking task, or the text of its error or panic.
+pub(crate) fn flatten<T, E: std::error::Error + 'static>(
+    outcome: Result<Result<T, E>, quorate_runtime::tasks::TaskFailure>,
+) -> Result<T, String> {
+    match outcome {
+        Ok(Ok(value)) => Ok(value),
+        Ok(Err(error)) => Err(error_chain(&error)),
+        Err(failure) => Err(failure.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_id_limit_is_reached_only_within_window() {
+        const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+        let mut wrong_ids = WrongIdCounter::default();
+        for weeks in 1..20_u32 {
+            assert!(!wrong_ids.record("books", weeks * WEEK));
+        }
+        let limit_reached = [(); 5].map(|()| wrong_ids.record("books", 20 * WEEK));
+        assert_eq!(limit_reached, [false, false, false, false, true]);
+    }
+}

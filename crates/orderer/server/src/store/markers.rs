@@ -1,0 +1,101 @@
+//! Crash-safe marker files, one per channel. They record pending operations and other per-channel
+//! state that is not part of the chain.
+//!
+//! The layout is `<parent>/<kind>/<channel>.<kind>`, as in Fabric's `pendingops` directory. Files
+//! are written atomically through a temporary file whose name ends in a tilde. Leftover temporary
+//! files are deleted at the next startup.
+
+use std::fs::{self, OpenOptions};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::StoreError;
+use super::files::sync_dir;
+
+const FILE_MODE: u32 = 0o600;
+
+/// A directory of marker files of one kind, with at most one file per channel.
+pub(crate) struct MarkerFiles {
+    dir: PathBuf,
+    kind: &'static str,
+}
+
+impl MarkerFiles {
+    pub(crate) fn open(parent: &Path, kind: &'static str) -> Result<Self, StoreError> {
+        let dir = parent.join(kind);
+        fs::create_dir_all(&dir).map_err(|error| StoreError::io("create", &dir, error))?;
+        sync_dir(parent)?;
+        let markers = Self { dir, kind };
+        for name in markers.names(&format!(".{kind}~"))? {
+            let path = markers.dir.join(format!("{name}.{kind}~"));
+            fs::remove_file(&path).map_err(|error| StoreError::io("remove", &path, error))?;
+        }
+        sync_dir(&markers.dir)?;
+        Ok(markers)
+    }
+
+    /// Atomically and durably writes a channel's marker file, replacing any existing one.
+    pub(crate) fn save(&self, channel: &str, content: &[u8]) -> Result<(), StoreError> {
+        let path = self.path(channel);
+        let temp_path = self.dir.join(format!("{channel}.{}~", self.kind));
+        let write = || -> std::io::Result<()> {
+            let mut file = OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(FILE_MODE)
+                .open(&temp_path)?;
+            file.write_all(content)?;
+            file.sync_all()?;
+            fs::rename(&temp_path, &path)
+        };
+        write().map_err(|error| StoreError::io("write", &path, error))?;
+        sync_dir(&self.dir)
+    }
+
+    /// Returns the content of a channel's marker file, or `None` if the file does not exist.
+    pub(crate) fn read(&self, channel: &str) -> Result<Option<Bytes>, StoreError> {
+        let path = self.path(channel);
+        match fs::read(&path) {
+            Ok(content) => Ok(Some(content.into())),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(StoreError::io("read", &path, error)),
+        }
+    }
+
+    /// Durably deletes a channel's marker file, if it exists.
+    pub(crate) fn remove(&self, channel: &str) -> Result<(), StoreError> {
+        let path = self.path(channel);
+        match fs::remove_file(&path) {
+            Ok(()) => sync_dir(&self.dir),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(StoreError::io("remove", &path, error)),
+        }
+    }
+
+    /// Returns the sorted names of the channels that have a marker file.
+    pub(crate) fn channels(&self) -> Result<Vec<String>, StoreError> {
+        self.names(&format!(".{}", self.kind))
+    }
+
+    fn names(&self, suffix: &str) -> Result<Vec<String>, StoreError> {
+        let read_error = |error| StoreError::io("read", &self.dir, error);
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.dir).map_err(read_error)? {
+            let name = entry.map_err(read_error)?.file_name();
+            if let Some(channel) = name.to_str().and_then(|name| name.strip_suffix(suffix)) {
+                names.push(channel.to_owned());
+            }
+        }
+        names.sort();
+        Ok(names)
+    }
+
+    /// Returns the path of a channel's marker file.
+    pub(crate) fn path(&self, channel: &str) -> PathBuf {
+        self.dir.join(format!("{channel}.{}", self.kind))
+    }
+}
