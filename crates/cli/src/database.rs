@@ -8,9 +8,11 @@ use std::fs;
 use std::io::{self, BufWriter, ErrorKind, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
+use quorate_flow::App;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{StateRef, Timestamp};
 use quorate_node::config::{DatabaseConfiguration, NodeConfiguration};
@@ -135,7 +137,8 @@ const CORRUPT: u8 = 3;
 /// Number of audit records or spent states that are read per query.
 const PAGE_SIZE: u32 = 1_000;
 
-pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
+pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
+    let apps = crate::applications(apps);
     match &arguments.command {
         Command::CreateMigrationSql {
             application,
@@ -151,13 +154,13 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
                     (options.url.engine(), schema)
                 }
             };
-            let tables = application_schemas(application.as_deref())?;
+            let tables = application_schemas(&apps, application.as_deref())?;
             let script = migrate::application_sql(engine, schema.as_deref(), tables)?;
             print!("{script}");
             Ok(ExitCode::SUCCESS)
         }
         _ => {
-            let store = open_store(&arguments).await?;
+            let store = open_store(&arguments, &apps).await?;
             let result = run_with_store(&arguments, &store).await;
             store.close().await;
             result
@@ -479,7 +482,7 @@ fn select_database(
     }
 }
 
-async fn open_store(arguments: &Arguments) -> Result<Store> {
+async fn open_store(arguments: &Arguments, apps: &[Arc<dyn App>]) -> Result<Store> {
     let configuration = load_configuration(arguments)?;
     let database = select_database(&configuration, arguments.mode)?;
     let mut options = database.store_options();
@@ -495,7 +498,7 @@ async fn open_store(arguments: &Arguments) -> Result<Store> {
         options.password = text.lines().next().map(Secret::new);
     }
     let schemas = match arguments.mode {
-        Mode::Node => application_schemas(None)?,
+        Mode::Node => application_schemas(apps, None)?,
         // The shared notary database has no application tables.
         Mode::Notary => Vec::new(),
     };
@@ -504,8 +507,10 @@ async fn open_store(arguments: &Arguments) -> Result<Store> {
 
 /// Returns the table schemas of the named application, or of all applications if `application` is
 /// `None`.
-fn application_schemas(application: Option<&str>) -> Result<Vec<MappedSchema>> {
-    let applications = crate::applications();
+fn application_schemas(
+    applications: &[Arc<dyn App>],
+    application: Option<&str>,
+) -> Result<Vec<MappedSchema>> {
     let Some(name) = application else {
         return Ok(applications.iter().flat_map(|app| app.schemas()).collect());
     };

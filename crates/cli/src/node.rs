@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use quorate_flow::App;
 use quorate_identity::UnixTime;
 use quorate_identity::X500Name;
 use quorate_identity::node_keys::KeyPurpose;
@@ -212,7 +213,7 @@ pub(crate) const RESERVED_VARIABLES: [&str; 8] = [
     "QUORATE_RPC_USER",
 ];
 
-pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
+pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
     if let Some(Command::ObfuscateConfig { file, write }) = &arguments.command {
         return obfuscate_config(&arguments.location, file.as_deref(), write.as_ref());
     }
@@ -240,7 +241,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
             Ok(mut configuration) => {
                 configuration.pause_all_flows |= arguments.pause_all_flows;
                 configuration.read_only |= arguments.readonly_mode;
-                serve(arguments, configuration).await
+                serve(arguments, configuration, apps).await
             }
             Err(error) => return Ok(report_failure(&error, FailureReason::CONFIGURATION)),
         };
@@ -366,7 +367,11 @@ fn report_failure(error: &anyhow::Error, reason: FailureReason) -> ExitCode {
 }
 
 /// Starts the node and runs it until it stops.
-async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result<ExitCode> {
+async fn serve(
+    arguments: Arguments,
+    configuration: NodeConfiguration,
+    apps: Vec<Arc<dyn App>>,
+) -> Result<ExitCode> {
     let started = Instant::now();
     // This comes before logging starts, because the log file belongs to the other process.
     let check_not_running = || async { control::check_not_running(&configuration.base_directory) };
@@ -433,9 +438,9 @@ async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result
         advertised.join(", ")
     );
 
-    let mut apps = crate::applications();
+    let mut apps = crate::applications(apps);
     if arguments.demonstrate_theft {
-        apps.push(std::sync::Arc::new(crate::demo::Thief));
+        apps.push(std::sync::Arc::new(quorate_devtools::demo::Thief));
     }
 
     let tasks = Tasks::new("");

@@ -2,12 +2,12 @@
 //!
 //! Most of these tests wait for conditions and can run beside each other. A test that asserts a
 //! tight upper bound on a real duration needs the CPUs to itself: it holds [`exclusive`], and the
-//! other tests of its binary hold [`shared`].
+//! other tests of its top-level module hold [`shared`].
 //!
-//! `cargo test` runs one test binary at a time with a thread per test, so a lock in the process is
-//! enough. nextest runs each test in its own process and schedules them by the test group
-//! `exclusive` in `.config/nextest.toml`. [`exclusive`] checks that the test is in that group, so
-//! the code and the configuration cannot drift apart.
+//! `cargo test` runs one test binary at a time with a thread per test, so a lock in the process
+//! keeps those apart. nextest runs each test in its own process and schedules them by the test
+//! group `exclusive` in `.config/nextest.toml`. [`exclusive`] checks that the test is in that
+//! group, so the code and the configuration cannot drift apart.
 
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 

@@ -176,9 +176,7 @@ fn only_runtime_spawns_tasks() {
             let is_test_file = path.file_name().is_some_and(|file| file == "tests.rs");
             // Demos and benchmarks are not servers. Their tasks end when their `JoinSet` is
             // dropped.
-            let tool = ["demo", "bench"]
-                .iter()
-                .any(|tool| path.starts_with(workspace_root().join("crates/cli/src").join(tool)));
+            let tool = name == "devtools";
             assert!(
                 !spawns || is_test_file || tool,
                 "{} spawns a task of its own",

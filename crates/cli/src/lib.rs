@@ -1,0 +1,185 @@
+//! The `quorate` command line: arguments, output and exit codes. The servers are in other crates.
+//!
+//! [`run`] is the whole program. Call it from your own `main` to build a binary that contains your
+//! applications.
+
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
+/// Prints a line and ignores write errors, so that a closed standard output does not cause a panic.
+macro_rules! show {
+    ($($text:tt)*) => {{
+        use std::io::Write as _;
+        let _ = writeln!(std::io::stdout(), $($text)*);
+    }};
+}
+
+mod channel;
+mod crypto;
+mod database;
+mod explain;
+mod firewall;
+mod network;
+mod node;
+mod obfuscate;
+mod orderer;
+mod rpc_ssl;
+mod service_manager;
+mod shell;
+mod watchdog;
+
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use clap::{Parser, Subcommand};
+use quorate_devtools::{bench, demo};
+use quorate_flow::App;
+
+/// The release version of the binary.
+pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// The git commit that the binary was built from, or `unknown`. Set by `build.rs`.
+pub const REVISION: &str = env!("BUILD_REVISION");
+
+/// The text that `--version` prints after the binary's name.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_REVISION"), ")");
+
+/// A fault-tolerant permissioned ledger shared between organisations.
+#[derive(Parser)]
+#[command(name = "quorate", version = VERSION, propagate_version = true)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Run, configure or control an organisation's ledger node
+    Node(node::Arguments),
+    /// Run a firewall between a node and its peers: a float, a bridge, or both
+    Firewall(firewall::Arguments),
+    /// Run an ordering node from a Fabric orderer configuration
+    Orderer(orderer::Arguments),
+    /// Supervise a node: check its health and restart it when it fails
+    Watchdog(watchdog::Arguments),
+    /// Inspect and migrate a node's database
+    Database(database::Arguments),
+    /// Bootstrap a network from a directory of node configurations
+    Network(network::Arguments),
+    /// Create, inspect and administer the channels of an ordering service
+    Channel(channel::Arguments),
+    /// Generate keys and certificates for testing an ordering service
+    Crypto(crypto::Arguments),
+    /// Connect to a running node to start flows, query the vault and administer it
+    Shell(shell::ShellArgs),
+    /// Explain a node's error code and how to fix the problem
+    Explain(explain::Arguments),
+    /// Run a demo in which a node's active instance is killed during payments and its standby takes
+    /// over
+    Demo(demo::Arguments),
+    /// Run benchmarks on the local machine
+    Bench(bench::Arguments),
+}
+
+/// Runs the command in the process's arguments and returns the exit code for `main`.
+///
+/// `apps` are installed in the node that `quorate node` runs, and `quorate database` manages their
+/// tables.
+///
+/// Call this once, and not from an async runtime. It starts its own runtime and installs the
+/// process-wide TLS provider, log subscriber and signal handlers. Errors are printed to standard
+/// error. After `--help`, `--version` or a usage error, the process exits without returning.
+///
+/// ```no_run
+/// # let my_app = quorate_cash::CashApp;
+/// let exit_code = quorate_cli::run(vec![std::sync::Arc::new(my_app)]);
+/// ```
+#[must_use]
+pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
+    let arguments = match orderer::arguments_if_invoked_as_orderer() {
+        Some(arguments) => Arguments::parse_from(arguments),
+        None => Arguments::parse(),
+    };
+    if rustls::crypto::aws_lc_rs::default_provider()
+        .install_default()
+        .is_err()
+    {
+        eprintln!("quorate: a cryptographic provider is already installed");
+        return ExitCode::FAILURE;
+    }
+    let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+    {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            eprintln!("quorate: cannot start: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let result = runtime.block_on(async {
+        match arguments.command {
+            Command::Node(arguments) => node::run(arguments, apps).await,
+            Command::Firewall(arguments) => firewall::run(arguments).await,
+            Command::Orderer(arguments) => orderer::run(arguments).await,
+            Command::Watchdog(arguments) => watchdog::run(arguments).await,
+            Command::Database(arguments) => database::run(arguments, apps).await,
+            Command::Network(arguments) => network::run(arguments),
+            Command::Channel(arguments) => channel::run(arguments).await,
+            Command::Crypto(arguments) => crypto::run(arguments),
+            Command::Shell(arguments) => shell::run(arguments).await,
+            Command::Explain(arguments) => explain::run(&arguments),
+            Command::Demo(arguments) => demo::run(arguments, node::load_options()).await,
+            Command::Bench(arguments) => bench::run(arguments, node::load_options()).await,
+        }
+    });
+    match result {
+        Ok(code) => code,
+        Err(error) => {
+            eprintln!(
+                "quorate: {}",
+                quorate_runtime::tasks::error_chain(error.as_ref())
+            );
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Writes a command's result to standard output. A broken pipe, as caused by `head`, is ignored.
+/// Other errors, such as a full disk, are returned.
+pub(crate) fn print(text: &str) -> std::io::Result<()> {
+    use std::io::Write as _;
+    let mut out = std::io::stdout().lock();
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the process's environment variables. Variables that are not valid Unicode are skipped,
+/// because they cannot be settings.
+pub(crate) fn environment<C: FromIterator<(String, String)>>() -> C {
+    let variables = std::env::vars_os();
+    variables
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
+}
+
+/// Prints the output of `validate-configuration`: all effective values, followed by notes and
+/// warnings.
+fn print_valid_configuration(findings: &quorate_runtime::config::DecodeSummary) {
+    show!("{}", findings.describe().trim_end());
+    for note in &findings.notes {
+        show!("note: {note}");
+    }
+    for warning in &findings.warnings {
+        show!("warning: {warning}");
+    }
+    show!("The configuration is valid.");
+}
+
+/// Returns the built-in applications, followed by `apps`.
+pub(crate) fn applications(apps: Vec<Arc<dyn App>>) -> Vec<Arc<dyn App>> {
+    let mut all: Vec<Arc<dyn App>> = vec![Arc::new(quorate_cash::CashApp)];
+    all.extend(apps);
+    all
+}

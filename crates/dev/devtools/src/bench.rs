@@ -1,0 +1,309 @@
+//! `quorate bench`: benchmarks on the local machine with real processes, TLS and durable commits.
+//!
+//! * `node` starts flows on PartyA over RPC and then verifies the cash balances. The notary,
+//!   PartyB, their databases and the load generator all run locally.
+//! * `notary` measures a notary in isolation.
+//! * `orderer` measures an orderer cluster and relates the result to the measured hardware limits.
+//!
+//! The results are meant for comparing releases and settings on one machine. Each report also
+//! describes the hardware, to allow comparisons between machines.
+
+mod limits;
+mod load;
+mod machine;
+mod meters;
+mod notary;
+mod orderer;
+mod processes;
+mod report;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use clap::{Args, Subcommand, ValueEnum};
+use quorate_cash::{Currency, Issue, IssueAndPay, Payment};
+use quorate_flow::Flow;
+use quorate_node::config::LoadOptions;
+use quorate_rpc::Client;
+use serde_json::json;
+use tokio::time::sleep;
+
+use self::load::LoadSpec;
+use self::machine::MachineInfo;
+use self::meters::MetricsSnapshot;
+use self::processes::ProcessMonitor;
+use self::report::{Balances, NodeReport, ScenarioReport, Settings};
+use crate::holdings;
+use crate::local_network::{Engine, LocalNetwork, NetworkSpec, run_until_signal};
+
+/// How long the nodes stay idle before their idle memory usage is read.
+const IDLE_DELAY: Duration = Duration::from_secs(2);
+/// Timeout for the recipient of a payment to record a transaction that the payer has recorded.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Poll interval while waiting for the vault balances to settle.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The amount of every issuance and payment, in minor currency units.
+const AMOUNT: i64 = 100;
+
+/// Run benchmarks on the local machine
+#[derive(Args)]
+pub struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Measure flows per second between two parties and a notary, run as three local processes
+    Node(NodeArguments),
+    /// Measure notarisations per second, excluding networking and flows
+    Notary(notary::Arguments),
+    /// Measure messages per second through a cluster of local orderer processes
+    Orderer(orderer::Arguments),
+}
+
+#[derive(Args)]
+struct NodeArguments {
+    /// Database engine of the nodes
+    #[arg(long, default_value = "sqlite")]
+    database: Engine,
+    /// Measurement time per scenario, in seconds
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    seconds: u64,
+    /// Warm-up time before each scenario is measured, in seconds
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=3600))]
+    warmup: u64,
+    /// Number of concurrent flows
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
+    clients: u16,
+    /// Number of RPC connections that the concurrent flows share
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
+    connections: u16,
+    /// Scenarios to measure
+    #[arg(long, value_delimiter = ',', default_values = ["issue", "issue-and-pay", "payment"])]
+    scenarios: Vec<Scenario>,
+    /// Create the network in this new or empty directory and keep it afterwards. PostgreSQL's files
+    /// go to TMPDIR
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// Print the report as one JSON object
+    #[arg(long)]
+    json: bool,
+}
+
+/// The flow that PartyA runs during a benchmark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Scenario {
+    /// PartyA issues cash to itself, without a notary or a peer
+    Issue,
+    /// PartyA issues cash and pays it to PartyB (notarised)
+    IssueAndPay,
+    /// PartyA pays previously issued cash to PartyB (notarised)
+    Payment,
+}
+
+impl Scenario {
+    fn flow_name(self) -> &'static str {
+        match self {
+            Self::Issue => Issue::NAME,
+            Self::IssueAndPay => IssueAndPay::NAME,
+            Self::Payment => Payment::NAME,
+        }
+    }
+}
+
+/// Runs the selected benchmark. `load` must be the options with which `quorate node` loads a
+/// configuration. The exit code is a failure if the benchmark's results are incorrect.
+///
+/// # Errors
+/// Returns an error if a process or a request fails, or if a signal interrupts the benchmark.
+pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
+    match arguments.command {
+        Command::Node(arguments) => run_until_signal(bench_node(arguments, load)).await,
+        Command::Notary(arguments) => run_until_signal(notary::run(arguments)).await,
+        Command::Orderer(arguments) => run_until_signal(orderer::run(arguments)).await,
+    }
+}
+
+async fn bench_node(arguments: NodeArguments, load: LoadOptions) -> Result<ExitCode> {
+    let print_line = |text: String| {
+        if !arguments.json {
+            println!("{text}");
+        }
+    };
+    let plan = NetworkSpec {
+        directory: arguments.dir.clone(),
+        keep: false,
+        engine: arguments.database,
+        nodes: vec![
+            ("Notary", "Zurich", "CH", true),
+            ("PartyA", "London", "GB", false),
+            ("PartyB", "New York", "US", false),
+        ],
+        pair: None,
+        load,
+        arguments: Vec::new(),
+    };
+    let mut network = LocalNetwork::prepare(&plan)?;
+    let machine = MachineInfo::inspect(network.path())?;
+    print_line(machine.to_string());
+    network.start().await?;
+    let settings = Settings {
+        release: env!("CARGO_PKG_VERSION"),
+        optimised: !cfg!(debug_assertions),
+        database: arguments.database.name(),
+        in_flight: arguments.clients,
+        connections: arguments.connections,
+        warmup_seconds: arguments.warmup,
+        seconds: arguments.seconds,
+    };
+    print_line(settings.to_string());
+    sleep(IDLE_DELAY).await;
+    let processes = ProcessMonitor::from_network(&network);
+    let mut report = NodeReport {
+        machine,
+        settings,
+        idle: processes.memory()?,
+        scenarios: Vec::new(),
+        loaded: Vec::new(),
+        balances: Balances::default(),
+    };
+    print_line(report::format_memory("Idle", &report.idle));
+
+    let mut clients = Vec::new();
+    for _ in 0..arguments.connections {
+        clients.push(network.node("PartyA").client().await?);
+    }
+    let recipient = network.node("PartyB").name.clone();
+    let currency: Currency = "GBP".parse()?;
+    let load = LoadSpec {
+        in_flight: arguments.clients.into(),
+        warmup: Duration::from_secs(arguments.warmup),
+        window: Duration::from_secs(arguments.seconds),
+    };
+    for scenario in &arguments.scenarios {
+        let mut flow = json!({ "amount": AMOUNT as f64 / 100.0, "currency": currency });
+        if *scenario != Scenario::Issue {
+            flow["recipient"] = json!(recipient);
+        }
+        if *scenario == Scenario::Payment {
+            let coins = issue_payment_coins(&clients, &load, &arguments, currency).await?;
+            report.balances.issued += coins * AMOUNT;
+        }
+        let sampler = Sampler {
+            network: &network,
+            processes: &processes,
+        };
+        let run = load::run_load(&clients, scenario.flow_name(), &flow, &load, || {
+            sampler.sample()
+        })
+        .await?;
+        let quantity = run.completed as i64 * AMOUNT;
+        match scenario {
+            Scenario::Issue => report.balances.issued += quantity,
+            Scenario::Payment => report.balances.paid += quantity,
+            Scenario::IssueAndPay => {
+                report.balances.issued += quantity;
+                report.balances.paid += quantity;
+            }
+        }
+        let measured = ScenarioReport::new(scenario.flow_name(), run);
+        print_line(measured.to_string());
+        report.scenarios.push(measured);
+    }
+    report.loaded = processes.memory()?;
+    print_line(report::format_memory("Loaded", &report.loaded));
+
+    let client_a = network.node("PartyA").client().await?;
+    let client_b = network.node("PartyB").client().await?;
+    check_balances(&client_a, &client_b, currency, &mut report.balances).await?;
+    print_line(report.balances.to_string());
+    network.stop().await?;
+    if arguments.json {
+        println!("{}", serde_json::to_string_pretty(&report)?);
+    }
+    let failed = report.scenarios.iter().any(|scenario| scenario.failed > 0);
+    Ok(if report.balances.correct && !failed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
+}
+
+/// Issues enough cash states for the payment scenario, unless the vault already has plenty. Returns
+/// the number of states issued.
+async fn issue_payment_coins(
+    clients: &[Client],
+    load: &LoadSpec,
+    arguments: &NodeArguments,
+    currency: Currency,
+) -> Result<i64> {
+    let existing_coins = holdings::query_cash(&clients[0], currency)
+        .await?
+        .states
+        .len();
+    // Issuing is faster than paying, so issuing for the duration of the scenario yields enough
+    // states.
+    let flow = json!({ "amount": AMOUNT as f64 / 100.0, "currency": currency });
+    if existing_coins > usize::from(arguments.clients) * 100 {
+        return Ok(0);
+    }
+    let load = LoadSpec {
+        warmup: Duration::ZERO,
+        window: load.warmup + load.window,
+        in_flight: load.in_flight,
+    };
+    let run = load::run_load(clients, Issue::NAME, &flow, &load, async || Ok(())).await?;
+    Ok(run.completed as i64)
+}
+
+/// Takes a [`Sample`] of the network at the start and at the end of a measurement.
+struct Sampler<'a> {
+    network: &'a LocalNetwork,
+    processes: &'a ProcessMonitor,
+}
+
+/// The CPU time of each process and the metrics of each node at one point in time.
+struct Sample {
+    cpu: Vec<(String, f64)>,
+    metrics: Vec<(String, MetricsSnapshot)>,
+}
+
+impl Sampler<'_> {
+    async fn sample(&self) -> Result<Sample> {
+        let mut metrics = Vec::new();
+        for node in &self.network.nodes {
+            let (_, text) = node.get("/metrics").await?;
+            metrics.push((node.label.to_owned(), MetricsSnapshot::parse(&text)));
+        }
+        let cpu = self.processes.cpu()?;
+        Ok(Sample { cpu, metrics })
+    }
+}
+
+/// Waits for the payments to reach PartyB, then stores both vault balances in `balances` and checks
+/// them against the amounts issued and paid.
+async fn check_balances(
+    client_a: &Client,
+    client_b: &Client,
+    currency: Currency,
+    balances: &mut Balances,
+) -> Result<()> {
+    let started_at = Instant::now();
+    loop {
+        let holdings_b = holdings::query_cash(client_b, currency).await?;
+        if holdings_b.quantity == balances.paid || started_at.elapsed() > SETTLE_TIMEOUT {
+            let holdings_a = holdings::query_cash(client_a, currency).await?;
+            balances.party_a = holdings_a.quantity;
+            balances.party_b = holdings_b.quantity;
+            let disjoint = holdings_a.states.is_disjoint(&holdings_b.states);
+            balances.correct = disjoint
+                && balances.party_b == balances.paid
+                && balances.party_a == balances.issued - balances.paid;
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,554 @@
+//! `quorate bench orderer`: measures the throughput of a local orderer cluster. A message counts
+//! once a Deliver client has received it in a committed block.
+//!
+//! Messages are signed in advance, so the result covers only the ordering service and the
+//! connections to it. The senders and the reader share the CPU cores with the orderers.
+//!
+//! Options select three other measurements: the cost of many idle channels (`--channels`), catch-up
+//! and restart with a large ledger (`--stored`), and leader failover (`--kill-leader`).
+
+mod channels;
+mod killed;
+mod stored;
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
+use quorate_fabric::proto::common::Status;
+use quorate_orderer::cluster::Link;
+use quorate_orderer::grpc::{AtomicBroadcastClient, DeliverResponse, SeekRequest, SeekTarget};
+use quorate_orderer::store::StoredBlock;
+use quorate_runtime::{Clock, Entropy};
+use serde::Serialize;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::limits::HardwareLimits;
+use super::machine::MachineInfo;
+use super::meters::MetricsSnapshot;
+use super::processes::{MemoryUsage, OTHERS, ProcessMonitor};
+use super::report::{format_memory, millis, percentile};
+use crate::local_orderers::{CHANNEL, ClusterSpec, LocalOrderers, signed_message};
+
+/// Number of distinct pre-signed messages. The senders cycle through them.
+const POOL_SIZE: usize = 20_000;
+/// Timeout for a Broadcast response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the orderers stay idle before their idle memory usage is read.
+const IDLE_DELAY: Duration = Duration::from_secs(2);
+
+#[derive(Args)]
+pub(super) struct Arguments {
+    /// Number of orderers
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
+    orderers: u8,
+    /// Maximum number of messages per block
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    block: u32,
+    /// How long to wait for more messages before cutting a partial block, in milliseconds
+    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=60_000))]
+    batch_timeout: u64,
+    /// Payload size of each message, in bytes
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(16..=1_000_000))]
+    bytes: u32,
+    /// Measurement time, in seconds
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    seconds: u64,
+    /// Warm-up time before the measurement, in seconds
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=3600))]
+    warmup: u64,
+    /// Maximum number of unacknowledged messages, across all connections
+    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    in_flight: u32,
+    /// Number of connections, assigned to the orderers round-robin
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=64))]
+    connections: u8,
+    /// Number of identities that sign the messages round-robin (--channels and --kill-leader always
+    /// use one)
+    #[arg(long, default_value_t = 1000, conflicts_with_all = ["channels", "kill_leader"], value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    signers: u16,
+    /// Messages per second, across all connections [default: unlimited]
+    #[arg(long)]
+    rate: Option<u32>,
+    /// Make the orderers return SUCCESS only after a majority has stored the message
+    #[arg(long)]
+    committed: bool,
+    /// Instead of throughput, measure an idle cluster with this many channels: join time, CPU,
+    /// memory and restart time
+    #[arg(long, value_name = "COUNT", conflicts_with = "stored", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    channels: Option<u32>,
+    /// Instead of throughput, store this many messages, then measure how fast a new orderer fetches
+    /// them and how long a restart takes
+    #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
+    stored: Option<u32>,
+    /// Kill the leader under a steady load (--rate, or 200 messages per second), then report the
+    /// longest gap between acknowledgements and the number of lost messages
+    #[arg(long, conflicts_with_all = ["channels", "stored"])]
+    kill_leader: bool,
+    /// Create the cluster in this new or empty directory and keep it afterwards
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// Print the report as one JSON object
+    #[arg(long)]
+    json: bool,
+}
+
+/// The hardware and the settings of an orderer benchmark.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Settings {
+    machine: MachineInfo,
+    limits: HardwareLimits,
+    release: &'static str,
+    optimised: bool,
+    orderers: u8,
+    block: u32,
+    bytes: u32,
+    signers: u16,
+    committed_acks: bool,
+}
+
+/// The result of the throughput benchmark.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Report {
+    #[serde(flatten)]
+    settings: Settings,
+    seconds: f64,
+    /// Number of messages that the reader received in blocks during the measurement.
+    ordered: usize,
+    per_second: f64,
+    /// Median time from sending a message to receiving its block, in milliseconds.
+    latency_millis_p50: f64,
+    latency_millis_p99: f64,
+    /// CPU seconds used by all orderers together per 1,000 messages.
+    cpu_per_thousand: f64,
+    /// Throughput as a fraction of the signature verification rate of all cores together.
+    share_of_verification_limit: f64,
+    /// WAL fsyncs per second, summed over all orderers. The much rarer ledger fsyncs are not
+    /// counted.
+    log_fsyncs_per_second: f64,
+    /// The WAL fsync rate as a fraction of the disk's sequential fsync rate.
+    share_of_sync_limit: f64,
+    /// Average number of TLS hops per message. See [`tls_copies`].
+    tls_copies: f64,
+    /// Message bytes per second, summed over all TLS hops and excluding protocol overhead.
+    tls_bytes_per_second: f64,
+    /// `tls_bytes_per_second` as a fraction of the throughput of one loopback TLS connection.
+    share_of_tls_limit: f64,
+    cpu: Vec<(String, f64)>,
+    idle: Vec<MemoryUsage>,
+    loaded: Vec<MemoryUsage>,
+}
+
+/// For each message in the pool, the times at which its undelivered copies were sent, oldest first.
+type SendTimes = Arc<Vec<Mutex<VecDeque<Instant>>>>;
+
+pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
+    match (arguments.channels, arguments.stored) {
+        (Some(count), _) => channels::run(&arguments, count).await,
+        (None, Some(count)) => stored::run(&arguments, count).await,
+        (None, None) if arguments.kill_leader => killed::run(&arguments).await,
+        (None, None) => measure_throughput(&arguments).await,
+    }
+}
+
+/// Creates a cluster without starting it, and measures the hardware. `spares` is the number of
+/// additional orderers that belong to no channel.
+async fn prepare(
+    arguments: &Arguments,
+    spares: usize,
+    committed: bool,
+) -> Result<(LocalOrderers, Settings)> {
+    let signers = if arguments.channels.is_some() || arguments.kill_leader {
+        1
+    } else {
+        arguments.signers
+    };
+    let plan = ClusterSpec {
+        directory: arguments.dir.clone(),
+        keep: false,
+        count: arguments.orderers.into(),
+        spares,
+        max_message_count: arguments.block,
+        batch_timeout: Duration::from_millis(arguments.batch_timeout),
+        committed,
+    };
+    let cluster = LocalOrderers::prepare(&plan)?;
+    let settings = Settings {
+        machine: MachineInfo::inspect(cluster.path())?,
+        limits: HardwareLimits::measure(cluster.path()).await?,
+        release: env!("CARGO_PKG_VERSION"),
+        optimised: !cfg!(debug_assertions),
+        orderers: arguments.orderers,
+        block: arguments.block,
+        bytes: arguments.bytes,
+        signers,
+        committed_acks: committed,
+    };
+    if !arguments.json {
+        println!("{}\n{}\n{settings}", settings.machine, settings.limits);
+    }
+    Ok((cluster, settings))
+}
+
+fn print_report(report: &(impl Serialize + fmt::Display), json: bool) -> Result<()> {
+    if json {
+        println!("{}", serde_json::to_string_pretty(report)?);
+    } else {
+        println!("{report}");
+    }
+    Ok(())
+}
+
+/// Returns the processes of the running orderers.
+fn running_processes(cluster: &LocalOrderers) -> ProcessMonitor {
+    let named = cluster.orderers.iter();
+    let named = named.filter_map(|orderer| Some((orderer.label.clone(), orderer.pid()?)));
+    ProcessMonitor::from_pids(named.collect())
+}
+
+/// Builds `count` signed messages. Each payload starts with the message's index in the pool.
+fn build_pool(
+    cluster: &LocalOrderers,
+    count: usize,
+    arguments: &Arguments,
+) -> Result<Arc<Vec<RawEnvelope>>> {
+    let signers = cluster.issue_signers(arguments.signers.into())?;
+    let bytes = arguments.bytes as usize;
+    let entropy = Entropy::system();
+    let sign_message = |number: usize| {
+        let signer = &signers[number % signers.len()];
+        signed_message(signer, &entropy, &format!("{number};"), bytes)
+    };
+    Ok(Arc::new(
+        (0..count).map(sign_message).collect::<Result<_>>()?,
+    ))
+}
+
+async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
+    let (mut cluster, settings) = prepare(arguments, 0, arguments.committed).await?;
+    let (identity, entropy) = (cluster.identity(), Entropy::system());
+    let pool = build_pool(&cluster, POOL_SIZE, arguments)?;
+    cluster.start().await?;
+    sleep(IDLE_DELAY).await;
+    let processes = running_processes(&cluster);
+    let idle = processes.memory()?;
+
+    let send_times: SendTimes = Arc::new((0..POOL_SIZE).map(|_| Mutex::default()).collect());
+    let stop = Arc::new(AtomicBool::new(false));
+    let mut senders = JoinSet::new();
+    let connections = usize::from(arguments.connections);
+    for index in 0..connections {
+        let client = cluster.connect(index % cluster.orderers.len()).await?;
+        let sender = BroadcastSender {
+            pool: pool.clone(),
+            send_times: send_times.clone(),
+            stop: stop.clone(),
+            limit: usize::MAX,
+            first: index,
+            step: connections,
+            in_flight: (arguments.in_flight as usize / connections).max(1),
+            interval: arguments
+                .rate
+                .map(|rate| Duration::from_secs_f64(connections as f64 / f64::from(rate.max(1)))),
+        };
+        senders.spawn(sender.run(client));
+    }
+    let reader = cluster.connect(cluster.orderers.len() - 1).await?;
+    let seek = SeekRequest::new(CHANNEL, SeekTarget::Number(1), SeekTarget::Number(u64::MAX));
+    let seek = seek.sign(
+        identity.as_ref(),
+        &entropy.bytes::<24>(),
+        Clock::system().now_micros(),
+    )?;
+    let mut readers = JoinSet::new();
+    readers.spawn(read_blocks(reader, seek, send_times.clone(), stop.clone()));
+
+    sleep(Duration::from_secs(arguments.warmup)).await;
+    let leader = cluster.leader().await?;
+    let fsyncs_before = total_wal_fsyncs(&cluster).await?;
+    let before = processes.cpu()?;
+    let started_at = Instant::now();
+    sleep(Duration::from_secs(arguments.seconds)).await;
+    let ended_at = Instant::now();
+    let after = processes.cpu()?;
+    let fsyncs = total_wal_fsyncs(&cluster).await? - fsyncs_before;
+    let loaded = processes.memory()?;
+    stop.store(true, Ordering::Relaxed);
+    while let Some(sender) = senders.join_next().await {
+        sender??;
+    }
+    let arrivals = readers
+        .join_next()
+        .await
+        .context("the block reader task is missing")???;
+    cluster.stop().await?;
+
+    let mut latencies: Vec<Duration> = arrivals
+        .iter()
+        .filter(|(at, _)| (started_at..ended_at).contains(at))
+        .map(|(_, latency)| *latency)
+        .collect();
+    ensure!(
+        !latencies.is_empty(),
+        "no block was received during the measurement"
+    );
+    latencies.sort_unstable();
+    let seconds = (ended_at - started_at).as_secs_f64();
+    let cpu: Vec<(String, f64)> = after
+        .into_iter()
+        .zip(before)
+        .map(|((process, after), (_, before))| (process, after - before))
+        .collect();
+    let orderers: f64 = cpu
+        .iter()
+        .filter(|(process, _)| process.starts_with("orderer") && process != OTHERS)
+        .map(|(_, seconds)| seconds)
+        .sum();
+    let per_second = latencies.len() as f64 / seconds;
+    let cores = std::thread::available_parallelism()?.get() as f64;
+    let log_fsyncs_per_second = fsyncs / seconds;
+    let tls_copies = tls_copies(cluster.orderers.len(), connections, leader);
+    let message_bytes = pool.first().map_or(0, |message| message.encoded().len());
+    let tls_bytes_per_second = per_second * message_bytes as f64 * tls_copies;
+    let report = Report {
+        share_of_verification_limit: per_second
+            / (settings.limits.verifications_per_second_and_core * cores),
+        log_fsyncs_per_second,
+        share_of_sync_limit: log_fsyncs_per_second / settings.limits.syncs_per_second,
+        tls_copies,
+        tls_bytes_per_second,
+        share_of_tls_limit: tls_bytes_per_second / settings.limits.tls_bytes_per_second,
+        settings,
+        seconds,
+        ordered: latencies.len(),
+        per_second,
+        latency_millis_p50: millis(percentile(&latencies, 0.50)),
+        latency_millis_p99: millis(percentile(&latencies, 0.99)),
+        cpu_per_thousand: orderers / (latencies.len() as f64 / 1000.0),
+        cpu,
+        idle,
+        loaded,
+    };
+    print_report(&report, arguments.json)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the number of WAL fsyncs so far, summed over all orderers.
+async fn total_wal_fsyncs(cluster: &LocalOrderers) -> Result<f64> {
+    let mut sum = 0.0;
+    for orderer in &cluster.orderers {
+        let (_, text) = orderer.get("/metrics").await?;
+        sum += MetricsSnapshot::parse(&text).wal_fsyncs();
+    }
+    Ok(sum)
+}
+
+/// Returns the average number of TLS hops per message. The hops are from the client to an orderer,
+/// from there to the leader (if the orderer is a follower), from the leader to each follower, and
+/// from an orderer to the reader.
+fn tls_copies(orderers: usize, connections: usize, leader: usize) -> f64 {
+    let to_followers = (0..connections).filter(|index| index % orderers != leader);
+    let forwarded = to_followers.count() as f64 / connections as f64;
+    1.0 + forwarded + (orderers - 1) as f64 + 1.0
+}
+
+/// Repeatedly broadcasts a share of the message pool over one connection.
+struct BroadcastSender {
+    pool: Arc<Vec<RawEnvelope>>,
+    send_times: SendTimes,
+    stop: Arc<AtomicBool>,
+    /// Maximum number of messages to send.
+    limit: usize,
+    first: usize,
+    step: usize,
+    in_flight: usize,
+    interval: Option<Duration>,
+}
+
+impl BroadcastSender {
+    async fn run(self, mut client: AtomicBroadcastClient<Link>) -> Result<()> {
+        let (sender, receiver) = mpsc::channel(self.in_flight);
+        let mut responses = client.broadcast(ReceiverStream::new(receiver)).await?;
+        let mut numbers = (self.first..self.pool.len()).step_by(self.step).cycle();
+        let mut pending = 0_usize;
+        let started_at = Instant::now();
+        let (mut count, mut total) = (0_u32, 0);
+        loop {
+            let stopping = self.stop.load(Ordering::Relaxed) || total == self.limit;
+            let is_due = self
+                .interval
+                .is_none_or(|interval| started_at.elapsed() >= interval * count);
+            if !stopping && is_due && pending < self.in_flight {
+                let number = numbers.next().context("the message pool is empty")?;
+                self.send_times[number]
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push_back(Instant::now());
+                sender.send(self.pool[number].clone()).await?;
+                pending += 1;
+                count = count.wrapping_add(1);
+                total += 1;
+                continue;
+            }
+            if pending == 0 {
+                if stopping {
+                    return Ok(());
+                }
+                sleep(Duration::from_micros(200)).await;
+                continue;
+            }
+            // With a fixed send rate, the next message may be due before a response arrives.
+            let wait = if self.interval.is_some() && !stopping && pending < self.in_flight {
+                Duration::from_micros(200)
+            } else {
+                RESPONSE_TIMEOUT
+            };
+            match timeout(wait, responses.message()).await {
+                Ok(response) => match response? {
+                    Some(response) if response.status() == Status::Success => pending -= 1,
+                    Some(response) => bail!(
+                        "the orderer rejected a message: {:?} {}",
+                        response.status(),
+                        response.info
+                    ),
+                    None => bail!("the orderer closed the Broadcast stream"),
+                },
+                Err(_) if wait == RESPONSE_TIMEOUT => {
+                    bail!("timed out waiting for a Broadcast response")
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// Reads blocks until `stop` is set. Returns the arrival time and the latency of each message.
+async fn read_blocks(
+    mut client: AtomicBroadcastClient<Link>,
+    seek: RawEnvelope,
+    send_times: SendTimes,
+    stop: Arc<AtomicBool>,
+) -> Result<Vec<(Instant, Duration)>> {
+    let mut responses = client.deliver(tokio_stream::iter([seek])).await?;
+    let mut arrivals = Vec::new();
+    while !stop.load(Ordering::Relaxed) {
+        let response = match timeout(Duration::from_millis(500), responses.message()).await {
+            Ok(response) => response?,
+            Err(_) => continue,
+        };
+        let Some(DeliverResponse::Block(bytes)) = response else {
+            bail!("the orderer stopped delivering blocks");
+        };
+        let now = Instant::now();
+        let block = StoredBlock::decode(bytes)?.block();
+        for envelope in block.data.iter().flat_map(|data| &data.data) {
+            let envelope = RawEnvelope::decode(envelope.clone())?;
+            let parts = EnvelopeParts::parse(&envelope)?;
+            let digits = parts.data.split(|byte| *byte == b';').next();
+            let number: usize = std::str::from_utf8(digits.unwrap_or_default())?.parse()?;
+            let started_at = send_times
+                .get(number)
+                .context("a block contains a message that the benchmark did not send")?
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .pop_front();
+            if let Some(started_at) = started_at {
+                arrivals.push((now, now - started_at));
+            }
+        }
+    }
+    Ok(arrivals)
+}
+
+impl fmt::Display for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "Settings    quorate {}{}, {} orderer(s), blocks of {}, {} bytes, {} signer(s), SUCCESS when {}",
+            self.release,
+            if self.optimised {
+                ""
+            } else {
+                " (WITHOUT OPTIMISATION)"
+            },
+            self.orderers,
+            self.block,
+            self.bytes,
+            self.signers,
+            if self.committed_acks {
+                "committed"
+            } else {
+                "enqueued"
+            }
+        )
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", format_memory("Idle", &self.idle))?;
+        writeln!(
+            f,
+            "Ordered     {:.0}/s ({} in {:.1} s), p50 {:.1} ms, p99 {:.1} ms; {:.0} % of the \
+             signature verification limit of all cores",
+            self.per_second,
+            self.ordered,
+            self.seconds,
+            self.latency_millis_p50,
+            self.latency_millis_p99,
+            self.share_of_verification_limit * 100.0
+        )?;
+        writeln!(
+            f,
+            "Disk        {:.0} WAL fsyncs/s, {:.0} % of the disk's sequential fsync rate \
+             (ledger fsyncs are not counted)",
+            self.log_fsyncs_per_second,
+            self.share_of_sync_limit * 100.0
+        )?;
+        writeln!(
+            f,
+            "TLS         {:.1} MB/s of messages, {:.1} % of one connection's capacity; {:.1} \
+             hops per message (to an orderer, the leader, the followers and the reader)",
+            self.tls_bytes_per_second / 1e6,
+            self.share_of_tls_limit * 100.0,
+            self.tls_copies
+        )?;
+        let parts: Vec<String> = self
+            .cpu
+            .iter()
+            .map(|(process, seconds)| format!("{process} {:.2}", seconds / self.seconds))
+            .collect();
+        writeln!(
+            f,
+            "CPU         {:.3} s of orderer CPU time per 1,000 messages; cores used: {}",
+            self.cpu_per_thousand,
+            parts.join(", ")
+        )?;
+        write!(f, "{}", format_memory("Loaded", &self.loaded))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tls_copies_include_forwarding_to_leader() {
+        assert_eq!(tls_copies(1, 4, 0), 2.0);
+        assert_eq!(tls_copies(3, 1, 0), 4.0);
+        assert_eq!(tls_copies(3, 1, 2), 5.0);
+        assert_eq!(tls_copies(2, 4, 1), 3.5);
+    }
+}

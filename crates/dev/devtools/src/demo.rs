@@ -1,0 +1,218 @@
+//! `quorate demo`: runs a local network, kills processes under load and shows that nothing is lost.
+//!
+//! By default, one party runs as an active instance and a standby, which fail over during payments.
+//! `--cash` runs three nodes without a standby and includes a double-spend attempt. `orderer` kills
+//! the leader of an ordering service.
+
+mod cash;
+mod failover;
+mod haproxy;
+mod observer;
+mod orderer;
+mod thief;
+mod timeline;
+
+use std::fmt;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use clap::{Args, ValueEnum};
+use quorate_cash::Amount;
+use quorate_flow::Flow;
+use quorate_node::config::LoadOptions;
+use quorate_rpc::api::FlowState;
+use quorate_rpc::{Client, RunningFlow};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::local_network::{Engine, LocalNetwork, NetworkSpec, RPC_USER, run_until_signal};
+
+pub use thief::Thief;
+
+/// The `quorate node` flag that installs the [`Thief`] application.
+pub(crate) const THIEF_FLAG: &str = "--demonstrate-theft";
+
+/// Timeout for one flow. It allows for a node restart.
+const FLOW_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for the recipient of a payment to record a transaction that the payer has recorded.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Poll interval while waiting for a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+const PARTY_A: &str = "PartyA";
+const PARTY_B: &str = "PartyB";
+const NOTARY: &str = "Notary";
+
+/// Run a demo in which a node's active instance is killed during payments and its standby takes
+/// over
+#[derive(Args)]
+pub struct Arguments {
+    /// Demo to run [default: node failover]
+    #[arg(value_enum)]
+    scenario: Option<Scenario>,
+    /// Run three nodes without a standby. They issue and pay cash, attempt a double spend, and are
+    /// killed and restarted
+    #[arg(long, conflicts_with = "haproxy")]
+    cash: bool,
+    /// Put HAProxy in front of the two instances
+    #[arg(long)]
+    haproxy: bool,
+    /// Create the network in this new or empty directory and keep it afterwards
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// Keep the network's temporary directory afterwards
+    #[arg(long)]
+    keep: bool,
+    /// Use a private PostgreSQL server instead of SQLite files
+    #[arg(long)]
+    postgres: bool,
+}
+
+/// The demos that are available in addition to the default node demo.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Scenario {
+    /// Three orderers order 10,000 messages while their leader is killed
+    Orderer,
+}
+
+/// Runs the selected demo. `load` must be the options with which `quorate node` loads a
+/// configuration. The exit code is a failure if one of the demo's checks fails.
+///
+/// # Errors
+/// Returns an error if a process or a request fails, or if a signal interrupts the demo.
+pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
+    if let Some(Scenario::Orderer) = arguments.scenario {
+        return run_until_signal(orderer::run(arguments.dir, arguments.keep)).await;
+    }
+    let engine = if arguments.postgres {
+        Engine::Postgres
+    } else {
+        Engine::Sqlite
+    };
+    let mut plan = NetworkSpec {
+        directory: arguments.dir,
+        keep: arguments.keep,
+        engine,
+        nodes: vec![
+            (NOTARY, "Zurich", "CH", true),
+            (PARTY_A, "London", "GB", false),
+        ],
+        pair: None,
+        load,
+        arguments: Vec::new(),
+    };
+    if arguments.cash {
+        plan.nodes.push((PARTY_B, "New York", "US", false));
+        plan.arguments.push(THIEF_FLAG);
+        run_until_signal(cash::run(&plan)).await
+    } else {
+        plan.pair = Some(failover::party_b_pair(arguments.haproxy));
+        run_until_signal(failover::run(&plan)).await
+    }
+}
+
+/// Returns an error message if the balances of PartyA and PartyB differ from the expected ones.
+fn balance_mismatch(actual: [Amount; 2], expected: [Amount; 2]) -> Option<String> {
+    let [a, b] = expected;
+    (actual != expected).then(|| format!("{PARTY_A} should have {a}, {PARTY_B} {b}"))
+}
+
+/// Prints the last line of a demo and returns its exit code, which is a failure unless `correct` is
+/// set.
+fn print_verdict(correct: bool, subject: &str, started_at: Instant) -> ExitCode {
+    let seconds = started_at.elapsed().as_secs_f64();
+    if correct {
+        println!("{subject} are correct. Total time: {seconds:.1} s.");
+        ExitCode::SUCCESS
+    } else {
+        println!("THE DEMO FAILED, see above. Total time: {seconds:.1} s.");
+        ExitCode::FAILURE
+    }
+}
+
+/// Stops the network. If its directory is kept, prints the commands to restart it and to open a
+/// shell on each of `rpc_addresses`.
+async fn shut_down(network: &mut LocalNetwork, rpc_addresses: &[String]) -> Result<()> {
+    network.stop().await?;
+    println!();
+    if network.is_kept() {
+        let path = network.path().display();
+        if network.postgres().is_some() {
+            println!("The network is kept in {path}, but its PostgreSQL server stops now.");
+            return Ok(());
+        }
+        println!("The network is kept in {path}. To restart it:");
+        for node in &network.nodes {
+            println!("  quorate node -b {}", node.directory.display());
+        }
+        if network.balancer.is_some() {
+            println!("  {}", haproxy::HaProxy::restart_command(network.path()));
+        }
+        for address in rpc_addresses {
+            println!("  quorate shell -u {RPC_USER} -a {address}");
+        }
+    }
+    Ok(())
+}
+
+/// Runs a flow to completion and returns its result and duration.
+async fn run_flow<F: Flow, R: DeserializeOwned>(
+    client: &Client,
+    arguments: Value,
+) -> Result<(R, Duration)> {
+    let started_at = Instant::now();
+    let flow: RunningFlow = client.start_flow(F::NAME, arguments).await?;
+    let result = flow.result(FLOW_TIMEOUT).await?;
+    Ok((serde_json::from_value(result)?, started_at.elapsed()))
+}
+
+/// Returns the number of unfinished flows on a node.
+async fn count_unfinished_flows(client: &Client) -> Result<usize> {
+    let flows = client.flows().await?;
+    Ok(flows
+        .iter()
+        .filter(|flow| !FlowState::is_finished(flow.state))
+        .count())
+}
+
+/// Displays a duration in milliseconds below one second, and in seconds otherwise.
+struct HumanDuration(Duration);
+
+impl fmt::Display for HumanDuration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = if self.0 < Duration::from_secs(1) {
+            format!("{} ms", self.0.as_millis())
+        } else {
+            format!("{:.2} s", self.0.as_secs_f64())
+        };
+        f.pad(&text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::timeline::Timeline;
+    use super::*;
+
+    #[test]
+    fn wrong_balance_fails_demo() {
+        let pounds =
+            |pence: [i64; 2]| pence.map(|quantity| Amount::new(quantity, "GBP".parse().unwrap()));
+        let expected = pounds([900, 100]);
+        for (actual, code) in [
+            ([900, 100], ExitCode::SUCCESS),
+            ([901, 100], ExitCode::FAILURE),
+            ([900, 99], ExitCode::FAILURE),
+            ([100, 900], ExitCode::FAILURE),
+        ] {
+            let mut timeline = Timeline::start();
+            timeline.check_balances(pounds(actual), expected);
+            // A later correct balance must not clear the failure.
+            timeline.check_balances(expected, expected);
+            let exit_code = print_verdict(timeline.is_correct(), "Balances", Instant::now());
+            assert_eq!(exit_code, code, "{actual:?}");
+        }
+    }
+}

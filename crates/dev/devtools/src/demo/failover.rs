@@ -1,0 +1,681 @@
+//! The failover demo: PartyB runs as two instances, and nothing is lost when the active instance is
+//! killed, hangs or hands over.
+//!
+//! The demo observes the nodes only from outside, through RPC clients and the lease in the
+//! database, and shows all events on one timeline. It verifies everything that it prints and
+//! finally compares the ledgers of both parties.
+
+mod compare;
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, TcpStream};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use quorate_cash::{Amount, Currency, Issue, IssueResult, Payment, PaymentResult};
+use quorate_flow::Flow;
+use quorate_identity::X500Name;
+use quorate_ledger::TxId;
+use quorate_node::config::NodeConfiguration;
+use quorate_node::control::{self, ControlRequest};
+use quorate_rpc::api::{ClientId, FlowId};
+use quorate_rpc::{Client, RunningFlow};
+use quorate_storage::{Store, lease};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::haproxy::HaProxy;
+use super::observer::{InstanceMonitor, VaultMonitor};
+use super::timeline::Timeline;
+use super::{
+    FLOW_TIMEOUT, HumanDuration, NOTARY, PARTY_A, PARTY_B, POLL_INTERVAL, SETTLE_TIMEOUT,
+    print_verdict, run_flow, shut_down,
+};
+use crate::holdings;
+use crate::local_network::{InstancePair, LocalNetwork, NetworkSpec, client_options};
+
+const FIRST: &str = "PartyB-1";
+const SECOND: &str = "PartyB-2";
+
+/// The lease renewal interval. The demo's lease intervals are much shorter than in production, so
+/// that failover is quick to watch.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
+const WAIT_INTERVAL: Duration = Duration::from_millis(1500);
+
+/// The RPC keep-alive interval and timeout, which determine how quickly clients detect a hung
+/// instance.
+const KEEP_ALIVE: Duration = Duration::from_millis(500);
+/// Timeout for PartyB's active instance to start the responder flow of a payment.
+const FLOW_START_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The resource name of the lease that the two instances share.
+const LEASE_RESOURCE: &str = "node";
+
+/// The amount that PartyA issues. This and the following payment amounts are in minor currency
+/// units.
+const ISSUED: i64 = 10_000;
+const PAID: i64 = 1_000;
+const PAID_DURING_FAILOVER: i64 = 500;
+const PAID_BACK: i64 = 200;
+
+/// Returns the description of PartyB's two instances. `balanced` puts them behind a load balancer.
+pub(super) fn party_b_pair(balanced: bool) -> InstancePair {
+    InstancePair {
+        organisation: PARTY_B,
+        locality: "New York",
+        country: "US",
+        instances: [FIRST, SECOND],
+        update_interval: UPDATE_INTERVAL,
+        wait_interval: WAIT_INTERVAL,
+        balanced,
+    }
+}
+
+pub(super) async fn run(plan: &NetworkSpec) -> Result<ExitCode> {
+    let started_at = Instant::now();
+    let balanced = plan.pair.as_ref().is_some_and(|pair| pair.balanced);
+    // Check that HAProxy is installed before creating the network.
+    let haproxy = balanced.then(HaProxy::version).transpose()?;
+    println!(
+        "PartyA pays PartyB, which runs as two processes: an active instance and a standby. \
+         They"
+    );
+    println!(
+        "share their keys and one database ({}). The instance that holds the lease is active.",
+        plan.engine.name()
+    );
+    println!(
+        "The lease is renewed every {} ms and expires after {} ms without a heartbeat.",
+        UPDATE_INTERVAL.as_millis(),
+        WAIT_INTERVAL.as_millis()
+    );
+    match haproxy {
+        Some(version) => {
+            println!("HAProxy {version} routes connections to the instance whose ports are open.")
+        }
+        None => println!("PartyA and the clients know both addresses and try them in turn."),
+    }
+    println!();
+    let mut demo = FailoverDemo::start(plan).await?;
+    demo.issue().await?;
+    demo.pay("a").await?;
+    demo.kill().await?;
+    demo.pay("b").await?;
+    demo.restart().await?;
+    demo.pay("c").await?;
+    demo.hand_over().await?;
+    demo.pay("d").await?;
+    demo.freeze().await?;
+    demo.pay("e").await?;
+    demo.compare().await?;
+    let correct = demo.timeline.is_correct();
+    demo.store.close().await;
+    shut_down(&mut demo.network, &demo.rpc_addresses).await?;
+    Ok(print_verdict(
+        correct,
+        "Ledgers, leases and balances",
+        started_at,
+    ))
+}
+
+/// The active instance of PartyB and the lease generation that it holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ActiveInstance {
+    label: &'static str,
+    generation: u64,
+}
+
+/// A completed payment, with PartyB's active instance at the start of the payment and at the time
+/// PartyB recorded it.
+struct CompletedPayment {
+    /// The letter that identifies the payment in the output, if it has one.
+    letter: Option<&'static str>,
+    tx: TxId,
+    served_by: [ActiveInstance; 2],
+}
+
+/// An expected change of the lease holder, with its cause.
+struct LeaseChange {
+    new_holder: &'static str,
+    reason: &'static str,
+}
+
+struct FailoverDemo {
+    network: LocalNetwork,
+    _haproxy: Option<HaProxy>,
+    /// PartyA's RPC client.
+    client_a: Client,
+    client_b: Client,
+    monitor: InstanceMonitor,
+    vault_tracker: VaultMonitor,
+    /// A connection to PartyB's database, for reading the lease.
+    store: Store,
+    timeline: Timeline,
+    name_a: X500Name,
+    name_b: X500Name,
+    currency: Currency,
+    expected_a: i64,
+    expected_b: i64,
+    /// PartyA's issuance transaction, which PartyB receives in the backchain of the payments.
+    issued: Option<TxId>,
+    completed: Vec<CompletedPayment>,
+    changes: Vec<LeaseChange>,
+    /// The RPC addresses of both parties.
+    rpc_addresses: Vec<String>,
+}
+
+impl FailoverDemo {
+    async fn start(plan: &NetworkSpec) -> Result<Self> {
+        let mut network = LocalNetwork::prepare(plan)?;
+        let path = network.path().to_owned();
+        let first = [NOTARY, PARTY_A, FIRST];
+        for label in first {
+            network.node(label).spawn()?;
+        }
+        for label in first {
+            network.node(label).wait_until_ready().await?;
+        }
+        network.node(SECOND).spawn()?;
+        network.node(SECOND).wait_until_standby().await?;
+
+        println!("  instance  process  P2P    RPC    web    operations");
+        for node in &network.nodes {
+            let (process, ports) = (node.pid().unwrap_or_default(), &node.ports);
+            println!(
+                "  {:<9} {process:<8} {:<6} {:<6} {:<6} {}",
+                node.label, ports.p2p, ports.rpc, ports.web, ports.operations
+            );
+        }
+        let instances = [FIRST, SECOND].map(|label| network.node(label).ports.clone());
+        let haproxy = match &network.balancer {
+            None => None,
+            Some(front) => {
+                let haproxy = HaProxy::start(&path, front, instances.each_ref()).await?;
+                println!(
+                    "  {:<9} {:<8} {:<6} {:<6} {}",
+                    "HAProxy",
+                    haproxy.pid(),
+                    front.p2p,
+                    front.rpc,
+                    front.web
+                );
+                Some(haproxy)
+            }
+        };
+        let b_ports = match &network.balancer {
+            Some(front) => vec![front.rpc],
+            None => instances.iter().map(|ports| ports.rpc).collect(),
+        };
+        let connect = || {
+            let mut options = client_options(&b_ports);
+            options.connect_timeout = KEEP_ALIVE;
+            options.keep_alive_interval = KEEP_ALIVE;
+            options.keep_alive_timeout = KEEP_ALIVE;
+            options.backoff_min = POLL_INTERVAL;
+            options.backoff_max = 5 * POLL_INTERVAL;
+            Client::connect(options)
+        };
+        let client_a = network.node(PARTY_A).client().await?;
+        let client_b = connect().await?;
+        let mut monitor = InstanceMonitor::start(connect().await?);
+        monitor.wait_for_new_term(0).await?;
+        let vault_tracker = VaultMonitor::follow(&client_b).await?;
+        let configuration =
+            NodeConfiguration::load(&network.node(FIRST).directory, None, &plan.load)?;
+        let store = Store::connect(configuration.database.store_options(), Vec::new()).await?;
+        let name_a = network.node(PARTY_A).name.clone();
+        let name_b = network.node(FIRST).name.clone();
+        let local = |port: &u16| format!("127.0.0.1:{port}");
+        let rpc_addresses = vec![
+            local(&network.node(PARTY_A).ports.rpc),
+            b_ports.iter().map(local).collect::<Vec<_>>().join(","),
+        ];
+        let mut demo = Self {
+            network,
+            _haproxy: haproxy,
+            client_a,
+            client_b,
+            monitor,
+            vault_tracker,
+            store,
+            timeline: Timeline::start(),
+            name_a,
+            name_b,
+            currency: "GBP".parse()?,
+            expected_a: 0,
+            expected_b: 0,
+            issued: None,
+            completed: Vec::new(),
+            changes: vec![LeaseChange {
+                new_holder: FIRST,
+                reason: "was started first",
+            }],
+            rpc_addresses,
+        };
+        demo.timeline
+            .start_step("PartyB-1 is active, PartyB-2 is on standby");
+        demo.check_standby(SECOND).await?;
+        demo.check_lease().await?;
+        Ok(demo)
+    }
+
+    fn amount(&self, quantity: i64) -> Amount {
+        Amount::new(quantity, self.currency)
+    }
+
+    fn payment_arguments(&self, quantity: i64, recipient: &X500Name) -> Value {
+        let units = format!("{}.{:02}", quantity / 100, quantity % 100);
+        json!({ "amount": units, "currency": self.currency, "recipient": recipient })
+    }
+
+    /// Queries PartyB over RPC for its active instance.
+    async fn active_instance(&self) -> Result<ActiveInstance> {
+        let response = self.client_b.diagnostics().await?;
+        Ok(ActiveInstance {
+            label: instance_label(&response.instance)?,
+            generation: response.lease.context("PartyB has no lease")?.generation,
+        })
+    }
+
+    /// Prints the lease stored in the database and checks its holder and generation.
+    async fn check_lease(&mut self) -> Result<()> {
+        let lease = lease::current(&self.store, LEASE_RESOURCE).await?;
+        let lease = lease.context("PartyB has no lease")?;
+        let holder = instance_label(&lease.holder.instance())?;
+        self.timeline.print_note(
+            "lease",
+            &format!(
+                "generation {}, held by {holder} since {:.3} s",
+                lease.generation,
+                self.timeline.seconds_since_start(lease.acquired_at)
+            ),
+        );
+        let is_correct = self
+            .changes
+            .last()
+            .is_some_and(|last| last.new_holder == holder)
+            && lease.generation == self.changes.len() as u64
+            && !lease.released;
+        self.timeline.check(
+            is_correct,
+            "the lease has an unexpected holder or generation",
+        );
+        Ok(())
+    }
+
+    async fn issue(&mut self) -> Result<()> {
+        let amount = self.amount(ISSUED);
+        self.timeline.start_step(&format!("PartyA issues {amount}"));
+        let arguments = json!({ "amount": ISSUED / 100, "currency": self.currency });
+        let (issued, elapsed) = run_flow::<Issue, IssueResult>(&self.client_a, arguments).await?;
+        self.timeline.record(
+            Instant::now(),
+            format!(
+                "done in {}, as transaction\n{}",
+                HumanDuration(elapsed),
+                issued.tx
+            ),
+        );
+        self.expected_a += ISSUED;
+        self.issued = Some(issued.tx);
+        Ok(())
+    }
+
+    /// Runs one payment from PartyA to PartyB without injecting a fault.
+    async fn pay(&mut self, letter: &'static str) -> Result<()> {
+        let initial = self.active_instance().await?;
+        let amount = self.amount(PAID);
+        self.timeline.start_step(&format!(
+            "Transaction {letter}: PartyA pays {amount} to PartyB"
+        ));
+        let arguments = self.payment_arguments(PAID, &self.name_b);
+        let (paid, elapsed) = run_flow::<Payment, PaymentResult>(&self.client_a, arguments).await?;
+        self.timeline.record(
+            Instant::now(),
+            format!(
+                "done in {}, as transaction\n{}",
+                HumanDuration(elapsed),
+                paid.tx
+            ),
+        );
+        self.vault_tracker.wait_for_transaction(paid.tx).await?;
+        let served_by = [initial, self.active_instance().await?];
+        self.timeline
+            .print_note("served by", &format_served_by(served_by));
+        let expected = self.changes.last().map_or("", |change| change.new_holder);
+        self.timeline.check(
+            served_by[0] == served_by[1] && served_by[0].label == expected,
+            "the payment should have been served by the other instance",
+        );
+        self.expected_a -= PAID;
+        self.expected_b += PAID;
+        self.completed.push(CompletedPayment {
+            letter: Some(letter),
+            tx: paid.tx,
+            served_by,
+        });
+        self.check_balances().await
+    }
+
+    /// Starts a payment in each direction.
+    fn pay_both_ways(&mut self) -> Result<JoinSet<Result<PaymentOutcome>>> {
+        let forward = self.payment_arguments(PAID_DURING_FAILOVER, &self.name_b);
+        let back = self.payment_arguments(PAID_BACK, &self.name_a);
+        let (client_a, client_b) = (self.client_a.clone(), self.client_b.clone());
+        let id = ClientId::new(format!("demo {}: payment back", self.timeline.step()))?;
+        self.timeline.record(
+            Instant::now(),
+            format!(
+                "PartyA starts paying {} to PartyB, and PartyB {} to PartyA",
+                self.amount(PAID_DURING_FAILOVER),
+                self.amount(PAID_BACK)
+            ),
+        );
+        let mut payments = JoinSet::new();
+        payments.spawn(async move {
+            let flow = client_a.start_flow(Payment::NAME, forward).await?;
+            await_payment(flow, PARTY_A).await
+        });
+        // The client id lets the client reattach to the flow on the other instance.
+        payments.spawn(async move {
+            let flow = client_b
+                .start_flow_with_client_id(id, Payment::NAME, back)
+                .await?;
+            await_payment(flow, PARTY_B).await
+        });
+        Ok(payments)
+    }
+
+    /// Waits for the two payments that were running during a failover, then checks the lease and
+    /// the balances.
+    async fn finish_payments(
+        &mut self,
+        mut payments: JoinSet<Result<PaymentOutcome>>,
+        [old, new]: [ActiveInstance; 2],
+    ) -> Result<()> {
+        let lease = lease::current(&self.store, LEASE_RESOURCE).await?;
+        let taken_over = lease.context("PartyB has no lease")?.acquired_at;
+        while let Some(payment) = payments.join_next().await {
+            let PaymentOutcome { payer, tx, at } = payment??;
+            let recorded = self.vault_tracker.wait_for_transaction(tx).await?;
+            let last = if recorded < taken_over { old } else { new };
+            let text = format!(
+                "{payer}'s payment is done; {} recorded it at {:.3} s, as transaction\n{tx}",
+                last.label,
+                self.timeline.seconds_since_start(recorded)
+            );
+            self.timeline.record(at, text);
+            let paid = if payer == PARTY_A {
+                PAID_DURING_FAILOVER
+            } else {
+                -PAID_BACK
+            };
+            self.expected_a -= paid;
+            self.expected_b += paid;
+            self.completed.push(CompletedPayment {
+                letter: None,
+                tx,
+                served_by: [old, last],
+            });
+        }
+        self.check_lease().await?;
+        self.check_balances().await
+    }
+
+    /// Kills PartyB's active instance while it is processing a payment, and waits for the failover.
+    async fn kill(&mut self) -> Result<()> {
+        let active = self.active_instance().await?;
+        self.timeline
+            .start_step(&format!("kill -9 of {} during payments", active.label));
+        let before = self.monitor.terms().len();
+        let flows = self.client_b.flows().await?;
+        let known: BTreeSet<FlowId> = flows.into_iter().map(|flow| flow.flow_id).collect();
+        let mut watcher = self.client_b.watch_flows().await?;
+        let payments = self.pay_both_ways()?;
+        // The new flow without a client id is PartyB's responder for PartyA's payment.
+        let responder = async {
+            loop {
+                let flow = watcher.next().await?;
+                let is_running = !flow.state.is_finished() && !known.contains(&flow.flow_id);
+                if is_running && flow.client_id.is_none() {
+                    return anyhow::Ok(flow);
+                }
+            }
+        };
+        let responder = timeout(FLOW_START_TIMEOUT, responder).await;
+        let node = self.network.node(active.label);
+        let process = node.pid().unwrap_or_default();
+        node.kill()?;
+        let killed = Instant::now();
+        let responder = responder.with_context(|| {
+            format!("{} did not start the responder flow in time", active.label)
+        })??;
+        self.timeline.record(
+            killed,
+            format!(
+                "kill -9 {process}: {} was running flow\n{}",
+                active.label, responder.flow_id
+            ),
+        );
+        let new_holder = self
+            .wait_for_takeover(before, active.label, "killed")
+            .await?;
+        self.finish_payments(payments, [active, new_holder]).await
+    }
+
+    /// Suspends PartyB's active instance to simulate a hung machine, and resumes it after it has
+    /// lost the lease.
+    async fn freeze(&mut self) -> Result<()> {
+        let active = self.active_instance().await?;
+        self.timeline.start_step(&format!(
+            "kill -STOP of {}: it hangs with its ports open",
+            active.label
+        ));
+        let before = self.monitor.terms().len();
+        let node = self.network.node(active.label);
+        let process = node.pid().unwrap_or_default();
+        node.freeze()?;
+        self.timeline
+            .record(Instant::now(), format!("kill -STOP {process}"));
+        let payments = self.pay_both_ways()?;
+        let new_holder = self
+            .wait_for_takeover(before, active.label, "froze")
+            .await?;
+
+        let node = self.network.node(active.label);
+        let continued = Instant::now();
+        node.thaw()?;
+        let status = node.wait_for_exit().await?;
+        let exited_at = Instant::now();
+        let last_line = node.last_output_line();
+        let last_line = last_line
+            .split_once(": ")
+            .map_or(&*last_line, |(_, reason)| reason);
+        if status.signal().is_some() {
+            self.timeline.record(
+                continued,
+                format!(
+                    "{} had already killed process {process}, which held the database file \
+                     lock",
+                    new_holder.label
+                ),
+            );
+        } else {
+            self.timeline.record(
+                continued,
+                format!("kill -CONT {process}: it resumes with unread messages"),
+            );
+            self.timeline
+                .record(exited_at, format!("{} exits: {last_line}", active.label));
+        }
+        self.timeline.check(
+            !status.success(),
+            "an instance that has lost the lease must exit with an error",
+        );
+        self.finish_payments(payments, [active, new_holder]).await
+    }
+
+    /// Waits until the standby has taken over from `old` and responds to RPC, and records the gap
+    /// in service.
+    async fn wait_for_takeover(
+        &mut self,
+        before: usize,
+        old: &'static str,
+        reason: &'static str,
+    ) -> Result<ActiveInstance> {
+        let new_holder = other_instance(old);
+        self.changes.push(LeaseChange { new_holder, reason });
+        let term = self.monitor.wait_for_new_term(before).await?;
+        let last = self.monitor.terms()[before - 1].last_response;
+        let gap = HumanDuration(term.first_response.saturating_duration_since(last));
+        self.timeline
+            .record(last, format!("last response from {old}"));
+        self.timeline.record(
+            term.first_response,
+            format!("first response from {new_holder}: a gap of {gap}"),
+        );
+        let active = ActiveInstance {
+            label: instance_label(&term.instance)?,
+            generation: term.generation,
+        };
+        self.timeline.check(
+            active.label == new_holder,
+            "the other instance should have taken over",
+        );
+        Ok(active)
+    }
+
+    async fn restart(&mut self) -> Result<()> {
+        let label = other_instance(self.active_instance().await?.label);
+        self.timeline
+            .start_step(&format!("{label} is restarted as a standby"));
+        let node = self.network.node(label);
+        node.spawn()?;
+        let started_at = Instant::now();
+        node.wait_until_standby().await?;
+        let standby_at = Instant::now();
+        self.timeline
+            .record(started_at, format!("{label} is started"));
+        self.timeline
+            .record(standby_at, format!("{label} is on standby"));
+        self.check_standby(label).await?;
+        self.check_lease().await
+    }
+
+    /// Checks that a standby appears to a load balancer as alive but not ready, with its service
+    /// ports closed.
+    async fn check_standby(&mut self, label: &'static str) -> Result<()> {
+        let node = self.network.node(label);
+        let ports = node.ports.clone();
+        let (alive, _) = node.get("/healthz").await?;
+        let (ready, report) = node.get("/readyz").await?;
+        let report: Value = serde_json::from_str(&report)?;
+        let closed = [ports.p2p, ports.rpc, ports.web]
+            .iter()
+            .all(|port| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_err());
+        let ports = if closed { "closed" } else { "OPEN" };
+        let status = report["status"].as_str().unwrap_or_default();
+        self.timeline.print_note(
+            label,
+            &format!("P2P, RPC and web ports {ports}; /healthz {alive}, /readyz {ready}: {status}"),
+        );
+        self.timeline.check(
+            closed && alive == 200 && ready == 503,
+            "a standby must be alive and not ready, with its P2P, RPC and web ports closed",
+        );
+        Ok(())
+    }
+
+    async fn hand_over(&mut self) -> Result<()> {
+        let active = self.active_instance().await?.label;
+        self.timeline
+            .start_step(&format!("`quorate node handover` on {active}"));
+        let before = self.monitor.terms().len();
+        let directory = self.network.node(active).directory.clone();
+        self.timeline
+            .record(Instant::now(), format!("handover requested from {active}"));
+        let response = control::send_request(&directory, &ControlRequest::HandOver).await?;
+        self.timeline
+            .record(Instant::now(), format!("{active}: {}", response.message));
+        ensure!(
+            response.ok,
+            "{active} did not hand over: {}",
+            response.message
+        );
+        self.wait_for_takeover(before, active, "handed over")
+            .await?;
+        self.check_standby(active).await?;
+        self.check_lease().await
+    }
+
+    /// Waits for the balances of both parties to settle, then prints and checks them.
+    async fn check_balances(&mut self) -> Result<()> {
+        let started_at = Instant::now();
+        let amounts = |quantities: [i64; 2]| quantities.map(|quantity| self.amount(quantity));
+        let expected = amounts([self.expected_a, self.expected_b]);
+        let actual = loop {
+            let balance_a = holdings::query_cash(&self.client_a, self.currency)
+                .await?
+                .quantity;
+            let balance_b = holdings::query_cash(&self.client_b, self.currency)
+                .await?
+                .quantity;
+            let actual = amounts([balance_a, balance_b]);
+            if actual == expected || started_at.elapsed() > SETTLE_TIMEOUT {
+                break actual;
+            }
+            sleep(POLL_INTERVAL).await;
+        };
+        self.timeline.check_balances(actual, expected);
+        Ok(())
+    }
+}
+
+/// The payer, transaction id and completion time of a payment.
+struct PaymentOutcome {
+    payer: &'static str,
+    tx: TxId,
+    at: Instant,
+}
+
+async fn await_payment(flow: RunningFlow, payer: &'static str) -> Result<PaymentOutcome> {
+    let paid: PaymentResult = serde_json::from_value(flow.result(FLOW_TIMEOUT).await?)?;
+    Ok(PaymentOutcome {
+        payer,
+        tx: paid.tx,
+        at: Instant::now(),
+    })
+}
+
+/// Returns the demo's label for an instance name of the form `machineName:directory`.
+fn instance_label(name: &str) -> Result<&'static str> {
+    let machine_name = name.split(':').next();
+    match [FIRST, SECOND]
+        .into_iter()
+        .find(|label| machine_name == Some(label))
+    {
+        Some(label) => Ok(label),
+        None => bail!("{name} is not an instance of PartyB"),
+    }
+}
+
+fn other_instance(label: &str) -> &'static str {
+    if label == FIRST { SECOND } else { FIRST }
+}
+
+fn format_served_by([first, last]: [ActiveInstance; 2]) -> String {
+    let name = |active: ActiveInstance| {
+        format!(
+            "{} under lease generation {}",
+            active.label, active.generation
+        )
+    };
+    if first == last {
+        name(first)
+    } else {
+        format!("{}, then {}", name(first), name(last))
+    }
+}

@@ -1,0 +1,13 @@
+//! The `quorate demo` and `quorate bench` subcommands. Start with [`demo::run`] and [`bench::run`].
+//!
+//! Both start nodes or orderers as child processes of the running binary, which must therefore
+//! provide the `node` and `orderer` subcommands. `local_network` and `local_orderers` launch those
+//! processes. No server depends on this crate.
+
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
+pub mod bench;
+pub mod demo;
+mod holdings;
+mod local_network;
+mod local_orderers;

@@ -1,0 +1,78 @@
+//! End-to-end tests of `quorate channel` and `quorate crypto`, using files recorded from Fabric.
+
+mod documented;
+mod fetch;
+mod inspect;
+mod make;
+mod sign;
+mod update;
+mod version;
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// Returns the path of a recorded Fabric fixture.
+fn fixture(path: &str) -> PathBuf {
+    Path::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../../fixtures/fabric"
+    ))
+    .join(path)
+}
+
+fn text(path: &Path) -> String {
+    path.display().to_string()
+}
+
+/// The exit code and output of a command.
+#[derive(Debug)]
+struct CommandOutput {
+    code: i32,
+    out: Vec<u8>,
+    err: String,
+}
+
+impl CommandOutput {
+    fn text(&self) -> String {
+        String::from_utf8(self.out.clone()).unwrap()
+    }
+
+    /// Asserts that the command succeeded and returns its standard output.
+    fn assert_success(self) -> String {
+        assert_eq!(self.code, 0, "{}", self.err);
+        self.text()
+    }
+
+    /// Asserts exit code 1 and that standard error contains all the given strings.
+    fn assert_failure(&self, words: &[&str]) {
+        assert_eq!(self.code, 1, "{}{}", self.text(), self.err);
+        for word in words {
+            assert!(self.err.contains(word), "no {word:?} in: {}", self.err);
+        }
+    }
+}
+
+fn command(dir: &Path, arguments: &[&str], environment: &[(&str, &str)]) -> Command {
+    let mut command = Command::new(crate::binary());
+    command.args(arguments).current_dir(dir);
+    for name in [
+        "FABRIC_CFG_PATH",
+        "CORE_PEER_MSPCONFIGPATH",
+        "CORE_PEER_LOCALMSPID",
+    ] {
+        command.env_remove(name);
+    }
+    command
+        .envs(environment.iter().copied())
+        .stdin(Stdio::null());
+    command
+}
+
+fn quorate(dir: &Path, arguments: &[&str], environment: &[(&str, &str)]) -> CommandOutput {
+    let output = command(dir, arguments, environment).output().unwrap();
+    CommandOutput {
+        code: output.status.code().unwrap(),
+        out: output.stdout,
+        err: String::from_utf8(output.stderr).unwrap(),
+    }
+}

@@ -1,0 +1,220 @@
+//! Bit flips in block files, the block index and the WAL.
+
+use std::fs;
+
+use quorate_testkit::tier;
+
+use super::{
+    block_file, chain_dir, command, flip_bit, flip_last_bit, run_ok, segment, text,
+    wait_until_voting,
+};
+use crate::cluster::support::checker::check_ledgers;
+use crate::cluster::support::client::Load;
+use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
+use crate::cluster::support::until;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corrupt_old_block_is_restored_from_backup() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let all = [0, 1, 2];
+    let leader = network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 31);
+    // Enough that the middle of the block file is behind the genesis block.
+    load.wait_for_acks(tier::scale(30, 300)).await;
+    network.wait_for_sync(&all).await;
+    let corrupted = (leader + 1) % 3;
+    let output = run_ok(&network.orderers[corrupted], &["verify"]);
+    assert!(output.contains("intact"), "{output}");
+    let backup = tempfile::tempdir().unwrap();
+    let to = text(backup.path());
+    run_ok(&network.orderers[corrupted], &["backup", "--to", to]);
+
+    network.orderers[corrupted].kill();
+    let file = block_file(&network.orderers[corrupted], 0);
+    let at = flip_bit(&file, 1, 2);
+    let found = command(&network.orderers[corrupted], &["verify"]);
+    assert_eq!(found.code, 1, "{}", found.text);
+    assert!(
+        found
+            .text
+            .contains(&format!("{} at offset", file.display())),
+        "{}",
+        found.text
+    );
+    let json = command(&network.orderers[corrupted], &["verify", "--json"]);
+    let reports: serde_json::Value = serde_json::from_str(
+        &json.text[json.text.find('[').unwrap()..=json.text.rfind(']').unwrap()],
+    )
+    .unwrap();
+    let finding = &reports[0]["findings"][0];
+    let (block, offset) = (
+        finding["block"].as_u64().unwrap(),
+        finding["offset"].as_u64().unwrap(),
+    );
+    assert!(offset <= at as u64 && block > 0, "{finding}");
+
+    // The orderer delivers intact blocks and fails at the corrupt block.
+    network.run(corrupted).await;
+    wait_until_voting(&network, corrupted).await;
+    let client = network.orderers[corrupted].client();
+    let height = network.orderers[corrupted].height().await;
+    assert!(client.fetch_chain(block, &network.admin).await.is_ok());
+    let rejected = client
+        .fetch_chain(height, &network.admin)
+        .await
+        .unwrap_err();
+    assert!(rejected.contains("ServiceUnavailable"), "{rejected}");
+    let log = network.orderers[corrupted].log();
+    assert!(
+        log.contains(&format!(
+            "block file {} is corrupt at offset",
+            file.display()
+        )),
+        "{log}"
+    );
+    load.wait_for_progress(50).await;
+
+    // A damaged ledger does not get into a backup.
+    let rejected = command(&network.orderers[corrupted], &["backup", "--to", to]);
+    assert_eq!(rejected.code, 1, "{}", rejected.text);
+    // Restore does not overwrite the corrupt ledger.
+    network.orderers[corrupted].kill();
+    let rejected = command(&network.orderers[corrupted], &["restore", "--from", to]);
+    assert_eq!(rejected.code, 1, "{}", rejected.text);
+    assert!(
+        rejected
+            .text
+            .contains("run `quorate orderer verify` to find out which"),
+        "{}",
+        rejected.text
+    );
+
+    // Remedy: move the ledger away and restore the backup.
+    let dir = chain_dir(&network.orderers[corrupted]);
+    fs::rename(&dir, backup.path().join("damaged")).unwrap();
+    let output = run_ok(&network.orderers[corrupted], &["restore", "--from", to]);
+    assert!(output.contains("common blocks are identical"), "{output}");
+    assert!(output.contains("are in the ledger"), "{output}");
+    network.run(corrupted).await;
+    network.wait_for_sync(&all).await;
+    run_ok(&network.orderers[corrupted], &["verify"]);
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corrupt_newest_block_fails_channel_until_rejoin() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let all = [0, 1, 2];
+    let leader = network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 32);
+    load.wait_for_progress(100).await;
+    network.wait_for_sync(&all).await;
+    let corrupted = (leader + 1) % 3;
+    network.orderers[corrupted].stop().await;
+    let file = block_file(&network.orderers[corrupted], 0);
+    flip_last_bit(&file);
+    let ledger = network.orderers[corrupted].data("ledger");
+    let incarnation = ledger.join(format!("incarnation/{CHANNEL}.incarnation"));
+    flip_bit(&incarnation, 0, 1);
+
+    network.run(corrupted).await;
+    let described = network.orderers[corrupted].describe().await.unwrap();
+    assert_eq!(described.status, "failed");
+    let log = network.orderers[corrupted].log();
+    assert!(
+        log.contains(&format!("Channel {CHANNEL} cannot be served")),
+        "{log}"
+    );
+    assert!(
+        log.contains(&format!("{} is corrupt at offset", file.display())),
+        "{log}"
+    );
+    assert!(log.contains("join the channel again"), "{log}");
+    load.wait_for_progress(50).await;
+
+    // Repair the files in place. The WAL must have survived the failed start.
+    network.orderers[corrupted].stop().await;
+    flip_last_bit(&file);
+    flip_bit(&incarnation, 0, 1);
+    network.run(corrupted).await;
+    wait_until_voting(&network, corrupted).await;
+    let log = network.orderers[corrupted].log();
+    assert!(!log.contains("is lost"), "{log}");
+    network.wait_for_sync(&all).await;
+
+    // Alternative remedy: remove the channel and join it again.
+    network.orderers[corrupted].stop().await;
+    flip_last_bit(&file);
+    network.run(corrupted).await;
+    let participation = network.orderers[corrupted].participation();
+    participation.remove(CHANNEL).await.unwrap();
+    until("the channel is gone", async || {
+        let gone = network.orderers[corrupted].describe().await.is_none();
+        gone.then_some(())
+    })
+    .await;
+    network.orderers[corrupted].join(&network.genesis).await;
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, corrupted).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corrupt_index_is_rebuilt() {
+    let mut network = Network::start(1, 1, &ChannelSettings::default()).await;
+    network.leader(&[0]).await;
+    let load = Load::start(&network, &[0], 4, 33);
+    load.wait_for_acks(tier::scale(30, 300)).await;
+    let index = chain_dir(&network.orderers[0]).join("index.quorate");
+    for (numerator, denominator) in [(1, 3), (2, 3), (1, 1000)] {
+        network.orderers[0].kill();
+        flip_bit(&index, numerator, denominator);
+        network.run(0).await;
+        load.wait_for_progress(20).await;
+        let height = network.orderers[0].height().await;
+        let client = network.orderers[0].client();
+        client.fetch_chain(height, &network.admin).await.unwrap();
+    }
+    run_ok(&network.orderers[0], &["verify"]);
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0], &submissions).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corrupt_wal_prevents_startup_until_moved() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let all = [0, 1, 2];
+    let leader = network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 34);
+    load.wait_for_acks(tier::scale(20, 150)).await;
+    network.wait_for_sync(&all).await;
+    let corrupted = (leader + 1) % 3;
+    network.orderers[corrupted].kill();
+    let file = segment(&network.orderers[corrupted], true);
+    flip_bit(&file, 1, 2);
+
+    network.spawn(corrupted);
+    let log = network.orderers[corrupted].wait_for_exit().await;
+    assert!(
+        log.contains(&format!("{} is damaged at offset", file.display())),
+        "{log}"
+    );
+    assert!(log.contains("move the directory"), "{log}");
+    load.wait_for_progress(50).await;
+
+    // Remedy: move the WAL away.
+    let dir = file.parent().unwrap();
+    fs::rename(dir, dir.with_file_name("_log.damaged")).unwrap();
+    network.run(corrupted).await;
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, corrupted).await;
+    // After catching up, the orderer counts towards the quorum again.
+    network.orderers[leader].kill();
+    load.wait_for_progress(50).await;
+    network.run(leader).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}

@@ -1,0 +1,245 @@
+//! Disks that are full.
+//!
+//! The default tier limits the size of an orderer's files, so that writes to the WAL or to the
+//! ledger fail. The full tier also fills a small tmpfs, which needs permission to mount.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use quorate_testkit::tier;
+use tokio::time::sleep;
+
+use super::{block_file, command, segment};
+use crate::cluster::support::checker::check_ledgers;
+use crate::cluster::support::client::{Load, Submissions, transaction};
+use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
+use crate::cluster::support::until;
+
+/// File size limit in KiB. Large enough for an orderer's log file in these tests.
+const LIMIT: u64 = 600;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_with_full_wal_steps_down_and_recovers() {
+    // The WAL stores each block twice, as an entry and in a snapshot, so it fills up before the
+    // ledger.
+    let rules = ChannelSettings {
+        snapshot_bytes: 1,
+        ..ChannelSettings::default()
+    };
+    let mut network = Network::start(3, 3, &rules).await;
+    let all = [0, 1, 2];
+    let load = Load::start(&network, &all, 4, 41);
+    load.wait_for_progress(50).await;
+    let full = network.leader(&all).await;
+    network.orderers[full].kill();
+    let used = fs::metadata(segment(&network.orderers[full], true))
+        .unwrap()
+        .len()
+        / 1024;
+    network.orderers[full].limit_files(Some(used + LIMIT));
+    network.run(full).await;
+    let client = network.orderers[(full + 1) % 3].client();
+    let mut submissions = Submissions::new();
+    for number in 0.. {
+        assert!(number < 200, "the disk is not full");
+        submissions.extend(
+            client
+                .submit_large(number..number + 1, 70_000, &network.admin)
+                .await,
+        );
+        if network.orderers[full]
+            .log()
+            .contains("cannot write to the WAL")
+        {
+            break;
+        }
+        sleep(Duration::from_millis(50)).await;
+    }
+    load.wait_for_progress(100).await;
+    let log = network.orderers[full].log();
+    assert!(
+        log.contains("free or replace the disk and restart"),
+        "{log}"
+    );
+    let health = network.orderers[full].operations("/healthz").await.unwrap();
+    assert!(health.contains("503"), "{health}");
+    assert!(health.contains("WAL"), "{health}");
+    let status = command(&network.orderers[full], &["status"]);
+    assert_eq!(status.code, 1);
+    assert!(status.text.contains("WAL FAILS"), "{}", status.text);
+
+    network.orderers[full].kill();
+    network.orderers[full].limit_files(None);
+    network.run(full).await;
+    network.wait_for_sync(&all).await;
+    submissions.extend(load.stop().await);
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_ledger_fails_its_channel() {
+    let mut network = Network::start(4, 3, &ChannelSettings::default()).await;
+    let all = [0, 1, 2];
+    let leader = network.leader(&all).await;
+    // Make the ledger larger than any WAL segment will become.
+    let client = network.orderers[leader].client();
+    let mut submissions = client
+        .submit_large(0..tier::scale(15, 30), 100_000, &network.admin)
+        .await;
+    network.wait_for_sync(&all).await;
+    // A follower also fails, and its metrics report the failure.
+    network.orderers[3].limit_files(Some(LIMIT));
+    network.run(3).await;
+    network.orderers[3].join(&network.genesis).await;
+    network.orderers[3].wait_for_status_metrics(2, 3).await;
+
+    let full = (leader + 1) % 3;
+    network.orderers[full].kill();
+    network.orderers[full].delete_data("wal");
+    let used = fs::metadata(block_file(&network.orderers[full], 0))
+        .unwrap()
+        .len()
+        / 1024;
+    network.orderers[full].limit_files(Some(used + 20));
+    network.run(full).await;
+    let load = Load::start(&network, &all, 4, 42);
+    load.at_high_rate(until("the disk is full", async || {
+        network.orderers[full]
+            .log()
+            .contains("Cannot write to the ledger")
+            .then_some(())
+    }))
+    .await;
+    load.wait_for_progress(50).await;
+    let described = until("the channel has failed", async || {
+        let described = network.orderers[full].describe().await?;
+        (described.status == "failed").then_some(described)
+    })
+    .await;
+    assert_eq!(described.name, CHANNEL);
+    let ready = network.orderers[full].operations("/readyz").await.unwrap();
+    assert!(ready.contains("503") && ready.contains("failed"), "{ready}");
+    // Status 503 makes clients such as Fabric's gateway try another orderer.
+    let client = network.orderers[full].client();
+    let rejection = until("the orderer returns a status", async || {
+        let response = client.submit(transaction("here", &network.admin)).await;
+        let rejection = response.err()?;
+        rejection
+            .starts_with(|first: char| first.is_ascii_digit())
+            .then_some(rejection)
+    })
+    .await;
+    assert!(rejection.starts_with("503 "), "{rejection}");
+    let rejection = client.fetch_chain(1, &network.admin).await.unwrap_err();
+    assert!(rejection.contains("ServiceUnavailable"), "{rejection}");
+    let status = command(&network.orderers[full], &["status"]);
+    assert_eq!(status.code, 1);
+    assert!(
+        status.text.contains("FAILED: cannot write"),
+        "{}",
+        status.text
+    );
+
+    network.orderers[full].kill();
+    network.orderers[full].limit_files(None);
+    network.run(full).await;
+    network.wait_for_sync(&all).await;
+    submissions.extend(load.stop().await);
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+/// A tmpfs that is unmounted on drop.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    /// Mounts a tmpfs of this size.
+    fn mount(mount_point: &Path, mebibytes: u32) -> Self {
+        fs::create_dir_all(mount_point).unwrap();
+        let size = format!("size={mebibytes}m");
+        mount(&["-t", "tmpfs", "-o", &size, "tmpfs"], mount_point);
+        Self(mount_point.to_owned())
+    }
+
+    /// Resizes the tmpfs.
+    fn grow(&self, mebibytes: u32) {
+        let size = format!("remount,size={mebibytes}m");
+        mount(&["-o", &size], &self.0);
+    }
+}
+
+fn mount(options: &[&str], mount_point: &Path) {
+    let output = Command::new("mount")
+        .args(options)
+        .arg(mount_point)
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "this test needs permission to mount a tmpfs; run it as root: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // Lazily, since a process may still have files there when a test fails.
+        let _ = Command::new("umount").arg("-l").arg(&self.0).output();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: needs permission to mount a tmpfs"]
+async fn orderer_recovers_from_full_disk() {
+    let mut network = Network::create(3, 3, &ChannelSettings::default(), |_| ()).await;
+    let all = [0, 1, 2];
+    // The tmpfs holds the WAL, ledger and snapshots of orderer 0.
+    let small = SmallDisk::mount(&network.orderers[0].data(""), 6);
+    for number in all {
+        network.run(number).await;
+        network.orderers[number].join(&network.genesis).await;
+    }
+    network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 43);
+    let client = network.orderers[1].client();
+    let mut submissions = Vec::new();
+    let full = "No space left on device";
+    for number in 0.. {
+        assert!(number < 200, "the disk is not full");
+        submissions.extend(
+            client
+                .submit_large(number..number + 1, 100_000, &network.admin)
+                .await,
+        );
+        if network.orderers[0].log().contains(full) {
+            break;
+        }
+    }
+    // The other orderers continue, and orderer 0 reports its failure.
+    load.wait_for_progress(100).await;
+    until("the orderer is not ready", async || {
+        let ready = network.orderers[0].operations("/readyz").await.ok()?;
+        ready.contains(" 503 ").then_some(())
+    })
+    .await;
+    let status = command(&network.orderers[0], &["status"]);
+    assert_eq!(status.code, 1);
+    assert!(status.text.contains("FAIL"), "{}", status.text);
+
+    // A restart on the full disk is harmless. With more space, the orderer recovers.
+    network.orderers[0].kill();
+    network.spawn(0);
+    load.wait_for_progress(50).await;
+    small.grow(60);
+    if network.orderers[0].has_exited() {
+        println!("the orderer did not start on the full disk");
+    } else {
+        network.orderers[0].kill();
+    }
+    network.run(0).await;
+    network.wait_for_sync(&all).await;
+    submissions.extend(load.stop().await);
+    check_ledgers(&network, &all, &submissions).await;
+    network.orderers[0].kill();
+}

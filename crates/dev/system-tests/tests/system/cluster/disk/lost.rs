@@ -1,0 +1,293 @@
+//! Disks that are lost or rolled back to an earlier state.
+
+use std::fs;
+use std::ops::Range;
+
+use prost::Message as _;
+use quorate_testkit::directory;
+use quorate_testkit::tier;
+use tokio::time::sleep;
+
+use super::{command, wait_until_voting};
+use crate::cluster::support::checker::check_ledgers;
+use crate::cluster::support::client::{Load, Submissions};
+use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
+use crate::cluster::support::switch::Interruption;
+use crate::cluster::support::{SeededRng, until};
+
+const BUFFER: &str = "GENERAL_CLUSTER_REPLICATIONBUFFERSIZE";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_orderer_recovers_by_rejoining() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let all = [0, 1, 2];
+    let leader = network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 21);
+    load.wait_for_progress(150).await;
+    let wiped = (leader + 1) % 3;
+    network.orderers[wiped].kill();
+    network.orderers[wiped].delete_data("");
+    load.wait_for_progress(50).await;
+    network.run(wiped).await;
+    assert!(network.orderers[wiped].describe().await.is_none());
+    let height = network.orderers[leader].height().await;
+    let client = network.orderers[leader].client();
+    let chain = client.fetch_chain(height, &network.admin).await.unwrap();
+    let config = &chain[usize::try_from(chain.last().unwrap().last_config().unwrap()).unwrap()];
+    network.orderers[wiped]
+        .join(&config.block().encode_to_vec())
+        .await;
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, wiped).await;
+    // The rejoined orderer counts towards the quorum, so another may fail.
+    network.orderers[leader].kill();
+    load.wait_for_progress(50).await;
+    network.run(leader).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+/// The whole disk is rolled back, as with a virtual machine snapshot. The leader can prove to the
+/// orderer that it has lost entries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_repairs_rolled_back_disk() {
+    // The leader is alone for a moment. If it stepped down, it would forget what the old disk had
+    // acknowledged.
+    let mut network = Network::start(3, 3, &ChannelSettings::stable_leader()).await;
+    let all = [0, 1, 2];
+    let leader = network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 22);
+    load.wait_for_progress(100).await;
+    let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let image = tempfile::tempdir().unwrap();
+    network.orderers[old].kill();
+    directory::copy(&network.orderers[old].data(""), image.path()).unwrap();
+    network.run(old).await;
+    network.wait_for_sync(&all).await;
+    load.wait_for_progress(100).await;
+    // With the third orderer down, new entries exist only on the leader and on the disk that will
+    // be rolled back.
+    network.orderers[other].kill();
+    load.wait_for_progress(100).await;
+    network.orderers[old].kill();
+    network.orderers[old].delete_data("");
+    directory::copy(image.path(), &network.orderers[old].data("")).unwrap();
+    network.run(old).await;
+    // The orderer cannot rule out that it voted for the third orderer in a later term.
+    until(
+        "the orderer logs which consenters it is waiting for",
+        async || {
+            let waits = format!(
+                "have reported their term, and consenters [{}] have not",
+                other + 1
+            );
+            network.orderers[old].log().contains(&waits).then_some(())
+        },
+    )
+    .await;
+    network.run(other).await;
+    load.wait_for_progress(50).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+/// A disk is rolled back while the leader is paused. With its old WAL, the orderer could elect a
+/// leader that lacks acknowledged entries. The guide therefore says to delete the WAL, and the
+/// marker next to the ledgers tells the orderer that it is recovering.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolled_back_orderer_without_wal_does_not_vote() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let all = [0, 1, 2];
+    let leader = network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 24);
+    load.wait_for_progress(100).await;
+    let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let image = tempfile::tempdir().unwrap();
+    network.orderers[old].kill();
+    directory::copy(&network.orderers[old].data(""), image.path()).unwrap();
+    network.run(old).await;
+    network.wait_for_sync(&all).await;
+    network.orderers[other].kill();
+    load.wait_for_progress(100).await;
+    network.orderers[old].kill();
+    network.orderers[leader].pause();
+    network.orderers[old].delete_data("");
+    directory::copy(image.path(), &network.orderers[old].data("")).unwrap();
+    network.orderers[old].delete_data("wal/_log");
+    network.run(old).await;
+    network.run(other).await;
+    let before = load.acknowledged();
+    let window = tier::scale(2, 4) * ChannelSettings::default().failover_limit();
+    load.at_high_rate(sleep(window)).await;
+    assert_eq!(
+        load.acknowledged(),
+        before,
+        "two outdated consenters formed a quorum"
+    );
+    let status = command(&network.orderers[old], &["status"]);
+    assert_eq!(status.code, 1);
+    assert!(
+        status.text.contains("does not vote until a leader"),
+        "{}",
+        status.text
+    );
+    assert!(status.text.contains("NO LEADER"), "{}", status.text);
+
+    network.orderers[leader].resume();
+    load.wait_for_progress(50).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_snapshots_and_wal_lose_no_data() {
+    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let all = [0, 1, 2];
+    network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 23);
+    load.wait_for_progress(100).await;
+    // Delete the snapshots of each orderer in turn, then of all at once.
+    for number in all {
+        network.orderers[number].kill();
+        network.orderers[number].delete_data("snap");
+        network.run(number).await;
+        load.wait_for_progress(30).await;
+    }
+    for number in all {
+        network.orderers[number].kill();
+        network.orderers[number].delete_data("snap");
+    }
+    for number in all {
+        network.run(number).await;
+    }
+    load.wait_for_progress(30).await;
+    // Delete one orderer's WAL. The orderer logs the loss and recovers from the leader.
+    network.orderers[1].kill();
+    network.orderers[1].delete_data("wal");
+    network.run(1).await;
+    let log = network.orderers[1].log();
+    assert!(
+        log.contains("is lost: this orderer takes no part in elections"),
+        "{log}"
+    );
+    load.wait_for_progress(30).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+/// Submits one transaction per number, each large enough to fill a block.
+async fn fill(network: &Network, through: usize, numbers: Range<usize>) -> Submissions {
+    let client = network.orderers[through].client();
+    client.submit_large(numbers, 70_000, &network.admin).await
+}
+
+/// Missing blocks are transferred in batches, and each batch must link to the previous one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lagging_consenter_fetches_missing_blocks() {
+    let (missed, again, kills) = tier::scale((16, 8, 2), (250, 60, 5));
+    // The log keeps the last blocks only.
+    let rules = ChannelSettings {
+        snapshot_bytes: 1,
+        ..ChannelSettings::stable_leader()
+    };
+    let mut network = Network::start(3, 3, &rules).await;
+    let all = [0, 1, 2];
+    let leader = network.leader(&all).await;
+    let away = (leader + 1) % 3;
+    network.orderers[away].kill();
+    if !tier::is_full() {
+        // A small buffer splits even a few blocks into several batches.
+        network.orderers[away].set(BUFFER, "256 KB");
+    }
+    let mut submissions = fill(&network, leader, 0..missed).await;
+    network.run(away).await;
+    network.wait_for_sync(&all).await;
+    let log = network.orderers[away].log();
+    assert!(log.contains("Catching up with snapshot taken at block ["));
+    // Scripts count these files: one directory per channel, one file per snapshot, and nothing
+    // else.
+    let count = |number: usize, dir: &str| {
+        let dir = network.orderers[number].data("snap").join(dir);
+        fs::read_dir(dir).unwrap().count()
+    };
+    until(
+        "the leader has five snapshot files and the follower has one",
+        async || ((count(leader, CHANNEL), count(away, CHANNEL)) == (5, 1)).then_some(()),
+    )
+    .await;
+    assert_eq!((count(leader, ""), count(away, "")), (1, 1));
+    wait_until_voting(&network, away).await;
+
+    // Catch-up resumes after a kill.
+    network.orderers[away].kill();
+    submissions.extend(fill(&network, leader, missed..missed + again).await);
+    let mut rng = SeededRng::new(tier::seed());
+    for _ in 0..kills {
+        network.run(away).await;
+        sleep(rng.millis(100)).await;
+        network.orderers[away].kill();
+    }
+    network.run(away).await;
+    wait_until_voting(&network, away).await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+/// A joining orderer reports its progress and is killed repeatedly before it has all blocks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replication_resumes_after_kill() {
+    let (blocks, kills) = tier::scale((60, 3), (300, 12));
+    let mut network = Network::start(2, 1, &ChannelSettings::default()).await;
+    network.leader(&[0]).await;
+    let submissions = fill(&network, 0, 0..blocks).await;
+    let expected = network.orderers[0].height().await;
+
+    // At first slowly, and block by block: 14 blocks per second leave time to observe the progress.
+    network.switch.isolate([1], Interruption::Slow);
+    network.orderers[1].set(BUFFER, "64 KB");
+    network.run(1).await;
+    network.orderers[1].join(&network.genesis).await;
+    let joiner = &network.orderers[1];
+    let shown = until("the orderer reports replication progress", async || {
+        joiner.describe().await?.replication
+    })
+    .await;
+    // Freeze the transfer, so that it cannot finish before the checks below.
+    network.switch.isolate([1], Interruption::Silent);
+    assert!(
+        shown.height < expected && shown.target >= expected,
+        "{shown:?} of {expected}"
+    );
+    let metric = format!("quorate_replication_target_height{{channel=\"{CHANNEL}\"}}");
+    let target = until("the metric reports the target height", async || {
+        joiner.metric(&metric).await
+    })
+    .await;
+    assert_eq!(target, shown.target);
+    let status = command(joiner, &["status"]).text;
+    let expected_text = format!(" of {target} blocks, ");
+    assert!(status.contains(&expected_text), "{status}");
+    network.orderers[1].kill();
+    network.orderers[1].unset(BUFFER);
+    network.switch.heal();
+    network.run(1).await;
+
+    let mut rng = SeededRng::new(tier::seed());
+    let mut heights = vec![shown.height];
+    for _ in 1..kills {
+        sleep(rng.millis(60)).await;
+        heights.push(network.orderers[1].height().await);
+        network.orderers[1].kill();
+        network.run(1).await;
+    }
+    println!("killed with {heights:?} of {expected} blocks");
+    // No restart lost any blocks.
+    assert!(heights.is_sorted(), "{heights:?}");
+    network.orderers[1]
+        .wait_for_status("follower", "active")
+        .await;
+    network.wait_for_sync(&[0, 1]).await;
+    check_ledgers(&network, &[0], &submissions).await;
+}

@@ -1,0 +1,112 @@
+//! Tests orderers with lost, rolled-back, corrupt and full disks, and the recovery commands
+//! `quorate orderer verify`, `backup`, `restore` and `prune`.
+
+mod backup;
+mod damage;
+mod full;
+mod lost;
+mod prune;
+mod retention;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::cluster::support::network::{CHANNEL, Network, Orderer};
+
+/// The exit code and output of a command.
+#[derive(Debug)]
+struct CommandOutput {
+    code: i32,
+    /// Standard output followed by standard error.
+    text: String,
+}
+
+/// Runs `quorate orderer <arguments>` with the configuration of an orderer.
+fn command(orderer: &Orderer, arguments: &[&str]) -> CommandOutput {
+    let output = Command::new(crate::binary())
+        .arg("orderer")
+        .args(arguments)
+        .env("FABRIC_CFG_PATH", orderer.directory())
+        .output()
+        .unwrap();
+    let bytes = [output.stdout, output.stderr].concat();
+    let outcome = CommandOutput {
+        code: output.status.code().unwrap(),
+        text: String::from_utf8(bytes).unwrap(),
+    };
+    println!("quorate orderer {arguments:?}: {outcome:?}");
+    outcome
+}
+
+/// Runs `quorate orderer <arguments>`, asserts success and returns the output.
+fn run_ok(orderer: &Orderer, arguments: &[&str]) -> String {
+    let outcome = command(orderer, arguments);
+    assert_eq!(outcome.code, 0, "{}", outcome.text);
+    outcome.text
+}
+
+/// Runs `quorate channel <arguments>` in the cluster's root directory and asserts success.
+fn channel(network: &Network, arguments: &[&str]) {
+    let output = Command::new(crate::binary())
+        .arg("channel")
+        .args(arguments)
+        .current_dir(network.path())
+        .env_remove("FABRIC_CFG_PATH")
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+/// Returns the directory of the channel's block files.
+fn chain_dir(orderer: &Orderer) -> PathBuf {
+    orderer.data("ledger").join("chains").join(CHANNEL)
+}
+
+fn block_file(orderer: &Orderer, number: u32) -> PathBuf {
+    chain_dir(orderer).join(format!("blockfile_{number:06}"))
+}
+
+/// Flips one bit at the given fraction of a file's length. Returns the byte offset.
+fn flip_bit(path: &Path, numerator: usize, denominator: usize) -> usize {
+    let mut bytes = fs::read(path).unwrap();
+    let at = bytes.len() * numerator / denominator;
+    bytes[at] ^= 0x20;
+    fs::write(path, bytes).unwrap();
+    at
+}
+
+/// Flips a bit in the last byte: the length of the newest block's last metadata.
+fn flip_last_bit(path: &Path) {
+    let mut bytes = fs::read(path).unwrap();
+    *bytes.last_mut().unwrap() ^= 0x20;
+    fs::write(path, bytes).unwrap();
+}
+
+/// Returns the newest or the oldest WAL segment.
+fn segment(orderer: &Orderer, newest: bool) -> PathBuf {
+    let mut segments: Vec<PathBuf> = fs::read_dir(orderer.data("wal").join("_log"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|kind| kind == "segment"))
+        .collect();
+    segments.sort();
+    if newest {
+        segments.pop().unwrap()
+    } else {
+        segments.swap_remove(0)
+    }
+}
+
+/// Waits until the orderer is an active consenter and votes. A consenter that lost its WAL can be
+/// active and have all blocks before it votes again.
+async fn wait_until_voting(network: &Network, number: usize) {
+    network.orderers[number]
+        .wait_for_status("consenter", "active")
+        .await;
+    network.orderers[number].wait_until_ready().await;
+}

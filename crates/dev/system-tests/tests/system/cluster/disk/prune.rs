@@ -1,0 +1,187 @@
+//! Pruning old blocks into an archive.
+
+use std::fs;
+use std::path::Path;
+
+use super::{block_file, chain_dir, command, run_ok, text, wait_until_voting};
+use crate::cluster::support::checker::check_ledgers;
+use crate::cluster::support::client::{Load, Submissions};
+use crate::cluster::support::network::{ChannelSettings, Network};
+
+/// The number of 900 KB envelopes needed to fill more than one 64 MiB block file.
+const ENVELOPES: usize = 80;
+
+/// Starts `count` orderers and fills the first block file of each.
+async fn filled_network(count: usize) -> (Network, Submissions) {
+    let rules = ChannelSettings {
+        snapshot_bytes: 4_000_000,
+        ..ChannelSettings::default()
+    };
+    let network = Network::start(count, count, &rules).await;
+    let all: Vec<usize> = (0..count).collect();
+    let client = network.orderers[network.leader(&all).await].client();
+    let submissions = client
+        .submit_large(0..ENVELOPES, 900_000, &network.admin)
+        .await;
+    network.wait_for_sync(&all).await;
+    (network, submissions)
+}
+
+/// Moves the first block file of the running orderer `pruned` to `archive`, and restarts that
+/// orderer.
+async fn prune_running(network: &mut Network, load: &Load, pruned: usize, archive: &Path) {
+    let height = network.orderers[pruned].height().await;
+    let to = text(archive);
+    let prune = |orderer: &crate::cluster::support::network::Orderer, live: bool, more: &[&str]| {
+        let options = orderer.admin_options();
+        let mut arguments = vec!["prune", "-c", "books", "--archive", to];
+        arguments.extend(more);
+        if live {
+            arguments.extend(options.iter().map(String::as_str));
+        }
+        command(orderer, &arguments)
+    };
+    let target = &network.orderers[pruned];
+    // Pruning a running orderer requires its admin endpoint.
+    let rejected = prune(target, false, &["--keep-blocks", "5"]);
+    assert_eq!(rejected.code, 1);
+    assert!(
+        rejected.text.contains("admin endpoint"),
+        "{}",
+        rejected.text
+    );
+    // The archive must not be the ledger itself.
+    let ledger = target.data("ledger");
+    let itself = [
+        "prune",
+        "-c",
+        "books",
+        "--archive",
+        text(&ledger),
+        "--keep-blocks",
+        "5",
+    ];
+    let rejected = command(target, &itself);
+    assert_eq!(rejected.code, 1);
+    assert!(
+        rejected.text.contains("choose another directory"),
+        "{}",
+        rejected.text
+    );
+    assert!(block_file(target, 0).exists());
+
+    let output = prune(target, true, &["--keep-blocks", "5"]);
+    assert_eq!(output.code, 0);
+    assert!(output.text.contains("1 block file(s)"), "{}", output.text);
+    assert!(!block_file(target, 0).exists());
+    assert!(archive.join("chains/books/blockfile_000000").exists());
+    // Pruning again with the same or a lower limit removes nothing.
+    for more in [["--keep-blocks", "5"], ["--below", "3"]] {
+        let again = prune(target, true, &more);
+        assert_eq!(again.code, 0);
+        assert!(again.text.contains("nothing to remove"), "{}", again.text);
+    }
+    run_ok(target, &["verify", "--ledger", to]);
+    let output = run_ok(target, &["verify"]);
+    assert!(output.contains("older blocks were pruned"), "{output}");
+    let client = target.client();
+    let blocks = client.fetch_chain(height, &network.admin).await.unwrap();
+    let first = blocks[0].number();
+    assert!(first > 50, "{first}");
+    load.wait_for_progress(30).await;
+
+    // The pruned orderer restarts and serves again.
+    network.orderers[pruned].kill();
+    network.run(pruned).await;
+    wait_until_voting(network, pruned).await;
+    load.wait_for_progress(30).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_orderer_moves_old_blocks_to_the_archive() {
+    let (mut network, _) = filled_network(1).await;
+    let archive = tempfile::tempdir().unwrap();
+    let load = Load::start(&network, &[0], 2, 61);
+    prune_running(&mut network, &load, 0, archive.path()).await;
+    load.stop().await;
+
+    let orderer = &mut network.orderers[0];
+    orderer.kill();
+    let output = run_ok(orderer, &["verify"]);
+    assert!(output.contains("intact"), "{output}");
+
+    orderer.delete_data("");
+    run_ok(
+        orderer,
+        &["restore", "--offline", "--from", text(archive.path())],
+    );
+    assert!(block_file(orderer, 0).exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: writes and verifies a 64 MiB block file many times"]
+async fn channel_keeps_ordering_after_pruning() {
+    let (mut network, mut submissions) = filled_network(3).await;
+    let all = [0, 1, 2];
+    let leader = network.leader(&all).await;
+    let (pruned, whole) = ((leader + 1) % 3, (leader + 2) % 3);
+    let archive = tempfile::tempdir().unwrap();
+    let to = text(archive.path());
+    let load = Load::start(&network, &all, 2, 61);
+    prune_running(&mut network, &load, pruned, archive.path()).await;
+    network.wait_for_sync(&all).await;
+
+    // A wiped orderer replicates from the orderer that still has all blocks.
+    network.orderers[leader].kill();
+    network.orderers[leader].delete_data("");
+    network.run(leader).await;
+    network.orderers[leader].join(&network.genesis).await;
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, leader).await;
+    assert!(block_file(&network.orderers[leader], 0).exists());
+
+    // Once no orderer has the old blocks, they are restored from the archive.
+    let others = tempfile::tempdir().unwrap();
+    let elsewhere = text(others.path());
+    network.orderers[whole].kill();
+    let output = command(
+        &network.orderers[whole],
+        &[
+            "prune",
+            "-c",
+            "books",
+            "--archive",
+            elsewhere,
+            "--keep-blocks",
+            "5",
+        ],
+    );
+    assert_eq!(output.code, 0);
+    assert!(output.text.contains("1 block file(s)"), "{}", output.text);
+    network.run(whole).await;
+    wait_until_voting(&network, whole).await;
+    network.orderers[leader].kill();
+    network.orderers[leader].delete_data("");
+    let output = run_ok(&network.orderers[leader], &["restore", "--from", to]);
+    assert!(output.contains("common blocks are identical"), "{output}");
+    network.run(leader).await;
+    network.wait_for_sync(&all).await;
+    wait_until_voting(&network, leader).await;
+    load.wait_for_progress(30).await;
+    submissions.extend(load.stop().await);
+    network.wait_for_sync(&all).await;
+    // Only the restored orderer has the whole chain.
+    let blocks = check_ledgers(&network, &[leader], &submissions).await;
+    assert_eq!(blocks[0].number(), 0);
+    for number in all {
+        network.orderers[number].kill();
+        let output = run_ok(&network.orderers[number], &["verify"]);
+        assert!(output.contains("intact"), "{output}");
+    }
+    assert!(
+        fs::read_dir(chain_dir(&network.orderers[leader]))
+            .unwrap()
+            .count()
+            > 2
+    );
+}

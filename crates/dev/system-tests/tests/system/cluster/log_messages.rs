@@ -1,0 +1,61 @@
+//! Log messages about lost consenters that scripts and Fabric's test suites depend on.
+
+use crate::cluster::support::network::{ChannelSettings, Network};
+use crate::cluster::support::until;
+
+/// Starts `count` orderers with debug logging for etcdraft.
+async fn start_with_debug_log(count: usize, rules: &ChannelSettings) -> Network {
+    let mut network = Network::create(count, count, rules, |_| ()).await;
+    for number in 0..count {
+        network.orderers[number].log_level("info:orderer.consensus.etcdraft=debug");
+        network.run(number).await;
+        network.orderers[number].join(&network.genesis).await;
+    }
+    network
+}
+
+/// Waits until an orderer has logged the given strings in order.
+async fn wait_for_log(network: &Network, number: usize, words: &[&str]) {
+    until(&format!("orderer{number} logs {words:?}"), async || {
+        let log = network.orderers[number].log();
+        let mut rest = log.as_str();
+        for words in words {
+            rest = rest.split_once(words)?.1;
+        }
+        Some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_leader_logs_active_nodes() {
+    let all = [0, 1, 2];
+    // The new leader must stay until it has logged the active nodes.
+    let mut network = start_with_debug_log(3, &ChannelSettings::stable_leader()).await;
+    let lost = network.leader(&all).await;
+    let left: Vec<usize> = all.into_iter().filter(|number| *number != lost).collect();
+    network.orderers[lost].kill();
+    let leader = network.leader(&left).await;
+    // The leader lists itself first, as in Fabric.
+    let other = left.iter().find(|number| **number != leader).unwrap();
+    let active = format!(
+        "Current active nodes in cluster are: [{} {}]",
+        leader + 1,
+        other + 1
+    );
+    let succeeded = format!("Raft leader changed: 0 -> {} ", leader + 1);
+    wait_for_log(&network, leader, &[&succeeded, &active]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_without_quorum_logs_cluster_size() {
+    let mut network = start_with_debug_log(2, &ChannelSettings::default()).await;
+    let leader = network.leader(&[0, 1]).await;
+    network.orderers[1 - leader].kill();
+    let down = format!(
+        "{} stepped down to follower since quorum is not active",
+        leader + 1
+    );
+    let words = [down.as_str(), "No leader is present, cluster size is 2"];
+    wait_for_log(&network, leader, &words).await;
+}

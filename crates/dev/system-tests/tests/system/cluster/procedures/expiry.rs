@@ -1,0 +1,556 @@
+//! Certificate expiry: warnings, rejections, and the remedies in the guide's section "Expired
+//! certificates".
+//!
+//! The tests issue 30-day certificates with openssl and shift the clocks of orderers and operators
+//! forward. The load clients keep the real time.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use quorate_testkit::tier;
+
+use super::tool::Operator;
+use crate::cluster::support::checker::check_ledgers;
+use crate::cluster::support::client::{Load, transaction};
+use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network, Orderer};
+use crate::cluster::support::until;
+
+/// How long the certificates of these tests are valid, in days.
+const VALIDITY_DAYS: u32 = 30;
+/// A clock offset in the last week before expiry.
+const BEFORE: &str = "+25d";
+/// A clock offset after expiry.
+const AFTER: &str = "+31d";
+/// A TLS handshake time shift of two days, in seconds.
+const TWO_DAYS: &str = "172800";
+
+const ORDERERS: &str = "ordererOrganizations/orderer.test";
+
+/// Reissues a certificate for the same key, valid for `days` days from now.
+fn renew(certificate: &Path, key: &Path, ca: &Path, days: u32) {
+    let root = fs::read_dir(ca)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .find(|path| path.extension().is_some_and(|kind| kind == "pem"))
+        .unwrap();
+    let request = certificate.with_extension("csr");
+    let openssl = |arguments: &[&str], files: &[(&str, &Path)]| {
+        let mut command = Command::new("openssl");
+        command.args(arguments);
+        for (option, file) in files {
+            command.arg(option).arg(file);
+        }
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    let keep = ["-copy_extensions", "copyall"];
+    openssl(
+        &[&["x509", "-x509toreq"], &keep[..]].concat(),
+        &[("-in", certificate), ("-key", key), ("-out", &request)],
+    );
+    let days = days.to_string();
+    let issue = ["x509", "-req", "-set_serial", "4711", "-days", &days];
+    openssl(
+        &[&issue[..], &keep].concat(),
+        &[
+            ("-in", &request),
+            ("-CA", &root),
+            ("-CAkey", &ca.join("priv_sk")),
+            ("-out", certificate),
+        ],
+    );
+    fs::remove_file(request).unwrap();
+}
+
+/// Returns the path of the signing certificate in an MSP directory.
+fn signing(msp: &Path) -> PathBuf {
+    let mut found = fs::read_dir(msp.join("signcerts")).unwrap();
+    found.next().unwrap().unwrap().path()
+}
+
+/// Reissues the orderers' TLS certificates for `days` days.
+fn renew_tls(crypto: &Path, orderers: std::ops::Range<usize>, days: u32) {
+    for number in orderers {
+        let own = format!("{ORDERERS}/orderers/orderer{number}.orderer.test/tls");
+        let own = crypto.join(own);
+        renew(
+            &own.join("server.crt"),
+            &own.join("server.key"),
+            &crypto.join(ORDERERS).join("tlsca"),
+            days,
+        );
+    }
+}
+
+/// Reissues an identity of the orderer organisation for `days` days.
+fn renew_identity(crypto: &Path, owner: &str, days: u32) {
+    let msp = crypto.join(ORDERERS).join(owner).join("msp");
+    renew(
+        &signing(&msp),
+        &msp.join("keystore/priv_sk"),
+        &crypto.join(ORDERERS).join("ca"),
+        days,
+    );
+}
+
+/// Restarts an orderer with a clock offset, and widens the time window so that unshifted clients
+/// are accepted.
+async fn restart_at(network: &mut Network, number: usize, ahead: &'static str) {
+    let orderer = &mut network.orderers[number];
+    if orderer.is_running() {
+        orderer.stop().await;
+    }
+    orderer.set("GENERAL_AUTHENTICATION_TIMEWINDOW", "8760h");
+    orderer.set_clock(Some(ahead));
+    network.run(number).await;
+}
+
+/// Returns the output of `quorate orderer status`.
+async fn status(operator: &Operator, orderer: &Orderer) -> String {
+    let directory = orderer.directory().display().to_string();
+    let outcome = operator
+        .run(&["orderer", "--config-path", &directory, "status"])
+        .await;
+    outcome.out + &outcome.err
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_recovers_from_expired_tls_certificates() {
+    let all = [0, 1, 2];
+    let mut network = Network::start_with(3, 3, &ChannelSettings::default(), |crypto| {
+        renew_tls(crypto, 0..3, VALIDITY_DAYS);
+    })
+    .await;
+    network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 51);
+    load.wait_for_progress(50).await;
+
+    // In the last week, the log, status and metrics warn of the expiry.
+    restart_at(&mut network, 0, BEFORE).await;
+    load.wait_for_progress(50).await;
+    let operator = Operator::new(&network, 0).with_clock_offset(BEFORE);
+    let orderer = &network.orderers[0];
+    let log = orderer.log();
+    assert!(
+        log.contains("The server TLS certificate expires within 4 days"),
+        "{log}"
+    );
+    until("the others' certificates are warned of", async || {
+        let log = orderer.log();
+        // Followers do not connect to each other, so a follower sees only the leader's certificate.
+        let of = |number| format!("Certificate of orderer{number}.orderer.test from");
+        (1..3).any(|number| log.contains(&of(number))).then_some(())
+    })
+    .await;
+    let output = status(&operator, orderer).await;
+    assert!(
+        output.contains("server TLS certificate EXPIRES SOON"),
+        "{output}"
+    );
+    let metrics = orderer.operations("/metrics").await.unwrap();
+    let metric = "quorate_certificate_expiration_timestamp{role=\"server TLS\"} ";
+    let end: i64 = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix(metric))
+        .unwrap()
+        .parse()
+        .unwrap();
+    let left = end - crate::cluster::support::now_micros() / 1_000_000;
+    assert!((29 * 86_400..=30 * 86_400).contains(&left), "{left}");
+
+    // The certificates expire without being renewed.
+    network.stop_all().await;
+    for number in all {
+        restart_at(&mut network, number, AFTER).await;
+    }
+    let operator = Operator::new(&network, 0).with_clock_offset(AFTER);
+    for number in all {
+        let orderer = &network.orderers[number];
+        until("the reason is in the log", async || {
+            let log = orderer.log();
+            (log.contains("The server TLS certificate has expired")
+                && log.contains("certificate has expired or is not yet valid")
+                && log.contains("tls: bad certificate"))
+            .then_some(())
+        })
+        .await;
+    }
+    let output = status(&operator, &network.orderers[0]).await;
+    for words in ["server TLS certificate EXPIRED", "NO LEADER", "NOT READY"] {
+        assert!(output.contains(words), "{output}");
+    }
+    operator
+        .channel(&["fetch", "config", "config.block"])
+        .await
+        .assert_failure(&["certificate has expired", "--tls-handshake-time-shift"]);
+
+    // Remedy: enable the time shift, rotate each certificate, then disable the time shift.
+    network.stop_all().await;
+    for number in all {
+        network.orderers[number].set("GENERAL_TLS_TLSHANDSHAKETIMESHIFT", "48h");
+        restart_at(&mut network, number, AFTER).await;
+    }
+    load.wait_for_progress(50).await;
+    for number in all {
+        let operator = Operator::new(&network, (number + 1) % 3).with_clock_offset(AFTER);
+        let address = operator.address(number).to_owned();
+        let next = network.next_tls(number);
+        let certificate = next.join("server.crt").display().to_string();
+        operator
+            .channel(&[
+                "consenter",
+                "rotate",
+                &address,
+                "--tls-cert",
+                &certificate,
+                "--tls-handshake-time-shift",
+                TWO_DAYS,
+                "--wait",
+            ])
+            .await
+            .assert_success(&["in effect on all remaining consenters", "restart it"]);
+        network.orderers[number].stop().await;
+        for file in ["server.crt", "server.key"] {
+            fs::copy(next.join(file), network.orderers[number].tls(file)).unwrap();
+        }
+        network.run(number).await;
+        network.orderers[number]
+            .wait_for_status("consenter", "active")
+            .await;
+        network.leader(&all).await;
+        load.wait_for_progress(20).await;
+    }
+    for number in all {
+        network.orderers[number].unset("GENERAL_TLS_TLSHANDSHAKETIMESHIFT");
+        restart_at(&mut network, number, AFTER).await;
+        network.leader(&all).await;
+    }
+    load.wait_for_progress(50).await;
+    network.wait_for_sync(&all).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+/// A separate cluster listener has its own time shift setting.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn separate_listeners_recover_from_expired_certificates() {
+    const SHIFT: &str = "GENERAL_CLUSTER_TLSHANDSHAKETIMESHIFT";
+    let all = [0, 1, 2];
+    // Disable WAL compaction: the channel does not list the client ports, so blocks cannot be
+    // fetched.
+    let rules = ChannelSettings {
+        snapshot_bytes: 1 << 30,
+        ..ChannelSettings::default()
+    };
+    let mut network = Network::create(3, 3, &rules, |crypto| {
+        renew_tls(crypto, 0..3, VALIDITY_DAYS);
+    })
+    .await;
+    for number in all {
+        let own = network.orderers[number].tls("");
+        network.orderers[number].use_cluster_listener(&own);
+        network.run(number).await;
+        network.orderers[number].join(&network.genesis).await;
+    }
+    network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 54);
+    load.wait_for_progress(50).await;
+
+    // Two orderers have the time shift and form a quorum. The third cannot connect.
+    for number in all {
+        network.orderers[number].kill();
+    }
+    for number in all {
+        if number != 2 {
+            network.orderers[number].set(SHIFT, "48h");
+        }
+        restart_at(&mut network, number, AFTER).await;
+    }
+    network.leader(&[0, 1]).await;
+    load.wait_for_progress(50).await;
+    let (with, without) = (&network.orderers[0], &network.orderers[2]);
+    until("both sides give the reason in the log", async || {
+        let refuses = without.log();
+        let refuses = refuses.contains("certificate has expired or is not yet valid");
+        (refuses && with.log().contains("tls: bad certificate")).then_some(())
+    })
+    .await;
+    // Orderer 1 may have acknowledged the envelopes before orderer 0 wrote their block.
+    network.wait_for_sync(&[0, 1]).await;
+    assert!(without.height().await < with.height().await);
+    network.orderers[2].set(SHIFT, "48h");
+    restart_at(&mut network, 2, AFTER).await;
+    network.wait_for_sync(&all).await;
+
+    // In the default tier, the test of an expired TLS CA covers renewal.
+    if tier::is_full() {
+        // Renew the certificates with the same keys, then disable the time shift.
+        renew_tls(&network.path().join("crypto"), 0..3, 2 * VALIDITY_DAYS);
+        for round in ["renewed certificates", "time shift removed"] {
+            for number in all {
+                restart_at(&mut network, number, AFTER).await;
+                network.wait_for_sync(&all).await;
+                load.wait_for_progress(20).await;
+                network.orderers[number].unset(SHIFT);
+            }
+            println!("{round}");
+        }
+    }
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+/// Reissues the TLS CA certificate for the same key and replaces all copies of it.
+fn renew_ca(crypto: &Path, days: u32) {
+    let ca = crypto.join(ORDERERS).join("tlsca");
+    let certificate = fs::read_dir(&ca)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .find(|path| path.extension().is_some_and(|kind| kind == "pem"))
+        .unwrap();
+    let previous = fs::read(&certificate).unwrap();
+    let output = Command::new("openssl")
+        .args(["x509", "-days", &days.to_string(), "-in"])
+        .arg(&certificate)
+        .arg("-signkey")
+        .arg(ca.join("priv_sk"))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    replace(crypto, &previous, &output.stdout);
+}
+
+/// Overwrites every file under the directory that has the old contents.
+fn replace(dir: &Path, previous: &[u8], next: &[u8]) {
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            replace(&path, previous, next);
+        } else if fs::read(&path).unwrap() == previous {
+            fs::write(&path, next).unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_recovers_from_expired_tls_ca() {
+    let count = tier::scale(1, 3);
+    let all: Vec<usize> = (0..count).collect();
+    let mut network = Network::start_with(count, count, &ChannelSettings::default(), |crypto| {
+        renew_ca(crypto, VALIDITY_DAYS);
+        renew_tls(crypto, 0..count, VALIDITY_DAYS);
+    })
+    .await;
+    network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 53);
+    load.wait_for_progress(50).await;
+
+    network.stop_all().await;
+    for number in 0..count {
+        network.orderers[number].set("GENERAL_TLS_TLSHANDSHAKETIMESHIFT", "48h");
+        restart_at(&mut network, number, AFTER).await;
+    }
+    network.leader(&all).await;
+    load.wait_for_progress(50).await;
+    let operator = Operator::new(&network, 0).with_clock_offset(AFTER);
+    let output = status(&operator, &network.orderers[0]).await;
+    assert!(output.contains("TLS CA certificate EXPIRED"), "{output}");
+
+    // Another certificate from the expired CA is rejected.
+    let address = operator.address(0).to_owned();
+    let next = network.next_tls(0).join("server.crt").display().to_string();
+    let time_shift = ["--tls-handshake-time-shift", TWO_DAYS];
+    let rotate = ["consenter", "rotate", &address, "--tls-cert", &next];
+    operator
+        .channel(&[&rotate[..], &time_shift].concat())
+        .await
+        .assert_failure(&["has expired", "quorate channel set --org orderer/NAME"]);
+
+    // Renew the CA, update the channel, then renew the orderers' certificates with the same keys.
+    let crypto = network.path().join("crypto");
+    renew_ca(&crypto, 10 * VALIDITY_DAYS);
+    let msp = format!("crypto/{ORDERERS}/msp");
+    let give = ["set", "--org", "orderer/OrdererOrg", "--org-msp-dir", &msp];
+    operator
+        .channel(&[&give[..], &time_shift, &["--wait"]].concat())
+        .await
+        .assert_success(&["in effect on all remaining consenters"]);
+    renew_tls(&crypto, 0..count, 2 * VALIDITY_DAYS);
+    for round in ["renewed certificates", "time shift removed"] {
+        for number in 0..count {
+            restart_at(&mut network, number, AFTER).await;
+            network.orderers[number]
+                .wait_for_status("consenter", "active")
+                .await;
+            network.leader(&all).await;
+            load.wait_for_progress(20).await;
+            network.orderers[number].unset("GENERAL_TLS_TLSHANDSHAKETIMESHIFT");
+        }
+        println!("{round}");
+    }
+    operator
+        .channel(&["fetch", "newest", "newest.block"])
+        .await
+        .assert_success(&["Received block"]);
+    network.wait_for_sync(&all).await;
+    // The old certificates that remain in the channel configuration are not reported as expired.
+    let leader = network.leader(&all).await;
+    let output = status(&operator, &network.orderers[leader]).await;
+    assert!(!output.contains("EXPIRED"), "{output}");
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn single_orderer_recovers_from_expired_certificates() {
+    let mut network = Network::start_with(1, 1, &ChannelSettings::default(), |crypto| {
+        renew_tls(crypto, 0..1, VALIDITY_DAYS);
+        renew_identity(crypto, "orderers/orderer0.orderer.test", VALIDITY_DAYS);
+        let admin = crypto.join(ORDERERS).join("users/Admin@orderer.test/tls");
+        let ca = crypto.join(ORDERERS).join("tlsca");
+        renew(
+            &admin.join("client.crt"),
+            &admin.join("client.key"),
+            &ca,
+            VALIDITY_DAYS,
+        );
+    })
+    .await;
+    network.leader(&[0]).await;
+    let load = Load::start(&network, &[0], 2, 52);
+    load.wait_for_progress(20).await;
+
+    // The orderer fails to start and logs the remedy.
+    network.orderers[0].stop().await;
+    network.orderers[0].set_clock(Some(AFTER));
+    network.spawn(0);
+    let output = network.orderers[0].wait_for_exit().await;
+    for words in [
+        "the signing identity expired 1 day(s) ago",
+        "General.LocalMSPDir",
+        "General.Authentication.NoExpirationChecks",
+    ] {
+        assert!(output.contains(words), "{output}");
+    }
+    // With expiry checks disabled, the orderer serves until its identity is renewed.
+    network.orderers[0].set("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS", "true");
+    restart_at(&mut network, 0, AFTER).await;
+    load.wait_for_progress(20).await;
+
+    // The administrator's TLS certificate has expired as well.
+    let operator = Operator::new(&network, 0).with_clock_offset(AFTER);
+    let time_shift = ["--tls-handshake-time-shift", TWO_DAYS];
+    let admin = network.orderers[0].admin_options();
+    let admin: Vec<&str> = admin.iter().map(String::as_str).collect();
+    let list = [&["channel", "list"], &admin[..], &time_shift].concat();
+    operator.run(&list).await.assert_failure(&[]);
+    network.orderers[0].set("ADMIN_TLS_TLSHANDSHAKETIMESHIFT", "48h");
+    restart_at(&mut network, 0, AFTER).await;
+    operator.run(&list).await.assert_success(&[CHANNEL]);
+
+    // A new TLS key needs a channel update. Renewing the identity with the same key does not.
+    let address = operator.address(0).to_owned();
+    let next = network.next_tls(0);
+    let certificate = next.join("server.crt").display().to_string();
+    let rotate = ["consenter", "rotate", &address, "--tls-cert", &certificate];
+    operator
+        .channel(&rotate)
+        .await
+        .assert_failure(&["certificate has expired", "--tls-handshake-time-shift"]);
+    operator
+        .channel(&[&rotate[..], &time_shift].concat())
+        .await
+        .assert_success(&["in effect since block"]);
+    for file in ["server.crt", "server.key"] {
+        fs::copy(next.join(file), network.orderers[0].tls(file)).unwrap();
+    }
+    let crypto = network.path().join("crypto");
+    renew_identity(&crypto, "orderers/orderer0.orderer.test", 2 * VALIDITY_DAYS);
+    network.orderers[0].unset("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS");
+    restart_at(&mut network, 0, AFTER).await;
+    load.wait_for_progress(20).await;
+    operator
+        .channel(&["fetch", "newest", "newest.block"])
+        .await
+        .assert_success(&["Received block"]);
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0], &submissions).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_identities_are_rejected_with_workarounds() {
+    let mut network = Network::start_with(1, 1, &ChannelSettings::default(), |crypto| {
+        renew_identity(crypto, "users/Admin@orderer.test", VALIDITY_DAYS);
+    })
+    .await;
+    network.leader(&[0]).await;
+    let client = network.orderers[0].client();
+    client
+        .submit(transaction("in time", &network.admin))
+        .await
+        .unwrap();
+    restart_at(&mut network, 0, AFTER).await;
+    network.leader(&[0]).await;
+
+    // Both Broadcast and Deliver reject the expired client.
+    let late = client.submit(transaction("too late", &network.admin)).await;
+    assert_eq!(
+        late,
+        Err("400 broadcast client identity expired".to_owned())
+    );
+    let operator = Operator::new(&network, 0).with_clock_offset(AFTER);
+    operator
+        .channel(&["fetch", "newest", "newest.block"])
+        .await
+        .assert_failure(&["FORBIDDEN", "Admin@orderer.test", "expired at"]);
+    let log = network.orderers[0].log();
+    assert!(log.contains("deliver client identity expired"), "{log}");
+
+    // An expired administrator can still sign an update that another identity creates and submits.
+    let set = ["set", "--batch-timeout", "60ms"];
+    operator.channel(&set).await.assert_failure(&["FORBIDDEN"]);
+    operator
+        .channel_as_org1(&[&set[..], &["--output", "update.pb"]].concat())
+        .await
+        .assert_success(&["signatures are missing"]);
+    operator
+        .run(&[
+            "channel",
+            "sign",
+            "update.pb",
+            "--msp-id",
+            "OrdererOrgMSP",
+            "--msp-dir",
+            &format!("crypto/{ORDERERS}/users/Admin@orderer.test/msp"),
+            "--output",
+            "signed.pb",
+        ])
+        .await
+        .assert_success(&["written to signed.pb"]);
+    operator
+        .channel_as_org1(&["update", "signed.pb", "--wait"])
+        .await
+        .assert_success(&["timeout: 50ms -> 60ms", "in effect"]);
+
+    // If all identities have expired, the expiry checks can be disabled temporarily.
+    network.orderers[0].set("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS", "true");
+    restart_at(&mut network, 0, AFTER).await;
+    network.leader(&[0]).await;
+    operator
+        .channel(&["set", "--batch-timeout", "70ms", "--wait"])
+        .await
+        .assert_success(&["timeout: 60ms -> 70ms", "in effect"]);
+    client
+        .submit(transaction("expiry checks disabled", &network.admin))
+        .await
+        .unwrap();
+    network.orderers[0].unset("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS");
+    restart_at(&mut network, 0, AFTER).await;
+    network.leader(&[0]).await;
+    let late = client.submit(transaction("again", &network.admin)).await;
+    assert_eq!(
+        late,
+        Err("400 broadcast client identity expired".to_owned())
+    );
+}

@@ -1,0 +1,438 @@
+//! Changing channel settings, and signing updates offline.
+
+use std::fs;
+
+use super::system_channel::genesis;
+use super::tool::Operator;
+use crate::cluster::support::checker::check_ledgers;
+use crate::cluster::support::client::{Load, transaction};
+use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
+use crate::cluster::support::until;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn settings_change_by_flags_and_by_file() {
+    let network = Network::start(1, 1, &ChannelSettings::default()).await;
+    network.leader(&[0]).await;
+    let operator = Operator::new(&network, 0);
+    let set = async |arguments: &[&str]| operator.channel(&[&["set"], arguments].concat()).await;
+
+    // An unknown channel is not misreported as a missing leader.
+    let lost = Operator::new(&network, 0)
+        .for_channel("boks")
+        .channel(&["set", "--batch-timeout", "70ms"])
+        .await;
+    lost.assert_failure(&["NOT_FOUND", "the orderer does not have channel boks"]);
+    assert!(!lost.err.contains("without a leader"), "{}", lost.err);
+    // A quorum of two needs both consenters, so the second must be reachable before it is added.
+    let second = network.next_tls(0).join("server.crt").display().to_string();
+    operator
+        .channel(&["consenter", "add", "127.0.0.1:1", "--tls-cert", &second])
+        .await
+        .assert_failure(&["cannot reach the new orderer at its cluster address 127.0.0.1:1"]);
+
+    // A dry run changes nothing.
+    set(&[
+        "--batch-timeout",
+        "70ms",
+        "--max-message-count",
+        "20",
+        "--dry-run",
+    ])
+    .await
+    .assert_success(&[
+        "channel books, config sequence 0 -> 1",
+        "BatchTimeout\n      timeout: 50ms -> 70ms",
+        "max_message_count: 10 -> 20",
+        "- /Channel/Orderer/Admins: 1 of 1 required, 0 satisfied",
+        "- /Channel/Orderer/OrdererOrg/Admins: a signature of OrdererOrgMSP.admin",
+        "no signatures yet",
+        "nothing was changed",
+    ]);
+    // The first orderer given is unreachable, so the command uses the next.
+    set(&[
+        "--batch-timeout",
+        "70ms",
+        "--snapshot-interval-size",
+        "30 KB",
+        "--wait",
+        "-o",
+        "127.0.0.1:1",
+    ])
+    .await
+    .assert_success(&[
+        "timeout: 50ms -> 70ms",
+        "snapshot_interval_size: 20000 -> 30720",
+        "+ /Channel/Orderer/Admins: 1 of 1 required, 1 satisfied",
+        "in effect since block 1",
+    ]);
+    set(&["--batch-timeout", "70ms"])
+        .await
+        .assert_success(&["the channel already has this configuration"]);
+
+    // Settings that could leave the channel without a leader are rejected.
+    set(&["--tick-interval", "1ms"])
+        .await
+        .assert_failure(&["the election timeout is 10ms", "--force"]);
+    set(&[
+        "--tick-interval",
+        "2562047h",
+        "--election-tick",
+        "4294967295",
+    ])
+    .await
+    .assert_failure(&["use at most 60s"]);
+    set(&["--election-tick", "1"])
+        .await
+        .assert_failure(&["ElectionTick (1) must be greater than HeartbeatTick (1)"]);
+    set(&["--tick-interval", "110ms", "--election-tick", "12"])
+        .await
+        .assert_success(&["applies new tick settings only when it restarts"]);
+    // `--force` applies them anyway, and the orderers log a warning.
+    set(&["--tick-interval", "1ms", "--force"])
+        .await
+        .assert_success(&["warning: the election timeout is 12ms", "in effect"]);
+    for warning in [
+        "If the other orderers restart before this one, this orderer sends a heartbeat every \
+         100ms",
+        "After the orderers restart, the election timeout is 12ms",
+    ] {
+        until("the orderer warns", async || {
+            let log = network.orderers[0].log();
+            log.contains(warning).then_some(())
+        })
+        .await;
+    }
+    set(&["--tick-interval", "110ms"])
+        .await
+        .assert_success(&["in effect"]);
+    // An organisation's orderer endpoints.
+    set(&["--endpoint", "OrdererOrg=localhost:7", "--dry-run"])
+        .await
+        .assert_success(&["Endpoints", "localhost:7", "nothing was changed"]);
+    set(&["--preferred-max-bytes", "2 MB"])
+        .await
+        .assert_failure(&["preferred max bytes (2097152) greater than the absolute max bytes"]);
+    set(&["--max-message-count", "many"])
+        .await
+        .assert_failure(&["Orderer.BatchSize.MaxMessageCount", "many"]);
+
+    // Enter and leave maintenance mode.
+    set(&["--state", "maintenance", "--wait"])
+        .await
+        .assert_success(&["state: STATE_NORMAL -> STATE_MAINTENANCE"]);
+    set(&["--state", "normal", "--wait"])
+        .await
+        .assert_success(&["in effect"]);
+
+    // Settings can also be given in `configtx.yaml` syntax.
+    let expected = operator.file("wanted.yaml");
+    fs::write(
+        &expected,
+        "Orderer:\n  BatchSize: {MaxMessageCount: 25}\n  Capabilities: {V2_0: true}\n",
+    )
+    .unwrap();
+    operator
+        .channel(&["update", "wanted.yaml", "--wait"])
+        .await
+        .assert_success(&[
+            "max_message_count: 10 -> 25",
+            "in effect on all remaining consenters",
+        ]);
+    operator
+        .channel(&["update", "wanted.yaml"])
+        .await
+        .assert_success(&["the channel already has this configuration"]);
+    fs::write(&expected, "Orderer:\n  BatchSizes: {}\n").unwrap();
+    operator
+        .channel(&["update", "wanted.yaml"])
+        .await
+        .assert_failure(&["wanted.yaml", "line 2", "BatchSizes"]);
+    // The envelope exceeds the new `SnapshotIntervalSize`, which applies without a restart.
+    let afterwards = "afterwards ".repeat(3000);
+    network.orderers[0]
+        .client()
+        .submit(transaction(&afterwards, &network.admin))
+        .await
+        .unwrap();
+    until("a snapshot is taken by the new size", async || {
+        let log = network.orderers[0].log();
+        log.contains("exceeding size limit (30720 bytes), taking snapshot at block [")
+            .then_some(())
+    })
+    .await;
+}
+
+/// During the rolling restart, orderers run with different tick settings.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tick_settings_apply_after_rolling_restart() {
+    const FORMER: &str = "In this channel the election timeout is 900ms";
+    // Slightly below the recommended minimum, so that a log warning shows which settings an orderer
+    // uses.
+    let rules = ChannelSettings {
+        tick: 90,
+        ..ChannelSettings::default()
+    };
+    let mut network = Network::start(3, 3, &rules).await;
+    let all = [0, 1, 2];
+    network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 42);
+    load.wait_for_progress(50).await;
+    let ticks = ["--tick-interval", "110ms", "--election-tick", "12"];
+    Operator::new(&network, 0)
+        .channel(&[&["set", "--wait"], &ticks[..]].concat())
+        .await
+        .assert_success(&[
+            "restart the orderers one at a time, waiting for each to become healthy",
+            "in effect on all remaining consenters",
+        ]);
+    for number in all {
+        let log = network.orderers[number].log();
+        assert!(log.contains(FORMER), "{log}");
+        network.orderers[number].stop().await;
+        network.run(number).await;
+        let log = network.orderers[number].log();
+        assert!(!log.contains(FORMER), "{log}");
+        network.wait_for_sync(&all).await;
+        load.wait_for_progress(50).await;
+    }
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+/// With a tick interval of one hour, no orderer starts an election after a restart of the whole
+/// cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tick_override_recovers_leaderless_channel() {
+    const OVERRIDE: &str = "CONSENSUS_TICKINTERVALOVERRIDE";
+    const DANGER: &str = "In this channel the election timeout is";
+    // A small `ElectionTick` keeps the election under the override short.
+    let rules = ChannelSettings {
+        tick: 200,
+        election_tick: 5,
+        ..ChannelSettings::default()
+    };
+    let mut network = Network::start(3, 3, &rules).await;
+    let all = [0, 1, 2];
+    network.leader(&all).await;
+    let load = Load::start(&network, &all, 4, 43);
+    load.wait_for_progress(50).await;
+    let operator = Operator::new(&network, 0);
+    operator
+        .channel(&["set", "--tick-interval", "1h", "--force", "--wait"])
+        .await
+        .assert_success(&["use at most 60s", "in effect on all remaining consenters"]);
+    load.wait_for_progress(20).await;
+    for number in all {
+        network.orderers[number].kill();
+    }
+    for number in all {
+        network.run(number).await;
+        let log = network.orderers[number].log();
+        assert!(log.contains(DANGER), "{log}");
+    }
+    let repair = ["set", "--tick-interval", "500ms", "--wait"];
+    Operator::new(&network, 0)
+        .without_retries()
+        .channel(&repair)
+        .await
+        .assert_failure(&["a channel without a leader cannot be changed"]);
+
+    // Remedy: override the tick interval, update the channel, then remove the override.
+    network.stop_all().await;
+    for number in all {
+        network.orderers[number].set(OVERRIDE, "500ms");
+        network.run(number).await;
+    }
+    network.leader(&all).await;
+    load.wait_for_progress(20).await;
+    operator
+        .channel(&repair)
+        .await
+        .assert_success(&["in effect on all remaining consenters"]);
+    for number in all {
+        network.orderers[number].stop().await;
+        network.orderers[number].unset(OVERRIDE);
+        network.run(number).await;
+        let log = network.orderers[number].log();
+        assert!(!log.contains(DANGER), "{log}");
+        network.wait_for_sync(&all).await;
+        load.wait_for_progress(20).await;
+    }
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn update_collects_signatures_from_several_organisations() {
+    let network = Network::start(1, 1, &ChannelSettings::default()).await;
+    network.leader(&[0]).await;
+    let load = Load::start(&network, &[0], 2, 41);
+    let operator = Operator::new(&network, 0);
+
+    // A channel capability needs signatures from both orderer and application administrators.
+    let capability = ["set", "--capability", "channel=V1_4_3"];
+    operator
+        .channel(&capability)
+        .await
+        .assert_failure(&["signatures are missing", "- /Channel/Application/Admins"]);
+    operator
+        .channel(&[&capability[..], &["--output", "update.pb"]].concat())
+        .await
+        .assert_success(&["written to update.pb; signatures are missing"]);
+    operator
+        .channel(&[&capability[..], &["--output", "update.pb"]].concat())
+        .await
+        .assert_failure(&["update.pb already exists"]);
+    // Org1 reviews the update and signs a copy.
+    operator
+        .channel(&["fetch", "config", "config.block"])
+        .await
+        .assert_success(&["Received block: 0"]);
+    let org1 = operator.org1();
+    let org1: Vec<&str> = org1.iter().map(String::as_str).collect();
+    let sign = [
+        &["channel", "sign", "update.pb"],
+        &org1[..],
+        &["--output", "org1.pb", "--config-block", "config.block"],
+    ]
+    .concat();
+    operator.run(&sign).await.assert_success(&[
+        "configuration update for channel books",
+        "+ V1_4_3",
+        "- /Channel/Application/Org1/Admins: a signature of Org1MSP.admin",
+        "written to org1.pb",
+    ]);
+    let again = [&["channel", "sign", "org1.pb"], &org1[..]].concat();
+    operator
+        .run(&again)
+        .await
+        .assert_success(&["has already signed"]);
+    // The submitter adds its own signature, which completes only the other organisation's copy.
+    operator
+        .channel(&["update", "update.pb"])
+        .await
+        .assert_failure(&["signatures are missing"]);
+    operator
+        .channel_as_org1(&["update", "org1.pb", "--dry-run"])
+        .await
+        .assert_success(&[
+            "+ /Channel/Admins: 2 of 2 required, 2 satisfied",
+            "OrdererOrgMSP: ",
+            "Org1MSP: ",
+            "nothing was changed",
+        ]);
+    operator
+        .channel(&["update", "update.pb", "org1.pb", "--wait"])
+        .await
+        .assert_success(&[
+            "+ /Channel/Admins: 2 of 2 required, 2 satisfied",
+            "in effect since block",
+        ]);
+    // The same update cannot be applied twice.
+    operator
+        .channel(&["update", "org1.pb"])
+        .await
+        .assert_failure(&["create the update again", "but key is at version 1"]);
+    operator
+        .channel(&["update", "config.block"])
+        .await
+        .assert_failure(&["config.block contains a block, not a configuration update"]);
+
+    // Add an organisation with an anchor peer, then remove it.
+    let dir = operator.file("crypto/peerOrganizations/org1.test/msp");
+    let org = "application/Org9";
+    operator
+        .channel_as_org1(&[
+            "set",
+            "--org",
+            org,
+            "--org-msp-id",
+            "Org9MSP",
+            "--org-msp-dir",
+            &dir.display().to_string(),
+            "--anchor-peer",
+            "Org9=peer0.org9.test:7051",
+            "--wait",
+        ])
+        .await
+        .assert_success(&["+ Org9", "peer0.org9.test:7051", "in effect"]);
+    // A majority now needs both organisations. Org9 reuses the administrator of Org1.
+    let as_org9 = format!(
+        "Org9MSP={}",
+        operator
+            .file("crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp")
+            .display()
+    );
+    let acl = [
+        "set",
+        "--acl",
+        "qscc/GetChainInfo=/Channel/Application/Admins",
+    ];
+    operator
+        .channel_as_org1(&acl)
+        .await
+        .assert_failure(&["- /Channel/Application/Org9/Admins"]);
+    operator
+        .channel_as_org1(&[&acl[..], &["--sign-as", &as_org9]].concat())
+        .await
+        .assert_success(&["in effect"]);
+    operator
+        .channel_as_org1(&["set", "--remove-org", org, "--sign-as", &as_org9])
+        .await
+        .assert_success(&["- Org9", "in effect"]);
+
+    load.wait_for_progress(20).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0], &submissions).await;
+}
+
+/// Simulates TLS termination in front of the orderers. Replication also uses the plaintext port.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn separate_cluster_listener_allows_plaintext_clients() {
+    let mut network = Network::create(4, 3, &ChannelSettings::default(), |_| ()).await;
+    let configtx = network.path().join("configtx.yaml");
+    let mut profile = fs::read_to_string(&configtx).unwrap();
+    let endpoint = |port: u16| format!("- 127.0.0.1:{port}\n");
+    let mut ports = Vec::new();
+    for orderer in &mut network.orderers {
+        let own = orderer.tls("");
+        let clients = orderer.use_cluster_listener(&own);
+        orderer.set("GENERAL_TLS_ENABLED", "false");
+        profile = profile.replace(&endpoint(orderer.cluster), &endpoint(clients));
+        ports.push(clients);
+    }
+    fs::write(&configtx, profile).unwrap();
+    let operator = Operator::new(&network, 0);
+    genesis(&operator, "Books", CHANNEL).await;
+    let first = fs::read(operator.file(&format!("{CHANNEL}.block"))).unwrap();
+    let members = [0, 1, 2];
+    for number in members {
+        network.run(number).await;
+        network.orderers[number].join(&first).await;
+    }
+    network.leader(&members).await;
+
+    operator
+        .run(&[
+            "channel",
+            "set",
+            "--batch-timeout",
+            "70ms",
+            "-c",
+            CHANNEL,
+            "-o",
+            &format!("127.0.0.1:{}", ports[0]),
+            "--msp-id",
+            "OrdererOrgMSP",
+            "--msp-dir",
+            "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp",
+        ])
+        .await
+        .assert_success(&["timeout: 50ms -> 70ms", "in effect since block 1"]);
+    network.run(3).await;
+    network.orderers[3].join(&first).await;
+    network.wait_for_sync(&[0, 1, 2, 3]).await;
+    network.orderers[3]
+        .wait_for_status("follower", "active")
+        .await;
+}

@@ -1,0 +1,340 @@
+//! Networks with a system channel, and their migration to channel participation under load.
+
+use std::fs;
+
+use prost::Message as _;
+use quorate_fabric::config::sign_update;
+use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope, sign};
+use quorate_fabric::msp::LocalMsp;
+use quorate_fabric::proto::common::{
+    ChannelHeader, ConfigUpdate, ConfigUpdateEnvelope, HeaderType,
+};
+
+use super::certificates::start_with_certificate;
+use super::tool::{CommandOutput, Operator};
+use crate::cluster::support::checker::check_ledgers;
+use crate::cluster::support::client::Load;
+use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
+use crate::cluster::support::until;
+
+const SYSTEM: &str = "syschannel";
+
+/// Creates `total` orderers and bootstraps three from a system channel genesis block.
+/// `participation` enables the channel participation API.
+async fn old_network(total: usize, participation: bool) -> Network {
+    let mut network = Network::create(total, 3, &ChannelSettings::default(), |_| ()).await;
+    let here = network.path().to_owned();
+    // The organisations of the channel's applications become a consortium.
+    let profile = fs::read_to_string(here.join("configtx.yaml")).unwrap();
+    let (orderers, applications) = profile.split_once("    Application:\n").unwrap();
+    let (_, organizations) = applications.split_once("      Organizations:\n").unwrap();
+    let organizations: String = organizations
+        .lines()
+        .map(|client| format!("    {client}\n"))
+        .collect();
+    let orderers = orderers.replace("Profiles:\n  Books:", "  System:");
+    let both = format!(
+        "{profile}{orderers}    Consortiums:\n      FixtureConsortium:\n        Organizations:\n{organizations}"
+    );
+    fs::write(here.join("configtx.yaml"), both).unwrap();
+    genesis(&Operator::new(&network, 0), "System", SYSTEM).await;
+    let file = here.join(format!("{SYSTEM}.block"));
+    for orderer in &mut network.orderers[..3] {
+        orderer.set("GENERAL_BOOTSTRAPMETHOD", "file");
+        orderer.set("GENERAL_BOOTSTRAPFILE", &file.display().to_string());
+        orderer.set("CHANNELPARTICIPATION_ENABLED", &participation.to_string());
+    }
+    for number in 0..3 {
+        network.run(number).await;
+    }
+    create(&network, CHANNEL, 0).await;
+    network.leader(&[0, 1, 2]).await;
+    network
+}
+
+/// Creates a channel through the given orderer.
+async fn create(network: &Network, channel: &str, through: usize) {
+    until("the system channel creates another", async || {
+        let client = network.orderers[through].client();
+        match client.submit(creation(network, channel)).await {
+            // An earlier attempt succeeded, but its response was lost.
+            Err(reason) if reason.contains("to existing channel") => Some(()),
+            result => result.ok(),
+        }
+    })
+    .await;
+}
+
+/// Writes a channel's genesis block to `<channel>.block`.
+pub(crate) async fn genesis(operator: &Operator, profile: &str, channel: &str) {
+    let file = format!("{channel}.block");
+    operator
+        .run(&[
+            "channel",
+            "genesis",
+            "--profile",
+            profile,
+            "-c",
+            channel,
+            "--output-block",
+            &file,
+        ])
+        .await
+        .assert_success(&[&format!("genesis block of channel {channel}")]);
+}
+
+/// Builds a channel creation request as `configtxgen` and `peer channel create` do.
+fn creation(network: &Network, channel: &str) -> RawEnvelope {
+    let dir = "crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp";
+    let org1 = LocalMsp::load(&network.path().join(dir), "Org1MSP").unwrap();
+    let recorded = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../../fixtures/fabric/genesis/fixturetx.pb"
+    );
+    let recorded = RawEnvelope::decode(fs::read(recorded).unwrap().into()).unwrap();
+    let data = EnvelopeParts::parse(&recorded).unwrap().data;
+    let unsigned = ConfigUpdateEnvelope::decode(data).unwrap();
+    let mut update = ConfigUpdate::decode(unsigned.config_update.as_slice()).unwrap();
+    update.channel_id = channel.to_owned();
+    let config_update = update.encode_to_vec();
+    let signatures = vec![sign_update(&config_update, &[7; 24], &org1).unwrap()];
+    let signed = ConfigUpdateEnvelope {
+        config_update,
+        signatures,
+    };
+    let header = ChannelHeader {
+        r#type: HeaderType::ConfigUpdate.into(),
+        channel_id: channel.to_owned(),
+        ..ChannelHeader::default()
+    };
+    sign(&header, signed.encode_to_vec(), &[8; 24], &org1).unwrap()
+}
+
+/// Runs `quorate channel <arguments>` against an orderer's admin endpoint.
+async fn admin(
+    operator: &Operator,
+    network: &Network,
+    number: usize,
+    arguments: &[&str],
+) -> CommandOutput {
+    let options = network.orderers[number].admin_options();
+    let options: Vec<&str> = options.iter().map(String::as_str).collect();
+    operator
+        .run(&[&["channel"], arguments, &options].concat())
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn system_channel_consenter_joins_channels_automatically() {
+    let mut network = old_network(4, true).await;
+    let load = Load::start(&network, &[0, 1, 2], 4, 62);
+    load.wait_for_progress(20).await;
+    network.run(3).await;
+    let system = Operator::new(&network, 0).for_channel(SYSTEM);
+    system.add(&network, 3).await.assert_failure(&[
+        "joined with block",
+        "must be restarted to serve it",
+        "run the same command to continue",
+    ]);
+    network.orderers[3].stop().await;
+    network.run(3).await;
+    system.add(&network, 3).await.assert_success(&[
+        "has already joined the channel",
+        "is an active consenter with",
+    ]);
+    Operator::new(&network, 0)
+        .add(&network, 3)
+        .await
+        .assert_success(&[
+            "will join this channel automatically",
+            "is an active consenter with",
+        ]);
+    load.wait_for_progress(20).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &[0, 1, 2, 3], &submissions).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; `system_network` in the orderer tests covers removal and return"]
+async fn removed_orderer_is_inactive_until_re_added() {
+    let mut network = old_network(3, true).await;
+    let all = [0, 1, 2];
+    let load = Load::start(&network, &all, 4, 63);
+    load.wait_for_progress(20).await;
+
+    // Remove the system channel's leader, through that same orderer.
+    let leaver = network.leader_in(SYSTEM, &all).await;
+    let others: Vec<usize> = all.into_iter().filter(|number| *number != leaver).collect();
+    let both = format!("{SYSTEM},{CHANNEL}");
+    let leaves_both = async |network: &Network| {
+        for channel in [SYSTEM, CHANNEL] {
+            network.orderers[leaver]
+                .wait_for_status_in(channel, "config-tracker", "inactive")
+                .await;
+        }
+    };
+    let operator = Operator::new(&network, leaver).for_channel(&both);
+    operator.remove(leaver).await.assert_success(&[
+        &format!("channel {SYSTEM}, "),
+        &format!("channel {CHANNEL}, "),
+        "in effect on all remaining consenters",
+    ]);
+    leaves_both(&network).await;
+    load.wait_for_progress(20).await;
+
+    // New channels exclude the removed orderer, even after it restarts with its bootstrap file.
+    create(&network, "next", others[0]).await;
+    network.leader_in("next", &others).await;
+    network.orderers[leaver].stop().await;
+    network.run(leaver).await;
+    leaves_both(&network).await;
+    let next = network.orderers[leaver].participation().info("next").await;
+    assert!(next.is_err(), "{next:?}");
+    load.wait_for_progress(20).await;
+
+    // When added again, the orderer needs no restart or join block, and discovers the new channel.
+    let operator = Operator::new(&network, others[0]).for_channel(&both);
+    operator.add(&network, leaver).await.assert_success(&[
+        "has already joined the channel",
+        "will join this channel automatically",
+        "is an active consenter with",
+    ]);
+    network.orderers[leaver]
+        .wait_for_status_in("next", "config-tracker", "inactive")
+        .await;
+    load.wait_for_progress(20).await;
+
+    // The orderer detects a removal that happened while it was down.
+    network.orderers[leaver].kill();
+    network.leader_in(SYSTEM, &others).await;
+    load.wait_for_progress(20).await;
+    operator
+        .remove(leaver)
+        .await
+        .assert_success(&["in effect on all remaining consenters"]);
+    network.run(leaver).await;
+    leaves_both(&network).await;
+    load.wait_for_progress(20).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &others, &submissions).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_with_old_certificate_is_reported() {
+    let mut network = old_network(3, true).await;
+    let operator = Operator::new(&network, 0).for_channel(&format!("{SYSTEM},{CHANNEL}"));
+    let address = operator.address(2).to_owned();
+    let next = network.next_tls(2);
+    let certificate = next.join("server.crt").display().to_string();
+    let rotate = ["consenter", "rotate", &address, "--tls-cert", &certificate];
+    operator
+        .channel(&[&rotate[..], &["--wait"]].concat())
+        .await
+        .assert_success(&["restart it"]);
+    // `--wait` does not wait for the rotated consenter. Without the config block it would restart
+    // as a consenter.
+    for channel in [SYSTEM, CHANNEL] {
+        network.wait_for_sync_in(channel, &[0, 1, 2]).await;
+    }
+    network.orderers[2].stop().await;
+    network.run(2).await;
+    for channel in [SYSTEM, CHANNEL] {
+        network.orderers[2]
+            .wait_for_status_in(channel, "config-tracker", "inactive")
+            .await;
+    }
+    let status = network.orderers[2].operations("/healthz/detailed").await;
+    let status = status.unwrap();
+    let expected_text = format!("the channel has another TLS certificate for {address}");
+    assert_eq!(status.matches(&expected_text).count(), 2, "{status}");
+
+    network.orderers[2].stop().await;
+    start_with_certificate(&mut network, 2, &next).await;
+    for channel in [SYSTEM, CHANNEL] {
+        network.orderers[2]
+            .wait_for_status_in(channel, "consenter", "active")
+            .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn system_channel_is_removed_under_load() {
+    let mut network = old_network(3, false).await;
+    let all = [0, 1, 2];
+    let load = Load::start(&network, &all, 4, 61);
+    load.wait_for_progress(50).await;
+
+    // 1. The participation API is enabled, one orderer after the other.
+    for number in all {
+        network.orderers[number].stop().await;
+        network.orderers[number].unset("CHANNELPARTICIPATION_ENABLED");
+        network.run(number).await;
+        network.orderers[number]
+            .wait_for_status("consenter", "active")
+            .await;
+        load.wait_for_progress(20).await;
+    }
+    let operator = Operator::new(&network, 0);
+    admin(&operator, &network, 0, &["list"])
+        .await
+        .assert_success(&[SYSTEM, CHANNEL]);
+    admin(&operator, &network, 0, &["remove", "-c", CHANNEL])
+        .await
+        .assert_failure(&["system channel exists"]);
+
+    // 2. Maintenance mode stops channel creation.
+    let system = Operator::new(&network, 0).for_channel(SYSTEM);
+    system
+        .channel(&["set", "--state", "maintenance", "--wait"])
+        .await
+        .assert_success(&["in effect on all remaining consenters"]);
+    load.wait_for_progress(20).await;
+
+    // 3. Remove the system channel from each orderer in turn.
+    for number in all {
+        admin(&operator, &network, number, &["remove", "-c", SYSTEM])
+            .await
+            .assert_success(&[SYSTEM]);
+        let left = admin(&operator, &network, number, &["list"]).await;
+        left.assert_success(&[CHANNEL]);
+        assert!(!left.out.contains(SYSTEM), "{left:?}");
+        load.wait_for_progress(20).await;
+    }
+
+    // 4. The system channel does not return after a restart.
+    for number in all {
+        network.orderers[number].unset("GENERAL_BOOTSTRAPMETHOD");
+        network.orderers[number].unset("GENERAL_BOOTSTRAPFILE");
+        network.orderers[number].stop().await;
+        network.run(number).await;
+        network.orderers[number]
+            .wait_for_status("consenter", "active")
+            .await;
+        load.wait_for_progress(20).await;
+        let log = network.orderers[number].log();
+        assert!(
+            log.contains(
+                "Registrar initializing without a system channel, number of application channels: 1"
+            ),
+            "{log}"
+        );
+    }
+
+    // Channels are joined and removed one by one from now on.
+    genesis(&operator, "Books", "next").await;
+    for number in all {
+        admin(&operator, &network, number, &["join", "-b", "next.block"])
+            .await
+            .assert_success(&["joined channel next: consenter, active, height 1"]);
+    }
+    until("the new channel is ordered", async || {
+        let operator = Operator::new(&network, 1).for_channel("next");
+        let fetched = operator.channel(&["fetch", "newest", "newest.block"]).await;
+        (fetched.code == 0).then_some(())
+    })
+    .await;
+
+    load.wait_for_progress(20).await;
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}

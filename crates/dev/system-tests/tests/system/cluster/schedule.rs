@@ -1,0 +1,225 @@
+//! Injects a seeded random sequence of faults while clients submit.
+
+use std::time::Duration;
+
+use prost::Message as _;
+use quorate_testkit::tier;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::members::latest_config;
+use crate::cluster::support::checker::check_ledgers;
+use crate::cluster::support::client::Load;
+use crate::cluster::support::network::{ChannelSettings, Network};
+use crate::cluster::support::switch::Interruption;
+use crate::cluster::support::{SeededRng, until};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    KillLeader,
+    KillFollower,
+    /// Kills the largest minority, including the leader.
+    KillMinority,
+    PauseLeader,
+    PauseFollower,
+    /// Stalls all traffic to a minority, which may include the leader.
+    Silence,
+    /// Resets all connections to a minority.
+    Cut,
+    KillAll,
+    /// Deletes the ledger, WAL and snapshots, then rejoins with the latest configuration block.
+    Wipe,
+    LoseLog,
+    /// Keeps a follower down until the other orderers have compacted their WALs.
+    LongAbsence,
+}
+
+const KINDS: [Fault; 11] = [
+    Fault::KillLeader,
+    Fault::KillFollower,
+    Fault::KillMinority,
+    Fault::PauseLeader,
+    Fault::PauseFollower,
+    Fault::Silence,
+    Fault::Cut,
+    Fault::KillAll,
+    Fault::Wipe,
+    Fault::LoseLog,
+    Fault::LongAbsence,
+];
+
+/// The faults that the default tier injects into five orderers, where they hit two at once.
+/// The tests with three orderers inject the remaining kinds.
+const DOUBLE_FAULTS: [Fault; 3] = [Fault::KillMinority, Fault::Silence, Fault::Cut];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_orderer_loses_no_acknowledged_envelope() {
+    run_fault_schedule(1, &[Fault::KillAll], tier::scale(2, 3)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_orderers_lose_no_acknowledged_envelope() {
+    let mut kinds = KINDS.to_vec();
+    kinds.retain(|kind| tier::is_full() || !DOUBLE_FAULTS.contains(kind));
+    run_fault_schedule(3, &kinds, kinds.len()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn five_orderers_lose_no_acknowledged_envelope() {
+    let (kinds, faults) = tier::scale((&DOUBLE_FAULTS[..], DOUBLE_FAULTS.len()), (&KINDS[..], 12));
+    run_fault_schedule(5, kinds, faults).await;
+}
+
+/// Returns `count` faults: each kind once in random order, then random kinds.
+fn random_schedule(kinds: &[Fault], count: usize, rng: &mut SeededRng) -> Vec<Fault> {
+    let mut unused = kinds.to_vec();
+    let next = |_| match unused.len() {
+        0 => kinds[rng.below(kinds.len())],
+        left => unused.remove(rng.below(left)),
+    };
+    (0..count).map(next).collect()
+}
+
+/// Injects `faults` faults of these kinds into a cluster, one after the other, and checks that
+/// nothing acknowledged is lost.
+async fn run_fault_schedule(orderers: usize, kinds: &[Fault], faults: usize) {
+    let seed = tier::seed();
+    let rng = &mut SeededRng::new(seed);
+    let schedule = random_schedule(kinds, faults, rng);
+    let rules = ChannelSettings {
+        election_tick: 5,
+        ..ChannelSettings::default()
+    };
+    let all: Vec<usize> = (0..orderers).collect();
+    let mut network = Network::start(orderers, orderers, &rules).await;
+    network.leader(&all).await;
+    let load = Load::start(&network, &all, tier::scale(4, 6), seed);
+    load.wait_for_progress(20).await;
+    let started = Instant::now();
+    for (number, fault) in schedule.iter().enumerate() {
+        let leader = network.leader(&all).await;
+        // The fault must hit envelopes that are in flight.
+        load.at_high_rate(sleep(rng.millis(tier::scale(100, 300))))
+            .await;
+        let start = Instant::now();
+        let served = inject(*fault, &mut network, &load, &all, leader, rng).await;
+        network.wait_for_sync(&all).await;
+        for orderer in &network.orderers {
+            orderer.wait_until_ready().await;
+        }
+        println!(
+            "{number:3} {fault:?}: served after {served:.2?}, all level after {:.2?}; {} acknowledged",
+            start.elapsed(),
+            load.acknowledged()
+        );
+    }
+    println!(
+        "{orderers} orderers, {} faults in {:.1?}",
+        schedule.len(),
+        started.elapsed()
+    );
+    let submissions = load.stop().await;
+    check_ledgers(&network, &all, &submissions).await;
+}
+
+/// Injects a fault, waits until clients are served, and heals the fault. Returns how long the
+/// clients waited.
+async fn inject(
+    fault: Fault,
+    network: &mut Network,
+    load: &Load,
+    all: &[usize],
+    leader: usize,
+    rng: &mut SeededRng,
+) -> Duration {
+    // In a one-orderer cluster, all roles are the same orderer.
+    let follower = (leader + 1 + rng.below((all.len() - 1).max(1))) % all.len();
+    let another = all
+        .iter()
+        .copied()
+        .find(|number| ![leader, follower].contains(number))
+        .unwrap_or(leader);
+    let minority = (all.len() - 1) / 2;
+    match fault {
+        Fault::KillLeader => killed(network, load, &[leader]).await,
+        Fault::KillFollower => killed(network, load, &[follower]).await,
+        Fault::KillMinority => killed(network, load, &[leader, follower][..minority]).await,
+        Fault::PauseLeader => paused(network, load, leader).await,
+        Fault::PauseFollower => paused(network, load, follower).await,
+        Fault::Silence | Fault::Cut => {
+            let how = match fault {
+                Fault::Silence => Interruption::Silent,
+                _ => Interruption::Cut,
+            };
+            let one = [leader, another][rng.below(2)];
+            let apart = [one, follower].into_iter().take(minority);
+            network.switch.isolate(apart, how);
+            let served = load.wait_for_progress(20).await;
+            network.switch.heal();
+            served
+        }
+        Fault::KillAll => {
+            let mut order = all.to_vec();
+            while !order.is_empty() {
+                let number = order.remove(rng.below(order.len()));
+                network.orderers[number].kill();
+            }
+            for number in all {
+                network.spawn(*number);
+            }
+            let served = load.wait_for_progress(20).await;
+            for number in all {
+                network.orderers[*number].wait_until_listening().await;
+            }
+            served
+        }
+        Fault::Wipe => {
+            network.orderers[follower].kill();
+            let served = load.wait_for_progress(20).await;
+            network.orderers[follower].delete_data("");
+            let latest = latest_config(network, leader).await.encode_to_vec();
+            network.run(follower).await;
+            network.orderers[follower].join(&latest).await;
+            network.orderers[follower]
+                .wait_for_status("consenter", "active")
+                .await;
+            served
+        }
+        Fault::LoseLog => {
+            network.orderers[follower].kill();
+            let served = load.wait_for_progress(20).await;
+            network.orderers[follower].delete_data("wal");
+            network.run(follower).await;
+            served
+        }
+        Fault::LongAbsence => {
+            network.orderers[follower].kill();
+            let served = load.wait_for_progress(20).await;
+            load.compact_logs().await;
+            network.run(follower).await;
+            until("the orderer catches up from a snapshot", async || {
+                let log = network.orderers[follower].log();
+                log.contains("Catching up with snapshot").then_some(())
+            })
+            .await;
+            served
+        }
+    }
+}
+
+async fn killed(network: &mut Network, load: &Load, which: &[usize]) -> Duration {
+    for number in which {
+        network.orderers[*number].kill();
+    }
+    let served = load.wait_for_progress(20).await;
+    for number in which {
+        network.run(*number).await;
+    }
+    served
+}
+
+async fn paused(network: &Network, load: &Load, which: usize) -> Duration {
+    network.orderers[which].pause();
+    let served = load.wait_for_progress(20).await;
+    network.orderers[which].resume();
+    served
+}

@@ -1,0 +1,123 @@
+//! Tests that the consistency checker used by the other tests detects corrupt databases.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+
+use quorate_testkit::machine;
+
+use crate::faults::support::ledger_dump::{self, NodeDatabase};
+use crate::faults::support::network::{DatabaseLocation, Engine, Network, NodePlan};
+use crate::faults::support::payments::{Load, Payer, issue};
+
+const COINS: usize = 3;
+const COIN_VALUE: i64 = 10_000;
+
+/// The node, the SQL statement that corrupts its database, and a fragment of the expected error.
+const CORRUPTIONS: [(&str, &str, &str); 8] = [
+    (
+        "PartyB",
+        "DELETE FROM transactions WHERE tx_id = (SELECT MAX(tx_id) FROM vault_states)",
+        "PartyB does not have",
+    ),
+    (
+        "PartyA",
+        "UPDATE vault_states SET status = 0, consumed_by = NULL WHERE tx_id =
+             (SELECT MAX(tx_id) FROM vault_states WHERE status = 1)",
+        "as unconsumed",
+    ),
+    (
+        "PartyA",
+        "UPDATE vault_states SET status = 1, consumed_by = tx_id WHERE tx_id =
+             (SELECT MAX(tx_id) FROM vault_states WHERE status = 0)",
+        "as consumed by",
+    ),
+    (
+        "PartyB",
+        "DELETE FROM vault_states WHERE tx_id = (SELECT MAX(tx_id) FROM vault_states)",
+        "lacks",
+    ),
+    (
+        "Notary",
+        "DELETE FROM notary_states WHERE tx_id = (SELECT MAX(tx_id) FROM notary_states)",
+        "of one side only",
+    ),
+    (
+        "PartyA",
+        "UPDATE transactions SET generation = 99 WHERE tx_id = (SELECT MAX(tx_id) FROM transactions)",
+        "no instance held generation 99",
+    ),
+    (
+        "PartyA",
+        "INSERT INTO lease_history SELECT resource, 2, machine, base_directory, process_id, process_started, host,
+             (SELECT MAX(recorded_at) - 1 FROM transactions), last_batch FROM lease_history",
+        "but its term was",
+    ),
+    (
+        "PartyA",
+        "INSERT INTO lease_history SELECT resource, 2, machine, base_directory, process_id, process_started, host,
+             acquired_at - 1, last_batch FROM lease_history",
+        "out of order",
+    ),
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn checker_detects_corrupt_databases() -> Result<()> {
+    let _machine = machine::shared();
+    let nodes = ["Notary", "PartyA", "PartyB"];
+    let mut network = Network::new(Engine::Sqlite, &nodes.map(NodePlan::single)).await?;
+    network.start().await?;
+    let payer = Payer {
+        client: network.client("PartyA")?,
+        recipient: network.machine("PartyB").name.clone(),
+        prefix: "payment",
+    };
+    issue(&payer.client, COINS, COIN_VALUE).await?;
+    let settled = Load::closed(payer, COINS, 8).join().await?;
+    ledger_dump::wait_until_idle(&network).await?;
+    network.stop().await?;
+
+    let issued = [("PartyA", COINS as i64 * COIN_VALUE)];
+    let check = async |payments: &[_]| {
+        ledger_dump::reconcile(&network, &issued, &[("PartyA", "PartyB", payments)]).await
+    };
+    check(&settled).await?;
+    // A payment that the client never saw, and a payment that it saw twice.
+    ensure!(
+        check(&settled[1..]).await.is_err(),
+        "an extra payment was not detected"
+    );
+    let twice = [&settled[..], &settled[..1]].concat();
+    ensure!(
+        check(&twice).await.is_err(),
+        "a duplicate payment was not detected"
+    );
+
+    for (owner, corruption, expected) in CORRUPTIONS {
+        let location = network
+            .machines_of(owner)
+            .map(|machine| machine.database.clone())
+            .next();
+        let Some(DatabaseLocation::Sqlite(path)) = location else {
+            anyhow::bail!("{owner} has no database file")
+        };
+        let backup: PathBuf = path.with_extension("kept");
+        fs::copy(&path, &backup)?;
+        let mut database = NodeDatabase::open(&DatabaseLocation::Sqlite(path.clone())).await?;
+        ensure!(
+            database.execute(corruption).await? > 0,
+            "no rows were changed by {corruption}"
+        );
+        database.close().await?;
+        let result = check(&settled).await;
+        let text = result.err().map(|error| format!("{error:#}"));
+        ensure!(
+            text.as_ref().is_some_and(|text| text.contains(expected)),
+            "{corruption}: unexpected result {text:?}"
+        );
+        fs::copy(&backup, &path)?;
+    }
+    check(&settled).await?;
+    network.finish().await
+}

@@ -1,0 +1,224 @@
+//! Fencing. The active instance is suspended (SIGSTOP) inside or between database transactions, and
+//! resumed after the standby has taken over. It must not delay the takeover or commit anything, and
+//! it must exit or become a standby as configured.
+//!
+//! In the full tier the standby waits for the lease to expire. In the default tier it is promoted
+//! by force, so the former holder resumes before any timeout has expired and the database must
+//! reject its writes.
+
+use std::os::unix::process::ExitStatusExt as _;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use rustix::process::Signal;
+use tokio::time::{Instant, sleep};
+
+use quorate_testkit::{machine, tier};
+
+use crate::faults::support::ledger_dump::{self, NodeDatabase};
+use crate::faults::support::network::{
+    Engine, Network, NodePlan, SHORT_WAIT_INTERVAL, TAKEOVER_LIMIT, run,
+};
+use crate::faults::support::payments::{Load, Payer, issue};
+use crate::faults::support::{SeededRng, TIMEOUT, millis, until};
+
+/// Each of the two instances is suspended once inside a transaction and once between transactions.
+const ROUNDS: usize = 4;
+const COIN_VALUE: i64 = 1_000_000;
+/// How long payments run before the instance is suspended, in the full tier.
+const LOAD_DURATION: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_millis(500));
+/// Maximum number of attempts to suspend the instance at the required point.
+const ATTEMPTS: usize = 500;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn suspended_holder_is_fenced_on_sqlite() -> Result<()> {
+    check_fencing(Engine::Sqlite).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn suspended_holder_is_fenced_on_postgres() -> Result<()> {
+    check_fencing(Engine::Postgres).await
+}
+
+async fn check_fencing(engine: Engine) -> Result<()> {
+    let _machine = machine::shared();
+    let mut rng = SeededRng::seeded();
+    let (in_flight, coins) = tier::scale((3, 6), (8, 30));
+    let node = NodePlan::hot_cold("PartyB", &["whenLost = EXIT", "whenLost = STANDBY"]);
+    let plan = [
+        NodePlan::single("Notary"),
+        NodePlan::single("PartyA"),
+        tier::scale(node.clone(), node.with_short_lease()),
+    ];
+    let mut network = Network::new(engine, &plan).await?;
+    network.start().await?;
+    let payer = Payer {
+        client: network.client_with_short_timeouts("PartyB")?,
+        recipient: network.machine("PartyA").name.clone(),
+        prefix: "payment",
+    };
+    issue(&payer.client, coins, COIN_VALUE).await?;
+    let load = Load::closed(payer.clone(), in_flight, u64::MAX);
+
+    let mut takeovers = Vec::new();
+    for round in 0..ROUNDS {
+        let in_transaction = round < 2;
+        takeovers.push(suspend_and_resume(&mut network, &load, &mut rng, in_transaction).await?);
+    }
+    takeovers.sort_unstable();
+    let settled = load.stop().await?;
+    println!(
+        "{ROUNDS} takeovers from stopped nodes on {engine:?}: {} to {}; {} payments meanwhile",
+        millis(takeovers[0]),
+        millis(takeovers[takeovers.len() - 1]),
+        settled.len()
+    );
+    payer.verify_results(&settled).await?;
+    ledger_dump::wait_until_idle(&network).await?;
+    let issued = [("PartyB", coins as i64 * COIN_VALUE)];
+    ledger_dump::reconcile(&network, &issued, &[("PartyB", "PartyA", &settled)]).await?;
+    network.finish().await
+}
+
+/// Suspends the active instance and resumes it after the standby has taken over. Returns the
+/// takeover time.
+async fn suspend_and_resume(
+    network: &mut Network,
+    load: &Load,
+    rng: &mut SeededRng,
+    in_transaction: bool,
+) -> Result<Duration> {
+    let labels = ["PartyB/1", "PartyB/2"];
+    let first = network.machine(labels[0]).role().await;
+    let (hot, cold) = match first.as_deref() {
+        Some("active") => (labels[0], labels[1]),
+        _ => (labels[1], labels[0]),
+    };
+    load.wait_for_payments(1).await?;
+    if tier::is_full() {
+        sleep(rng.between(LOAD_DURATION.0, LOAD_DURATION.1)).await;
+    }
+
+    let mut database = NodeDatabase::open(&network.machine(hot).database).await?;
+    let generation = database.generation().await?;
+    suspend(network, hot, &mut database, rng, in_transaction).await?;
+    let stopped = Instant::now();
+    if !tier::is_full() {
+        run(&mut network.machine(cold).command(&["promote", "--force"]))?;
+    }
+    network.machine(cold).wait_until_active().await?;
+    let elapsed = stopped.elapsed();
+    ensure!(
+        elapsed <= SHORT_WAIT_INTERVAL + TAKEOVER_LIMIT,
+        "{cold} took over from {hot}, stopped {}, after {elapsed:?}",
+        describe_timing(in_transaction)
+    );
+    let before = written_under(&mut database, generation).await?;
+
+    let machine = network.machine(hot);
+    machine.signal(Signal::CONT)?;
+    let continued = Instant::now();
+    let exits = machine.configuration.contains("whenLost = EXIT");
+    until("the former holder steps down", TIMEOUT, async || {
+        let role = machine.role().await.unwrap_or_default();
+        let done = !machine.is_running()? || (!exits && role == "standby");
+        Ok(if done { Ok(()) } else { Err(role) })
+    })
+    .await?;
+    if !machine.is_running()? {
+        let status = machine.wait_for_exit().await?;
+        ensure!(
+            !status.success(),
+            "{hot} has lost its lease and ended with {status}"
+        );
+        // On SQLite the new holder kills the former one if it has the file locked.
+        let survived = status.signal() != Some(Signal::KILL.as_raw());
+        if survived {
+            ensure!(
+                exits,
+                "{hot} exited with {status} instead of becoming a standby"
+            );
+            let last = machine.log().lines().last().unwrap_or_default().to_owned();
+            let why = [
+                "taken over",
+                "has passed from generation",
+                "could not be renewed",
+                "has not run for",
+            ];
+            ensure!(
+                why.iter().any(|why| last.contains(why)),
+                "the last log line of {hot} does not explain its exit: {last}"
+            );
+        }
+        println!(
+            "{hot} stopped {}: {cold} serves after {}; {hot} {} {} after it was continued",
+            describe_timing(in_transaction),
+            millis(elapsed),
+            if survived { "ended" } else { "had been ended" },
+            millis(continued.elapsed()),
+        );
+        machine.spawn()?;
+    } else {
+        println!(
+            "{hot} stopped {}: {cold} serves after {}; {hot} stood by {} after it was continued",
+            describe_timing(in_transaction),
+            millis(elapsed),
+            millis(continued.elapsed()),
+        );
+    }
+    machine.wait_for_role("standby").await?;
+    load.wait_for_payments(tier::scale(2, 5)).await?;
+    // Later generations may have overwritten some of these rows.
+    let after = written_under(&mut database, generation).await?;
+    ensure!(
+        after.0 <= before.0 && after.1 <= before.1,
+        "row count and last write time of generation {generation} grew from {before:?} to \
+         {after:?} after the takeover"
+    );
+    database.check_single_writer().await?;
+    Ok(elapsed)
+}
+
+/// Returns the number of rows last written under `generation`, and the time of the latest write.
+async fn written_under(database: &mut NodeDatabase, generation: i64) -> Result<(i64, i64)> {
+    let writes = database.writes().await?;
+    Ok(writes
+        .get(&generation)
+        .map_or((0, 0), |(rows, _, last)| (*rows, *last)))
+}
+
+fn describe_timing(in_transaction: bool) -> &'static str {
+    if in_transaction {
+        "inside a transaction"
+    } else {
+        "between transactions"
+    }
+}
+
+/// Suspends an instance while it has uncommitted writes if `in_transaction` is set, and otherwise
+/// while it has none.
+async fn suspend(
+    network: &mut Network,
+    hot: &str,
+    database: &mut NodeDatabase,
+    rng: &mut SeededRng,
+    in_transaction: bool,
+) -> Result<()> {
+    let machine = network.machine(hot);
+    for _ in 0..ATTEMPTS {
+        machine.signal(Signal::STOP)?;
+        // Let the server process statements that were already sent.
+        sleep(Duration::from_millis(5)).await;
+        let inside = database.has_open_write().await?;
+        if inside == in_transaction {
+            return Ok(());
+        }
+        machine.signal(Signal::CONT)?;
+        sleep(rng.between(Duration::from_millis(1), Duration::from_millis(20))).await;
+    }
+    bail!(
+        "{hot} was never stopped {}",
+        describe_timing(in_transaction)
+    )
+}

@@ -1,0 +1,578 @@
+//! PartyB and the notary each run two instances on one PostgreSQL server while clients make
+//! payments and faults are injected in a seeded order. Afterwards every accepted payment must have
+//! settled exactly once, no state may be double-spent, all databases must agree, and no two
+//! instances of a node may have written concurrently.
+//!
+//! The default tier injects each kind of fault once, spread over four tests. The full tier also
+//! injects all of them on both nodes in one schedule, and checks that most takeovers are prompt.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use quorate_ledger::TxId;
+use quorate_rpc::{Client, Event, TrackFrom};
+use quorate_testkit::{machine, tier};
+use rustix::process::Signal;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use crate::faults::support::gate::ProxyMode;
+use crate::faults::support::ledger_dump::{self, NodeDatabase};
+use crate::faults::support::network::{
+    Engine, Network, NodePlan, PROMPT_TAKEOVER, SHORT_WAIT_INTERVAL, run,
+};
+use crate::faults::support::payments::{Load, Payer, Settled, issue};
+use crate::faults::support::{SeededRng, TIMEOUT, millis, until};
+
+/// Intervals between the payments of the two clients.
+const B_PAYS_EVERY: Duration = Duration::from_millis(150);
+const A_PAYS_EVERY: Duration = Duration::from_millis(400);
+const COIN_VALUE: i64 = 1_000_000;
+/// Range of the duration of a transient fault.
+const FAULT_DURATION: (Duration, Duration) =
+    (Duration::from_millis(300), Duration::from_millis(2_500));
+/// Range of the delay before each fault.
+const FAULT_DELAY: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(400));
+
+/// A fault of a node with two instances. It affects the active instance unless stated otherwise.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum FaultKind {
+    /// `kill -9`. The standby runs on the same host and detects that the process has exited.
+    Kill,
+    /// `kill -9` on a simulated remote host, so the standby cannot detect the exit.
+    Crash,
+    /// SIGSTOP, and SIGCONT after the takeover.
+    Stop,
+    /// SIGTERM.
+    Terminate,
+    /// `quorate node handover`.
+    HandOver,
+    /// `kill -9` of the standby.
+    KillCold,
+    /// `kill -9` of both instances at once.
+    KillBoth,
+    /// Traffic between the active instance and the database stalls without any error.
+    DatabaseSilent,
+    /// The active instance's database connections are closed, and new ones are rejected.
+    DatabaseCut,
+    /// Like [`Self::DatabaseSilent`], for both instances.
+    DatabaseSilentForBoth,
+    /// Like [`Self::DatabaseCut`], for both instances.
+    DatabaseCutForBoth,
+    /// The database server is restarted cleanly.
+    DatabaseStop,
+    /// The database server crashes and recovers.
+    DatabaseCrash,
+    /// Traffic to the other party's P2P port stalls.
+    PeerSilent,
+    /// The other party's port is closed.
+    PeerCut,
+}
+
+impl FaultKind {
+    /// Faults after which the standby must wait for the lease to expire.
+    const MACHINE_FAULTS: [Self; 2] = [Self::Crash, Self::Stop];
+    const PROCESS_FAULTS: [Self; 5] = [
+        Self::Kill,
+        Self::Terminate,
+        Self::HandOver,
+        Self::KillCold,
+        Self::KillBoth,
+    ];
+    const DATABASE_CONNECTION_FAULTS: [Self; 4] = [
+        Self::DatabaseSilent,
+        Self::DatabaseCut,
+        Self::DatabaseSilentForBoth,
+        Self::DatabaseCutForBoth,
+    ];
+    /// Faults that are not specific to one node.
+    const NETWORK_WIDE_FAULTS: [Self; 4] = [
+        Self::DatabaseStop,
+        Self::DatabaseCrash,
+        Self::PeerSilent,
+        Self::PeerCut,
+    ];
+
+    /// Whether this fault makes the other instance take over.
+    fn causes_takeover(self) -> bool {
+        matches!(
+            self,
+            Self::Kill
+                | Self::Crash
+                | Self::Stop
+                | Self::Terminate
+                | Self::HandOver
+                | Self::DatabaseSilent
+                | Self::DatabaseCut
+        )
+    }
+}
+
+/// Faults in reverse order of injection, each with the name of the affected node or `all`.
+type Schedule = Vec<(FaultKind, &'static str)>;
+
+/// The time of each takeover, by the fault that caused it.
+type Takeovers = BTreeMap<FaultKind, Vec<Duration>>;
+
+const NODES: [&str; 2] = ["PartyB", "Notary"];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payments_survive_machine_faults() -> Result<()> {
+    inject_once(&FaultKind::MACHINE_FAULTS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payments_survive_process_faults() -> Result<()> {
+    inject_once(&FaultKind::PROCESS_FAULTS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payments_survive_database_connection_faults() -> Result<()> {
+    inject_once(&FaultKind::DATABASE_CONNECTION_FAULTS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payments_survive_database_server_and_peer_faults() -> Result<()> {
+    inject_once(&FaultKind::NETWORK_WIDE_FAULTS).await
+}
+
+/// Injects each of `kinds` once, alternating between the two nodes.
+async fn inject_once(kinds: &[FaultKind]) -> Result<()> {
+    let mut rng = SeededRng::seeded();
+    let nodes = NODES.into_iter().cycle().skip(rng.below(NODES.len()));
+    let faults = kinds.iter().zip(nodes).map(|(kind, node)| {
+        let hits_all = FaultKind::NETWORK_WIDE_FAULTS.contains(kind);
+        (*kind, if hits_all { "all" } else { node })
+    });
+    inject(faults.collect(), rng).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: every fault on each node in one long schedule"]
+async fn payments_survive_all_faults() -> Result<()> {
+    let node_faults = FaultKind::PROCESS_FAULTS
+        .into_iter()
+        .chain(FaultKind::MACHINE_FAULTS)
+        .chain(FaultKind::DATABASE_CONNECTION_FAULTS);
+    let schedule = node_faults
+        .flat_map(|kind| NODES.map(|node| (kind, node)))
+        .chain(FaultKind::NETWORK_WIDE_FAULTS.map(|kind| (kind, "all")));
+    let times = inject(schedule.collect(), SeededRng::seeded()).await?;
+    let all: Vec<Duration> = times.into_values().flatten().collect();
+    let late = all
+        .iter()
+        .filter(|elapsed| **elapsed > SHORT_WAIT_INTERVAL + PROMPT_TAKEOVER)
+        .count();
+    ensure!(late * 2 <= all.len(), "most takeovers were late: {all:?}");
+    Ok(())
+}
+
+/// Injects the faults in random order while payments flow, and then checks the databases.
+async fn inject(mut schedule: Schedule, mut rng: SeededRng) -> Result<Takeovers> {
+    let _machine = machine::shared();
+    for last in (1..schedule.len()).rev() {
+        schedule.swap(last, rng.below(last + 1));
+    }
+    // Each in-flight payment needs its own coin.
+    let (in_flight, coins) = tier::scale((2, 6), (30, 100));
+    let plan = [
+        NodePlan::hot_cold("Notary", &["whenLost = STANDBY", "whenLost = EXIT"])
+            .with_short_lease()
+            .with_database_proxy(),
+        NodePlan::single("PartyA").with_peer_proxy(),
+        NodePlan::hot_cold("PartyB", &["whenLost = EXIT", "whenLost = STANDBY"])
+            .with_short_lease()
+            .with_database_proxy(),
+    ];
+    let mut network = Network::new(Engine::Postgres, &plan).await?;
+    start(&mut network).await?;
+    let b = Payer {
+        client: network.client_with_short_timeouts("PartyB")?,
+        recipient: network.machine("PartyA").name.clone(),
+        prefix: "from B",
+    };
+    let a = Payer {
+        client: network.client("PartyA")?,
+        recipient: network.machine("PartyB").name.clone(),
+        prefix: "from A",
+    };
+    let monitor = ClientMonitor::start(&b.client, &mut network).await?;
+    issue(&a.client, coins, COIN_VALUE).await?;
+    issue(&b.client, coins, COIN_VALUE).await?;
+
+    let started = Instant::now();
+    let loads = [
+        Load::at_rate(b.clone(), in_flight, B_PAYS_EVERY),
+        Load::at_rate(a.clone(), in_flight, A_PAYS_EVERY),
+    ];
+    let mut times = Takeovers::new();
+    let mut degraded = false;
+    let mut number = 0;
+    while let Some((kind, node)) = schedule.pop() {
+        number += 1;
+        sleep(rng.between(FAULT_DELAY.0, FAULT_DELAY.1)).await;
+        let at = started.elapsed();
+        let fault = Fault {
+            kind,
+            node,
+            duration: rng.between(FAULT_DURATION.0, FAULT_DURATION.1),
+        };
+        let description = format!(
+            "fault {number}: {kind:?} of {node} for {}",
+            millis(fault.duration)
+        );
+        let elapsed = fault
+            .apply(&mut network)
+            .await
+            .with_context(|| description.clone())?;
+        times.entry(kind).or_default().extend(elapsed);
+        let elapsed = elapsed.map_or_else(String::new, |elapsed| {
+            format!("takeover {}, ", millis(elapsed))
+        });
+        // Sometimes the next fault hits another node before this node has recovered.
+        let next = schedule.last().map_or(node, |(_, next)| *next);
+        let overlapping =
+            !degraded && node != "all" && next != node && next != "all" && rng.below(3) == 0;
+        degraded = overlapping;
+        let healed = if overlapping {
+            "no time to recover".to_owned()
+        } else {
+            let healed = recover(&mut network, &loads)
+                .await
+                .with_context(|| description.clone())?;
+            format!("recovered after {}", millis(healed))
+        };
+        println!("{:>9} {description}; {elapsed}{healed}", millis(at));
+    }
+    recover(&mut network, &loads).await?;
+    let [from_b, from_a] = loads;
+    let (from_b, from_a) = (from_b.stop().await?, from_a.stop().await?);
+    print_summary(&times, started.elapsed(), &from_a, &from_b);
+
+    a.verify_results(&from_a).await?;
+    b.verify_results(&from_b).await?;
+    ledger_dump::wait_until_idle(&network).await?;
+    let issued = [
+        ("PartyA", coins as i64 * COIN_VALUE),
+        ("PartyB", coins as i64 * COIN_VALUE),
+    ];
+    let payments: [(_, _, &[Settled]); 2] =
+        [("PartyB", "PartyA", &from_b), ("PartyA", "PartyB", &from_a)];
+    ledger_dump::reconcile(&network, &issued, &payments).await?;
+    monitor
+        .check(&mut network, &[from_a, from_b].concat())
+        .await?;
+    network.finish().await?;
+    Ok(times)
+}
+
+fn print_summary(times: &Takeovers, elapsed: Duration, from_a: &[Settled], from_b: &[Settled]) {
+    println!(
+        "{} payments of PartyA and {} of PartyB in {}",
+        from_a.len(),
+        from_b.len(),
+        millis(elapsed)
+    );
+    for (kind, times) in times.iter().filter(|(_, times)| !times.is_empty()) {
+        let all: Vec<_> = times.iter().map(|elapsed| elapsed.as_millis()).collect();
+        println!("takeover after {kind:?}: {all:?} ms");
+    }
+}
+
+struct Fault {
+    kind: FaultKind,
+    node: &'static str,
+    duration: Duration,
+}
+
+impl Fault {
+    /// Injects the fault and then clears it. Returns the takeover time if the fault causes a
+    /// takeover.
+    async fn apply(&self, network: &mut Network) -> Result<Option<Duration>> {
+        let Self {
+            kind,
+            node,
+            duration,
+        } = *self;
+        if node == "all" {
+            match kind {
+                FaultKind::PeerSilent | FaultKind::PeerCut => {
+                    let gate = &network.peer_proxies["PartyA"];
+                    gate.set(if kind == FaultKind::PeerCut {
+                        ProxyMode::Cut
+                    } else {
+                        ProxyMode::Stalled
+                    });
+                    sleep(duration).await;
+                    gate.set(ProxyMode::Open);
+                }
+                _ => restart_database(network, kind == FaultKind::DatabaseCrash, duration).await?,
+            }
+            return Ok(None);
+        }
+        let (hot, cold) = roles(network, node).await?;
+        let started = Instant::now();
+        match kind {
+            FaultKind::Kill => network.machine(&hot).kill()?,
+            FaultKind::Crash => {
+                let mut database = NodeDatabase::open(&network.machine(&hot).database).await?;
+                database
+                    .execute("UPDATE leases SET host = 'another'")
+                    .await?;
+                network.machine(&hot).kill()?;
+            }
+            FaultKind::Stop => network.machine(&hot).signal(Signal::STOP)?,
+            FaultKind::Terminate => network.machine(&hot).signal(Signal::TERM)?,
+            FaultKind::HandOver => {
+                let mut command = network.machine(&hot).command(&["handover"]);
+                tokio::task::spawn_blocking(move || run(&mut command)).await??;
+            }
+            FaultKind::KillCold => network.machine(&cold).kill()?,
+            FaultKind::KillBoth => {
+                network.machine(&hot).kill()?;
+                network.machine(&cold).kill()?;
+            }
+            FaultKind::DatabaseSilent => set_database_proxy(network, &hot, ProxyMode::Stalled)?,
+            FaultKind::DatabaseCut => set_database_proxy(network, &hot, ProxyMode::Cut)?,
+            FaultKind::DatabaseSilentForBoth | FaultKind::DatabaseCutForBoth => {
+                let mode = if kind == FaultKind::DatabaseCutForBoth {
+                    ProxyMode::Cut
+                } else {
+                    ProxyMode::Stalled
+                };
+                set_database_proxy(network, &hot, mode)?;
+                set_database_proxy(network, &cold, mode)?;
+            }
+            FaultKind::DatabaseStop
+            | FaultKind::DatabaseCrash
+            | FaultKind::PeerSilent
+            | FaultKind::PeerCut => {
+                bail!("{kind:?} does not happen to one node")
+            }
+        }
+        let mut elapsed = None;
+        if kind.causes_takeover() {
+            network.machine(&cold).wait_until_active().await?;
+            elapsed = Some(started.elapsed());
+        } else {
+            sleep(duration).await;
+        }
+        network.machine(&hot).signal(Signal::CONT)?;
+        set_database_proxy(network, &hot, ProxyMode::Open)?;
+        set_database_proxy(network, &cold, ProxyMode::Open)?;
+        Ok(elapsed)
+    }
+}
+
+/// Returns the labels of the active instance and the standby.
+async fn roles(network: &mut Network, node: &str) -> Result<(String, String)> {
+    let (first, second) = (format!("{node}/1"), format!("{node}/2"));
+    let mut hot_and_cold = None;
+    // Poll, because a stall of the test host can expire a lease at any time.
+    until("one hot and one cold machine", TIMEOUT, async || {
+        for label in [&first, &second] {
+            network.machine(label).spawn()?;
+        }
+        let first_role = network.machine(&first).role().await;
+        let second_role = network.machine(&second).role().await;
+        hot_and_cold = match (first_role.as_deref(), second_role.as_deref()) {
+            (Some("active"), Some("standby")) => Some((first.clone(), second.clone())),
+            (Some("standby"), Some("active")) => Some((second.clone(), first.clone())),
+            roles => return Ok(Err(format!("{node} has the roles {roles:?}"))),
+        };
+        Ok(Ok(()))
+    })
+    .await?;
+    hot_and_cold.context("the roles were just determined")
+}
+
+fn set_database_proxy(network: &mut Network, label: &str, mode: ProxyMode) -> Result<()> {
+    let gate = network.machine(label).database_proxy.as_ref();
+    gate.context("these machines have gates")?.set(mode);
+    Ok(())
+}
+
+async fn restart_database(network: &Network, crash: bool, down: Duration) -> Result<()> {
+    let server = network.postgres.clone().context("this is on PostgreSQL")?;
+    tokio::task::spawn_blocking(move || {
+        if crash {
+            server.kill()?;
+        } else {
+            server.stop()?;
+        }
+        std::thread::sleep(down);
+        server.ensure_running()
+    })
+    .await??;
+    Ok(())
+}
+
+/// Starts all machines. Unlike [`Network::start`], this tolerates a holder that stalls and loses
+/// its short lease.
+async fn start(network: &mut Network) -> Result<()> {
+    until("the first machine of each node", TIMEOUT, async || {
+        let mut inactive = Vec::new();
+        for machine in &mut network.machines {
+            if machine.label.ends_with("/1") {
+                machine.spawn()?;
+                if machine.role().await.as_deref() != Some("active") {
+                    inactive.push(format!(
+                        "{} is not active:\n{}",
+                        machine.label,
+                        machine.tail()
+                    ));
+                }
+            }
+        }
+        Ok(if inactive.is_empty() {
+            Ok(())
+        } else {
+            Err(inactive.join("\n"))
+        })
+    })
+    .await?;
+    recover(network, &[]).await.map(drop)
+}
+
+/// Restarts exited processes, as a supervisor would, until every node has one active instance, the
+/// others are on standby, and payments settle in both directions.
+async fn recover(network: &mut Network, loads: &[Load]) -> Result<Duration> {
+    let from: Vec<u64> = loads.iter().map(Load::count).collect();
+    until("recovery", TIMEOUT, async || {
+        if let Some(load) = loads.iter().find(|load| load.is_finished()) {
+            bail!("payments have ended early, after {}", load.count());
+        }
+        for machine in &mut network.machines {
+            machine.spawn()?;
+        }
+        for (load, from) in loads.iter().zip(&from) {
+            if load.count() < from + 2 {
+                return Ok(Err(format!("payments stand at {}", load.count())));
+            }
+        }
+        let mut all = BTreeMap::new();
+        for machine in &network.machines {
+            let role = machine.role().await.unwrap_or_default();
+            all.entry(machine.organisation)
+                .or_insert_with(Vec::new)
+                .push(role);
+        }
+        for (organisation, roles) in &all {
+            let hot = roles.iter().filter(|role| *role == "active").count();
+            let cold = roles.iter().filter(|role| *role == "standby").count();
+            if hot != 1 || hot + cold != roles.len() {
+                return Ok(Err(format!("{organisation} has the roles {roles:?}")));
+            }
+        }
+        Ok(Ok(()))
+    })
+    .await
+}
+
+/// Records the connection events and vault updates of a PartyB client. Updates must arrive without
+/// gaps or duplicates across takeovers.
+struct ClientMonitor {
+    observed: watch::Receiver<Observations>,
+    tasks: [JoinHandle<Result<()>>; 2],
+    /// The number of lease generations when the client had connected.
+    initial_terms: usize,
+}
+
+#[derive(Debug, Default)]
+struct Observations {
+    transactions: BTreeSet<TxId>,
+    connects: u64,
+    disconnects: u64,
+}
+
+impl Drop for ClientMonitor {
+    fn drop(&mut self) {
+        for task in &self.tasks {
+            task.abort();
+        }
+    }
+}
+
+impl ClientMonitor {
+    async fn start(client: &Client, network: &mut Network) -> Result<Self> {
+        let mut tracker = client.vault_track(TrackFrom::Now).await?;
+        let mut events = client.events();
+        let mut database = NodeDatabase::open(&network.machine("PartyB").database).await?;
+        let initial_terms = database.terms().await?.len();
+        let sender = watch::Sender::new(Observations::default());
+        let observed = sender.subscribe();
+        let event_sender = sender.clone();
+        let listening = tokio::spawn(async move {
+            let mut up = true;
+            while let Some(event) = events.next().await {
+                let connect = matches!(event, Event::Connected { .. });
+                ensure!(connect != up, "unexpected connection event: {event:?}");
+                up = connect;
+                event_sender.send_modify(|observed| {
+                    observed.connects += u64::from(connect);
+                    observed.disconnects += u64::from(!connect);
+                });
+            }
+            Ok(())
+        });
+        let tracking = tokio::spawn(async move {
+            let mut last = None;
+            loop {
+                let update = tracker.next().await?;
+                ensure!(
+                    last < Some(update.cursor),
+                    "{:?} came after {last:?}",
+                    update.cursor
+                );
+                last = Some(update.cursor);
+                let new =
+                    sender.send_if_modified(|observed| observed.transactions.insert(update.tx));
+                ensure!(new, "duplicate vault update for {}", update.tx);
+            }
+        });
+        Ok(Self {
+            observed,
+            tasks: [listening, tracking],
+            initial_terms,
+        })
+    }
+
+    /// Checks that the client received an update for every payment, and a disconnect event if there
+    /// was a takeover.
+    async fn check(mut self, network: &mut Network, settled: &[Settled]) -> Result<()> {
+        until("vault updates", TIMEOUT, async || {
+            for task in &mut self.tasks {
+                if task.is_finished() {
+                    task.await??;
+                }
+            }
+            let observed = self.observed.borrow();
+            let missing = settled
+                .iter()
+                .filter(|payment| !observed.transactions.contains(&payment.tx));
+            Ok(match missing.count() {
+                0 => Ok(()),
+                missing => Err(format!("{missing} transactions have no vault update")),
+            })
+        })
+        .await?;
+        let terms = NodeDatabase::open(&network.machine("PartyB").database)
+            .await?
+            .terms()
+            .await?;
+        let observed = self.observed.borrow();
+        println!(
+            "PartyB had {} generations; its client lost its connection {} times and found one {} times",
+            terms.len(),
+            observed.disconnects,
+            observed.connects
+        );
+        ensure!(
+            terms.len() == self.initial_terms || observed.disconnects > 0,
+            "the client received no disconnect event"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,22 @@
+//! Fault injection with real processes. Nodes, notaries and firewalls are killed, stopped and
+//! disconnected while a client makes payments. Afterwards their databases must agree.
+//!
+//! The default tier injects each kind of fault under a light load, with a fixed seed. The full tier
+//! adds long random schedules under a heavy load. A failed test prints its seed and saves the logs
+//! of its processes.
+//!
+//! The tests run concurrently with other tests, so leases do not expire unless a test asks for that
+//! (`NodePlan::with_short_lease`). Tight bounds on failover time are checked only by tests that
+//! hold `machine::exclusive`.
+
+mod checkers;
+mod fencing;
+mod firewall;
+mod haproxy;
+mod hot_cold;
+mod kill;
+mod operators;
+mod restart;
+mod standby;
+mod support;
+mod workers;

@@ -1,0 +1,40 @@
+//! The tests that start real `quorate` processes. They form one binary, because linking is slow.
+//!
+//! Each module describes its tests and has its own launcher. All of them run [`binary`].
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "test code"
+)]
+
+mod channel_tool;
+mod cluster;
+mod faults;
+mod orderer;
+mod sdk;
+mod watchdog;
+
+use std::path::Path;
+use std::sync::LazyLock;
+use std::{fs, io};
+
+/// Returns the path of the program under test.
+///
+/// The path is a symbolic link named `quorate`, in a directory of its own, because usage messages
+/// contain the program's name and the tutorials find it through `PATH`.
+fn binary() -> &'static str {
+    static LINK: LazyLock<String> = LazyLock::new(|| {
+        let program = Path::new(env!("CARGO_BIN_EXE_quorate-under-test"));
+        let dir = program.with_file_name("system-tests");
+        fs::create_dir_all(&dir).unwrap();
+        let link = dir.join("quorate");
+        if let Err(error) = std::os::unix::fs::symlink("../quorate-under-test", &link) {
+            assert_eq!(error.kind(), io::ErrorKind::AlreadyExists, "{error}");
+        }
+        link.to_str().unwrap().to_owned()
+    });
+    &LINK
+}

@@ -1,0 +1,117 @@
+//! Short runs of `quorate bench`, which check that the benchmarks work regardless of the figures.
+
+use std::process::Stdio;
+
+use quorate_testkit::test_dir::TestDir;
+use quorate_testkit::tier;
+use serde_json::Value;
+use tokio::process::Command;
+
+/// Runs a benchmark that starts other processes, and saves their logs.
+async fn bench(arguments: &[&str]) -> Value {
+    let directory = TestDir::new().unwrap();
+    run(&[arguments, &["--dir", directory.path().to_str().unwrap()]].concat()).await
+}
+
+async fn run(arguments: &[&str]) -> Value {
+    let output = Command::new(crate::binary())
+        .arg("bench")
+        .args(arguments)
+        .arg("--json")
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output()
+        .await
+        .unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{arguments:?}: {stderr}");
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+#[tokio::test]
+async fn orderer_bench_reports_shares_of_hardware_limits() {
+    let arguments = ["orderer", "--orderers=1", "--seconds=3", "--warmup=0"];
+    let light_load: &[&str] = tier::scale(&["--rate=100", "--signers=3"], &[]);
+    let report = bench(&[&arguments, light_load].concat()).await;
+    let number = |name: &str| report[name].as_f64().unwrap();
+    for share in ["Verification", "Sync", "Tls"] {
+        assert!(number(&format!("shareOf{share}Limit")) > 0.0, "{report}");
+    }
+    // Each message crosses TLS twice, and is larger than its 1 KiB payload.
+    assert_eq!(number("tlsCopies"), 2.0);
+    let bytes = number("tlsBytesPerSecond") / number("perSecond") / 2.0;
+    assert!((1024.0..4096.0).contains(&bytes), "{bytes}");
+}
+
+/// The benchmark only finishes if every channel has a leader again after a graceful shutdown and
+/// after `kill -9`.
+#[tokio::test]
+async fn fifty_channels_are_joined_and_come_back() {
+    let report = bench(&[
+        "orderer",
+        "--orderers=1",
+        "--channels=50",
+        "--seconds=1",
+        "--warmup=0",
+    ])
+    .await;
+    assert_eq!(report["channels"], 50);
+    assert_eq!(report["restarts"].as_array().unwrap().len(), 3);
+    let metrics = &report["pages"][0];
+    assert_eq!(metrics["path"], "/metrics");
+    assert!(metrics["bytes"].as_u64().unwrap() > 50_000);
+}
+
+#[tokio::test]
+async fn new_orderer_catches_up() {
+    let report = bench(&[
+        "orderer",
+        "--orderers=1",
+        "--stored=3000",
+        "--block=100",
+        "--signers=3",
+    ])
+    .await;
+    assert_eq!(report["messages"], 3000);
+    assert!(report["blocks"].as_u64().unwrap() > 30);
+    assert!(report["fetchedPerSecond"].as_f64().unwrap() > 0.0);
+}
+
+#[tokio::test]
+async fn leader_kill_loses_no_acknowledged_message() {
+    let report = bench(&["orderer", "--kill-leader", "--committed", "--seconds=3"]).await;
+    assert_eq!(report["lost"], 0);
+    assert!(report["acknowledged"].as_u64().unwrap() > 150);
+}
+
+/// The benchmark fails if a request is rejected or gets no response.
+#[tokio::test]
+async fn notary_bench_commits_all_requests() {
+    let report = run(&["notary", "--requests=500", "--inputs=4", "--clients=64"]).await;
+    assert_eq!(report["requests"], 500);
+    let figure = |name: &str| report[name].as_f64().unwrap();
+    let states = figure("statesPerSecond") * figure("seconds");
+    assert_eq!(states.round(), 2000.0, "{report}");
+    let commits = (figure("commitsPerSecond") * figure("seconds")).round();
+    assert!((1.0..=500.0).contains(&commits), "{report}");
+    assert!(figure("latencyMillisP50") > 0.0, "{report}");
+}
+
+/// Memory limit of a node under load, in bytes. The limit for an idle node is not checked, because
+/// the code of an unoptimised build alone reaches it.
+const MAX_LOADED_BYTES: u64 = 250_000_000;
+
+/// The benchmark fails if the balances do not add up.
+#[tokio::test]
+async fn nodes_issue_and_pay_and_the_money_is_counted() {
+    let report = bench(&["node", "--seconds=1", "--warmup=0", "--clients=4"]).await;
+    assert_eq!(report["scenarios"].as_array().unwrap().len(), 3);
+    let nodes = report["loaded"].as_array().unwrap();
+    assert_eq!(nodes.len(), 3);
+    for node in nodes {
+        assert!(
+            node["residentBytes"].as_u64().unwrap() <= MAX_LOADED_BYTES,
+            "{node}"
+        );
+    }
+}

@@ -1,0 +1,404 @@
+//! Replays the cluster recordings: the setups `three` and `no-leader` of `statuses.json`, all
+//! config updates, maintenance mode, and `Step` calls.
+//!
+//! The orderers listen on the recorded ports, so only one of these tests runs at a time
+//! ([`RecordedPorts`]). Intentional differences from Fabric are listed in
+//! `docs/decisions/0008-differences-from-fabric.md`.
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_fabric::block;
+use quorate_orderer::backup::chain_dir;
+use quorate_orderer::store::ChainReader;
+use quorate_testkit::ports::RecordedPorts;
+use serde_json::Value;
+
+use crate::orderer::single::{TIME_WINDOW, none};
+use crate::orderer::support::replay::{self, Differences, cases};
+use crate::orderer::support::{
+    GrpcConnection, HttpClient, Identity, Node, Orderer, bytes, json_fixture, same_text, text,
+    until,
+};
+
+const CHANNEL: &str = "fixture";
+
+fn node(number: usize) -> Node {
+    let (key, value) = TIME_WINDOW;
+    Node::recorded(number).with(key, value)
+}
+
+/// Starts orderer0 to orderer2, joins them to the channel and waits until all know the leader.
+async fn start_three_orderers() -> Vec<Orderer> {
+    let mut orderers = Vec::new();
+    for number in 0..3 {
+        orderers.push(node(number).start().await);
+    }
+    // The recorded leader joins first, so that no other orderer reaches its election timeout while
+    // it waits.
+    for number in [1, 0, 2] {
+        orderers[number].join("genesis/fixture.block").await;
+    }
+    for orderer in &orderers {
+        // The recorded leader: the rule for the first campaign chooses it.
+        orderer
+            .wait_for_log(&format!("Raft leader changed: 0 -> 2 channel={CHANNEL} "))
+            .await;
+    }
+    orderers
+}
+
+async fn line(orderer: &Orderer) -> GrpcConnection {
+    GrpcConnection::open(orderer.port(), None).await.unwrap()
+}
+
+/// Waits until an orderer reports `count` active consenters.
+async fn wait_for_active_nodes(orderer: &Orderer, count: usize) {
+    let expected = format!("consensus_etcdraft_active_nodes{{channel=\"{CHANNEL}\"}} {count}");
+    let client = HttpClient::plain(orderer.operations_port());
+    let what = format!("orderer at {} counts {count} active nodes", orderer.port());
+    until(&what, async || {
+        let response = client.try_request("GET", "/metrics", &[], b"").await.ok()?;
+        response
+            .body
+            .lines()
+            .any(|line| line == expected)
+            .then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn cluster_and_leaderless_responses_match_recording() {
+    let _ports = RecordedPorts::reserve();
+    let recorded = json_fixture("statuses/statuses.json");
+    let mut differences = Differences::new();
+    let mut orderers = start_three_orderers().await;
+    let line = line(&orderers[0]).await;
+    for case in cases(&recorded, "broadcast", "three") {
+        differences.extend(replay::broadcast(&line, case).await);
+    }
+    for orderer in &orderers {
+        orderer.wait_for_height(CHANNEL, 2).await;
+    }
+    for case in cases(&recorded, "deliver", "three") {
+        differences.extend(replay::deliver(&line, case, none()).await);
+    }
+
+    let mut dead = Vec::new();
+    let leader = orderers[0].leader(CHANNEL).await;
+    for case in cases(&recorded, "deliver", "no-leader") {
+        if text(case, "name") == "leader-lost-while-waiting" {
+            let kill = async {
+                dead.extend(orderers.drain(1..).map(Orderer::kill));
+            };
+            differences.extend(replay::deliver(&line, case, Some(kill)).await);
+        } else {
+            differences.extend(replay::deliver(&line, case, none()).await);
+        }
+    }
+    for case in cases(&recorded, "broadcast", "no-leader") {
+        differences.extend(replay::broadcast(&line, case).await);
+    }
+    orderers[0].wait_for_leader_loss(CHANNEL, leader).await;
+
+    for node in dead {
+        orderers.push(node.start().await);
+    }
+    let transaction = &cases(&recorded, "broadcast", "three")[0];
+    let transaction = replay::requests(transaction)[0].clone();
+    until("there is a leader again", async || {
+        (line.submit(transaction.clone()).await.0 == 200).then_some(())
+    })
+    .await;
+    for orderer in &orderers {
+        orderer.wait_for_height(CHANNEL, 3).await;
+    }
+    assert_all_metrics_present(&orderers).await;
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+/// Checks that the orderers together export every metric recorded from Fabric.
+async fn assert_all_metrics_present(orderers: &[Orderer]) {
+    let recorded = json_fixture("participation/metrics.json");
+    let recorded = recorded.as_array().unwrap().iter();
+    let mut missing: Vec<&str> = recorded.map(|metric| text(metric, "name")).collect();
+    let size = format!("consensus_etcdraft_cluster_size{{channel=\"{CHANNEL}\"}} 3");
+    for orderer in orderers {
+        let client = HttpClient::plain(orderer.operations_port());
+        let page = client.request("GET", "/metrics", &[], b"").await.body;
+        missing.retain(|name| !page.contains(&format!("# TYPE {name} ")));
+        assert!(page.lines().any(|line| line == size), "{page}");
+    }
+    assert!(missing.is_empty(), "{missing:?}");
+}
+
+/// Fetches an encoded block from an orderer.
+async fn fetch(orderer: &Orderer, number: u64) -> Bytes {
+    let line = line(orderer).await;
+    let block = crate::orderer::system::fetch(&line, CHANNEL, number).await;
+    block.encoded().clone()
+}
+
+/// A cluster on which the recorded config updates are replayed.
+struct Updates {
+    /// Indexed by orderer number.
+    orderers: Vec<Option<Orderer>>,
+    stopped: Option<Node>,
+    differences: Differences,
+}
+
+impl Updates {
+    fn orderer(&self, number: usize) -> &Orderer {
+        self.orderers[number].as_ref().unwrap()
+    }
+
+    /// Replays the events that preceded the update `name` in the recording.
+    async fn before(&mut self, name: &str) {
+        match name {
+            "03-x01-quorum-loss-by-removal" => {
+                wait_for_active_nodes(self.orderer(1), 3).await;
+                self.stopped = Some(self.orderers[2].take().unwrap().kill());
+                wait_for_active_nodes(self.orderer(1), 2).await;
+            }
+            "04-add-consenter-orderer3" => {
+                let node = self.stopped.take().unwrap();
+                self.orderers[2] = Some(node.start().await);
+                wait_for_active_nodes(self.orderer(1), 3).await;
+            }
+            _ => {}
+        }
+    }
+
+    /// Replays the events that followed the update `name` in the recording.
+    async fn after(&mut self, name: &str) {
+        match name {
+            "04-add-consenter-orderer3" => {
+                let joining = node(3).start().await;
+                let block = fetch(self.orderer(1), 4).await;
+                let response = joining.admin().join(&block).await;
+                assert_eq!(response.status, 201, "{}", response.body);
+                joining.wait_for_height(CHANNEL, 5).await;
+                self.orderers.push(Some(joining));
+                wait_for_active_nodes(self.orderer(1), 4).await;
+            }
+            "06-remove-consenter-orderer0" => {
+                let removed = self.orderers[0].take().unwrap();
+                until("the removed orderer follows", async || {
+                    let described = removed.describe(CHANNEL).await;
+                    (described["consensusRelation"] == "follower").then_some(())
+                })
+                .await;
+                // The orderer discards its Raft state, so the block that removed it must be
+                // durable.
+                let chain = chain_dir(&removed.path().join("ledger"), CHANNEL);
+                until("its removal is on its disk", async || {
+                    let durable = ChainReader::open(&chain, CHANNEL)
+                        .unwrap()
+                        .durable_height()?;
+                    (durable > 6).then_some(())
+                })
+                .await;
+                wait_for_active_nodes(self.orderer(1), 3).await;
+            }
+            "08-rotate-orderer2-new-key" => {
+                let mut node = self.orderers[2].take().unwrap().stop().await;
+                node.use_tls_pair("orderer2-tls-new-key");
+                self.orderers[2] = Some(node.start().await);
+                wait_for_active_nodes(self.orderer(1), 3).await;
+            }
+            "11-maintenance-on" => self.maintenance().await,
+            _ => {}
+        }
+    }
+
+    async fn maintenance(&mut self) {
+        let line = line(self.orderer(1)).await;
+        let recorded = json_fixture("config-updates/maintenance.json");
+        for case in recorded.as_array().unwrap() {
+            let request = bytes(&format!("config-updates/{}", text(case, "request")));
+            let name = text(case, "name");
+            let expected = &case["broadcast_answer"];
+            if expected.is_object() {
+                let (status, info) = line.submit_with_retry(request).await;
+                if expected["status"] != status || text(expected, "info") != info {
+                    let what = format!("{name}: {status} `{info}`, recorded {expected}");
+                    self.differences.push(what);
+                }
+                continue;
+            }
+            let (_, status) = line.deliver_with_retry(request).await;
+            if case["deliver_status"]["status"] != status {
+                self.differences.push(format!("{name}: {status}"));
+            }
+        }
+    }
+
+    async fn send(&mut self, case: &Value) {
+        let name = text(case, "name");
+        let request = bytes(&format!("config-updates/{}", text(case, "file")));
+        let line = line(self.orderer(1)).await;
+        let expected = &case["answer"];
+        // After a change of leader, an orderer first has no leader, and then counts too few active
+        // nodes until the new leader reports them. Both rejections are temporary and change
+        // nothing, so the update is sent again.
+        let (status, info) = until(name, async || {
+            let (status, info) = line.submit(request.clone()).await;
+            let leaderless = status == 503 && info == "no Raft leader";
+            let undercounted =
+                info.contains("nodes are alive") && !same_text(&info, text(expected, "info"));
+            (!leaderless && !undercounted).then_some((status, info))
+        })
+        .await;
+        if expected["status"] != status || !same_text(&info, text(expected, "info")) {
+            self.differences.push(format!(
+                "{name}: {status} `{info}`\n    recorded {} `{}`",
+                expected["status"],
+                text(expected, "info")
+            ));
+        }
+        assert_eq!(
+            status == 200,
+            expected["status"] == 200,
+            "{name}: {}",
+            self.differences.join("\n")
+        );
+    }
+
+    /// Waits until every orderer has the update's config block, and compares its metadata with the
+    /// recording.
+    async fn applied(&mut self, case: &Value) {
+        let number = case["block_number"].as_u64().unwrap();
+        for orderer in self.orderers.iter().flatten() {
+            orderer.wait_for_height(CHANNEL, number + 1).await;
+        }
+        let found = fetch(self.orderer(1), number).await;
+        let found = quorate_fabric::proto::common::Block::decode(found).unwrap();
+        assert_eq!(block::last_config(&found).unwrap(), number);
+        let metadata = block::consenter_metadata(&found).unwrap().unwrap();
+        let recorded = &case["consenter_metadata"];
+        let ids = Value::from(metadata.consenter_ids.clone());
+        if recorded["consenter_ids"] != ids
+            || recorded["next_consenter_id"] != metadata.next_consenter_id
+        {
+            self.differences.push(format!(
+                "{}: {metadata:?}, recorded {recorded}",
+                text(case, "name")
+            ));
+        }
+    }
+}
+
+#[tokio::test]
+async fn config_updates_match_recording() {
+    let _ports = RecordedPorts::reserve();
+    let recorded = json_fixture("config-updates/updates.json");
+    let mut updates = Updates {
+        orderers: start_three_orderers().await.into_iter().map(Some).collect(),
+        stopped: None,
+        differences: Differences::new(),
+    };
+    for case in recorded.as_array().unwrap() {
+        let name = text(case, "name");
+        updates.before(name).await;
+        updates.send(case).await;
+        if case["accepted"] == true {
+            updates.applied(case).await;
+            updates.after(name).await;
+        }
+    }
+    let differences = updates.differences;
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+/// Returns the TLS identity that calls `Step` in a recorded case.
+fn caller(name: &str) -> Option<Identity> {
+    Some(match name {
+        "no-client-cert" => return None,
+        "not-a-consenter" => Identity::orderer(4),
+        "admin-cert" => Identity::admin(),
+        "renewed-cert" => Identity::special("orderer1-tls-renewed-same-key"),
+        _ => Identity::orderer(0),
+    })
+}
+
+/// `Step` results that differ from Fabric's, because Quorate validates forwarded envelopes again.
+const VERIFIED_AGAIN: &[(&str, &str)] = &[
+    (
+        "submit-bad-signature",
+        "closed with gRPC status 2 Unknown: implicit policy evaluation failed - 0 sub-policies were satisfied, but this policy requires 1 of the 'Writers' sub-policies to be satisfied: permission denied",
+    ),
+    (
+        "submit-garbage-envelope",
+        "closed with gRPC status 2 Unknown: could not determine channel ID: error unmarshalling Payload: proto: cannot parse invalid wire-format data",
+    ),
+    (
+        "submit-nil-envelope",
+        "closed with gRPC status 2 Unknown: could not determine channel ID: header not set",
+    ),
+];
+
+async fn step(orderer: &Orderer, case: &Value) -> Option<String> {
+    let mut case = case.clone();
+    let name = text(&case, "name").to_owned();
+    if let Some((_, ours)) = VERIFIED_AGAIN.iter().find(|(other, _)| *other == name) {
+        case["result"] = (*ours).into();
+    }
+    let case = &case;
+    let request = match case["request"].as_str() {
+        Some(hex) => hex::decode(hex).unwrap().into(),
+        None => bytes(&format!("raftpb/{}", text(case, "request_file"))),
+    };
+    let line = GrpcConnection::open(orderer.port(), caller(&name).as_ref())
+        .await
+        .unwrap();
+    match line.step().await {
+        Ok(mut call) => {
+            call.send(request);
+            replay::end(&mut call, case).await
+        }
+        Err(ended) => replay::compare_end(&ended, case),
+    }
+}
+
+#[tokio::test]
+async fn step_responses_match_recording() {
+    let _ports = RecordedPorts::reserve();
+    let recorded = json_fixture("raftpb/step-errors.json");
+    let mut orderers = start_three_orderers().await;
+    let mut differences = Vec::new();
+    // It needs two orderers killed, so it comes last.
+    let (last, before): (Vec<&Value>, Vec<&Value>) = recorded
+        .as_array()
+        .unwrap()
+        .iter()
+        .partition(|case| text(case, "name") == "submit-no-leader");
+    let mut unordered = 0;
+    for case in before {
+        let name = text(case, "name");
+        let to = if text(case, "to") == "leader" { 1 } else { 2 };
+        differences.extend(step(&orderers[to], case).await);
+        // Fabric orders a forwarded envelope without validating it. Quorate rejects this one.
+        unordered += u64::from(name == "submit-bad-signature");
+        let height = case["height_after"].as_u64().unwrap() - unordered;
+        orderers[to].wait_for_height(CHANNEL, height).await;
+        assert_eq!(orderers[to].height(CHANNEL).await, height, "after {name}");
+    }
+    orderers[2].wait_for_log("cowardly halting").await;
+    let follower = orderers.pop().unwrap();
+    // The chain restarts with its Raft state intact: a misaddressed message must not erase it.
+    until("the halted chain serves again", async || {
+        let log = follower.log();
+        let (_, after) = log.split_once("cowardly halting")?;
+        after.contains("Raft leader changed: 0 -> ").then_some(())
+    })
+    .await;
+    assert!(!follower.log().contains("is not what it was"));
+    assert!(!follower.log().contains("is lost"));
+    let leader = follower.leader(CHANNEL).await;
+    drop(orderers);
+    follower.wait_for_leader_loss(CHANNEL, leader).await;
+    for case in last {
+        differences.extend(step(&follower, case).await);
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}

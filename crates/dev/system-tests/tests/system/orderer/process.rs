@@ -1,0 +1,119 @@
+//! Process behaviour that Fabric's scripts and integration tests rely on: signals, StatsD metrics
+//! and startup errors. [`Node`] checks the invocation and the use of standard error in every test.
+
+use std::fs;
+use std::process::Command;
+
+use quorate_orderer::grpc::SeekTarget;
+use rustix::process::Signal;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpListener;
+use tokio::time::timeout;
+
+use crate::orderer::single::{seek, wait_until_leader};
+use crate::orderer::support::{
+    CallEvent, CallStatus, Delivery, GrpcConnection, Node, TIMEOUT, bytes,
+};
+
+/// The metrics that the integration tests of Fabric v2.5 and v3.1 expect at their StatsD server.
+const AWAITED: &[&str] = &[
+    "grpc.server.stream_request_duration.orderer_AtomicBroadcast.Broadcast.OK",
+    "grpc.server.stream_request_duration.orderer_AtomicBroadcast.Deliver.",
+    "grpc.server.stream_requests_received.orderer_AtomicBroadcast.Deliver:",
+    "grpc.server.stream_requests_completed.orderer_AtomicBroadcast.Deliver.",
+    "grpc.server.stream_messages_received.orderer_AtomicBroadcast.Deliver",
+    "grpc.server.stream_messages_sent.orderer_AtomicBroadcast.Deliver",
+    "logging.entries_checked.info:",
+    "logging.entries_written.info:",
+    "go.mem.gc_completed_count:",
+    "ledger.blockchain_height",
+    "ledger.blockstorage_commit_time",
+    "consensus.etcdraft.committed_block_number",
+    "participation.consensus_relation",
+];
+
+fn missing(received: &[u8]) -> Vec<&'static str> {
+    let received = String::from_utf8_lossy(received);
+    let is_missing = |name: &&str| !received.contains(&format!("ordererorg_orderer.{name}"));
+    AWAITED.iter().copied().filter(is_missing).collect()
+}
+
+#[tokio::test]
+async fn statsd_metrics_and_sigterm_match_fabric() {
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = server.local_addr().unwrap().to_string();
+    let orderer = Node::on_free_ports(0)
+        .with("ORDERER_METRICS_PROVIDER", "statsd")
+        .with("ORDERER_METRICS_STATSD_NETWORK", "tcp")
+        .with("ORDERER_METRICS_STATSD_ADDRESS", address)
+        .with("ORDERER_METRICS_STATSD_WRITEINTERVAL", "200ms")
+        .with("ORDERER_METRICS_STATSD_PREFIX", "ordererorg_orderer")
+        .start()
+        .await;
+    orderer.join("genesis/fixture1.block").await;
+    wait_until_leader(&orderer, "fixture1").await;
+    // The orderer closes a call after any status other than SUCCESS.
+    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
+    let mut call = line.broadcast().await;
+    call.send(bytes("statuses/requests/b-no-payload.pb"));
+    assert_eq!(call.response().await.unwrap().0, 400);
+    assert!(matches!(
+        call.next().await,
+        CallEvent::Closed(CallStatus(0, _))
+    ));
+    let mut call = line.deliver().await;
+    call.send(seek("nowhere", SeekTarget::Newest, SeekTarget::Newest, 0));
+    let response = call.delivery().await.unwrap();
+    assert!(matches!(response, Delivery::Status(404)), "{response:?}");
+    assert!(matches!(
+        call.next().await,
+        CallEvent::Closed(CallStatus(0, _))
+    ));
+
+    let (mut lines, _) = timeout(TIMEOUT, server.accept()).await.unwrap().unwrap();
+    let mut received = Vec::with_capacity(1 << 20);
+    let listening = async {
+        while !missing(&received).is_empty() {
+            assert_ne!(
+                lines.read_buf(&mut received).await.unwrap(),
+                0,
+                "it hung up"
+            );
+        }
+    };
+    let in_time = timeout(TIMEOUT, listening).await.is_ok();
+    assert!(in_time, "metrics not received: {:?}", missing(&received));
+
+    orderer.signal(Signal::TERM);
+    orderer
+        .wait_for_log("Received signal: 15 (terminated)")
+        .await;
+    orderer.stop().await;
+}
+
+#[tokio::test]
+async fn startup_failure_is_reported() {
+    let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = taken.local_addr().unwrap();
+    let node =
+        Node::on_free_ports(0).with("ORDERER_GENERAL_LISTENPORT", address.port().to_string());
+    let log = node.expect_failure().await;
+    assert!(
+        log.contains(&format!("cannot listen on {address}")),
+        "{log}"
+    );
+
+    let dir = tempfile::tempdir().unwrap();
+    let unknown = "General: { ListenHost: localhost }";
+    fs::write(dir.path().join("orderer.yaml"), unknown).unwrap();
+    let ended = Command::new(crate::binary())
+        .arg("orderer")
+        .env("FABRIC_CFG_PATH", dir.path())
+        .output()
+        .unwrap();
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    assert_eq!(ended.status.code(), Some(1), "{stderr}");
+    assert!(stderr.starts_with("failed to parse config: "), "{stderr}");
+    let reason = "'General' has invalid keys: ListenHost";
+    assert!(stderr.contains(reason), "{stderr}");
+}

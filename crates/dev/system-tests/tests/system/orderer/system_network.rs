@@ -1,0 +1,840 @@
+//! Several orderers with a system channel: channel creation during crashes, and an orderer that
+//! joins late, is removed while it is down, and is added again.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_fabric::block;
+use quorate_fabric::config::{ChannelConfig, compute_update, sign_update};
+use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope, sign};
+use quorate_fabric::msp::LocalMsp;
+use quorate_fabric::proto::common::{
+    Block, ChannelHeader, Config, ConfigEnvelope, ConfigGroup, ConfigUpdate, ConfigUpdateEnvelope,
+    ConfigValue, HeaderType, OrdererAddresses,
+};
+use quorate_fabric::proto::etcdraft::{ConfigMetadata, Consenter};
+use quorate_fabric::proto::orderer::ConsensusType;
+use quorate_orderer::grpc::SeekTarget;
+use quorate_orderer::store::StoredBlock;
+use quorate_testkit::ports::free_port;
+use quorate_testkit::tier;
+use tokio::time::sleep;
+
+use crate::orderer::single::seek;
+use crate::orderer::support::{
+    Delivery, GrpcConnection, HttpClient, Node, Orderer, bytes, fixture, orderer_admin,
+    random_delays, until,
+};
+use crate::orderer::system::fetch;
+
+const SYSTEM: &str = "syschannel";
+/// Smaller than a channel creation block.
+const SNAPSHOT_BYTES: u32 = 10_000;
+/// More than the Raft log entries retained behind a snapshot plus those between two snapshots.
+const KEPT_ENTRIES: usize = 15;
+
+fn org1_admin() -> LocalMsp {
+    let dir = fixture("crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp");
+    LocalMsp::load(&dir, "Org1MSP").unwrap()
+}
+
+fn nonce() -> [u8; 24] {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos();
+    let mut nonce = [0; 24];
+    nonce[..16].copy_from_slice(&now.to_be_bytes());
+    nonce
+}
+
+fn message(kind: HeaderType, channel: &str, data: Vec<u8>, signer: &LocalMsp) -> RawEnvelope {
+    let header = ChannelHeader {
+        r#type: kind.into(),
+        channel_id: channel.to_owned(),
+        ..ChannelHeader::default()
+    };
+    sign(&header, data, &nonce(), signer).unwrap()
+}
+
+/// Returns the genesis configuration of the recorded system channel.
+pub(crate) fn genesis_config() -> ConfigEnvelope {
+    let block = Block::decode(bytes("genesis/syschannel.block")).unwrap();
+    let envelope = RawEnvelope::decode(block.data.unwrap().data[0].clone()).unwrap();
+    ConfigEnvelope::decode(EnvelopeParts::parse(&envelope).unwrap().data).unwrap()
+}
+
+/// A system channel's first block.
+pub(crate) fn genesis_block(config: &ConfigEnvelope) -> Bytes {
+    let data = config.encode_to_vec();
+    let message = message(HeaderType::Config, SYSTEM, data, &orderer_admin());
+    let block = block::new_block(0, &[], vec![message.encoded().clone()]);
+    block.encode_to_vec().into()
+}
+
+fn orderer_group(config: &mut Config) -> &mut ConfigGroup {
+    let channel = config.channel_group.as_mut().unwrap();
+    channel.groups.get_mut("Orderer").unwrap()
+}
+
+/// The value `ConsensusType` with other metadata.
+pub(crate) fn with_metadata(value: &[u8], edit: impl FnOnce(&mut ConfigMetadata)) -> Vec<u8> {
+    let mut kind = ConsensusType::decode(value).unwrap();
+    let mut metadata = ConfigMetadata::decode(kind.metadata.as_slice()).unwrap();
+    edit(&mut metadata);
+    kind.metadata = metadata.encode_to_vec();
+    kind.encode_to_vec()
+}
+
+fn with_consenters(value: &[u8], consenters: &[Consenter]) -> Vec<u8> {
+    with_metadata(value, |metadata| {
+        metadata.consenters = consenters.to_vec();
+        // So that logs are compacted, and orderers that were away catch up by snapshot.
+        metadata.options.as_mut().unwrap().snapshot_interval_size = SNAPSHOT_BYTES;
+    })
+}
+
+fn set_consenters(config: &mut Config, consenters: &[Consenter]) {
+    let value = orderer_group(config)
+        .values
+        .get_mut("ConsensusType")
+        .unwrap();
+    value.value = with_consenters(&value.value, consenters);
+}
+
+fn consenter(number: usize, port: u16) -> Consenter {
+    let certificate = fs::read(fixture(&format!(
+        "crypto/ordererOrganizations/orderer.test/orderers/orderer{number}.orderer.test/tls/server.crt"
+    )))
+    .unwrap();
+    Consenter {
+        host: "127.0.0.1".to_owned(),
+        port: port.into(),
+        client_tls_cert: certificate.clone(),
+        server_tls_cert: certificate,
+    }
+}
+
+/// Orderers, some of which run.
+struct Network {
+    orderers: Vec<Option<Orderer>>,
+    /// The stopped orderers.
+    nodes: Vec<Option<Node>>,
+    consenters: Vec<Consenter>,
+}
+
+impl Network {
+    /// Creates `total` orderers and bootstraps a network from the first `members`.
+    async fn start(total: usize, members: usize) -> Self {
+        let all: Vec<usize> = (0..members).collect();
+        Self::start_some(total, members, &all).await
+    }
+
+    /// Like [`Self::start`], but starts only the orderers in `running`.
+    async fn start_some(total: usize, members: usize, running: &[usize]) -> Self {
+        let nodes: Vec<Node> = (0..total).map(Node::on_free_ports).collect();
+        let consenters: Vec<Consenter> = (nodes.iter().enumerate())
+            .map(|(number, node)| consenter(number, node.port()))
+            .collect();
+        let mut config = genesis_config();
+        let channel = config.config.as_mut().unwrap();
+        set_consenters(channel, &consenters[..members]);
+        let addresses = OrdererAddresses {
+            addresses: nodes[..members]
+                .iter()
+                .map(|node| format!("127.0.0.1:{}", node.port()))
+                .collect(),
+        };
+        let organisation = orderer_group(channel).groups.get_mut("OrdererOrg").unwrap();
+        organisation.values.get_mut("Endpoints").unwrap().value = addresses.encode_to_vec();
+        let genesis = genesis_block(&config);
+        let mut network = Self {
+            orderers: (0..total).map(|_| None).collect(),
+            nodes: nodes.into_iter().map(Some).collect(),
+            consenters,
+        };
+        for number in 0..members {
+            network.nodes[number].as_mut().unwrap().bootstrap(&genesis);
+        }
+        for number in running {
+            network.run(*number).await;
+        }
+        for number in running {
+            network.wait_until_serving(*number, SYSTEM).await;
+        }
+        network
+    }
+
+    fn orderer(&self, number: usize) -> &Orderer {
+        self.orderers[number].as_ref().unwrap()
+    }
+
+    async fn line(&self, number: usize) -> GrpcConnection {
+        GrpcConnection::open(self.orderer(number).port(), None)
+            .await
+            .unwrap()
+    }
+
+    async fn run(&mut self, number: usize) {
+        let node = self.nodes[number].take().unwrap();
+        self.orderers[number] = Some(node.start().await);
+    }
+
+    fn kill(&mut self, number: usize) {
+        let orderer = self.orderers[number].take().unwrap();
+        self.nodes[number] = Some(orderer.kill());
+    }
+
+    /// Waits until an orderer is a consenter of a channel and knows its leader.
+    async fn wait_until_serving(&self, number: usize, channel: &str) {
+        let orderer = self.orderer(number);
+        until(&format!("orderer{number} serves {channel}"), async || {
+            let described = orderer.describe(channel).await;
+            (described["consensusRelation"] == "consenter" && described["status"] == "active")
+                .then_some(())
+        })
+        .await;
+        until(&format!("{channel} has a leader"), async || {
+            let log = orderer.log();
+            let last = log.lines().rev().find(|line| {
+                line.contains("Raft leader changed: ")
+                    && line.contains(&format!(" channel={channel} "))
+            })?;
+            (!last.contains("-> 0 ")).then_some(())
+        })
+        .await;
+    }
+
+    /// Submits a message, retrying across leader changes until it is accepted.
+    async fn submit(&self, through: usize, envelope: &Bytes) {
+        let mut last = None;
+        until("the message is ordered", async || {
+            let line = GrpcConnection::open(self.orderer(through).port(), None)
+                .await
+                .ok()?;
+            let (status, info) = line.submit(envelope.clone()).await;
+            if status != 200 && last.as_ref() != Some(&info) {
+                eprintln!("orderer{through}: {status} {info}");
+                last = Some(info);
+            }
+            (status == 200).then_some(())
+        })
+        .await;
+    }
+
+    async fn transaction(&self, through: usize, channel: &str) {
+        let kind = HeaderType::EndorserTransaction;
+        let signer = if channel == SYSTEM {
+            orderer_admin()
+        } else {
+            org1_admin()
+        };
+        let words = message(kind, channel, b"words".to_vec(), &signer);
+        self.submit(through, words.encoded()).await;
+    }
+
+    async fn config(&self, from: usize, channel: &str) -> (ChannelConfig, StoredBlock) {
+        let line = self.line(from).await;
+        let height = self.orderer(from).height(channel).await;
+        let newest = fetch(&line, channel, height - 1).await;
+        let block = fetch(&line, channel, newest.last_config().unwrap()).await;
+        (ChannelConfig::from_block(&block.block()).unwrap(), block)
+    }
+
+    /// Changes a channel's consenters, one at a time, and waits for the block on some orderers.
+    async fn change_consenters(
+        &self,
+        through: usize,
+        channel: &str,
+        consenters: &[usize],
+        on: &[usize],
+    ) {
+        let named: Vec<Consenter> = (consenters.iter())
+            .map(|number| self.consenters[*number].clone())
+            .collect();
+        let edit = |config: &mut Config| set_consenters(config, &named);
+        self.update(through, channel, edit, on).await;
+    }
+
+    /// Changes a channel's configuration, and waits for the block on some orderers.
+    async fn update(
+        &self,
+        through: usize,
+        channel: &str,
+        edit: impl FnOnce(&mut Config),
+        on: &[usize],
+    ) {
+        let (current, _) = self.config(through, channel).await;
+        let mut desired = current.proto().clone();
+        edit(&mut desired);
+        let update = compute_update(channel, current.proto(), &desired).unwrap();
+        let signed = signed_update(&update, &[&orderer_admin()]);
+        let envelope = message(HeaderType::ConfigUpdate, channel, signed, &orderer_admin());
+        self.submit(through, envelope.encoded()).await;
+        let goal = current.sequence() + 1;
+        for number in on {
+            until("the update is in effect", async || {
+                let (now, _) = self.config(*number, channel).await;
+                (now.sequence() >= goal).then_some(())
+            })
+            .await;
+        }
+    }
+
+    /// Waits until the given orderers reach the same height, compares their blocks and returns the
+    /// height.
+    async fn assert_same_chains(&self, channel: &str, among: &[usize]) -> u64 {
+        let mut highest = 0;
+        for number in among {
+            highest = highest.max(self.orderer(*number).height(channel).await);
+        }
+        let mut first: Option<Vec<StoredBlock>> = None;
+        for number in among {
+            self.orderer(*number)
+                .wait_for_height(channel, highest)
+                .await;
+            let chain = self.chain(*number, channel, highest).await;
+            let Some(first) = &first else {
+                first = Some(chain);
+                continue;
+            };
+            for (one, other) in first.iter().zip(&chain) {
+                let (one, other) = (one.block(), other.block());
+                assert_eq!(one.header, other.header, "{channel} on orderer{number}");
+                assert_eq!(one.data, other.data, "{channel} on orderer{number}");
+                assert_eq!(
+                    block::consenter_metadata(&one).unwrap(),
+                    block::consenter_metadata(&other).unwrap()
+                );
+            }
+        }
+        highest
+    }
+
+    async fn chain(&self, number: usize, channel: &str, height: u64) -> Vec<StoredBlock> {
+        let request = seek(
+            channel,
+            SeekTarget::Oldest,
+            SeekTarget::Number(height - 1),
+            0,
+        );
+        let line = self.line(number).await;
+        let (chain, status) = line.deliver_with_retry(request).await;
+        assert_eq!(status, 200, "{channel} of orderer{number}");
+        chain
+    }
+
+    /// Checks that an orderer tracks `channel` as inactive at `height`, and rejects requests for
+    /// it.
+    async fn assert_inactive(&self, number: usize, channel: &str, height: u64) {
+        let orderer = self.orderer(number);
+        until(
+            &format!("orderer{number} is inactive in {channel}"),
+            async || {
+                let described = orderer.describe(channel).await;
+                let as_expected = described["consensusRelation"] == "config-tracker"
+                    && described["status"] == "inactive"
+                    && described["height"] == height;
+                as_expected.then_some(())
+            },
+        )
+        .await;
+        let line = self.line(number).await;
+        let words = message(
+            HeaderType::EndorserTransaction,
+            channel,
+            b"words".to_vec(),
+            &org1_admin(),
+        );
+        let response = line.submit(words.encoded().clone()).await;
+        assert_eq!(
+            response,
+            (503, format!("channel {channel} is not serviced by me"))
+        );
+        // Validation errors take precedence.
+        let forged = RawEnvelope::new(words.payload(), b"forged");
+        assert_eq!(line.submit(forged.encoded().clone()).await.0, 403);
+        let mut call = line.deliver().await;
+        call.send(seek(channel, SeekTarget::Newest, SeekTarget::Newest, 0));
+        assert!(matches!(call.delivery().await, Ok(Delivery::Status(503))));
+    }
+}
+
+fn signed_update(update: &ConfigUpdate, signers: &[&LocalMsp]) -> Vec<u8> {
+    let config_update = update.encode_to_vec();
+    let signatures = (signers.iter())
+        .map(|signer| sign_update(&config_update, &nonce(), *signer).unwrap())
+        .collect();
+    ConfigUpdateEnvelope {
+        config_update,
+        signatures,
+    }
+    .encode_to_vec()
+}
+
+/// Returns a signed channel creation request like configtxgen's, optionally with its own consenter
+/// set.
+fn creation(channel: &str, consenters: Option<&[Consenter]>) -> Bytes {
+    creation_with(channel, consenters, |_| ())
+}
+
+fn creation_with(
+    channel: &str,
+    consenters: Option<&[Consenter]>,
+    edit: impl FnOnce(&mut ConfigMetadata),
+) -> Bytes {
+    let envelope = RawEnvelope::decode(bytes("genesis/fixturetx.pb")).unwrap();
+    let data = EnvelopeParts::parse(&envelope).unwrap().data;
+    let unsigned = ConfigUpdateEnvelope::decode(data).unwrap();
+    let mut update = ConfigUpdate::decode(unsigned.config_update.as_slice()).unwrap();
+    update.channel_id = channel.to_owned();
+    if let Some(consenters) = consenters {
+        let mut config = genesis_config().config.unwrap();
+        let value = &orderer_group(&mut config).values["ConsensusType"];
+        let written = ConfigValue {
+            version: 1,
+            value: with_metadata(&with_consenters(&value.value, consenters), edit),
+            mod_policy: value.mod_policy.clone(),
+        };
+        let read = update.read_set.get_or_insert_default();
+        read.groups
+            .insert("Orderer".to_owned(), ConfigGroup::default());
+        let write = update.write_set.get_or_insert_default();
+        let group = ConfigGroup {
+            values: BTreeMap::from([("ConsensusType".to_owned(), written)]),
+            ..ConfigGroup::default()
+        };
+        write.groups.insert("Orderer".to_owned(), group);
+    }
+    let admin = org1_admin();
+    let signed = signed_update(&update, &[&admin, &orderer_admin()]);
+    message(HeaderType::ConfigUpdate, channel, signed, &admin)
+        .encoded()
+        .clone()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn channels_are_created_by_all_orderers_while_some_are_killed() {
+    let mut network = Network::start(3, 3).await;
+    let all = [0, 1, 2];
+
+    // Submit through the orderer that will not serve the second channel.
+    let some = network.consenters[..2].to_vec();
+    network.submit(2, &creation("alpha", None)).await;
+    network.submit(2, &creation("beta", Some(&some))).await;
+    for number in all {
+        network.wait_until_serving(number, "alpha").await;
+        network.transaction(number, "alpha").await;
+    }
+    for number in [0, 1] {
+        network.wait_until_serving(number, "beta").await;
+        network.transaction(number, "beta").await;
+    }
+    network.assert_inactive(2, "beta", 1).await;
+
+    // A channel's consenters must be consenters of the system channel.
+    let non_member = [consenter(4, 7050)];
+    let (status, info) = network
+        .line(0)
+        .await
+        .submit(creation("gamma", Some(&non_member)))
+        .await;
+    assert_eq!(status, 400, "{info}");
+    assert!(
+        info.contains("new channel has consenter that is not part of system consenter set"),
+        "{info}"
+    );
+
+    let invalid_ticks = creation_with("gamma", Some(&some), |metadata| {
+        metadata.options.as_mut().unwrap().heartbeat_tick = 10;
+    });
+    let (status, info) = network.line(0).await.submit(invalid_ticks).await;
+    let words =
+        "invalid new config metadata: ElectionTick (10) must be greater than HeartbeatTick (10)";
+    assert!(status == 400 && info.contains(words), "{status} {info}");
+    until("the error is also logged", async || {
+        network.orderer(0).log().contains(words).then_some(())
+    })
+    .await;
+
+    // Three concurrent requests for the same channel go to different orderers. Exactly one
+    // succeeds.
+    let height = network.orderer(0).height(SYSTEM).await;
+    let ask = async |number: usize| {
+        let line = network.line(number).await;
+        line.submit_with_retry(creation("delta", None)).await
+    };
+    let responses = tokio::join!(ask(0), ask(1), ask(2));
+    let responses = [responses.0, responses.1, responses.2];
+    let created = responses
+        .iter()
+        .filter(|(status, _)| *status == 200)
+        .count();
+    let rejected = responses.iter().filter(|(status, info)| {
+        *status == 400 && info.contains("error applying config update to existing channel 'delta'")
+    });
+    assert_eq!((created, rejected.count()), (1, 2), "{responses:?}");
+    assert_eq!(network.assert_same_chains(SYSTEM, &all).await, height + 1);
+
+    // One orderer after the other dies in the midst of a creation.
+    let creations = tier::scale(3, 6);
+    for (round, delay) in random_delays(creations, 40).enumerate() {
+        let name = format!("round{round}");
+        let (dies, asks) = (round % 3, (round + 1) % 3);
+        let request = creation(&name, None);
+        let line = network.line(asks).await;
+        let mut call = line.broadcast().await;
+        call.send(request.clone());
+        sleep(delay).await;
+        network.kill(dies);
+        let (status, info) = call.response().await.unwrap_or_default();
+        println!(
+            "{name}: orderer{dies} was killed after {delay:?}; the response was {status} \
+             {info}"
+        );
+        let others: Vec<usize> = all.into_iter().filter(|number| *number != dies).collect();
+        if status != 200 {
+            // The outcome is unknown, so retry. If the channel exists, the request fails as an
+            // invalid update.
+            until("the channel exists", async || {
+                let line = GrpcConnection::open(network.orderer(asks).port(), None)
+                    .await
+                    .ok()?;
+                let (status, info) = line.submit(request.clone()).await;
+                let exists = status == 200
+                    || info.contains("error applying config update to existing channel");
+                exists.then_some(())
+            })
+            .await;
+        }
+        for number in others {
+            network.wait_until_serving(number, &name).await;
+        }
+        network.transaction(asks, &name).await;
+        network.run(dies).await;
+        network.wait_until_serving(dies, &name).await;
+        network.transaction(dies, &name).await;
+    }
+
+    // All channels survive a crash of all orderers.
+    for number in all {
+        network.kill(number);
+    }
+    for number in all {
+        network.run(number).await;
+    }
+    let names = (0..creations).map(|round| format!("round{round}"));
+    for channel in names.chain(["alpha".to_owned(), SYSTEM.to_owned()]) {
+        for number in all {
+            network.wait_until_serving(number, &channel).await;
+        }
+        network.assert_same_chains(&channel, &all).await;
+    }
+    network.wait_until_serving(0, "beta").await;
+    network.assert_same_chains("beta", &[0, 1]).await;
+    network.assert_inactive(2, "beta", 1).await;
+    // The genesis block plus exactly one block per channel.
+    assert_eq!(
+        network.orderer(0).height(SYSTEM).await,
+        4 + creations as u64
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_orderer_replicates_its_channels() {
+    let mut network = Network::start(4, 3).await;
+    let three = [0, 1, 2];
+    for channel in ["alpha", "beta"] {
+        network.submit(0, &creation(channel, None)).await;
+        for number in three {
+            network.wait_until_serving(number, channel).await;
+        }
+        network.transaction(1, channel).await;
+    }
+    for channel in [SYSTEM, "alpha"] {
+        network
+            .change_consenters(0, channel, &[0, 1, 2, 3], &three)
+            .await;
+    }
+    // Changes after the new orderer's bootstrap block.
+    let (_, block) = network.config(0, SYSTEM).await;
+    network.submit(0, &creation("gamma", None)).await;
+    network.transaction(2, "alpha").await;
+
+    network.nodes[3]
+        .as_mut()
+        .unwrap()
+        .bootstrap(block.encoded());
+    network.run(3).await;
+    let late = network.orderer(3);
+    late.wait_for_log("I do not belong to channel beta or am forbidden pulling it (not in the channel), skipping chain retrieval").await;
+    network.wait_until_serving(3, "alpha").await;
+    network.wait_until_serving(3, SYSTEM).await;
+    network.transaction(3, "alpha").await;
+    // This channel inherited the new consenter from the system channel before that orderer started.
+    network.wait_until_serving(3, "gamma").await;
+    network.transaction(3, "gamma").await;
+    network.assert_inactive(3, "beta", 1).await;
+    for channel in [SYSTEM, "alpha", "gamma"] {
+        network.assert_same_chains(channel, &[0, 1, 2, 3]).await;
+    }
+
+    // The orderer detects by itself that it was added.
+    late.wait_for_log("Found 1 inactive chains: [beta]").await;
+    network
+        .change_consenters(0, "beta", &[0, 1, 2, 3], &three)
+        .await;
+    network.wait_until_serving(3, "beta").await;
+    network.transaction(3, "beta").await;
+    network.assert_same_chains("beta", &[0, 1, 2, 3]).await;
+    assert!(!late.log().contains(" ERRO "), "{}", late.log());
+
+    // An orderer that is removed while down detects its eviction and keeps its blocks.
+    network.kill(3);
+    network.change_consenters(0, "beta", &three, &three).await;
+    network.run(3).await;
+    let late = network.orderer(3);
+    late.wait_for_log("Detected our own eviction from the channel in block")
+        .await;
+    late.wait_for_log("Periodic check is stopping. channel=beta")
+        .await;
+    late.wait_for_log("Pulled all blocks up to eviction block. channel=beta")
+        .await;
+    for number in three {
+        let other = network.orderer(number);
+        other
+            .wait_for_log("certificate extracted from TLS connection isn't authorized")
+            .await;
+    }
+    let height = network.orderer(0).height("beta").await;
+    network.assert_inactive(3, "beta", height).await;
+    network.transaction(0, "beta").await;
+    network.kill(3);
+    network.run(3).await;
+    let late = network.orderer(3);
+    late.wait_for_log("Found 1 inactive chains").await;
+    late.wait_for_log("I do not belong to channel beta or am forbidden pulling it")
+        .await;
+    network.assert_inactive(3, "beta", height).await;
+
+    network
+        .change_consenters(0, "beta", &[0, 1, 2, 3], &three)
+        .await;
+    network.wait_until_serving(3, "beta").await;
+    network.transaction(3, "beta").await;
+    network.assert_same_chains("beta", &[0, 1, 2, 3]).await;
+}
+
+#[tokio::test]
+async fn onboarding_orderer_is_alive_but_not_ready() {
+    // Bootstrap from a later block of a system channel whose orderers are unreachable.
+    let mut config = genesis_config();
+    let unreachable_addresses = OrdererAddresses {
+        addresses: vec![format!("127.0.0.1:{}", free_port())],
+    };
+    let groups = &mut orderer_group(config.config.as_mut().unwrap()).groups;
+    let organisation = groups.get_mut("OrdererOrg").unwrap();
+    organisation.values.get_mut("Endpoints").unwrap().value = unreachable_addresses.encode_to_vec();
+    let mut block = Block::decode(genesis_block(&config)).unwrap();
+    block.header.as_mut().unwrap().number = 1;
+    let mut node = Node::on_free_ports(0);
+    node.bootstrap(&block.encode_to_vec());
+    let orderer = node.spawn();
+    orderer.wait_for_log("Will now replicate chains").await;
+
+    let client = HttpClient::plain(orderer.operations_port());
+    for (page, status, words) in [
+        ("/healthz", 200, r#""status":"OK""#),
+        ("/readyz", 503, r#""status":"starting""#),
+        ("/healthz/detailed", 200, r#""status":"Starting""#),
+    ] {
+        let response = client.request("GET", page, &[], b"").await;
+        assert_eq!(response.status, status, "{page}: {}", response.body);
+        assert!(response.body.contains(words), "{page}: {}", response.body);
+    }
+    assert!(!orderer.log().contains("Beginning to serve requests"));
+}
+
+/// The names in the list of channels: the system channel's, and the others'.
+async fn listed(orderer: &Orderer) -> (Option<String>, Vec<String>) {
+    let response = orderer
+        .admin()
+        .request("GET", "/participation/v1/channels", &[], b"")
+        .await;
+    let list: serde_json::Value = serde_json::from_str(&response.body).unwrap();
+    let name = |channel: &serde_json::Value| channel["name"].as_str().map(str::to_owned);
+    let channels = list["channels"].as_array().into_iter().flatten();
+    (
+        name(&list["systemChannel"]),
+        channels.filter_map(name).collect(),
+    )
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn catch_up_and_system_channel_removal() {
+    let mut network = Network::start(4, 3).await;
+    let (two, three, all) = ([0, 1], [0, 1, 2], [0, 1, 2, 3]);
+    network.kill(2);
+    network.wait_until_serving(0, SYSTEM).await;
+    let channels = ["alpha", "beta", "gamma"];
+    for channel in channels {
+        network.submit(0, &creation(channel, None)).await;
+        for number in two {
+            network.wait_until_serving(number, channel).await;
+        }
+        network.transaction(1, channel).await;
+    }
+    // Compact the creations out of the Raft log, so that the stopped orderer must fetch their
+    // blocks.
+    for _ in 0..=KEPT_ENTRIES {
+        let height = network.orderer(0).height(SYSTEM).await;
+        network.transaction(1, SYSTEM).await;
+        network.orderer(0).wait_for_height(SYSTEM, height + 1).await;
+    }
+    network.run(2).await;
+    for channel in channels {
+        network.wait_until_serving(2, channel).await;
+        network.transaction(2, channel).await;
+        network.assert_same_chains(channel, &three).await;
+    }
+    network.assert_same_chains(SYSTEM, &three).await;
+    network
+        .orderer(2)
+        .wait_for_log("Catching up with snapshot taken at block [")
+        .await;
+
+    // The fourth orderer joins through the participation API and is killed while it replicates.
+    for channel in [SYSTEM, "alpha"] {
+        network.change_consenters(0, channel, &all, &three).await;
+    }
+    let (_, block) = network.config(1, SYSTEM).await;
+    network.run(3).await;
+    let response = network.orderer(3).admin().join(block.encoded()).await;
+    assert_eq!(response.status, 201, "{}", response.body);
+    assert!(
+        response
+            .body
+            .contains(r#""consensusRelation":"consenter","status":"inactive","height":0"#),
+        "{}",
+        response.body
+    );
+    network.kill(3);
+    for delay in random_delays(tier::scale(2, 4), 256) {
+        let node = network.nodes[3].take().unwrap();
+        network.nodes[3] = Some(node.kill_after(delay).await);
+    }
+    network.run(3).await;
+    let (system, mut others) = listed(network.orderer(3)).await;
+    others.sort();
+    assert_eq!(
+        (system.as_deref(), others),
+        (Some(SYSTEM), channels.map(str::to_owned).to_vec())
+    );
+    for channel in [SYSTEM, "alpha"] {
+        network.wait_until_serving(3, channel).await;
+        network.assert_same_chains(channel, &all).await;
+    }
+    network.assert_inactive(3, "beta", 1).await;
+
+    // Maintenance mode: no channels are created.
+    let maintenance = |config: &mut Config| {
+        let value = orderer_group(config)
+            .values
+            .get_mut("ConsensusType")
+            .unwrap();
+        let mut kind = ConsensusType::decode(value.value.as_slice()).unwrap();
+        kind.state = 1;
+        value.value = kind.encode_to_vec();
+    };
+    network.update(0, SYSTEM, maintenance, &all).await;
+    let line = network.line(0).await;
+    assert_eq!(
+        line.submit(creation("delta", None)).await,
+        (
+            503,
+            "channel creation is not permitted: maintenance mode".to_owned()
+        )
+    );
+
+    // Removing the system channel also removes inactive channels. The other channels continue.
+    for number in all {
+        let path = format!("/participation/v1/channels/{SYSTEM}");
+        let response = network
+            .orderer(number)
+            .admin()
+            .request("DELETE", &path, &[], b"")
+            .await;
+        assert_eq!(response.status, 204, "{}", response.body);
+        let (system, others) = listed(network.orderer(number)).await;
+        assert_eq!(
+            (system, others.len()),
+            (None, if number == 3 { 1 } else { 3 })
+        );
+    }
+    let (status, info) = network.line(0).await.submit(creation("delta", None)).await;
+    assert_eq!(status, 400, "{info}");
+    assert!(
+        info.contains("the orderer system channel is not defined"),
+        "{info}"
+    );
+    for number in all {
+        network.transaction(number, "alpha").await;
+    }
+    network.assert_same_chains("alpha", &all).await;
+    // Without a system channel, a removed consenter becomes a follower.
+    network.change_consenters(0, "beta", &two, &two).await;
+    until("orderer2 follows", async || {
+        let described = network.orderer(2).describe("beta").await;
+        (described["consensusRelation"] == "follower").then_some(())
+    })
+    .await;
+    network.orderer(3).join("genesis/fixture1.block").await;
+    network.kill(1);
+    network.run(1).await;
+    network
+        .orderer(1)
+        .wait_for_log(
+            "Registrar initializing without a system channel, number of application channels: 3",
+        )
+        .await;
+    network.wait_until_serving(1, "alpha").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn orderer_catches_up_with_membership_changes() {
+    // The fourth is a consenter from the beginning, and has never run.
+    let mut network = Network::start_some(5, 4, &[0, 1, 2]).await;
+    network
+        .change_consenters(0, SYSTEM, &[0, 1, 2, 3, 4], &[0, 1, 2])
+        .await;
+    let (_, block) = network.config(0, SYSTEM).await;
+    network.nodes[4]
+        .as_mut()
+        .unwrap()
+        .bootstrap(block.encoded());
+    network.run(4).await;
+    network.wait_until_serving(4, SYSTEM).await;
+    // The consenters that the fourth orderer knows stop or fall behind. Only the fifth, which it
+    // does not know, can lead.
+    let height = network.orderer(0).height(SYSTEM).await;
+    network.kill(0);
+    network.transaction(4, SYSTEM).await;
+    // The acknowledgement comes before the block. Without the block, orderer0 is not behind and can
+    // win the election.
+    network.orderer(4).wait_for_height(SYSTEM, height + 1).await;
+    network.assert_same_chains(SYSTEM, &[1, 2, 4]).await;
+    network.kill(1);
+    network.kill(2);
+    network.run(3).await;
+    network.run(0).await;
+    let behind = network.orderer(3);
+    behind
+        .wait_for_log("Suspecting our own eviction from the channel")
+        .await;
+    behind
+        .wait_for_log("our certificate was found in config block with sequence 1")
+        .await;
+    network.wait_until_serving(3, SYSTEM).await;
+    network.transaction(3, SYSTEM).await;
+    network.assert_same_chains(SYSTEM, &[0, 3, 4]).await;
+}

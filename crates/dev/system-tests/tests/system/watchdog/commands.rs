@@ -1,0 +1,206 @@
+//! Operator commands for a node's directory and database.
+
+use std::fs;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::thread;
+
+use quorate_testkit::postgres::{self, Postgres};
+
+use crate::watchdog::processes::{BaseDirectory, Process, until};
+
+/// Runs a command on a node's directory. Returns the exit code and the output.
+fn run(base: &BaseDirectory, command: &[&str], environment: &[(&str, String)]) -> (i32, String) {
+    let directory = base.path().display().to_string();
+    let arguments = [command, &["-b", directory.as_str()]].concat();
+    let mut process = Process::start(&arguments, environment);
+    let code = process.exit_code();
+    (code, process.output())
+}
+
+#[test]
+fn obfuscated_password_opens_key_store() {
+    let base = BaseDirectory::new(
+        "additionalP2PAddresses = [\"moved.example:10002\"]\n\
+         keyStorePassword = \"<encrypt{cordacadevpass}>\"",
+    );
+    let secrets = [
+        ("CONFIG_OBFUSCATION_SEED", "a seed".to_owned()),
+        ("CONFIG_OBFUSCATION_PASSPHRASE", "a passphrase".to_owned()),
+    ];
+    let (code, output) = run(&base, &["node", "obfuscate-config", "-w"], &secrets);
+    assert_eq!(code, 0, "{output}");
+    let written = fs::read_to_string(base.path().join("node.conf")).unwrap();
+    assert!(written.contains("keyStorePassword = \"<{"), "{written}");
+    assert!(!written.contains("cordacadevpass"), "{written}");
+
+    let generate = ["node", "generate-node-info"];
+    let (code, output) = run(&base, &generate, &[]);
+    assert_eq!(code, 1, "{output}");
+    assert!(output.contains("CONFIG_OBFUSCATION_PASSPHRASE"), "{output}");
+    let (code, output) = run(&base, &generate, &secrets);
+    assert_eq!(code, 0, "{output}");
+    // The command prints the path of the nodeInfo file.
+    let info = fs::read(output.trim_end()).unwrap();
+    let info = String::from_utf8_lossy(&info);
+    assert!(info.contains("moved.example"), "{info}");
+}
+
+#[test]
+fn rpc_audit_is_readable_while_node_runs() {
+    let base = BaseDirectory::new(
+        "rpcUsers = [{ user = ops, password = secret, permissions = [ALL] }]\n\
+         enterpriseConfiguration.auditService.eventsToRecord = RPC",
+    );
+    let directory = base.path().display().to_string();
+    let mut node = Process::start(&["node", "-b", directory.as_str()], &[]);
+    node.wait_until_started();
+    let address = base.rpc_address();
+    let mut shell = Process::start(
+        &["shell", "-a", &address, "-u", "ops", "run currentNodeTime"],
+        &[("QUORATE_RPC_PASSWORD", "secret".to_owned())],
+    );
+    assert_eq!(shell.exit_code(), 0, "{}", shell.output());
+
+    let check = |command: &[&str], code: i32, expected: &str| {
+        let (exit_code, output) = run(&base, command, &[]);
+        assert_eq!(exit_code, code, "{command:?}: {output}");
+        assert!(output.contains(expected), "{command:?}: {output}");
+    };
+    let audit = ["database", "rpc-audit", "--user", "ops", "--json"];
+    check(&audit, 0, r#""action":"currentNodeTime""#);
+    let before = [&audit[..], &["--until", "2001-01-01T00:00:00Z"]].concat();
+    check(&before, 0, "has no matching audit records");
+    let query = "SELECT username, action FROM rpc_audit WHERE username = 'ops'";
+    let row = r#"{"username":"ops","action":"currentNodeTime"}"#;
+    check(&["database", "query", query], 0, row);
+    let order = ["database", "query", "DELETE FROM rpc_audit"];
+    check(&order, 1, "expected one SELECT statement");
+}
+
+#[test]
+fn corrupt_database_file_is_not_a_connection_error() {
+    let base = BaseDirectory::new("");
+    let text = "What somebody has copied here by mistake.\n".repeat(1_000);
+    fs::write(base.path().join("persistence.db"), text).unwrap();
+    let (code, output) = run(&base, &["node"], &[]);
+    assert_eq!(code, 1, "{output}");
+    for expected in ["persistence.db", "from a backup", "[errorCode=database,"] {
+        assert!(output.contains(expected), "no {expected} in {output}");
+    }
+    assert!(!output.contains("accepts this user"), "{output}");
+}
+
+#[test]
+fn operations_port_conflict_has_error_code() {
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap();
+    let base = BaseDirectory::new(&format!("operations.address = \"{address}\""));
+    let (code, output) = run(&base, &["node"], &[]);
+    assert_eq!(code, 1, "{output}");
+    assert!(output.contains("[errorCode=port,"), "{output}");
+}
+
+#[test]
+fn suggested_command_migrates_notary_database() {
+    let base = BaseDirectory::new(
+        "notary.serviceLegalName = \"O=Notary, L=Osaka, C=JP\"\n\
+         notary.jpa.dataSourceProperties.dataSource.url = \"jdbc:sqlite:shared.db\"\n\
+         notary.jpa.database.runMigration = false",
+    );
+    let (code, output) = run(&base, &["node"], &[]);
+    assert_eq!(code, 78, "{output}");
+    let command = format!(
+        "`quorate database execute-migration -b {} --mode JPA_NOTARY`",
+        base.path().display()
+    );
+    assert!(output.contains(&command), "no {command} in {output}");
+    let migrate = ["database", "execute-migration", "--mode", "JPA_NOTARY"];
+    let (code, output) = run(&base, &migrate, &[]);
+    assert_eq!(code, 0, "{output}");
+    assert!(!output.contains("No migrations were pending"), "{output}");
+}
+
+#[test]
+fn release_lock_terminates_hung_migration() {
+    let server = Postgres::shared().unwrap();
+    server.create_database("solo").unwrap();
+    let base = BaseDirectory::new(&format!(
+        "dataSourceProperties.dataSource {{ url = \"jdbc:postgresql://127.0.0.1:{}/solo\", user = {} }}",
+        server.port(),
+        postgres::USER
+    ));
+    let hanging = thread::spawn({
+        let server = Arc::clone(&server);
+        // Take the migration lock of the default schema.
+        let sql =
+            "BEGIN; SELECT pg_advisory_xact_lock(1364545362, hashtext('')); SELECT pg_sleep(600)";
+        move || server.psql("solo", sql)
+    });
+    until("the migration is terminated", || {
+        let (code, output) = run(&base, &["database", "release-lock"], &[]);
+        assert_eq!(code, 0, "{output}");
+        output.contains("Terminated 1 migration(s)").then_some(())
+    });
+    assert!(hanging.join().unwrap().is_err(), "its session was ended");
+    let (code, output) = run(&base, &["database", "execute-migration"], &[]);
+    assert_eq!(code, 0, "{output}");
+}
+
+/// Follows the database guide: one user owns the tables, and the node connects as another.
+#[test]
+fn node_runs_unprivileged_after_admin_migration() {
+    let guide = include_str!("../../../../../../docs/how-to/database.md");
+    let (_, script) = guide.split_once("```sql\n").unwrap();
+    let (script, _) = script.split_once("```").unwrap();
+    let (roles, schema) = script.split_once("\\connect party_b\n").unwrap();
+    let server = Postgres::shared().unwrap();
+    // `CREATE DATABASE` cannot run in a batch with other statements.
+    for statement in roles.split_terminator(";\n") {
+        server.psql("postgres", statement).unwrap();
+    }
+    server.psql("party_b", schema).unwrap();
+    // Require passwords for these two users only.
+    let rules = server.psql("postgres", "SHOW hba_file").unwrap();
+    let sql = format!(
+        "COPY (VALUES ('host all party_b,party_b_admin 127.0.0.1/32 scram-sha-256'), ('host all all 127.0.0.1/32 trust'))
+         TO '{rules}'; SELECT pg_reload_conf()"
+    );
+    server.psql("postgres", &sql).unwrap();
+
+    let base = BaseDirectory::new(&format!(
+        "dataSourceProperties.dataSource {{\n\
+           url = \"jdbc:postgresql://127.0.0.1:{}/party_b\", user = party_b, password = node-secret\n\
+         }}\n\
+         database {{ schema = party_b, runMigration = false }}",
+        server.port()
+    ));
+    let file = base.path().join("admin-password");
+    let as_administrator = |command: &str, password: &str| {
+        fs::write(&file, format!("{password}\nnot this line\n")).unwrap();
+        let user = "--db-admin-user=party_b_admin";
+        let password = format!("--db-admin-password-file={}", file.display());
+        run(&base, &["database", command, user, &password], &[])
+    };
+    until("passwords are enforced", || {
+        let (_, output) = as_administrator("status", "wrong");
+        output
+            .contains("password authentication failed")
+            .then_some(())
+    });
+    let (code, output) = run(&base, &["database", "execute-migration"], &[]);
+    assert!(
+        code != 0 && output.contains("permission denied"),
+        "{output}"
+    );
+    let (code, output) = as_administrator("execute-migration", "admin-secret");
+    assert_eq!(code, 0, "{output}");
+    let (code, output) = run(&base, &["database", "status"], &[]);
+    assert_eq!(code, 0, "{output}");
+
+    let directory = base.path().display().to_string();
+    let mut node = Process::start(&["node", "-b", directory.as_str()], &[]);
+    node.wait_until_started();
+    let (code, line) = base.health();
+    assert_eq!(code, 0, "{line}");
+}

@@ -1,0 +1,247 @@
+//! Supervision of node processes: `quorate watchdog`, `quorate node health`, systemd and operator
+//! commands.
+//!
+//! All tests are in the default tier. They wait for conditions and can run concurrently with other
+//! tests. The output of every process that they start with `Process` is saved as a log.
+
+mod commands;
+mod health;
+mod processes;
+mod systemd;
+mod terminal;
+
+use std::time::Duration;
+
+use processes::{BaseDirectory, Process, until};
+use rustix::process::Signal;
+
+/// Watchdog arguments with short intervals.
+const FAST_WATCHDOG_ARGS: [&str; 12] = [
+    "--interval=0.2",
+    "--check-timeout=11",
+    "--failures=2",
+    "--start-timeout=60",
+    "--stop-timeout=20",
+    "--backoff=0.05",
+    "--max-backoff=0.2",
+    "--max-restarts=4",
+    "--window=600",
+    "--",
+    "QUORATE",
+    "node",
+];
+
+fn watchdog(base: &BaseDirectory, changed: &[&str]) -> Process {
+    let mut arguments: Vec<String> = vec!["watchdog".to_owned()];
+    for option in FAST_WATCHDOG_ARGS {
+        let name = |option: &str| option.split_once('=').map(|(name, _)| name.to_owned());
+        let same = |other: &&&str| name(option).is_some() && name(other) == name(option);
+        let other = changed.iter().find(same);
+        arguments.push(match option {
+            "QUORATE" => crate::binary().to_owned(),
+            option => (*other.unwrap_or(&option)).to_owned(),
+        });
+    }
+    arguments.push("-b".to_owned());
+    arguments.push(base.path().display().to_string());
+    Process::start(&arguments, &[])
+}
+
+/// Returns the ids of the processes that the watchdog logged as started.
+fn child_pids(watchdog: &Process) -> Vec<i32> {
+    let output = watchdog.output();
+    let ids = output
+        .lines()
+        .filter_map(|line| line.rsplit_once(" as process "));
+    // The child writes to the same file, possibly before the watchdog has ended its line.
+    ids.filter_map(|(_, rest)| rest.split(|c: char| !c.is_ascii_digit()).next())
+        .map(|id| id.parse().expect("a process id"))
+        .collect()
+}
+
+/// Waits until the watchdog's `nth` child is healthy, and returns its process id.
+fn wait_until_healthy(watchdog: &Process, base: &BaseDirectory, nth: usize) -> i32 {
+    until(&format!("child {nth} is healthy"), || {
+        let output = watchdog.output();
+        assert!(!output.contains("GIVING UP"), "{output}");
+        (output.matches("the node is healthy").count() >= nth).then_some(())
+    });
+    assert_eq!(base.health().0, 0);
+    *child_pids(watchdog).last().expect("a child was started")
+}
+
+#[test]
+fn killed_node_is_restarted_and_sigterm_is_forwarded() {
+    let base = BaseDirectory::new("");
+    let mut watchdog = watchdog(&base, &[]);
+    let first = wait_until_healthy(&watchdog, &base, 1);
+    processes::send_signal(first, Signal::KILL);
+    let second = wait_until_healthy(&watchdog, &base, 2);
+    assert_ne!(first, second);
+    watchdog.signal(Signal::TERM);
+    assert_eq!(watchdog.exit_code(), 0, "{}", watchdog.output());
+    assert!(!processes::is_running(second));
+    assert!(
+        watchdog.output().contains("on signal 9"),
+        "{}",
+        watchdog.output()
+    );
+}
+
+#[test]
+fn hung_node_is_killed_and_restarted() {
+    let base = BaseDirectory::new("");
+    let mut watchdog = watchdog(&base, &["--check-timeout=3", "--stop-timeout=1"]);
+    let first = wait_until_healthy(&watchdog, &base, 1);
+    processes::send_signal(first, Signal::STOP);
+    let second = wait_until_healthy(&watchdog, &base, 2);
+    assert!(!processes::is_running(first));
+    let output = watchdog.output();
+    for expected in [
+        "check 1 of 2 failed: the node did not respond within 3s",
+        "the node is unhealthy; stopping it: the node did not respond within 3s",
+        "the node did not exit within 1s; killing it",
+    ] {
+        assert!(output.contains(expected), "{expected} is not in {output}");
+    }
+    watchdog.signal(Signal::INT);
+    assert_eq!(watchdog.exit_code(), 0, "{}", watchdog.output());
+    assert!(!processes::is_running(second));
+}
+
+#[test]
+fn node_stopped_by_operator_is_not_restarted() {
+    let base = BaseDirectory::new("");
+    let mut watchdog = watchdog(&base, &[]);
+    let child = wait_until_healthy(&watchdog, &base, 1);
+    processes::send_signal(child, Signal::TERM);
+    assert_eq!(watchdog.exit_code(), 0, "{}", watchdog.output());
+    assert_eq!(child_pids(&watchdog), [child]);
+}
+
+#[test]
+fn watchdog_gives_up_after_max_restarts() {
+    let mut watchdog = Process::start(
+        &[
+            "watchdog",
+            "--base-directory=/nowhere",
+            "--backoff=0.01",
+            "--max-restarts=3",
+            "--",
+            "sh",
+            "-c",
+            "exit 5",
+        ],
+        &[],
+    );
+    assert_eq!(watchdog.exit_code(), 69, "{}", watchdog.output());
+    assert_eq!(child_pids(&watchdog).len(), 4);
+    assert!(
+        watchdog.output().contains("GIVING UP"),
+        "{}",
+        watchdog.output()
+    );
+}
+
+#[test]
+fn transient_failures_are_retried_indefinitely() {
+    let watchdog = Process::start(
+        &[
+            "watchdog",
+            "--base-directory=/nowhere",
+            "--backoff=0.01",
+            "--max-backoff=0.01",
+            "--",
+            "sh",
+            "-c",
+            "exit 1",
+        ],
+        &[],
+    );
+    until("it was started more than twenty times", || {
+        let output = watchdog.output();
+        assert!(!output.contains("GIVING UP"), "{output}");
+        (output.matches(" as process ").count() > 20).then_some(())
+    });
+}
+
+#[test]
+fn misconfiguration_stops_restarts() {
+    let base = BaseDirectory::new("p2pAdress = nonsense");
+    let mut watchdog = watchdog(&base, &[]);
+    assert_eq!(watchdog.exit_code(), 78, "{}", watchdog.output());
+    assert_eq!(child_pids(&watchdog).len(), 3);
+    let output = watchdog.output();
+    assert!(output.contains("did you mean `p2pAddress`?"), "{output}");
+    assert!(output.contains("because it is misconfigured"), "{output}");
+
+    let mut nothing = Process::start(
+        &[
+            "watchdog",
+            "--backoff=0.01",
+            "-b",
+            "/",
+            "--",
+            "/no/such/program",
+        ],
+        &[],
+    );
+    assert_eq!(nothing.exit_code(), 78, "{}", nothing.output());
+}
+
+#[test]
+fn non_node_command_is_rejected() {
+    for (command, reason) in [
+        (vec!["quorate", "node", "status"], "omit the subcommand"),
+        (vec!["quorate", "demo"], "does not run a node"),
+        (
+            vec!["sh", "run-it"],
+            "pass the node's base directory explicitly",
+        ),
+    ] {
+        let mut arguments = vec!["watchdog", "--"];
+        arguments.extend(command);
+        let mut watchdog = Process::start(&arguments, &[]);
+        assert_eq!(watchdog.exit_code(), 1);
+        let output = watchdog.output();
+        assert!(output.contains(reason), "{reason} is not in {output}");
+    }
+}
+
+#[test]
+fn standby_is_healthy_and_when_held_exit_stops_watchdog() {
+    let hot = BaseDirectory::new(&exclusion("hot", "WAIT"));
+    let mut active = watchdog(&hot, &[]);
+    wait_until_healthy(&active, &hot, 1);
+
+    let cold = hot.second_instance(&exclusion("cold", "WAIT"));
+    let mut standby = watchdog(&cold, &[]);
+    let standby_process = wait_until_healthy(&standby, &cold, 1);
+    let (code, line) = cold.health();
+    assert_eq!((code, line.contains("standby")), (0, true), "{line}");
+
+    let third = hot.second_instance(&exclusion("third", "EXIT"));
+    let mut rejected = watchdog(&third, &[]);
+    assert_eq!(rejected.exit_code(), 75, "{}", rejected.output());
+    assert_eq!(child_pids(&rejected).len(), 1);
+
+    active.signal(Signal::TERM);
+    assert_eq!(active.exit_code(), 0);
+    until("the standby serves", || {
+        cold.health().1.contains("OK - Solo: active").then_some(())
+    });
+    // The role has changed, the process has not.
+    assert_eq!(child_pids(&standby), [standby_process]);
+    standby.signal(Signal::TERM);
+    assert_eq!(standby.exit_code(), 0);
+}
+
+fn exclusion(machine: &str, when_held: &str) -> String {
+    format!(
+        "enterpriseConfiguration.mutualExclusionConfiguration {{ on = true, machineName = {machine}, \
+         updateInterval = 500, waitInterval = 60000, whenHeld = {when_held} }}"
+    )
+}
+
+/// Timeout for every wait in these tests.
+const TIMEOUT: Duration = Duration::from_secs(90);

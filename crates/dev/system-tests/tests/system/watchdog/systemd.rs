@@ -1,0 +1,159 @@
+//! The notifications that a node sends to systemd.
+
+use std::os::unix::net::UnixDatagram;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use quorate_testkit::postgres::{self, Postgres};
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::watchdog::TIMEOUT;
+use crate::watchdog::processes::{BaseDirectory, Process};
+
+/// systemd's watchdog interval. The node sends three heartbeats per interval.
+const WATCHDOG: Duration = Duration::from_millis(900);
+
+/// The receiving end of the systemd notification socket.
+struct FakeSystemd {
+    socket: UnixDatagram,
+    path: PathBuf,
+    _directory: TempDir,
+}
+
+impl FakeSystemd {
+    fn new() -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("notify");
+        let socket = UnixDatagram::bind(&path).expect("a socket");
+        socket
+            .set_read_timeout(Some(Duration::from_millis(100)))
+            .expect("a time limit");
+        Self {
+            socket,
+            path,
+            _directory: directory,
+        }
+    }
+
+    fn environment(&self) -> Vec<(&'static str, String)> {
+        vec![
+            ("NOTIFY_SOCKET", self.path.display().to_string()),
+            ("WATCHDOG_USEC", WATCHDOG.as_micros().to_string()),
+        ]
+    }
+
+    /// Returns the lines of the next message, or `None` after a short timeout.
+    fn receive(&self) -> Option<Vec<String>> {
+        let mut buffer = [0; 4096];
+        let length = self.socket.recv(&mut buffer).ok()?;
+        let text = String::from_utf8_lossy(&buffer[..length]);
+        Some(text.lines().map(str::to_owned).collect())
+    }
+
+    /// Waits for a message that contains the line `expected`, and returns its lines.
+    fn wait_for(&self, expected: &str) -> Vec<String> {
+        let deadline = Instant::now() + TIMEOUT;
+        while Instant::now() < deadline {
+            if let Some(lines) = self.receive()
+                && lines.iter().any(|line| line == expected)
+            {
+                return lines;
+            }
+        }
+        panic!("{expected} did not come");
+    }
+}
+
+fn status(lines: &[String]) -> &str {
+    let status = lines.iter().find_map(|line| line.strip_prefix("STATUS="));
+    status.expect("the message has a status")
+}
+
+#[test]
+fn node_notifies_readiness_heartbeats_and_shutdown() {
+    let base = BaseDirectory::new("");
+    let systemd = FakeSystemd::new();
+    let mut node = Process::start(
+        &["node", "-b", &base.path().display().to_string()],
+        &systemd.environment(),
+    );
+    let ready = systemd.wait_for("READY=1");
+    assert!(
+        status(&ready).starts_with("active in generation 1: P2P 127.0.0.1:"),
+        "{ready:?}"
+    );
+    for _ in 0..2 {
+        systemd.wait_for("WATCHDOG=1");
+    }
+    // No heartbeats are sent while the process is suspended.
+    node.suspend();
+    while systemd.receive().is_some() {}
+    let silence = Instant::now();
+    while silence.elapsed() < WATCHDOG {
+        assert_eq!(systemd.receive(), None);
+    }
+    node.signal(Signal::CONT);
+    systemd.wait_for("WATCHDOG=1");
+
+    node.signal(Signal::TERM);
+    let stopping = systemd.wait_for("STOPPING=1");
+    assert_eq!(status(&stopping), "stopping: received a termination signal");
+    assert_eq!(node.exit_code(), 0);
+}
+
+#[test]
+fn standby_notifies_readiness() {
+    let exclusion = "enterpriseConfiguration.mutualExclusionConfiguration { on = true, \
+                     updateInterval = 500, waitInterval = 60000, machineName = ";
+    let hot = BaseDirectory::new(&format!("{exclusion}hot }}"));
+    let cold = hot.second_instance(&format!("{exclusion}cold }}"));
+    let (first, second) = (FakeSystemd::new(), FakeSystemd::new());
+    let start = |base: &BaseDirectory, systemd: &FakeSystemd| {
+        let directory = base.path().display().to_string();
+        let arguments = ["node", "-b", directory.as_str()];
+        Process::start(&arguments, &systemd.environment())
+    };
+    let mut active = start(&hot, &first);
+    first.wait_for("READY=1");
+    let mut standby = start(&cold, &second);
+    let ready = second.wait_for("READY=1");
+    assert!(status(&ready).starts_with("standby: hot:"), "{ready:?}");
+    second.wait_for("WATCHDOG=1");
+    active.signal(Signal::TERM);
+    assert_eq!(active.exit_code(), 0);
+    let promoted = second.wait_for("READY=1");
+    assert!(
+        status(&promoted).starts_with("active in generation 2"),
+        "{promoted:?}"
+    );
+    standby.signal(Signal::TERM);
+    assert_eq!(standby.exit_code(), 0);
+}
+
+/// Otherwise systemd's start timeout would repeatedly kill a node that is waiting for its database.
+#[test]
+fn standby_notifies_readiness_despite_database_failure() {
+    let server = Postgres::shared().unwrap();
+    server.create_database("full").unwrap();
+    let base = BaseDirectory::new(&format!(
+        "dataSourceProperties.dataSource {{ url = \"jdbc:postgresql://127.0.0.1:{}/full\", user = {} }}",
+        server.port(),
+        postgres::USER
+    ));
+    let directory = base.path().display().to_string();
+    let migrate = ["database", "execute-migration", "-b", directory.as_str()];
+    let mut migration = Process::start(&migrate, &[]);
+    assert_eq!(migration.exit_code(), 0, "{}", migration.output());
+    let fill = "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
+        CREATE TRIGGER no_room BEFORE INSERT ON leases FOR EACH ROW EXECUTE FUNCTION no_room()";
+    server.psql("full", fill).unwrap();
+
+    let systemd = FakeSystemd::new();
+    let mut node = Process::start(&["node", "-b", directory.as_str()], &systemd.environment());
+    let ready = systemd.wait_for("READY=1");
+    assert!(status(&ready).starts_with("cannot serve: "), "{ready:?}");
+    systemd.wait_for("WATCHDOG=1");
+    node.signal(Signal::TERM);
+    assert_eq!(node.exit_code(), 0, "{}", node.output());
+}
