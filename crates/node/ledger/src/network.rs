@@ -13,6 +13,7 @@ use quorate_identity::{
     CertRole, Certificate, CertificatePath, Identity, Party, PathError, PublicKey, SecureHash,
     Signature, SignatureError, SigningError, SigningKey, UnixTime, X500Name, validate_path,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
@@ -425,6 +426,7 @@ serde_as_base64!(SignedNodeInfo);
     BorshDeserialize,
     Serialize,
     Deserialize,
+    JsonSchema,
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NotaryInfo {
@@ -435,8 +437,19 @@ pub struct NotaryInfo {
 }
 
 /// The settings on which all nodes of a network must agree.
-#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    PartialEq,
+    Eq,
+    Debug,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "Parameters")]
 pub struct NetworkParameters {
     /// The oldest platform version that a node in the network may run.
     pub minimum_platform_version: u32,

@@ -4,6 +4,7 @@ use std::{fmt, str::FromStr};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::SecureHash;
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The error returned when a string is not a valid ID or state reference.
@@ -27,6 +28,7 @@ macro_rules! hash_newtype {
     ($(#[$doc:meta])* $name:ident, $expected:literal) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+        #[derive(JsonSchema)]
         #[serde(transparent)]
         pub struct $name(SecureHash);
 
@@ -93,7 +95,10 @@ impl AttachmentId {
 
 /// Identifies a state by the ID of the transaction that produced it and its output index. The text
 /// and JSON form is `<transaction id>(<index>)`.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize, JsonSchema,
+)]
+#[schemars(with = "String")]
 pub struct StateRef {
     /// The ID of the transaction that produced the state.
     pub tx: TxId,
@@ -147,7 +152,10 @@ impl FromStr for StateRef {
 ///
 /// The text and JSON form is that of a UUID. The caller supplies the bytes. A flow should take them
 /// from its entropy, so that a replay produces the same ID.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize, JsonSchema,
+)]
+#[schemars(with = "String", extend("format" = "uuid"))]
 pub struct UniqueId([u8; 16]);
 
 impl UniqueId {

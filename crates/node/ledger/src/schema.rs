@@ -8,6 +8,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -55,6 +56,7 @@ pub enum ColumnKind {
     BorshDeserialize,
     Serialize,
     Deserialize,
+    JsonSchema,
 )]
 #[serde(rename_all = "camelCase")]
 pub enum ColumnValue {
@@ -63,7 +65,11 @@ pub enum ColumnValue {
     /// A signed 64-bit integer.
     BigInt(i64),
     /// A byte string.
-    Bytes(#[serde(with = "canonical::base64_bytes")] Vec<u8>),
+    Bytes(
+        #[serde(with = "canonical::base64_bytes")]
+        #[schemars(with = "String", extend("contentEncoding" = "base64"))]
+        Vec<u8>,
+    ),
     /// The SQL `NULL` value.
     Null,
 }

@@ -7,6 +7,7 @@ use std::{
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{KeyPair, PublicKey};
+use schemars::JsonSchema;
 
 use crate::{
     canonical::{self, DecodeError, borsh_as_bytes, serde_as_base64},
@@ -21,7 +22,8 @@ use crate::{
 ///
 /// The signatures may be invalid or incomplete. Call
 /// [`verify_required_signatures`](Self::verify_required_signatures) to check them.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, JsonSchema)]
+#[schemars(with = "String", extend("contentEncoding" = "base64"))]
 pub struct SignedTransaction {
     wire: Arc<WireTransaction>,
     signatures: Arc<[TransactionSignature]>,

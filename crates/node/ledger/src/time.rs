@@ -10,6 +10,7 @@ use std::{
 };
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::canonical;
@@ -21,7 +22,10 @@ const SECONDS_PER_DAY: i64 = 86_400;
 ///
 /// The text and JSON form is RFC 3339 in UTC with six decimal places, e.g.
 /// `2026-01-31T09:30:00.000000Z`.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize, JsonSchema,
+)]
+#[schemars(with = "String", rename = "Time", extend("format" = "date-time"))]
 pub struct Timestamp(i64);
 
 impl Timestamp {

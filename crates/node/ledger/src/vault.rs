@@ -8,6 +8,7 @@ use std::io::{self, Read};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{PublicKey, X500Name};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -37,6 +38,7 @@ use crate::{
     BorshDeserialize,
     Serialize,
     Deserialize,
+    JsonSchema,
 )]
 #[serde(rename_all = "camelCase")]
 pub enum StateStatus {
@@ -63,6 +65,7 @@ pub enum StateStatus {
     BorshDeserialize,
     Serialize,
     Deserialize,
+    JsonSchema,
 )]
 #[serde(rename_all = "camelCase")]
 pub enum SoftLockFilter {
@@ -90,6 +93,7 @@ pub enum SoftLockFilter {
     BorshDeserialize,
     Serialize,
     Deserialize,
+    JsonSchema,
 )]
 #[serde(rename_all = "camelCase")]
 pub enum Cmp {
@@ -110,7 +114,7 @@ pub enum Cmp {
 }
 
 /// A filter that selects vault states.
-#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Criteria {
     /// Matches every state, including consumed states.
@@ -319,7 +323,17 @@ impl BorshDeserialize for Criteria {
 }
 
 /// The attribute by which vault states are sorted.
-#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    PartialEq,
+    Eq,
+    Debug,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+)]
 #[serde(rename_all = "camelCase")]
 pub enum SortKey {
     /// Sorts by the order in which this node recorded the states.
@@ -340,7 +354,17 @@ pub enum SortKey {
 }
 
 /// A sort key and its direction.
-#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    PartialEq,
+    Eq,
+    Debug,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Sort {
     /// The attribute to sort by.
@@ -352,7 +376,16 @@ pub struct Sort {
 
 /// Selects one page of a vault query's result.
 #[derive(
-    Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Debug,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
+    JsonSchema,
 )]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct PageRequest {
@@ -373,7 +406,17 @@ impl Default for PageRequest {
 
 /// A vault query. States that tie in the sort order are returned in the order in which they were
 /// recorded.
-#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    PartialEq,
+    Eq,
+    Debug,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct VaultQuery {
     /// The filter that selects the states.
@@ -549,6 +592,7 @@ pub struct Page {
     BorshDeserialize,
     Serialize,
     Deserialize,
+    JsonSchema,
 )]
 #[serde(transparent)]
 pub struct Cursor(pub u64);

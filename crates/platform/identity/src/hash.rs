@@ -8,13 +8,17 @@ use std::str::FromStr;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use borsh::{BorshDeserialize, BorshSerialize};
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The length of a [`SecureHash`] in bytes.
 pub const HASH_BYTES: usize = 32;
 
 /// A SHA-256 hash.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize, JsonSchema,
+)]
+#[schemars(with = "String", rename = "Hash", extend("pattern" = "^[0-9A-F]{64}$"))]
 pub struct SecureHash([u8; HASH_BYTES]);
 
 impl SecureHash {

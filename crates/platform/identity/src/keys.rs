@@ -20,6 +20,7 @@ use aws_lc_rs::signature::{
     Ed25519KeyPair, KeyPair as _, ParsedPublicKey,
 };
 use borsh::{BorshDeserialize, BorshSerialize};
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
@@ -158,7 +159,8 @@ pub enum SignatureError {
 /// The raw bytes are the 32 bytes of an Ed25519 key or the 33 bytes of a compressed P-256 point.
 /// The text form is `ed25519:<hex>` or `p256:<hex>`. The borsh form is the scheme's code followed
 /// by the raw bytes.
-#[derive(Clone)]
+#[derive(Clone, JsonSchema)]
+#[schemars(with = "String", rename = "Key")]
 pub struct PublicKey(Arc<ParsedKey>);
 
 struct ParsedKey {

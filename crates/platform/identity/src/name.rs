@@ -13,6 +13,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use x509_parser::asn1_rs::Any;
 use x509_parser::prelude::FromDer;
@@ -199,7 +200,8 @@ pub enum NameError {
 /// Cheap to clone. Equality, ordering and hashing use the canonical text, which [`fmt::Display`]
 /// prints: `CN=…, OU=…, O=PartyA, L=Osaka, ST=…, C=JP`. [`FromStr`] accepts attributes in any
 /// order, keywords in any letter case, and spaces around both keywords and values.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
+#[schemars(with = "String", rename = "Name")]
 pub struct X500Name(Arc<str>);
 
 impl X500Name {
